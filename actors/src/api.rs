@@ -11,6 +11,7 @@ use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::problems::problems;
+use shoal_control::volume_protection::Snapshot;
 use shoal_model::grants::Grants;
 use shoal_model::problems::Problem;
 use shoal_model::{
@@ -33,7 +34,7 @@ use crate::engine::EngineConnection;
 pub use crate::error::ApiError;
 use crate::logs::LogResults;
 use crate::peering::PeerStatus;
-use crate::repository::{Repository, Snapshot};
+use crate::repository::Repository;
 pub use crate::socket_mounts::ApiSockets;
 
 /// This node's cluster membership state, using Docker's terms.

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
-use shoal_control::volume_protection::retention::cluster_retention;
-use shoal_model::labels::Retention;
+use shoal_control::volume_protection::retention::Series;
+use shoal_control::volume_protection::{Snapshot, StoredBackup};
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
-use shoal_state::backup::BackupKey;
+use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
 use shoal_state::storage::{DataReader, VolumeError};
 use shoal_wire::v1::VolumeCall;
@@ -18,12 +18,41 @@ use tokio::time::{Instant, timeout};
 
 use super::FileStream;
 use super::schedule::ManagerBackups;
-use crate::repository::{OpenRepository, Repository, Snapshot};
+use crate::error::ApiError;
+use crate::repository::{OpenRepository, Repository, RepositoryError};
 use crate::volumes::{ArchivePart, CallData, ChannelWriter, DATA_TIMEOUT, VolumeCaller};
 
 /// Slowest rate at which a node may send archives, after [`DATA_TIMEOUT`]. Other backups wait for
 /// it.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OffsiteError {
+    #[error("the cluster has no backup destination: run `shoal backup destination set`")]
+    NoDestination,
+    #[error(transparent)]
+    Repository(#[from] RepositoryError),
+    #[error("{0} (every manager needs access to the destination)")]
+    OtherManager(VolumeError),
+    #[error(transparent)]
+    Export(VolumeError),
+    #[error("the node sends the data too slowly")]
+    SlowNode,
+    #[error("the node sent too few archives")]
+    TooFewArchives,
+    #[error("the node sent an invalid archive")]
+    InvalidArchive,
+    #[error(transparent)]
+    LocalBackup(#[from] ApiError),
+    #[error("backup {0} has been removed")]
+    LocalBackupRemoved(BackupName),
+}
+
+impl From<OffsiteError> for VolumeError {
+    fn from(error: OffsiteError) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
 
 /// A manager's access to the destination of backups.
 pub(crate) struct OffsiteBackups {
@@ -38,30 +67,40 @@ struct Archives<'a> {
     /// The start of the following archive, once the current one has ended.
     next: Option<RecoveryPoint>,
     /// Receives the result of the call, which ends the last archive.
-    ended: mpsc::Receiver<Result<(), String>>,
+    ended: mpsc::Receiver<Result<(), VolumeError>>,
     bytes: &'a AtomicU64,
     /// The time for which the node may still make the reader wait.
-    patience: Duration,
+    time_left: Duration,
+}
+
+impl Archives<'_> {
+    /// Returns the next bytes of the current archive, or `None` at its end.
+    async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, OffsiteError> {
+        let started_at = Instant::now();
+        let part = timeout(self.time_left, self.parts.recv()).await;
+        self.time_left = self.time_left.saturating_sub(started_at.elapsed());
+
+        match part.map_err(|_| OffsiteError::SlowNode)? {
+            Some(ArchivePart::Data(data)) => {
+                self.bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+                self.time_left += Duration::from_micros(data.len() as u64 * 1_000_000 / BYTES_PER_SECOND_MIN);
+                Ok(Some(data))
+            }
+            Some(ArchivePart::Begin(point)) => {
+                self.next = Some(point);
+                Ok(None)
+            }
+            None => {
+                let result = self.ended.recv().await.ok_or(OffsiteError::TooFewArchives)?;
+                result.map(|()| None).map_err(OffsiteError::Export)
+            }
+        }
+    }
 }
 
 impl DataReader for Archives<'_> {
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
-        Box::pin(async {
-            let started_at = Instant::now();
-            let part = timeout(self.patience, self.parts.recv()).await;
-            self.patience = self.patience.saturating_sub(started_at.elapsed());
-            match part.map_err(|_| "the node sends the data too slowly".to_owned())? {
-                Some(ArchivePart::Data(data)) => {
-                    self.bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
-                    self.patience +=
-                        Duration::from_micros(data.len() as u64 * 1_000_000 / BYTES_PER_SECOND_MIN);
-                    return Ok(Some(data));
-                }
-                Some(ArchivePart::Begin(point)) => self.next = Some(point),
-                None => self.ended.recv().await.ok_or("the node sent too few archives")??,
-            }
-            Ok(None)
-        })
+        Box::pin(async { self.next_bytes().await.map_err(|error| error.to_string()) })
     }
 }
 
@@ -75,62 +114,73 @@ impl DataReader for FileReader {
     }
 }
 
+/// A backup of the cluster at the destination.
+pub(crate) struct ClusterSnapshot {
+    /// The start of its ID.
+    pub(crate) id: String,
+    pub(crate) at: Timestamp,
+}
+
 impl OffsiteBackups {
     /// Returns the repository of the configured destination.
-    pub(crate) fn repository(&self) -> Result<Box<dyn Repository>, String> {
+    pub(crate) fn repository(&self) -> Result<Box<dyn Repository>, OffsiteError> {
         let state = self.caller.raft.state();
-        let offsite = state.protection().offsite.as_ref();
-        let offsite =
-            offsite.ok_or("the cluster has no backup destination: run `shoal backup destination set`")?;
+        let offsite = state.protection().offsite.as_ref().ok_or(OffsiteError::NoDestination)?;
         Ok((self.open)(&offsite.destination, &offsite.key))
     }
 
     /// Creates the repository, and has all other ready managers check that they can use it.
-    pub(crate) async fn check(&self, destination: &Destination, key: &BackupKey) -> Result<(), String> {
+    pub(crate) async fn check(&self, destination: &Destination, key: &BackupKey) -> Result<(), OffsiteError> {
         (self.open)(destination, key).initialize().await?;
+
         let state = self.caller.raft.state();
-        let others = state.nodes().filter(|it| it.manager.is_some() && it.status.is_connected());
-        let check = |node| {
-            let call =
-                VolumeCall::CheckDestination { destination: Box::new(destination.clone()), key: key.clone() };
-            self.caller.call(node, call, CallData::default())
-        };
-        let checks = others.map(|it| it.id).filter(|node| *node != self.caller.node).map(check);
-        let checked = try_join_all(Vec::from_iter(checks)).await;
-        checked.map(drop).map_err(|error| format!("{error} (every manager needs access to the destination)"))
+        let mut checks = Vec::new();
+        for node in state.nodes() {
+            if node.manager.is_some() && node.status.is_connected() && node.id != self.caller.node {
+                let destination = Box::new(destination.clone());
+                let call = VolumeCall::CheckDestination { destination, key: key.clone() };
+                checks.push(self.caller.call(node.id, call, CallData::default()));
+            }
+        }
+        try_join_all(checks).await.map(drop).map_err(OffsiteError::OtherManager)
     }
 
     /// Stores the replicas on `node` as `snapshots`, whose times are the earliest that it may
-    /// claim. Returns each volume's snapshot and the time of its data.
+    /// claim. Returns the backup of each volume.
     pub(crate) async fn store_volumes(
         &self,
         node: NodeId,
         snapshots: Vec<Snapshot>,
         now: Timestamp,
         bytes: &AtomicU64,
-    ) -> Result<Vec<(LastSnapshot, Timestamp)>, String> {
-        let (repository, (data, parts)) = (self.repository()?, CallData::default().with_output());
+    ) -> Result<Vec<StoredBackup>, OffsiteError> {
+        let repository = self.repository()?;
+        let (data, parts) = CallData::default().with_output();
         let (end, ended) = mpsc::channel(1);
+
         let volumes = snapshots.iter().filter_map(|snapshot| snapshot.volume.clone()).collect();
         let exporting = async {
             let result = self.caller.call(node, VolumeCall::ExportReplicas { volumes }, data).await;
-            let _ = end.try_send(result.map(drop).map_err(|error| error.to_string()));
+            let _ = end.try_send(result.map(drop));
             drop(end);
             std::future::pending().await
         };
+
         let storing = async {
-            let mut archives = Archives { parts, next: None, ended, bytes, patience: DATA_TIMEOUT };
+            let mut archives = Archives { parts, next: None, ended, bytes, time_left: DATA_TIMEOUT };
+            archives.next_bytes().await?;
+
             let mut stored = Vec::new();
-            archives.read().await?;
             for snapshot in snapshots {
-                let point = archives.next.take().ok_or("the node sent an invalid archive")?;
-                let snapshot =
-                    Snapshot { at: point.at.min(now).max(snapshot.at), bytes: point.bytes, ..snapshot };
-                let id = repository.store(&snapshot, &mut archives).await?;
-                stored.push((LastSnapshot { id, content: point.content }, snapshot.at));
+                let point = archives.next.take().ok_or(OffsiteError::InvalidArchive)?;
+                let at = point.at.min(now).max(snapshot.at);
+                let id =
+                    repository.store(&Snapshot { at, bytes: point.bytes, ..snapshot }, &mut archives).await?;
+                stored.push(StoredBackup { snapshot: LastSnapshot { id, content: point.content }, at });
             }
             Ok(stored)
         };
+
         tokio::select! {
             biased;
             stored = storing => stored,
@@ -146,18 +196,20 @@ impl OffsiteBackups {
         name: String,
         bytes: &Arc<AtomicU64>,
     ) -> Result<(), VolumeError> {
-        let repository = self.repository().map_err(VolumeError::Conflict)?;
+        let repository = self.repository().map_err(|error| VolumeError::Conflict(error.to_string()))?;
         let (data, input) = CallData::counting(bytes).with_input();
         let call = VolumeCall::Import { id: MoveId::from_u128(self.caller.random()), volume: name };
+
         let loading = async {
-            let mut writer = ChannelWriter(input, std::convert::identity);
+            let mut writer = ChannelWriter { sender: input, wrap: std::convert::identity };
             match repository.load(snapshot, &mut writer).await {
                 // If the node has stopped reading, its result has the cause.
-                Err(error) if !writer.0.is_closed() => return VolumeError::Unavailable(error),
+                Err(error) if !writer.sender.is_closed() => return VolumeError::from(error),
                 _ => drop(writer),
             }
             std::future::pending().await
         };
+
         tokio::select! {
             biased;
             imported = self.caller.call(node, call, data) => imported.map(drop),
@@ -166,29 +218,25 @@ impl OffsiteBackups {
     }
 
     /// Uploads this manager's newest backup of the cluster, or a new one if that is older than
-    /// `request`. Returns its time.
-    pub(crate) async fn store_cluster(&self, request: Option<Timestamp>) -> Result<Timestamp, String> {
-        let (repository, local) = (self.repository()?, &self.backups.backups);
+    /// `request`.
+    pub(crate) async fn store_cluster(
+        &self,
+        request: Option<Timestamp>,
+    ) -> Result<ClusterSnapshot, OffsiteError> {
+        let repository = self.repository()?;
         repository.check_access().await?;
+
+        let local = &self.backups.backups;
         let file = match local.last().success.filter(|file| Some(file.name.created_at) >= request) {
             Some(file) => file,
-            None => self.backups.back_up(true).await.map_err(|error| error.to_string())?,
+            None => self.backups.back_up(true).await?,
         };
-        let opened =
-            local.read(&self.caller.raft.state(), file.name).await.map_err(|error| error.to_string())?;
-        let (bytes, content) = opened.ok_or_else(|| format!("backup {} has been removed", file.name))?;
-        let snapshot =
-            Snapshot { at: file.name.created_at, bytes, lineage: "cluster".into(), ..Snapshot::default() };
-        repository.store(&snapshot, &mut FileReader(content)).await?;
-        expire(&*repository, None, &cluster_retention()).await;
-        Ok(snapshot.at)
-    }
-}
+        let opened = local.read(&self.caller.raft.state(), file.name).await?;
+        let (bytes, content) = opened.ok_or(OffsiteError::LocalBackupRemoved(file.name))?;
 
-/// Applies a retention policy. A failure does not affect the new backup, and the next one tries
-/// again.
-pub(crate) async fn expire(repository: &dyn Repository, volume: Option<&str>, retention: &Retention) {
-    if let Err(error) = repository.expire(volume, retention).await {
-        tracing::warn!(volume, error, "failed to remove expired backups from the destination");
+        let at = file.name.created_at;
+        let snapshot = Snapshot { at, bytes, lineage: Series::of_cluster().lineage, ..Snapshot::default() };
+        let id = repository.store(&snapshot, &mut FileReader(content)).await?;
+        Ok(ClusterSnapshot { id, at })
     }
 }

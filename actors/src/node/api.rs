@@ -11,6 +11,7 @@ use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_control::volume_protection::Snapshot;
 use shoal_model::grants::Grants;
 use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ClusterVolume, CreateRequest, EngineImage,
@@ -37,7 +38,7 @@ use crate::engine::EngineConnection;
 use crate::leader::autoscaler::{self, Destinations};
 use crate::logs::LogResults;
 use crate::peering::PeerStatus;
-use crate::repository::{Repository, Snapshot};
+use crate::repository::Repository;
 
 const READ_FRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -340,7 +341,7 @@ impl BackupApi for Node {
     ) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
-            offsite.check(&destination, &key).await.map_err(ApiError::Invalid)
+            offsite.check(&destination, &key).await.map_err(|error| ApiError::Invalid(error.to_string()))
         })
     }
 

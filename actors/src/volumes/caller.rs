@@ -94,6 +94,7 @@ impl VolumeCaller {
         // Dropping the sender cancels the call.
         let (mut tx, rx) = opened.map_err(unavailable)?;
         let body = codec::encode(call, tx.version()).map_err(unavailable)?;
+
         let input = data.input.take();
         let sending = async {
             if tx.send(Kind::VolumeCall, body).await.is_ok()
@@ -118,7 +119,10 @@ impl VolumeCaller {
 async fn receive_replies(mut rx: FrameReceiver, data: &CallData) -> Result<VolumeOutcome, VolumeError> {
     rx.set_limit(REPLY_BYTES_MAX + if data.output.is_some() { PART_BYTES_MAX } else { 0 });
     let invalid = |problem: &str| VolumeError::Invalid(format!("the node sent {problem}"));
-    let (started_at, mut replies, mut counted) = (Instant::now(), 0, 0);
+
+    let started_at = Instant::now();
+    let mut replies = 0;
+    let mut counted = 0;
     loop {
         let frame = timeout(REPLY_TIMEOUT, rx.recv()).await.map_err(|_| unavailable("no response"))?;
         let frame = frame.map_err(unavailable)?.ok_or_else(|| unavailable("the node closed the stream"))?;
@@ -130,7 +134,8 @@ async fn receive_replies(mut rx: FrameReceiver, data: &CallData) -> Result<Volum
                 VolumeReply::Archive(point) => ArchivePart::Begin(point),
                 VolumeReply::Progress(bytes) => {
                     data.bytes.fetch_add(bytes.saturating_sub(counted), Ordering::Relaxed);
-                    (counted, replies) = (counted.max(bytes), replies + 1);
+                    counted = counted.max(bytes);
+                    replies += 1;
                     if REPLY_INTERVAL * replies > started_at.elapsed() * 2 + REPLY_TIMEOUT {
                         return Err(invalid("too many progress messages"));
                     }
@@ -138,6 +143,7 @@ async fn receive_replies(mut rx: FrameReceiver, data: &CallData) -> Result<Volum
                 }
             },
         };
+
         let output = data.output.as_ref().ok_or_else(|| invalid("an unexpected archive"))?;
         output.send(part).await.map_err(|_| unavailable("the archive is no longer needed"))?;
     }

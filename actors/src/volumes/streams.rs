@@ -89,26 +89,35 @@ impl DataWriter for Outgoing {
     }
 }
 
-pub(super) struct ChannelReader<'a>(pub(super) mpsc::Receiver<Vec<u8>>, pub(super) &'a AtomicU64);
+pub(super) struct ChannelReader<'a> {
+    pub(super) receiver: mpsc::Receiver<Vec<u8>>,
+    /// Counts the received bytes.
+    pub(super) bytes: &'a AtomicU64,
+}
 
 impl DataReader for ChannelReader<'_> {
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
         Box::pin(async {
-            let next = timeout(DATA_TIMEOUT, self.0.recv()).await.map_err(|error| error.to_string())?;
-            self.1.fetch_add(next.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
+            let next =
+                timeout(DATA_TIMEOUT, self.receiver.recv()).await.map_err(|error| error.to_string())?;
+            self.bytes.fetch_add(next.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
             Ok(next)
         })
     }
 }
 
-/// Sends bytes in parts that fit into a frame, each converted by the function.
-pub(crate) struct ChannelWriter<T>(pub(crate) mpsc::Sender<T>, pub(crate) fn(Vec<u8>) -> T);
+/// Sends bytes in parts that fit into a frame.
+pub(crate) struct ChannelWriter<T> {
+    pub(crate) sender: mpsc::Sender<T>,
+    /// Converts each part to a message of the channel.
+    pub(crate) wrap: fn(Vec<u8>) -> T,
+}
 
 impl<T: Send> DataWriter for ChannelWriter<T> {
     fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             for part in bytes.chunks(PART_BYTES_MAX) {
-                let sent = self.0.send_timeout(self.1(part.to_vec()), DATA_TIMEOUT).await;
+                let sent = self.sender.send_timeout((self.wrap)(part.to_vec()), DATA_TIMEOUT).await;
                 sent.map_err(|_| "the receiver has stopped reading".to_owned())?;
             }
             Ok(())
@@ -119,5 +128,5 @@ impl<T: Send> DataWriter for ChannelWriter<T> {
 /// Returns the two ends of a one-way stream within this node.
 pub(super) fn channel(bytes: &AtomicU64) -> (ChannelWriter<Vec<u8>>, ChannelReader<'_>) {
     let (sender, receiver) = mpsc::channel(QUEUED_PARTS);
-    (ChannelWriter(sender, std::convert::identity), ChannelReader(receiver, bytes))
+    (ChannelWriter { sender, wrap: std::convert::identity }, ChannelReader { receiver, bytes })
 }

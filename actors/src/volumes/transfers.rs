@@ -42,6 +42,12 @@ struct VolumeGrant {
     expires_at: Instant,
 }
 
+/// A volume that a move has created on this node.
+struct Published {
+    id: MoveId,
+    volume: String,
+}
+
 /// A node's part in moves, rounds, backups and restores.
 pub(crate) struct VolumeTransfers {
     controller: Arc<dyn Controller>,
@@ -50,11 +56,17 @@ pub(crate) struct VolumeTransfers {
     open_repository: Option<OpenRepository>,
     grants: Mutex<Vec<VolumeGrant>>,
     /// The volumes that the latest move has published here. A new leader repeats their last steps.
-    published: Mutex<Vec<(MoveId, String)>>,
+    published: Mutex<Vec<Published>>,
 }
 
 fn unsupported() -> VolumeError {
     VolumeError::Conflict("the node's runtime has no volumes".into())
+}
+
+fn archive_writer(
+    output: Option<mpsc::Sender<ArchivePart>>,
+) -> Result<ChannelWriter<ArchivePart>, VolumeError> {
+    Ok(ChannelWriter { sender: output.ok_or_else(unsupported)?, wrap: ArchivePart::Data })
 }
 
 impl VolumeTransfers {
@@ -99,7 +111,9 @@ impl VolumeTransfers {
         let frame = timeout(REPLY_TIMEOUT, rx.recv()).await.ok()?.ok()??;
         let (data, input) = CallData::default().with_input();
         let (data, parts) = data.with_output();
-        let (call, bytes) = (frame.decode().ok()?, Arc::clone(&data.bytes));
+        let call = frame.decode().ok()?;
+        let bytes = Arc::clone(&data.bytes);
+
         let receiving = async {
             let mut input = Some(input);
             while let Ok(Some(frame)) = rx.recv().await {
@@ -109,6 +123,7 @@ impl VolumeTransfers {
                 }
             }
         };
+
         let working = async {
             let work = Box::pin(self.handle_call(call, data)).map(Ok);
             let (result, ()) =
@@ -140,7 +155,7 @@ impl VolumeTransfers {
             }
             VolumeCall::Receive { pass, source, addr, ticket } => {
                 // The tasks have run on the source again, so a published copy is outdated.
-                self.published.lock().retain(|it| it.1 != pass.volume);
+                self.published.lock().retain(|it| it.volume != pass.volume);
                 let (mut reader, mut writer) = self.connect(source, &addr, ticket, &bytes).await?;
                 self.volumes()?.receive(&pass, &mut reader, &mut writer).await?;
             }
@@ -158,8 +173,8 @@ impl VolumeTransfers {
             VolumeCall::Publish { id, volume } => {
                 self.volumes()?.publish(id, &volume).await?;
                 let mut published = self.published.lock();
-                published.retain(|it| it.0 == id);
-                published.push((id, volume));
+                published.retain(|it| it.id == id);
+                published.push(Published { id, volume });
             }
             VolumeCall::Seal { volume } => _ = self.volumes()?.restamp(&volume, StampChange::Seal).await?,
             VolumeCall::Discard { id, volume, pinned } => {
@@ -203,38 +218,41 @@ impl VolumeTransfers {
                 return self.replicas()?.measure(&volume).await.map(VolumeOutcome::Size);
             }
             VolumeCall::ExportReplicas { volumes } => {
-                let mut writer = ChannelWriter(output.ok_or_else(unsupported)?, ArchivePart::Data);
+                let mut writer = archive_writer(output)?;
                 for replica in self.replicas()?.open(&volumes).await? {
-                    writer.0.send(ArchivePart::Begin(replica.point())).await.map_err(unavailable)?;
+                    writer.sender.send(ArchivePart::Begin(replica.point())).await.map_err(unavailable)?;
                     replica.export(&mut writer).await?;
                 }
             }
             VolumeCall::Export { volume, is_live } => {
-                let mut writer = ChannelWriter(output.ok_or_else(unsupported)?, ArchivePart::Data);
+                let mut writer = archive_writer(output)?;
                 self.volumes()?.export(&volume, is_live, &mut writer).await?;
             }
             VolumeCall::Import { id, volume } => {
-                let mut reader = ChannelReader(input.ok_or_else(unsupported)?, &bytes);
+                let mut reader = ChannelReader { receiver: input.ok_or_else(unsupported)?, bytes: &bytes };
                 self.volumes()?.import(id, &volume, &mut reader).await?;
             }
             VolumeCall::CheckDestination { destination, key } => {
                 let open = self.open_repository.as_ref().ok_or_else(unsupported)?;
-                open(&destination, &key).check_access().await.map_err(VolumeError::Conflict)?;
+                let checked = open(&destination, &key).check_access().await;
+                checked.map_err(|error| VolumeError::Conflict(error.to_string()))?;
             }
         }
         Ok(VolumeOutcome::Done)
     }
 
     fn is_published(&self, id: MoveId, volume: &str) -> bool {
-        self.published.lock().iter().any(|it| it.0 == id && it.1 == volume)
+        self.published.lock().iter().any(|it| it.id == id && it.volume == volume)
     }
 
     fn allow(&self, granted: Granted, target: NodeId, ticket: VolumeTicket) -> Result<(), VolumeError> {
-        let (mut grants, now) = (self.grants.lock(), Instant::now());
+        let now = Instant::now();
+        let mut grants = self.grants.lock();
         grants.retain(|grant| now < grant.expires_at);
         if grants.len() >= GRANTS_MAX {
             return Err(unavailable("too many copies are waiting for their targets"));
         }
+
         grants.push(VolumeGrant { granted, target, ticket, expires_at: now + GRANT_LIFETIME });
         Ok(())
     }
@@ -274,9 +292,10 @@ impl VolumeTransfers {
         let Some(Granted::Round(granted)) = self.redeem(round.target, ticket) else {
             return Err(unavailable("the round's grant has expired"));
         };
+
         let ignored = AtomicU64::new(0);
-        let ((mut data_tx, mut data_rx), (mut request_tx, mut request_rx)) =
-            (channel(bytes), channel(&ignored));
+        let (mut data_tx, mut data_rx) = channel(bytes);
+        let (mut request_tx, mut request_rx) = channel(&ignored);
         let sending = async {
             // The target gets the error too.
             let _ = store.send_round(&granted, &mut request_rx, &mut data_tx).await;
@@ -284,6 +303,7 @@ impl VolumeTransfers {
             while let Ok(Some(_)) = request_rx.read().await {}
             std::future::pending().await
         };
+
         tokio::select! {
             biased;
             points = store.receive_round(round, &mut data_rx, &mut request_tx) => points,
@@ -315,8 +335,10 @@ impl VolumeTransfers {
             tracing::debug!(node = %from, "rejected request for a volume without a grant");
             return None;
         };
+
         let bytes = AtomicU64::new(0);
-        let (mut reader, mut writer) = (Incoming::new(rx, &bytes), Outgoing(tx.into_raw()));
+        let mut reader = Incoming::new(rx, &bytes);
+        let mut writer = Outgoing(tx.into_raw());
         let sent = match &granted {
             Granted::Pass(pass) => self.volumes().ok()?.send(pass, &mut reader, &mut writer).await,
             Granted::Round(round) => self.replicas().ok()?.send_round(round, &mut reader, &mut writer).await,
@@ -324,6 +346,7 @@ impl VolumeTransfers {
         if let Err(error) = sent {
             tracing::warn!(target = %from, %error, "failed to send a volume");
         }
+
         writer.0.finish().ok()?;
         // Otherwise the target could fail to write its request, and never read the error.
         timeout(DATA_TIMEOUT, async { while let Ok(Some(_)) = reader.read().await {} }).await.ok()

@@ -21,7 +21,7 @@ const INCLUDED: [&str; 4] = ["actors/", "bin/src/", "net/", "runtime-docker/"];
 const EXCLUDED: [&str; 6] = [
     "bin/src/doctor.rs",
     "bin/src/engine",
-    "bin/src/restic.rs",
+    "bin/src/restic/output.rs",
     "net/src/driver/protocol.rs",
     "runtime-docker/src/images/archive.rs",
     "runtime-docker/src/logs/",

@@ -1,8 +1,11 @@
 //! Runs the plan for the replicas and backups of volumes on the leader.
 //!
-//! `tracker` selects the jobs to start, and `jobs` runs one.
+//! `tracker` selects the jobs to start, and `jobs` runs one. `replicas` and `backups` have the steps
+//! of each kind of job.
 
+mod backups;
 mod jobs;
+mod replicas;
 mod tracker;
 
 use std::sync::Arc;

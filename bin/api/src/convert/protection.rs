@@ -1,16 +1,18 @@
 //! Converts the destination of backups, and the state of replicas and backups.
 
 use hyper::Uri;
-use shoal_actors::repository::Snapshot;
 use shoal_api_types::v1;
+use shoal_control::volume_protection::Snapshot;
 use shoal_model::Secret;
 use shoal_state::protection::{Destination, WorkStatus};
 
 use crate::clock;
 use crate::http::error::HttpError;
 
-/// Maximum size of a URL or another short field, and of a field that holds a file.
-const FIELD_BYTES_MAX: (usize, usize) = (1024, 64 << 10);
+/// Maximum size of a URL or another short field.
+const FIELD_BYTES_MAX: usize = 1024;
+/// Maximum size of a field that holds a file.
+const FILE_BYTES_MAX: usize = 64 << 10;
 const URL_FORMS: &str = "s3:https://HOST/BUCKET/PATH, sftp:USER@HOST:PATH, sftp://USER@HOST:PORT//PATH or an \
                          absolute path";
 
@@ -35,15 +37,13 @@ impl<'a> SftpUrl<'a> {
             None => (address, 22),
         };
         let host = host.trim_matches(['[', ']']);
+
         let is_name = |name: &str| {
             let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
             !name.is_empty() && !name.starts_with('-') && name.bytes().all(is_allowed)
         };
-        (is_name(user) && !user.contains(':') && is_name(host) && !path.is_empty()).then_some(Self {
-            user,
-            host,
-            port,
-        })
+        let is_valid = is_name(user) && !user.contains(':') && is_name(host) && !path.is_empty();
+        is_valid.then_some(Self { user, host, port })
     }
 }
 
@@ -58,45 +58,63 @@ fn is_s3_url(url: &str) -> bool {
     })
 }
 
+/// Whether a kind of destination uses a field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Usage {
+    Required,
+    Optional,
+    Unused,
+}
+
 /// Validates a destination. No error repeats a value, because even a URL can contain a password.
 pub(crate) fn destination(request: &v1::DestinationRequest) -> Result<Destination, HttpError> {
     let url = request.url.clone().unwrap_or_default();
-    let (is_s3, is_sftp) = (is_s3_url(&url), SftpUrl::parse(&url).is_some());
-    if !(is_s3 || is_sftp || url.starts_with('/'))
-        || url.len() > FIELD_BYTES_MAX.0
-        || url.contains(char::is_control)
-    {
-        return Err(HttpError::field(
-            "Url",
-            format!("invalid URL: expected {URL_FORMS}, without a password"),
-        ));
+    let is_s3 = is_s3_url(&url);
+    let is_sftp = SftpUrl::parse(&url).is_some();
+    let has_known_form = is_s3 || is_sftp || url.starts_with('/');
+    if !has_known_form || url.len() > FIELD_BYTES_MAX || url.contains(char::is_control) {
+        let problem = format!("invalid URL: expected {URL_FORMS}, without a password");
+        return Err(HttpError::field("Url", problem));
     }
-    let (short, file) = FIELD_BYTES_MAX;
-    let field = |name: &str, value: &Option<String>, is_used: bool, is_required: bool, most: usize| {
-        let problem = match value.as_deref().map(str::trim).unwrap_or_default() {
-            "" if is_used && is_required => "missing value: this kind of destination needs it".to_owned(),
-            "" => return Ok(String::new()),
-            _ if !is_used => "invalid value: this kind of destination does not use it".to_owned(),
-            text if text.len() > most || text.contains('\0') => {
-                format!("invalid value: expected up to {most} bytes of text")
-            }
-            // OpenSSH rejects a key without a final newline.
-            text if most == file => return Ok(format!("{text}\n")),
-            text => return Ok(text.to_owned()),
-        };
-        Err(HttpError::field(name, problem))
-    };
+
+    let s3_credential = if is_s3 { Usage::Required } else { Usage::Unused };
+    let s3_option = if is_s3 { Usage::Optional } else { Usage::Unused };
+    let sftp_credential = if is_sftp { Usage::Required } else { Usage::Unused };
+    let short = |name, value, usage| text_field(name, value, usage, FIELD_BYTES_MAX);
     Ok(Destination {
-        access_key_id: field("AccessKeyId", &request.access_key_id, is_s3, true, short)?,
+        access_key_id: short("AccessKeyId", request.access_key_id.as_deref(), s3_credential)?,
         secret_access_key: Secret(
-            field("SecretAccessKey", &request.secret_access_key, is_s3, true, short)?.into(),
+            short("SecretAccessKey", request.secret_access_key.as_deref(), s3_credential)?.into(),
         ),
-        region: field("Region", &request.region, is_s3, false, short)?,
-        ca: field("Ca", &request.ca, is_s3, false, file)?,
-        ssh_key: Secret(field("SshKey", &request.ssh_key, is_sftp, true, file)?.into()),
-        known_hosts: field("KnownHosts", &request.known_hosts, is_sftp, true, file)?,
+        region: short("Region", request.region.as_deref(), s3_option)?,
+        ca: file_field("Ca", request.ca.as_deref(), s3_option)?,
+        ssh_key: Secret(file_field("SshKey", request.ssh_key.as_deref(), sftp_credential)?.into()),
+        known_hosts: file_field("KnownHosts", request.known_hosts.as_deref(), sftp_credential)?,
         url,
     })
+}
+
+/// Returns the trimmed value of a field, which is empty if the field is absent.
+fn text_field(name: &str, value: Option<&str>, usage: Usage, bytes_max: usize) -> Result<String, HttpError> {
+    let problem = match value.map(str::trim).unwrap_or_default() {
+        "" if usage == Usage::Required => "missing value: this kind of destination needs it".to_owned(),
+        "" => return Ok(String::new()),
+        _ if usage == Usage::Unused => "invalid value: this kind of destination does not use it".to_owned(),
+        text if text.len() > bytes_max || text.contains('\0') => {
+            format!("invalid value: expected up to {bytes_max} bytes of text")
+        }
+        text => return Ok(text.to_owned()),
+    };
+    Err(HttpError::field(name, problem))
+}
+
+fn file_field(name: &str, value: Option<&str>, usage: Usage) -> Result<String, HttpError> {
+    let mut text = text_field(name, value, usage, FILE_BYTES_MAX)?;
+    // OpenSSH rejects a key without a final newline.
+    if !text.is_empty() {
+        text.push('\n');
+    }
+    Ok(text)
 }
 
 pub(crate) fn status_json(status: &WorkStatus) -> v1::WorkStatus {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use shoal_actors::repository::Snapshot;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{
     DownloadOffsiteBackup, GetBackupDestination, RemoveBackupDestination, SetBackupDestination, UploadBackup,
     VerifyBackups,
 };
+use shoal_control::volume_protection::Snapshot;
 use shoal_model::ObjectId;
 use shoal_model::units::parse_duration_with_days;
 use shoal_state::protection::{Offsite, ProtectionWrite, Work, WorkChange};
@@ -34,7 +34,14 @@ pub(super) fn require_offsite(state: &State) -> Result<&Offsite, HttpError> {
 pub(super) async fn snapshots(context: &Context, state: &State) -> Result<Vec<Snapshot>, HttpError> {
     let offsite = require_offsite(state)?;
     let repository = context.api.open_repository(&offsite.destination, &offsite.key)?;
-    repository.snapshots().await.map_err(HttpError::bad_gateway)
+    repository.snapshots().await.map_err(|error| HttpError::bad_gateway(error.to_string()))
+}
+
+fn verify_interval(text: &str) -> Result<Duration, HttpError> {
+    let interval = parse_duration_with_days(text).filter(|it| (VERIFY_INTERVAL_MIN..=DAY * 365).contains(it));
+    interval.ok_or_else(|| {
+        HttpError::field("VerifyInterval", format!("invalid duration {text:?}: expected 10s to 365d"))
+    })
 }
 
 fn respond(state: &State) -> Reply<v1::BackupDestination> {
@@ -57,12 +64,8 @@ pub(crate) async fn set(
     SetBackupDestination { request }: SetBackupDestination,
 ) -> Handled<v1::BackupDestination> {
     let destination = destination(&request)?;
-    let verify_interval = request.verify_interval.as_deref().map_or(Ok(DAY), |text| {
-        let interval =
-            parse_duration_with_days(text).filter(|it| (VERIFY_INTERVAL_MIN..=DAY * 365).contains(it));
-        let problem = format!("invalid duration {text:?}: expected 10s to 365d");
-        interval.ok_or_else(|| HttpError::field("VerifyInterval", problem))
-    })?;
+    let verify_interval = request.verify_interval.as_deref().map_or(Ok(DAY), verify_interval)?;
+
     let state = context.read().await?.state;
     // The repository may not know a key that was rotated while it was unreachable.
     let known = state.protection().offsite.as_ref().filter(|it| it.destination.url == destination.url);
@@ -72,6 +75,7 @@ pub(crate) async fn set(
         )
     })?;
     context.api.check_destination(destination.clone(), key.clone()).await?;
+
     let description = format!("set the backup destination to {}", destination.url);
     let write = ProtectionWrite::SetDestination { destination, key, verify_interval };
     context.propose_described(write.into(), ObjectId::Cluster, description).await?;
@@ -79,10 +83,9 @@ pub(crate) async fn set(
 }
 
 pub(crate) async fn remove(context: &Context, _: RemoveBackupDestination) -> Handled<v1::BackupDestination> {
-    let description = format!(
-        "removed the backup destination {}",
-        require_offsite(&context.read().await?.state)?.destination.url
-    );
+    let state = context.read().await?.state;
+    let description = format!("removed the backup destination {}", require_offsite(&state)?.destination.url);
+
     context
         .propose_described(ProtectionWrite::RemoveDestination.into(), ObjectId::Cluster, description)
         .await?;
@@ -99,14 +102,10 @@ pub(crate) async fn verify(context: &Context, _: VerifyBackups) -> Handled<v1::B
 
 async fn request(context: &Context, work: Work) -> Handled<v1::BackupDestination> {
     require_offsite(&context.read().await?.state)?;
+
     let subject = if work == Work::Upload { "an off-site backup" } else { "a verification of the backups" };
-    context
-        .propose_described(
-            work.write(WorkChange::Requested),
-            ObjectId::Cluster,
-            format!("requested {subject}"),
-        )
-        .await?;
+    let description = format!("requested {subject}");
+    context.propose_described(work.write(WorkChange::Requested), ObjectId::Cluster, description).await?;
     Ok(respond(&context.api.state()?))
 }
 
@@ -116,12 +115,13 @@ pub(crate) async fn download_newest(
 ) -> Handled<v1::BackupBytes> {
     let key = backup_key(&key)?;
     let destination = destination(&request)?;
+
     let repository = context.api.open_repository(&destination, &key)?;
-    let snapshots = repository.snapshots().await.map_err(HttpError::invalid)?;
+    let snapshots = repository.snapshots().await.map_err(|error| HttpError::invalid(error.to_string()))?;
     let newest = snapshots.into_iter().find(|snapshot| snapshot.volume.is_none());
     let newest = newest.ok_or_else(|| HttpError::not_found("the destination has no backup of a cluster"))?;
-    let loading = |mut writer| async move {
-        repository.load(&newest, &mut writer).await.map_err(VolumeError::Unavailable)
-    };
+
+    let loading =
+        |mut writer| async move { repository.load(&newest, &mut writer).await.map_err(VolumeError::from) };
     Ok(download(loading).await?)
 }

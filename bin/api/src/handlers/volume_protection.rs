@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_actors::repository::Snapshot;
 use shoal_api_types::Empty;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteReplica, RestoreVolume};
+use shoal_control::volume_protection::Snapshot;
 use shoal_model::labels::VOLUME_BACKUP;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
@@ -66,8 +66,9 @@ async fn commit_takeover(
     for _ in 0..TAKEOVER_ATTEMPTS {
         let state = context.read().await?.state;
         let service = Group::of(&state, volume).and_then(|group| Some(group.services.first()?.id));
-        let (Step { expects, writes }, object) =
-            (plan(&state)?, service.map_or(ObjectId::Cluster, ObjectId::Service));
+        let object = service.map_or(ObjectId::Cluster, ObjectId::Service);
+
+        let Step { expects, writes } = plan(&state)?;
         result = context.propose_described_if(expects, writes, object, description.clone()).await;
         if result != Err(HttpError::out_of_sequence()) {
             break;
@@ -80,9 +81,11 @@ pub(crate) async fn promote(
     context: &Context,
     PromoteReplica { name, request }: PromoteReplica,
 ) -> Handled<v1::PromoteResponse> {
-    let (state, force) = (context.read().await?.state, request.force == Some(true));
+    let force = request.force == Some(true);
+    let state = context.read().await?.state;
     let node = optional_node(context, &state, request.node.as_deref())?;
     let chosen = protection::promotion(&state, &name, node.as_deref(), force)?;
+
     let response = v1::PromoteResponse {
         volumes: chosen.group.volumes.iter().cloned().collect(),
         node_id: chosen.node.id.to_string(),
@@ -92,15 +95,13 @@ pub(crate) async fn promote(
             .as_secs_f64(),
         services: service_names([chosen.group.clone()]),
     };
+
     if request.dry_run != Some(true) {
         let description =
             format!("promoted the replica of volume {} on {}", chosen.group.name(), response.node);
         let plan = |state: &State| {
-            Ok(protection::promote(
-                state,
-                &protection::promotion(state, &name, Some(chosen.node), force)?,
-                clock::now(),
-            ))
+            let current = protection::promotion(state, &name, Some(chosen.node), force)?;
+            Ok(protection::promote(state, &current, clock::now()))
         };
         commit_takeover(context, &name, description, plan).await?;
     }
@@ -111,6 +112,7 @@ pub(crate) async fn back_up(context: &Context, BackUpVolume { name }: BackUpVolu
     let state = context.read().await?.state;
     state.volume(&name).ok_or_else(|| TakeoverError::NotFound(name.to_owned()))?;
     require_offsite(&state)?;
+
     let group = Group::of(&state, &name).filter(|group| group.policy.backup.is_some()).ok_or_else(|| {
         HttpError::conflict(format!(
             "volume {name} cannot be backed up: expected it on only one node, in a service with the label \
@@ -123,6 +125,7 @@ pub(crate) async fn back_up(context: &Context, BackUpVolume { name }: BackUpVolu
             group.name()
         )));
     }
+
     let writes = group.volumes.iter().map(|volume| Work::Backup(volume.clone()).write(WorkChange::Requested));
     let description = format!("requested a backup of volume {}", group.name());
     context.propose_described_if(Vec::new(), writes.collect(), ObjectId::Cluster, description).await?;
@@ -138,6 +141,7 @@ pub(crate) async fn list_backups(
     all.retain(|it| {
         it.volume.as_deref().is_some_and(|name| volume.as_deref().is_none_or(|only| only == name))
     });
+
     if let Some(name) = volume.as_deref().filter(|name| all.is_empty() && state.volume(name).is_none()) {
         return Err(TakeoverError::NotFound(name.to_owned()).into());
     }
@@ -152,40 +156,98 @@ fn select(
     id: Option<&str>,
     whole_group: bool,
 ) -> Result<Vec<Snapshot>, HttpError> {
-    let group_of = |first: &Snapshot| {
-        let mut seen = BTreeSet::from([first.volume.clone()]);
-        let others = all.iter().filter(|it| whole_group && (it.at, &it.group) == (first.at, &first.group));
-        let group: Vec<_> =
-            [first].into_iter().chain(others.filter(|it| seen.insert(it.volume.clone()))).cloned().collect();
-        (!whole_group || group.len() == first.group.1).then_some(group)
-    };
+    let backup_of =
+        |first: &Snapshot| if whole_group { with_group(all, first) } else { Some(vec![first.clone()]) };
     let mut own = all.iter().filter(|snapshot| snapshot.volume.as_deref() == Some(volume));
+
     let Some(id) = id.filter(|id| !id.is_empty()) else {
         let missing =
             || HttpError::not_found(format!("volume {volume} has no backup: see `shoal volume backups`"));
-        return own.find_map(group_of).ok_or_else(missing);
+        return own.find_map(backup_of).ok_or_else(missing);
     };
-    match own.filter(|snapshot| snapshot.id.starts_with(id)).collect::<Vec<_>>()[..] {
-        [first] => group_of(first).ok_or_else(|| {
+
+    let matching: Vec<_> = own.filter(|snapshot| snapshot.id.starts_with(id)).collect();
+    match matching[..] {
+        [first] => backup_of(first).ok_or_else(|| {
             HttpError::conflict(format!(
-                "backup {id} lacks some of the volumes that belong to it: choose another, or restore it under another name"
+                "backup {id} lacks some of the volumes that belong to it: choose another, or restore it \
+                 under another name"
             ))
         }),
-        [] => Err(HttpError::not_found(format!("volume {volume} has no backup {id:?}: see `shoal volume backups`"))),
-        _ => Err(HttpError::field("Backup", format!("invalid ID {id:?}: expected a prefix of only one backup"))),
+        [] => {
+            let message = format!("volume {volume} has no backup {id:?}: see `shoal volume backups`");
+            Err(HttpError::not_found(message))
+        }
+        _ => {
+            let problem = format!("invalid ID {id:?}: expected a prefix of only one backup");
+            Err(HttpError::field("Backup", problem))
+        }
     }
+}
+
+/// Returns `first` and the other snapshots of its recovery point, or `None` if some are missing.
+fn with_group(all: &[Snapshot], first: &Snapshot) -> Option<Vec<Snapshot>> {
+    let mut group = vec![first.clone()];
+    for other in all.iter().filter(|other| other.at == first.at && other.group == first.group) {
+        if group.iter().all(|known| known.volume != other.volume) {
+            group.push(other.clone());
+        }
+    }
+    (group.len() == first.group.volume_count).then_some(group)
 }
 
 /// A restore that has been checked.
 struct Restore {
     node: Arc<Node>,
-    /// Each backup, and the volume that it becomes.
-    parts: Vec<(Snapshot, String)>,
+    parts: Vec<Part>,
     replaces: bool,
+}
+
+/// One volume of a restore.
+struct Part {
+    snapshot: Snapshot,
+    /// The volume that the snapshot becomes.
+    name: String,
 }
 
 fn is_pinned(state: &State, volume: &str) -> bool {
     state.volume(volume).is_some_and(|it| !it.pins.is_empty())
+}
+
+/// Returns a part for each snapshot. It replaces the snapshot's own volume, or else creates
+/// `new_name`.
+fn parts_of(
+    state: &State,
+    selected: Vec<Snapshot>,
+    new_name: &str,
+    replaces: bool,
+) -> Result<Vec<Part>, HttpError> {
+    let mut parts = Vec::new();
+    for snapshot in selected {
+        let replaced = snapshot.volume.clone().filter(|_| replaces);
+        if let Some(name) = &replaced
+            && !is_pinned(state, name)
+        {
+            return Err(HttpError::conflict(format!(
+                "the backup also has volume {name}, which is not pinned: deploy its service, or restore \
+                 without --replace"
+            )));
+        }
+        parts.push(Part { snapshot, name: replaced.unwrap_or_else(|| new_name.to_owned()) });
+    }
+    Ok(parts)
+}
+
+/// Requires that `node` can receive the parts of a restore.
+fn check_node(state: &State, node: &Node, parts: &[Part], replaces: bool) -> Result<(), TakeoverError> {
+    if replaces {
+        for part in parts {
+            protection::check_replaceable(state, &part.name, node)?;
+        }
+    } else if node.status.state != NodeState::Ready || node.runs_processes() {
+        return Err(TakeoverError::NotReady(node.name().to_owned()));
+    }
+    Ok(())
 }
 
 impl Restore {
@@ -195,45 +257,42 @@ impl Restore {
         volume: &str,
         request: &v1::VolumeRestoreRequest,
     ) -> Result<Self, HttpError> {
+        let may_replace = request.replace == Some(true);
         let name = request.name.clone().filter(|name| !name.is_empty());
-        if request.replace == Some(true) && name.is_some() {
+        if may_replace && name.is_some() {
             return Err(HttpError::field("Name", "invalid value: expected none, because Replace is set"));
         }
         let requested = optional_node(context, state, request.node.as_deref())?;
-        let replaces = request.replace == Some(true) && is_pinned(state, volume);
-        let selected =
-            select(&snapshots(context, state).await?, volume, request.backup.as_deref(), replaces)?;
+
+        let replaces = may_replace && is_pinned(state, volume);
+        let all = snapshots(context, state).await?;
+        let selected = select(&all, volume, request.backup.as_deref(), replaces)?;
+
         let is_free = |name: &str| state.volume(name).is_none();
-        let new_name = name.unwrap_or_else(|| match is_free(volume) || request.replace == Some(true) {
-            true => volume.to_owned(),
-            false => dated_name(volume, "restored", clock::now()),
-        });
+        let new_name = match name {
+            Some(name) => name,
+            None if may_replace || is_free(volume) => volume.to_owned(),
+            None => dated_name(volume, "restored", clock::now()),
+        };
         if !replaces && !is_free(&new_name) {
             return Err(HttpError::conflict(format!(
                 "volume {new_name} already exists: choose another name. Only a pinned volume can be replaced"
             )));
         }
-        let part = |snapshot: Snapshot| match snapshot.volume.clone().filter(|_| replaces) {
-            Some(name) if !is_pinned(state, &name) => Err(HttpError::conflict(format!(
-                "the backup also has volume {name}, which is not pinned: deploy its service, or restore \
-                 without --replace"
-            ))),
-            name => Ok((snapshot, name.unwrap_or_else(|| new_name.clone()))),
-        };
-        let parts = selected.into_iter().map(part).collect::<Result<Vec<_>, _>>()?;
-        let check = |node: &Node| match replaces {
-            true => parts.iter().try_for_each(|(_, name)| protection::check_replaceable(state, name, node)),
-            false if node.status.state == NodeState::Ready && !node.runs_processes() => Ok(()),
-            false => Err(TakeoverError::NotReady(node.name().to_owned())),
-        };
-        let (home, own) = (Group::of(state, volume).map(|group| group.source), context.api.local().node_id);
+        let parts = parts_of(state, selected, &new_name, replaces)?;
+
+        let group = Group::of(state, volume);
+        let home = group.as_ref().map(|group| group.source);
+        let own = context.api.local().node_id;
+        let check = |node: &Node| check_node(state, node, &parts, replaces);
         let rank = |node: &&Arc<Node>| (check(node).is_ok(), Some(node.id) == home, Some(node.id) == own);
         let node = requested.or_else(|| state.nodes().max_by_key(rank).cloned());
         let node = node.ok_or_else(|| HttpError::conflict("the cluster has no node"))?;
         check(&node)?;
-        let group = Group::of(state, volume).filter(|group| replaces && group.source != node.id);
-        let mut volumes = group.into_iter().flat_map(|group| group.volumes);
-        if let Some(missing) = volumes.find(|it| parts.iter().all(|(_, name)| name != it)) {
+
+        if let Some(group) = group.filter(|group| replaces && group.source != node.id)
+            && let Some(missing) = group.volumes.iter().find(|it| parts.iter().all(|part| part.name != **it))
+        {
             return Err(HttpError::conflict(format!(
                 "the backup lacks volume {missing}, which would stay on another node: first run `shoal \
                  volume move {missing} {0}`, or pin it to {0} if its node is lost",
@@ -244,32 +303,36 @@ impl Restore {
     }
 
     fn json(&self, state: &State) -> v1::VolumeRestore {
-        let groups =
-            self.parts.iter().filter(|_| self.replaces).filter_map(|(_, name)| Group::of(state, name));
+        let replaced = self.parts.iter().filter(|_| self.replaces);
         v1::VolumeRestore {
-            backups: self.parts.iter().map(|(snapshot, _)| backup_json(snapshot)).collect(),
-            volumes: self.parts.iter().map(|(_, name)| name.clone()).collect(),
+            backups: self.parts.iter().map(|part| backup_json(&part.snapshot)).collect(),
+            volumes: self.parts.iter().map(|part| part.name.clone()).collect(),
             node: self.node.name().to_owned(),
             replaces: self.replaces,
-            services: service_names(groups),
+            services: service_names(replaced.filter_map(|part| Group::of(state, &part.name))),
             ..v1::VolumeRestore::default()
         }
     }
 
     /// Copies the data to new volumes while the tasks run. Only then changes the pins.
     async fn run(&self, context: &Context, bytes: &Arc<AtomicU64>) -> Result<(), HttpError> {
-        let (node, mut restored) = (self.node.id, BTreeMap::new());
-        for (snapshot, name) in &self.parts {
+        let node = self.node.id;
+        let mut restored = BTreeMap::new();
+        for Part { snapshot, name } in &self.parts {
             let new_name =
                 if self.replaces { dated_name(name, "restored", clock::now()) } else { name.clone() };
             context.api.restore_volume(snapshot, node, new_name.clone(), bytes).await?;
             restored.insert(name.clone(), new_name);
         }
-        let Some((Snapshot { id, volume: Some(volume), .. }, name)) = self.parts.first() else {
-            return Ok(());
-        };
-        let description =
-            format!("restored backup {id:.8} of volume {volume} as {name} on {}", self.node.name());
+
+        let Some(Part { snapshot, name }) = self.parts.first() else { return Ok(()) };
+        let Some(volume) = &snapshot.volume else { return Ok(()) };
+        let description = format!(
+            "restored backup {:.8} of volume {volume} as {name} on {}",
+            snapshot.id,
+            self.node.name()
+        );
+
         let new_id = context.with_rng(VolumeId::random);
         let plan = |state: &State| {
             if !self.replaces {
@@ -277,7 +340,9 @@ impl Restore {
             }
             let current =
                 state.node(node).ok_or_else(|| TakeoverError::NotReady(self.node.name().to_owned()))?;
-            restored.keys().try_for_each(|name| protection::check_replaceable(state, name, current))?;
+            for name in restored.keys() {
+                protection::check_replaceable(state, name, current)?;
+            }
             Ok(protection::replace(state, restored.clone(), node, new_id, clock::now()))
         };
         commit_takeover(context, volume, description, plan).await
@@ -295,16 +360,21 @@ pub(crate) async fn restore(
     if request.dry_run == Some(true) {
         return Ok(Reply::single_line(&progress));
     }
-    let ((lines, queue), context) = (mpsc::channel(1), context.clone());
+
+    let (lines, queue) = mpsc::channel(1);
+    let context = context.clone();
     tokio::spawn(async move {
         let bytes = Arc::default();
         let mut running = Box::pin(restore.run(&context, &bytes));
         while !progress.is_finished && progress.error.is_empty() && !lines.is_closed() {
             let result = timeout(PROGRESS_INTERVAL, &mut running).await.ok();
-            (progress.copied_bytes, progress.is_finished) =
-                (bytes.load(Ordering::Relaxed), result == Some(Ok(())));
-            progress.error =
-                result.clone().and_then(Result::err).map(|error| error.message).unwrap_or_default();
+            progress.copied_bytes = bytes.load(Ordering::Relaxed);
+            match &result {
+                Some(Ok(())) => progress.is_finished = true,
+                Some(Err(error)) => progress.error.clone_from(&error.message),
+                None => {}
+            }
+
             let line = format!("{}\n", serde_json::json!(progress)).into();
             // Only the last line must arrive.
             if result.is_some() {
@@ -319,6 +389,7 @@ pub(crate) async fn restore(
 
 #[cfg(test)]
 mod tests {
+    use shoal_control::volume_protection::SnapshotGroup;
     use shoal_model::Timestamp;
 
     use super::*;
@@ -329,7 +400,7 @@ mod tests {
             id: id.into(),
             volume: Some(volume.into()),
             at: Timestamp(at),
-            group: ("data".into(), 2),
+            group: SnapshotGroup { first_volume: "data".into(), volume_count: 2 },
             ..Snapshot::default()
         };
         let all = [snapshot("a2", "data", 2), snapshot("a1", "data", 1), snapshot("b1", "wal", 1)];

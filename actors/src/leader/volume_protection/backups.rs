@@ -1,0 +1,163 @@
+//! The jobs that use the destination of backups.
+
+use std::sync::atomic::Ordering;
+
+use shoal_control::volume_protection::retention::{NewBackup, Series, cluster_retention, expired, remains};
+use shoal_control::volume_protection::{BackupPlan, Snapshot, StoredBackup, Upload, Volumes, plan_backup};
+use shoal_model::NodeId;
+use shoal_state::protection::{ProtectionChange, ProtectionWrite, Work, WorkChange};
+use shoal_state::storage::VolumeError;
+
+use super::jobs::{Attempt, JobResult, changed, group_of};
+use crate::backup::offsite::OffsiteBackups;
+use crate::repository::{DataSubset, Removal, Repository, RepositoryError};
+use crate::volumes::unavailable;
+
+/// Number of periodic verifications in which all data at the destination is read once.
+const VERIFIED_PARTS: u64 = 30;
+
+impl Attempt<'_> {
+    fn offsite(&self) -> Result<&OffsiteBackups, VolumeError> {
+        self.protector.offsite.as_deref().ok_or_else(|| unavailable("the leader cannot run restic"))
+    }
+
+    pub(super) async fn back_up(&self, volumes: &Volumes, node: NodeId) -> JobResult {
+        let repository = self.offsite()?.repository()?;
+        // A request that arrives later needs a newer recovery point, and therefore stays pending.
+        let before = self.state().protection().clone();
+        let request_of = |volume: &String| before.of(volume).backups.requested_at;
+        let is_requested = volumes.iter().any(|volume| request_of(volume).is_some());
+
+        // An unreachable destination must not cause a pause on every retry.
+        let restic = self.protector.restic.lock().await;
+        let listed = repository.snapshots().await?;
+        drop(restic);
+        self.refresh(volumes, node).await?;
+
+        let _restic = self.protector.restic.lock().await;
+        let state = self.state();
+        let plan = plan_backup(state.protection(), &group_of(&state, volumes)?, node, &listed, is_requested);
+        drop(state);
+        let stored = match plan.ok_or_else(changed)? {
+            BackupPlan::Unchanged(stored) => stored,
+            BackupPlan::Upload(upload) => self.store(&*repository, node, upload, &listed).await?,
+        };
+
+        let mut writes = Vec::new();
+        for (volume, StoredBackup { snapshot, at }) in volumes.iter().zip(stored) {
+            let request = request_of(volume);
+            writes.push(ProtectionChange::BackedUp(snapshot).of(volume));
+            writes.push(Work::Backup(volume.clone()).write(WorkChange::Succeeded { at, request }));
+            // A first or requested backup is of little use without the service that it belongs to.
+            if request.is_some() {
+                writes.push(Work::Upload.write(WorkChange::Requested));
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Updates the replica on `node` for a backup, unless its own schedule has just done so.
+    async fn refresh(&self, volumes: &Volumes, node: NodeId) -> Result<(), VolumeError> {
+        // The first round may only find that the earlier point is lost.
+        for _ in 0..2 {
+            let state = self.state();
+            let group = group_of(&state, volumes)?;
+            if group.is_fresh_for_backup(node, self.now()) {
+                return Ok(());
+            }
+
+            let source = group.source;
+            let round = group.round(node).ok_or_else(changed)?;
+            drop(state);
+            let writes = self.run_round(source, round).await?;
+            if !self.commit(writes).await {
+                break;
+            }
+
+            if group_of(&self.state(), volumes)?.current_point_on(node).is_some() {
+                return Ok(());
+            }
+        }
+        Err(changed())
+    }
+
+    /// Uploads the replicas on `node`, and removes the snapshots that they replace.
+    async fn store(
+        &self,
+        repository: &dyn Repository,
+        node: NodeId,
+        Upload { snapshots, series, retention }: Upload,
+        listed: &[Snapshot],
+    ) -> Result<Vec<StoredBackup>, VolumeError> {
+        repository.forget(remains(listed, &series), Removal::Incomplete).await?;
+
+        self.bytes.store(0, Ordering::Relaxed);
+        let stored = self.offsite()?.store_volumes(node, snapshots, self.now(), &self.bytes).await?;
+
+        if let Some(first) = stored.first() {
+            let new = NewBackup { id: &first.snapshot.id, series: &series, retention: &retention };
+            self.expire(repository, new).await;
+        }
+        Ok(stored)
+    }
+
+    /// Applies the retention. A failure does not affect the new backup, and the next one tries
+    /// again.
+    async fn expire(&self, repository: &dyn Repository, new: NewBackup<'_>) {
+        let removing = async {
+            let ids = expired(&repository.snapshots().await?, new);
+            // A later leader can have stored a newer backup with an earlier time.
+            if !ids.is_empty() && self.is_leading().await {
+                repository.forget(ids, Removal::Expired).await?;
+            }
+            Ok::<_, RepositoryError>(())
+        };
+
+        if let Err(error) = removing.await {
+            let volume = new.series.first().and_then(|series| series.volume.as_deref());
+            tracing::warn!(volume, %error, "failed to remove expired backups from the destination");
+        }
+    }
+
+    /// Uploads a backup of the cluster. A new backup key is first added to the repository, and a
+    /// backup that it has encrypted is requested instead.
+    pub(super) async fn upload(&self) -> JobResult {
+        let _restic = self.protector.restic.lock().await;
+        let state = self.state();
+        let offsite = state.protection().offsite.as_ref().ok_or_else(changed)?;
+        let request = offsite.uploads.requested_at;
+        let new_key = state.backup_key().filter(|key| **key != offsite.key).cloned();
+        drop(state);
+
+        let repository = self.offsite()?.repository()?;
+        if let Some(key) = new_key {
+            repository.add_key(&key).await?;
+            return Ok(vec![
+                ProtectionWrite::KeyAdded(key).into(),
+                Work::Upload.write(WorkChange::Requested),
+            ]);
+        }
+
+        let stored = self.offsite()?.store_cluster(request).await?;
+        let new =
+            NewBackup { id: &stored.id, series: &[Series::of_cluster()], retention: &cluster_retention() };
+        self.expire(&*repository, new).await;
+        Ok(vec![Work::Upload.write(WorkChange::Succeeded { at: stored.at, request })])
+    }
+
+    /// Reads the next part of the data, or all of it on request.
+    pub(super) async fn verify(&self) -> JobResult {
+        let _restic = self.protector.restic.lock().await;
+        let offsite = self.state().protection().offsite.clone().ok_or_else(changed)?;
+        let request = offsite.verification.requested_at;
+
+        let turn = self.now().0 / 1000 / offsite.verify_interval.as_secs().max(1);
+        let subset = match request {
+            Some(_) => DataSubset::ALL,
+            None => DataSubset { number: turn % VERIFIED_PARTS + 1, count: VERIFIED_PARTS },
+        };
+        self.offsite()?.repository()?.verify(subset).await?;
+
+        Ok(vec![Work::Verification.write(WorkChange::Succeeded { at: self.now(), request })])
+    }
+}

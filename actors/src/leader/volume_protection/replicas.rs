@@ -1,0 +1,116 @@
+//! The jobs that nodes carry out on their volumes and replicas.
+
+use shoal_control::volume_protection::Volumes;
+use shoal_model::NodeId;
+use shoal_state::protection::{Group, ProtectionChange, RecoveryPoint, Work, WorkChange, volume_labels};
+use shoal_state::storage::{Round, VolumeError, image_of};
+use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeTicket};
+
+use super::jobs::{Attempt, JobResult, changed, group_of};
+
+/// A measured size is recorded if it differs by more than this fraction.
+const SIZE_PRECISION: u64 = 100;
+
+impl Attempt<'_> {
+    pub(super) async fn replicate(&self, volumes: &Volumes, source: NodeId, target: NodeId) -> JobResult {
+        let round = group_of(&self.state(), volumes)?.round(target).ok_or_else(changed)?;
+        self.run_round(source, round).await
+    }
+
+    pub(super) async fn run_round(&self, source: NodeId, round: Round) -> JobResult {
+        let target = round.target;
+        let started_at = self.now();
+        let ticket = VolumeTicket(self.protector.caller.random());
+        let addr = self.protector.caller.addr_of(source)?.to_string();
+
+        self.call(source, VolumeCall::AllowRound { round: round.clone(), ticket }).await?;
+        let received = Round { commands: Default::default(), ..round.clone() };
+        let outcome =
+            self.call(target, VolumeCall::ReceiveRound { round: received, source, addr, ticket }).await?;
+
+        let mut writes = Vec::new();
+        match outcome {
+            VolumeOutcome::PointLost if round.volumes.iter().any(|volume| volume.has_point) => {
+                for volume in &round.volumes {
+                    writes.push(ProtectionChange::ResetReplica(target).of(&volume.name));
+                }
+            }
+            VolumeOutcome::Points(points) if points.len() == round.volumes.len() => {
+                // The time comes from the source's clock.
+                let at = points.first().map_or(started_at, |point| point.at.min(self.now()).max(started_at));
+                for (volume, point) in round.volumes.iter().zip(points) {
+                    let point = RecoveryPoint { at, ..point };
+                    writes.push(ProtectionChange::Replicated { source, target, point }.of(&volume.name));
+                }
+            }
+            _ => return Err(VolumeError::Invalid("the node sent an invalid result of a round".into())),
+        }
+        Ok(writes)
+    }
+
+    pub(super) async fn take_over(&self, volume: &str, node: NodeId) -> JobResult {
+        let state = self.state();
+        let takeover = state.protection().takeover(volume).ok_or_else(changed)?.clone();
+        let labels = volume_labels(&state, volume);
+
+        self.call(node, VolumeCall::TakeOver { volume: volume.to_owned(), takeover, labels }).await?;
+        Ok(Vec::new())
+    }
+
+    pub(super) async fn fetch_images(&self, volumes: &Volumes, node: NodeId) -> JobResult {
+        let state = self.state();
+        let group = group_of(&state, volumes)?;
+        let images: Vec<_> =
+            group.tasks_on(group.source).filter(|it| it.is_live()).map(|it| image_of(it)).collect();
+        for (task, image) in images {
+            self.call(node, VolumeCall::FetchImage { task, container: Box::new(image) }).await?;
+        }
+
+        // The job is repeated, so only the end of a failure is recorded.
+        let success = WorkChange::Succeeded { at: self.now(), request: None };
+        let mut writes = Vec::new();
+        for volume in volumes {
+            let work = Work::Images(volume.clone(), node);
+            if state.protection().status(&work).is_some_and(|status| status.failure.is_some()) {
+                writes.push(work.write(success.clone()));
+            }
+        }
+        Ok(writes)
+    }
+
+    pub(super) async fn supersede(&self, volume: &str, node: NodeId) -> JobResult {
+        let state = self.state();
+        let current = Group::of(&state, volume).and_then(|it| it.stamp_of(volume)).ok_or_else(changed)?;
+        let new_name = state.protection().of(volume).superseded.get(&node).cloned().ok_or_else(changed)?;
+
+        self.call(node, VolumeCall::Supersede { volume: volume.to_owned(), current, new_name }).await?;
+        Ok(Vec::new())
+    }
+
+    pub(super) async fn remove_replica(&self, volume: &str, node: NodeId, keeps_data: bool) -> JobResult {
+        self.call(node, VolumeCall::RemoveReplica { volume: volume.to_owned(), keeps_data }).await?;
+        Ok(vec![ProtectionChange::RemoveReplica(node).of(volume)])
+    }
+
+    pub(super) async fn check_replica(&self, volume: &str, node: NodeId) -> JobResult {
+        let replica = self.state().protection().replica(volume, node).cloned().ok_or_else(changed)?;
+        let outcome = self.call(node, VolumeCall::CheckReplica { volume: volume.to_owned() }).await?;
+
+        let is_found = matches!(outcome, VolumeOutcome::Done);
+        let outdated = if is_found { replica.missing_point } else { replica.point };
+        if outdated.is_none() {
+            return Ok(Vec::new());
+        }
+        Ok(vec![ProtectionChange::Checked { node, is_found }.of(volume)])
+    }
+
+    pub(super) async fn measure(&self, volume: &str, node: NodeId) -> JobResult {
+        let known = self.state().protection().of(volume).bytes;
+        match self.call(node, VolumeCall::Measure { volume: volume.to_owned() }).await? {
+            VolumeOutcome::Size(bytes) if bytes.abs_diff(known) > known / SIZE_PRECISION => {
+                Ok(vec![ProtectionChange::Measured(bytes).of(volume)])
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Accesses the destination of backups through the `restic` program, version 0.14 or later.
+//!
+//! Each snapshot has one file: `VOLUME.tar` or `cluster.backup`. Its tags hold the rest of
+//! [`Snapshot`], and its host name is the lineage. The repository's password is the backup key.
+
+mod output;
+mod process;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use shoal_actors::repository::{DataSubset, OpenRepository, Removal, Repository, RepositoryError};
+use shoal_api::{SftpUrl, backup_key_text};
+use shoal_control::volume_protection::{Snapshot, SnapshotGroup};
+use shoal_model::Timestamp;
+use shoal_state::backup::BackupKey;
+use shoal_state::protection::Destination;
+use shoal_state::storage::{DataReader, DataWriter};
+use tokio::process::Command;
+
+use self::output::{Listed, Lock, file_name, stored_id};
+use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
+
+const TAG: &str = "shoal";
+/// The limit for the first access. restic would retry an unreachable server for 15 minutes.
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(25);
+/// The limit for each step of a verification.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+const LOCKS_MAX: usize = 100;
+/// Maximum number of snapshots on one command line.
+const IDS_PER_COMMAND_MAX: usize = 1000;
+/// The daemon's variables that restic gets.
+const INHERITED: [&str; 10] = [
+    "PATH",
+    "HOME",
+    "TMPDIR",
+    "SSL_CERT_FILE",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+];
+
+/// Returns the function that opens repositories. restic keeps its cache in `cache`.
+pub(crate) fn open_repository(cache: PathBuf) -> OpenRepository {
+    Arc::new(move |destination, key| {
+        Box::new(Restic { destination: destination.clone(), key: key.clone(), cache: cache.clone() })
+    })
+}
+
+struct Restic {
+    destination: Destination,
+    key: BackupKey,
+    cache: PathBuf,
+}
+
+/// Returns whether an error contains `text`. Older versions of restic have only one exit code for
+/// all failures.
+fn mentions(error: &RepositoryError, text: &str) -> bool {
+    error.to_string().contains(text)
+}
+
+/// Formats a time for `restic backup --time`.
+fn time_argument(at: Timestamp) -> String {
+    let seconds: String = shoal_api::time_text(at).chars().take("2000-01-01T00:00:00".len()).collect();
+    seconds.replace('T', " ")
+}
+
+impl Restic {
+    fn command(&self, files: &mut SecretFiles) -> io::Result<Command> {
+        let Destination { url, access_key_id, secret_access_key, region, ca, ssh_key, known_hosts } =
+            &self.destination;
+
+        let mut command = Command::new("restic");
+        command.env_clear();
+        command.envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        command.env("TZ", "UTC").env("RESTIC_CACHE_DIR", &self.cache).env("RESTIC_REPOSITORY", url);
+        command.env("RESTIC_PASSWORD", backup_key_text(&self.key));
+
+        let secret = String::from_utf8_lossy(&secret_access_key.0);
+        let s3 = [
+            ("AWS_ACCESS_KEY_ID", &**access_key_id),
+            ("AWS_SECRET_ACCESS_KEY", &secret),
+            ("AWS_DEFAULT_REGION", region),
+        ];
+        command.envs(s3.into_iter().filter(|(_, value)| !value.is_empty()));
+        if !ca.is_empty() {
+            command.arg("--cacert").arg(files.add(ca.as_bytes())?);
+        }
+
+        if let Some(SftpUrl { user, host, port }) = SftpUrl::parse(url) {
+            let key = files.add(&ssh_key.0)?;
+            let hosts = files.add(known_hosts.as_bytes())?;
+            command.arg("--option").arg(format!(
+                "sftp.command=ssh -F none -i {key} -o IdentitiesOnly=yes -o BatchMode=yes -o StrictHostKeyChecking=yes \
+                 -o UserKnownHostsFile={hosts} -o UpdateHostKeys=no -o ConnectTimeout=15 -o ServerAliveInterval=15 \
+                 -p {port} -l {user} {host} -s sftp"
+            ));
+        }
+        Ok(command)
+    }
+
+    fn start(&self, args: &[&str], stdin: Stdio, mut files: SecretFiles) -> Result<Process, RepositoryError> {
+        let mut command = self.command(&mut files).map_err(RepositoryError::NotStarted)?;
+        command.args(args);
+        Process::start(command, stdin, files)
+    }
+
+    async fn run(&self, action: &str, args: &[&str], limit: Duration) -> Result<Vec<u8>, RepositoryError> {
+        self.start(args, Stdio::null(), SecretFiles::default())?.output(action, limit).await
+    }
+
+    /// Runs a command that locks the repository. A manager that was lost can have left its lock.
+    async fn run_locked(&self, action: &str, args: &[&str], limit: Duration) -> Result<(), RepositoryError> {
+        let Err(error) = self.run(action, args, limit).await else { return Ok(()) };
+        if !mentions(&error, "lock") || self.has_lock_with_reused_pid().await? {
+            return Err(error);
+        }
+
+        self.run("remove stale locks", &["unlock"], ACCESS_TIMEOUT).await?;
+        self.run(action, args, limit).await.map(drop)
+    }
+
+    /// Returns whether `restic unlock` would send SIGHUP to another program. That is how it tests
+    /// the process of a recent lock from this host.
+    async fn has_lock_with_reused_pid(&self) -> Result<bool, RepositoryError> {
+        let action = "read the locks";
+        let ids = self.run(action, &["list", "locks", "--no-lock", "--quiet"], ACCESS_TIMEOUT).await?;
+
+        for (count, id) in String::from_utf8_lossy(&ids).lines().enumerate() {
+            if count == LOCKS_MAX {
+                return Err(RepositoryError::TooManyLocks);
+            }
+
+            let args = ["cat", "--no-lock", "--quiet", "--", "lock", id];
+            let output = self.run(action, &args, ACCESS_TIMEOUT).await?;
+            let lock = serde_json::from_slice::<Lock>(&output);
+            if lock.is_ok_and(|lock| lock.is_from_this_host() && lock.has_reused_pid()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn list(&self) -> Result<Vec<Listed>, RepositoryError> {
+        let action = "list the backups";
+        let output =
+            self.run(action, &["snapshots", "--json", "--no-lock", "--tag", TAG], IDLE_TIMEOUT).await?;
+
+        let listed: Option<Vec<Listed>> =
+            serde_json::from_slice(&output).map_err(|error| RepositoryError::Failed {
+                action: action.into(),
+                cause: format!("invalid output of restic: {error}"),
+            })?;
+        Ok(listed.unwrap_or_default())
+    }
+
+    fn open_action(&self) -> String {
+        format!("open {}", self.destination.url)
+    }
+}
+
+#[async_trait]
+impl Repository for Restic {
+    async fn check_access(&self) -> Result<(), RepositoryError> {
+        // This command writes a lock.
+        self.run_locked(&self.open_action(), &["key", "list"], ACCESS_TIMEOUT).await
+    }
+
+    async fn initialize(&self) -> Result<(), RepositoryError> {
+        let Err(error) = self.check_access().await else { return Ok(()) };
+        if mentions(&error, "wrong password") {
+            return Err(RepositoryError::OtherKey(Box::new(error)));
+        }
+
+        // Recent versions keep retrying if the bucket does not exist.
+        let is_unreachable = mentions(&error, "timed out") && !mentions(&error, "does not exist");
+        if is_unreachable || matches!(error, RepositoryError::NotInstalled | RepositoryError::NotStarted(_)) {
+            return Err(error);
+        }
+
+        let action = format!("create a repository at {}", self.destination.url);
+        match self.run(&action, &["init"], ACCESS_TIMEOUT).await {
+            Err(other) if mentions(&other, "already") => Err(error),
+            created => created.map(drop),
+        }
+    }
+
+    async fn add_key(&self, key: &BackupKey) -> Result<(), RepositoryError> {
+        self.check_access().await?;
+
+        let action = "add the new backup key to the destination";
+        let mut files = SecretFiles::default();
+        let path = files
+            .add(backup_key_text(key).as_bytes())
+            .map_err(|error| RepositoryError::Failed { action: action.into(), cause: error.to_string() })?;
+
+        let process = self.start(&["key", "add", "--new-password-file", &path], Stdio::null(), files)?;
+        process.output(action, IDLE_TIMEOUT).await.map(drop)
+    }
+
+    async fn snapshots(&self) -> Result<Vec<Snapshot>, RepositoryError> {
+        self.run(&self.open_action(), &["cat", "config", "--no-lock"], ACCESS_TIMEOUT).await?;
+
+        let mut snapshots: Vec<_> = self.list().await?.into_iter().filter_map(Listed::parse).collect();
+        snapshots.sort_by(|a, b| b.at.cmp(&a.at).then_with(|| a.volume.cmp(&b.volume)));
+        Ok(snapshots)
+    }
+
+    async fn store(
+        &self,
+        snapshot: &Snapshot,
+        content: &mut dyn DataReader,
+    ) -> Result<String, RepositoryError> {
+        self.check_access().await?;
+
+        let Snapshot { volume, at, bytes, lineage, group, .. } = snapshot;
+        let SnapshotGroup { first_volume, volume_count } = group;
+        let tags = format!("{TAG},at={},bytes={bytes},group={first_volume},volumes={volume_count}", at.0);
+        let file = file_name(volume.as_deref());
+        let time = time_argument(*at);
+        let mut args = vec!["backup", "--json", "--quiet", "--stdin", "--stdin-filename", &file];
+        args.extend(["--host", lineage, "--tag", &tags, "--time", &time]);
+
+        let (input, stdin) = input_pair().map_err(RepositoryError::NotStarted)?;
+        let process = self.start(&args, stdin.into(), SecretFiles::default())?;
+        let output = process.upload("upload the backup", input, content).await?;
+        stored_id(&output).ok_or(RepositoryError::NoSnapshot)
+    }
+
+    async fn load(&self, snapshot: &Snapshot, content: &mut dyn DataWriter) -> Result<(), RepositoryError> {
+        let path = format!("/{}", file_name(snapshot.volume.as_deref()));
+        let args = ["dump", "--no-lock", "--quiet", &snapshot.id, &path];
+        let process = self.start(&args, Stdio::null(), SecretFiles::default())?;
+        process.download("download the backup", content).await
+    }
+
+    async fn forget(&self, ids: BTreeSet<String>, removal: Removal) -> Result<(), RepositoryError> {
+        let ids = Vec::from_iter(ids.iter().map(String::as_str));
+        for ids in ids.chunks(IDS_PER_COMMAND_MAX) {
+            let mut args = vec!["forget", "--"];
+            args.extend(ids);
+            self.run_locked(removal.action(), &args, IDLE_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    async fn verify(&self, DataSubset { number, count }: DataSubset) -> Result<(), RepositoryError> {
+        self.check_access().await?;
+
+        // Nothing is deleted from a damaged repository.
+        let subset = format!("--read-data-subset={number}/{count}");
+        self.run_locked("verify the backups", &["check", "--quiet", &subset], VERIFY_TIMEOUT).await?;
+
+        // Empty snapshots are not listed, so no retention selects them.
+        let empty = self.list().await?.into_iter().filter(Listed::is_empty).map(|it| it.id).collect();
+        self.forget(empty, Removal::Incomplete).await?;
+        self.run_locked("delete unused data", &["prune", "--quiet"], VERIFY_TIMEOUT).await
+    }
+}

@@ -1,0 +1,170 @@
+//! Parses the output and the errors of restic.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::Deserialize;
+use shoal_control::volume_protection::{Snapshot, SnapshotGroup};
+use shoal_model::Timestamp;
+
+const CLUSTER_FILE: &str = "cluster.backup";
+/// The age at which restic removes a lock without testing its process, and a margin.
+const LOCK_LIFETIME: Duration = Duration::from_secs(31 * 60);
+/// restic can exit before it has relayed ssh's last line, which has the cause.
+const HOST_KEY_ERRORS: [&str; 2] = ["REMOTE HOST IDENTIFICATION HAS CHANGED", "Host key verification failed"];
+const SUMMARY_LINES_MAX: usize = 3;
+const SUMMARY_CHARS_MAX: usize = 600;
+
+/// Returns the name of the file in a snapshot of a volume, or else of the cluster.
+pub(super) fn file_name(volume: Option<&str>) -> String {
+    volume.map_or_else(|| CLUSTER_FILE.to_owned(), |volume| format!("{volume}.tar"))
+}
+
+/// Returns the last lines of restic's errors as one line, without its hints and stack traces.
+pub(super) fn summarize(errors: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(errors);
+    let text = text.split("Is there a repository at").next().unwrap_or_default();
+    if HOST_KEY_ERRORS.iter().any(|error| text.contains(error)) {
+        return Some(
+            "the server's host key is not among the known hosts: check --known-hosts-file".to_owned(),
+        );
+    }
+
+    let mut lines: Vec<String> = text.lines().filter(|line| !is_trace(line)).map(message_of).collect();
+    lines.dedup();
+    if let Some((_, holder)) = lines.iter().find_map(|line| line.split_once("already locked")) {
+        return Some(format!(
+            "the repository is locked{holder:.200}: an abandoned lock expires after 30 minutes"
+        ));
+    }
+
+    let last = lines.split_off(lines.len().saturating_sub(SUMMARY_LINES_MAX)).join("; ");
+    (!last.is_empty()).then(|| last.chars().take(SUMMARY_CHARS_MAX).collect())
+}
+
+fn is_trace(line: &str) -> bool {
+    line.starts_with(['\t', '/']) || !line.contains(' ') && !line.starts_with('{')
+}
+
+/// Returns the message in a line of text or JSON.
+fn message_of(line: &str) -> String {
+    let json = serde_json::from_str::<serde_json::Value>(line).unwrap_or_default();
+    let message = json["message"].as_str().or_else(|| json["error"]["message"].as_str());
+    let message = message.unwrap_or(line).trim_start_matches("Fatal: ");
+
+    let retried = message.split_once("retrying after ").and_then(|(_, rest)| rest.split_once(": "));
+    retried.map_or(message, |(_, cause)| cause).trim().to_owned()
+}
+
+/// The output of `restic cat lock`.
+#[derive(Deserialize)]
+pub(super) struct Lock {
+    time: String,
+    hostname: String,
+    pid: u32,
+}
+
+impl Lock {
+    pub(super) fn is_from_this_host(&self) -> bool {
+        self.hostname.as_bytes() == rustix::system::uname().nodename().to_bytes()
+    }
+
+    pub(super) fn has_reused_pid(&self) -> bool {
+        let time = self.time.parse::<jiff::Timestamp>().map_or(0, |it| it.as_second().unsigned_abs());
+        let age = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(Duration::from_secs(time));
+        let program = std::fs::read_to_string(format!("/proc/{}/comm", self.pid));
+        age <= LOCK_LIFETIME && program.is_ok_and(|name| name.trim() != "restic")
+    }
+}
+
+/// An entry of `restic snapshots --json`.
+#[derive(Deserialize)]
+pub(super) struct Listed {
+    pub(super) id: String,
+    #[serde(default)]
+    hostname: String,
+    paths: Vec<String>,
+    #[serde(default)]
+    tags: Vec<String>,
+    summary: Option<Summary>,
+}
+
+/// The statistics of a snapshot, and the last line of `restic backup --json`.
+#[derive(Deserialize)]
+struct Summary {
+    total_bytes_processed: u64,
+    snapshot_id: Option<String>,
+}
+
+impl Listed {
+    /// Some versions of restic store a snapshot without its file when the daemon is killed.
+    pub(super) fn is_empty(&self) -> bool {
+        self.summary.as_ref().is_some_and(|summary| summary.total_bytes_processed == 0)
+    }
+
+    fn tag(&self, name: &str) -> Option<&str> {
+        self.tags.iter().find_map(|tag| tag.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    /// Returns `None` for a snapshot that is empty, or that Shoal has not stored.
+    pub(super) fn parse(self) -> Option<Snapshot> {
+        if self.is_empty() || !self.id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+
+        let volume = match self.paths.first()?.strip_prefix('/')? {
+            CLUSTER_FILE => None,
+            file => Some(file.strip_suffix(".tar")?.to_owned()),
+        };
+        let group = SnapshotGroup {
+            first_volume: self.tag("group").unwrap_or_default().to_owned(),
+            volume_count: self.tag("volumes")?.parse().ok()?,
+        };
+        let at = Timestamp(self.tag("at")?.parse().ok()?);
+        let bytes = self.tag("bytes")?.parse().ok()?;
+        Some(Snapshot { id: self.id, volume, at, bytes, lineage: self.hostname, group })
+    }
+}
+
+/// Returns the start of the new snapshot's ID from the output of `restic backup --json`.
+pub(super) fn stored_id(output: &[u8]) -> Option<String> {
+    let mut lines = output.rsplit(|byte| *byte == b'\n');
+    lines.find_map(|line| serde_json::from_slice::<Summary>(line).ok())?.snapshot_id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_has_the_cause_without_hints_or_traces() {
+        let missing =
+            b"Fatal: unable to open config file: no such file\nIs there a repository at the location?\n/x\n";
+        assert_eq!(summarize(missing).unwrap(), "unable to open config file: no such file");
+        let json = b"{\"message_type\":\"exit_error\",\"message\":\"Fatal: wrong password\"}\nmain.run\n\tmain.go:1\n";
+        assert_eq!(summarize(json).unwrap(), "wrong password");
+    }
+
+    #[test]
+    fn empty_and_foreign_snapshots_are_not_listed() {
+        let parse = |path: &str, bytes: u64| {
+            let listed = serde_json::json!({
+                "id": "ab", "paths": [path], "tags": ["shoal", "at=5", "bytes=7", "group=a", "volumes=2"],
+                "summary": {"total_bytes_processed": bytes},
+            });
+            serde_json::from_value::<Listed>(listed).unwrap().parse().map(|it| (it.volume, it.group))
+        };
+        let group = SnapshotGroup { first_volume: "a".into(), volume_count: 2 };
+        assert_eq!(parse("/b.tar", 9), Some((Some("b".into()), group)));
+        assert_eq!((parse("/b.tar", 0), parse("/home", 9)), (None, None));
+    }
+
+    #[test]
+    fn only_a_recent_lock_with_the_pid_of_another_program_prevents_unlocking() {
+        let is_reused = |at: Timestamp, pid| {
+            Lock { time: shoal_api::time_text(at), hostname: String::new(), pid }.has_reused_pid()
+        };
+        let now = Timestamp(UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
+        let own = std::process::id();
+        assert!(is_reused(now, own) && !is_reused(now, u32::MAX) && !is_reused(Timestamp(1000), own));
+    }
+}
