@@ -8,7 +8,8 @@
 //!
 //! 1. [`hooks`] makes time and randomness deterministic, and [`address`] numbers the hosts.
 //!    [`report`] records the event trace and renders it as HTML.
-//! 2. [`transport`], [`storage`] and [`engine`] simulate the network, disks and containers.
+//! 2. [`transport`], [`storage`] and [`engine`] simulate the network, disks, the destination of
+//!    backups and containers.
 //! 3. [`options`] configures a run, and [`faults`] schedules its failures.
 //! 4. [`world`] runs the hosts and injects the faults.
 //! 5. [`workload`] generates client operations, including those of [`attackers`]. Its key-value

@@ -29,7 +29,7 @@ pub enum Profile {
     Disks,
     /// Rolling restarts, and nodes that rejoin after leaving or being wiped.
     Churn,
-    /// Node and engine failures, with a workload of volumes, failure policies and drains.
+    /// Node and engine failures, with a workload of volumes, backups, failure policies and drains.
     Volumes,
     /// The faults of `Volumes`, with a workload of cluster containers.
     Containers,
@@ -218,6 +218,9 @@ pub struct Options {
     /// Whether clients deploy services with volumes and failure policies.
     #[serde(default)]
     pub volumes: bool,
+    /// Whether the cluster has a backup destination, and services whose volumes are backed up.
+    #[serde(default)]
+    pub backups: bool,
     /// Whether clients create cluster containers.
     #[serde(default)]
     pub containers: bool,
@@ -241,6 +244,8 @@ impl Options {
             (profile.is(Profile::Disks) || profile == Profile::Kv)
                 && ChaCha8Rng::seed_from_u64(seed ^ salt).random_bool(0.5)
         };
+        let volumes = profile == Profile::Volumes
+            || everything && ChaCha8Rng::seed_from_u64(seed ^ 0x701).random_bool(0.5);
         Self {
             seed,
             profile,
@@ -290,8 +295,8 @@ impl Options {
             records: in_half(0x7ec0),
             files: in_half(0xf11e),
             locks: profile.is(Profile::Churn) && ChaCha8Rng::seed_from_u64(seed ^ 0x10c4).random_bool(0.5),
-            volumes: profile == Profile::Volumes
-                || everything && ChaCha8Rng::seed_from_u64(seed ^ 0x701).random_bool(0.5),
+            volumes,
+            backups: volumes && ChaCha8Rng::seed_from_u64(seed ^ 0xbac).random_bool(0.5),
             containers: profile == Profile::Containers,
             outlives: short_lived_certs && rng.random_bool(OUTLIVES),
             weights: Weights {
@@ -303,11 +308,13 @@ impl Options {
     }
 
     /// Applies `time_scale` to the run. The recovery timeout, fault and operation intervals and
-    /// certificate lifetime scale along with the heartbeats.
+    /// certificate lifetime scale along with the heartbeats. The schedule of backups does not, so a
+    /// slower run has none.
     #[must_use]
     pub fn at(self, time_scale: TimeScale) -> Self {
         Self {
             time_scale,
+            backups: self.backups && time_scale == TimeScale::DEFAULT,
             heal: time_scale.of(self.heal),
             fault_every: time_scale.of(self.fault_every),
             change_every: time_scale.of(self.change_every),

@@ -7,7 +7,7 @@ pub mod copies;
 mod daemon;
 pub mod mesh;
 pub mod new_container;
-mod replica_store;
+pub mod replica_store;
 pub mod standalone;
 mod volume_store;
 pub mod volumes;

@@ -18,6 +18,31 @@ use super::containers::Engine;
 use super::volume_store::{PASS_TIME, read_message, unavailable, unsupported};
 use super::volumes::Content;
 
+/// An open replica. Its archive is the number of its last row.
+struct Archive {
+    last_row: u64,
+    point: RecoveryPoint,
+}
+
+impl ReplicaArchive for Archive {
+    fn point(&self) -> RecoveryPoint {
+        self.point
+    }
+
+    fn export<'a>(self: Box<Self>, writer: &'a mut dyn DataWriter) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            sleep(PASS_TIME).await;
+            writer.write(self.last_row.to_le_bytes().into()).await.map_err(unavailable)
+        })
+    }
+}
+
+/// Returns the number of the last row in the archive of a replica, or `None` for other bytes.
+#[must_use]
+pub fn archived_row(archive: &[u8]) -> Option<u64> {
+    archive.try_into().ok().map(u64::from_le_bytes)
+}
+
 impl Engine {
     fn create_with(&self, volume: &str, content: Content) {
         self.volumes.create(volume);
@@ -90,8 +115,19 @@ impl ReplicaStore for Engine {
         Box::pin(async move { Ok(self.volumes.replicated_row(volume).is_some()) })
     }
 
-    fn open<'a>(&'a self, _: &'a [String]) -> ReplicaFuture<'a, Vec<Box<dyn ReplicaArchive>>> {
-        unsupported()
+    fn open<'a>(&'a self, volumes: &'a [String]) -> ReplicaFuture<'a, Vec<Box<dyn ReplicaArchive>>> {
+        Box::pin(async move {
+            self.respond().await.map_err(unavailable)?;
+
+            let store = self.volumes.store.lock();
+            let mut archives: Vec<Box<dyn ReplicaArchive>> = Vec::new();
+            for volume in volumes {
+                let missing = || VolumeError::NotFound(format!("no replica of volume {volume}"));
+                let (last_row, point) = *store.replicas.get(volume).ok_or_else(missing)?;
+                archives.push(Box::new(Archive { last_row, point }));
+            }
+            Ok(archives)
+        })
     }
 
     /// Every simulated pass has the whole content.

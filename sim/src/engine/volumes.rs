@@ -118,7 +118,9 @@ impl Volumes {
             return FoundCopy::Missing;
         };
         let content = store.contents.entry(name.to_owned()).or_default();
-        let (found, id) = (FoundCopy::existing(content.stamp), (host as u128) << 64 | u128::from(number));
+        let found = FoundCopy::existing(content.stamp);
+        // The name of a lineage has only the start of the ID, so the high bits have to differ.
+        let id = (host as u128) << 112 | u128::from(number) << 80;
         if let Some(stamp) = change.and_then(|change| change.apply(found, VolumeId::from_u128(id))) {
             content.stamp = Some(stamp);
             self.changed.notify_one();

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::attackers::imposter::FORGED;
 use crate::checkers::{
     AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, States, Trust,
-    VolumeData, Watch, WorldSnapshot, broken_promises, healed,
+    VolumeData, Watch, WorldSnapshot, broken_promises, healed, unfinished_backups, wrong_deletions,
 };
 use crate::engine::activity::Activity;
 use crate::engine::containers::Engine;
@@ -168,6 +168,7 @@ impl Checkers {
         let snapshot = WorldSnapshot { nodes, states, turning, faults, hosts: engines.len() };
         let pins = workload.client.pins();
         report("volumes", self.volumes.observe(&activity, faults, &pins));
+        report("retention", wrong_deletions(&workload.repository.take_deletions()));
         report("at-most-one", self.at_most_one.observe(&snapshot, &activity));
         let copies: Vec<_> = engines.iter().flat_map(Engine::copies).collect();
         report("containers", self.containers.observe(&snapshot, &copies, &workload.promises.borrow()));
@@ -228,9 +229,12 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     if let Some(node) = any_manager(&world.nodes, 0).filter(|_| options.profile == Profile::Kv) {
         client.enable_consul_api(&node).await?;
     }
-    let formed = Instant::now();
     world.unlock_keys = client.unlock_keys();
     let workload = Workload::new(&world, client.clone(), trace.clone());
+    if options.backups {
+        workload.set_up_backups().await?;
+    }
+    let formed = Instant::now();
     let (nodes, newcomers) = (Rc::clone(&world.nodes), Rc::clone(&world.newcomers));
     let faults = Rc::clone(&world.faults);
     let turning = Rc::clone(&world.turning);
@@ -325,6 +329,10 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
         let kv = workload.kv.borrow();
         figures.extend([("requests", kv.successes), ("locks", kv.sessions.acquisitions() as u64)]);
     }
+    if options.backups {
+        let totals = world.repository.totals();
+        figures.extend([("backups", totals.stored), ("deleted_backups", totals.removed)]);
+    }
     Ok(Report { verdict, figures })
 }
 
@@ -376,6 +384,9 @@ async fn heal(workload: &Workload, world: &mut World, broken: &Cell<bool>) -> Ve
     let Workload { client, engines, promises, .. } = workload;
     let mut give_up = Instant::now() + world.options.heal;
     let mut outlives = world.options.outlives;
+    // A request ends the backoff of a failed backup, and makes the earlier backups expire.
+    let mut needs_backups = world.options.backups;
+    world.repository.repair();
     let mut active = false;
     let mut problem = "not all nodes could be set to active".to_owned();
     while Instant::now() < give_up && !broken.get() {
@@ -391,7 +402,15 @@ async fn heal(workload: &Workload, world: &mut World, broken: &Cell<bool>) -> Ve
                 active = client.activate_all(&node).await;
             }
         } else {
-            match healed(&world.hosts).or_else(|| unexpired_session(&newest(world)?)) {
+            let remaining = healed(&world.hosts).or_else(|| unexpired_session(&newest(world)?));
+            let backups =
+                || unfinished_backups(&newest(world).filter(|_| !needs_backups)?, &world.repository.stored());
+            match remaining.or_else(backups) {
+                None if needs_backups => {
+                    if let Some(node) = any_manager(&world.nodes, client.number()) {
+                        needs_backups = !client.request_backups(&node).await;
+                    }
+                }
                 None if outlives => {
                     outlives = false;
                     let until = Instant::now() + world.options.cert_life;

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::labels::{AT_MOST_ONE, FAILURE_DELAY, VOLUME_DISPOSABLE};
+use shoal_model::labels::{AT_MOST_ONE, FAILURE_DELAY, VOLUME_BACKUP, VOLUME_BACKUP_KEEP, VOLUME_DISPOSABLE};
 use shoal_model::{ContainerSpec, Mount, MountKind};
 
 /// Mount path of a volume that belongs to one slot. The task must always find the same data there.
@@ -18,6 +18,8 @@ pub const SHARED_PATH: &str = "/shared";
 /// Mount path of a host directory.
 pub const BIND_PATH: &str = "/uploads";
 const CACHE_PATH: &str = "/cache";
+/// Mount path of a second volume that belongs to the slot.
+const LOG_PATH: &str = "/log";
 
 /// Marker in a container's environment: the container may overlap with its replacement during an
 /// update.
@@ -32,6 +34,35 @@ pub const LEGACY_VOLUME: &str = "legacy";
 /// choose which of the two copies to use.
 pub const TWIN_VOLUME: &str = "twin";
 pub const DB_VOLUME: &str = "db";
+
+/// The shortest interval between backups that a service can request.
+const BACKUP_INTERVAL: &str = "10s";
+
+/// The backups that an application requests.
+#[derive(Debug, Clone, Copy)]
+pub struct Backups {
+    /// The volumes that are backed up together.
+    pub volumes: &'static [&'static str],
+    /// The number of latest backups to keep.
+    pub last: usize,
+    /// The number of hours whose latest backup is kept. It may be 0.
+    pub hourly: usize,
+}
+
+impl Backups {
+    /// Returns the backups that include `volume`.
+    #[must_use]
+    pub fn of_volume(volume: &str) -> Option<Self> {
+        App::BACKED_UP.into_iter().filter_map(App::backups).find(|backups| backups.volumes.contains(&volume))
+    }
+
+    fn retention_label(self) -> String {
+        match self {
+            Self { last, hourly: 0, .. } => format!("last={last}"),
+            Self { last, hourly, .. } => format!("last={last},hourly={hourly}"),
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum App {
@@ -61,9 +92,17 @@ pub enum App {
     Patient,
     /// A service whose tasks are never replaced while their node is down.
     Anchored,
+    /// One replica with a volume of which only one backup is kept.
+    Notes,
+    /// One replica with two volumes that are backed up together.
+    Shop,
 }
 
 impl App {
+    /// The applications that need a backup destination.
+    pub const BACKED_UP: [Self; 2] = [Self::Notes, Self::Shop];
+
+    /// All other applications.
     pub const ALL: [Self; 13] = [
         Self::Db,
         Self::Sidecar,
@@ -87,7 +126,7 @@ impl App {
 
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|app| app.name() == name)
+        Self::ALL.into_iter().chain(Self::BACKED_UP).find(|app| app.name() == name)
     }
 
     /// Returns the maximum replica count. Applications whose volume must belong to a single slot
@@ -96,6 +135,7 @@ impl App {
     pub const fn replicas_max(self) -> u64 {
         match self {
             Self::Db | Self::Sidecar | Self::Legacy | Self::Twin | Self::Cache | Self::Ledger => 1,
+            Self::Notes | Self::Shop => 1,
             _ => u64::MAX,
         }
     }
@@ -103,6 +143,15 @@ impl App {
     #[must_use]
     pub const fn is_at_most_one(self) -> bool {
         matches!(self, Self::Singleton | Self::Ledger)
+    }
+
+    #[must_use]
+    pub const fn backups(self) -> Option<Backups> {
+        match self {
+            Self::Notes => Some(Backups { volumes: &["notes"], last: 1, hourly: 0 }),
+            Self::Shop => Some(Backups { volumes: &["shop", "shop-log"], last: 2, hourly: 2 }),
+            _ => None,
+        }
     }
 
     /// Adds the application's mounts, labels and environment variables.
@@ -117,8 +166,15 @@ impl App {
             Self::Ledger => Some(volume("ledger", DATA_PATH)),
             Self::Cache => Some(volume("cache", CACHE_PATH)),
             Self::Uploads => Some(mount(MountKind::Bind, "/srv/uploads", BIND_PATH)),
-            Self::Singleton | Self::Patient | Self::Anchored => None,
+            Self::Singleton | Self::Patient | Self::Anchored | Self::Notes | Self::Shop => None,
         });
+        if let Some(backups) = self.backups() {
+            for (name, target) in backups.volumes.iter().zip([DATA_PATH, LOG_PATH]) {
+                container.mounts.push(volume(name, target));
+            }
+            labels.insert(VOLUME_BACKUP.key.to_owned(), BACKUP_INTERVAL.to_owned());
+            labels.insert(VOLUME_BACKUP_KEEP.key.to_owned(), backups.retention_label());
+        }
         let label = match self {
             Self::Cache => Some((VOLUME_DISPOSABLE.key, "cache")),
             Self::Singleton => Some((FAILURE_DELAY.key, "2s")),

@@ -19,6 +19,7 @@ use crate::kv_history::KvHistory;
 use crate::options::Options;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
+use crate::storage::repository::SimRepository;
 use crate::transport::fabric::Fabric;
 use crate::workload::client::{Client, host_of, pick};
 use crate::workload::containers::Promises;
@@ -77,6 +78,7 @@ pub struct Workload {
     pub(super) scopes: Scopes,
     /// Container engines of the hosts, in host order.
     pub(crate) engines: Rc<[Engine]>,
+    pub(crate) repository: SimRepository,
     newcomers: Newcomers,
     pub(crate) client: Client,
     pub(crate) trace: Trace,
@@ -101,6 +103,7 @@ impl Workload {
             nodes: Rc::clone(&world.nodes),
             scopes: Rc::clone(&world.scopes),
             engines: world.hosts.iter().map(|host| host.engine.clone()).collect(),
+            repository: world.repository.clone(),
             newcomers: Rc::clone(&world.newcomers),
             client,
             trace,
@@ -156,6 +159,7 @@ impl Workload {
                 self.change_container(operation.manager_pick, *pick, *what).await
             }
             Action::Kv(action) => self.use_kv(*action, operation.manager_pick).await,
+            Action::Backups(action) => self.use_backups(*action, operation.manager_pick).await,
             Action::WriteAndRead { rounds } => {
                 let mut reader = Reader::new(operation.manager_pick);
                 reader.run(&self.nodes, *rounds).await;

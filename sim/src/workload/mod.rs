@@ -1,6 +1,7 @@
 //! Simulated cluster clients: their operations and the guarantees they check.
 
 pub mod apps;
+pub mod backups;
 pub mod client;
 pub mod clients;
 pub mod containers;

@@ -12,7 +12,9 @@ use shoal_model::{Availability, Role};
 
 use crate::engine::new_container::NewContainer;
 use crate::options::{Options, Profile};
+use crate::storage::repository::DestinationFault;
 use crate::workload::apps::App;
+use crate::workload::backups::BackupAction;
 use crate::workload::containers::{ContainerAction, NETWORK_PICK};
 use crate::workload::kv::KvAction;
 
@@ -35,6 +37,8 @@ const RUNS_EVERY: u32 = 3;
 /// Number of applications deployed at the start of a run, so that applications are already running
 /// when the first fault begins.
 const FIRST_APPS: usize = 4;
+/// Mean interval between operations that concern backups.
+const BACKUPS_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of cluster containers that are created at the same moment.
 const PARALLEL_CREATES_MAX: usize = 6;
 
@@ -212,6 +216,8 @@ pub enum Action {
     ChangeContainer { pick: u64, what: ContainerAction },
     /// Runs a client of the key-value store, with `manager_pick` as its seed.
     Kv(KvAction),
+    /// Changes the data, the schedule or the destination of backups.
+    Backups(BackupAction),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,6 +238,9 @@ pub fn generated(options: &Options) -> Vec<Operation> {
     let mut all = if options.profile.has_own_workload() { Vec::new() } else { general(options) };
     if options.volumes {
         all.extend(with_volumes(options));
+    }
+    if options.backups {
+        all.extend(with_backups(options));
     }
     if options.containers {
         all.extend(with_containers(options));
@@ -278,6 +287,32 @@ fn with_volumes(options: &Options) -> Vec<Operation> {
                 shape: *[Shape::Plain, Shape::Checked, Shape::Global].choose(rng).unwrap_or(&Shape::Plain),
                 rollout: rollout(rng),
             },
+        };
+        all.push(Operation { at, manager_pick: rng.random(), action });
+    });
+    all
+}
+
+fn with_backups(options: &Options) -> Vec<Operation> {
+    let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x6261);
+    let mut all = Vec::new();
+    for app in App::BACKED_UP {
+        all.push(Operation { at: Duration::ZERO, manager_pick: rng.random(), action: deploy(&mut rng, app) });
+    }
+
+    every(BACKUPS_EVERY, options.chaos, &mut rng, |at, rng| {
+        let action = match rng.random_range(0..40) {
+            0..=22 => Action::Backups(BackupAction::Write),
+            23..=33 => Action::Backups(BackupAction::Request),
+            34..=37 => Action::Backups(BackupAction::Disturb {
+                fault: DestinationFault::ALL.choose(rng).copied().unwrap_or(DestinationFault::Flaky),
+                duration_ms: rng.random_range(500..12_000),
+            }),
+            38 => Action::Backups(BackupAction::RotateKey),
+            _ => {
+                let app = App::BACKED_UP.choose(rng).copied().unwrap_or(App::Shop);
+                deploy(rng, app)
+            }
         };
         all.push(Operation { at, manager_pick: rng.random(), action });
     });

@@ -27,6 +27,7 @@ use crate::hooks;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
 use crate::storage::disk::SimDisk;
+use crate::storage::repository::SimRepository;
 use crate::storage::task_records::Records;
 use crate::transport::fabric::Fabric;
 
@@ -81,6 +82,8 @@ pub struct Host {
     pub measures: Option<MetricsConfig>,
     /// The CA from which the node orders certificates while it is the leader.
     pub acme: Option<Arc<dyn Acme>>,
+    /// The destination of backups, or `None` if the host cannot reach one.
+    pub repository: Option<SimRepository>,
     fabric: Fabric,
     trace: Trace,
     seed: u64,
@@ -159,6 +162,7 @@ impl Host {
             records,
             measures: None,
             acme: None,
+            repository: None,
             fabric,
             trace,
             seed,
@@ -241,7 +245,7 @@ impl Host {
             probe: None,
             inspect_host: None,
             acme: self.acme.clone(),
-            open_repository: None,
+            open_repository: self.repository.as_ref().map(|repository| repository.opener(self.number)),
             logs: None,
             measures: self.measures.clone(),
             time_scale: self.fabric.time_scale(),

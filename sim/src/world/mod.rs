@@ -24,6 +24,7 @@ use crate::faults::{DEMOTE_AFTER, FLAP_INTERVAL, Fault, STARVE, ScheduledFault, 
 use crate::options::Options;
 use crate::report::event::EventKind;
 use crate::report::trace::Trace;
+use crate::storage::repository::SimRepository;
 use crate::transport::fabric::Fabric;
 use crate::transport::network_faults::NetworkConditions;
 use crate::world::host::{Host, UnlockKeys};
@@ -70,6 +71,8 @@ pub struct World {
     pub faults: Rc<RefCell<Vec<Fault>>>,
     /// Keys that managers may be locked with.
     pub unlock_keys: UnlockKeys,
+    /// The destination of backups.
+    pub repository: SimRepository,
     trace: Trace,
     /// Hosts whose disk was corrupted and whose node has not restarted since.
     corrupted: BTreeSet<usize>,
@@ -89,6 +92,7 @@ impl World {
     pub fn new(options: Options, trace: Trace) -> Self {
         let fabric = Fabric::new(options.depth, options.seed ^ 0x6e65, options.time_scale, trace.clone());
         fabric.set_conditions(conditions(&options));
+        let repository = SimRepository::new(options.seed ^ 0x7265, trace.clone());
         let mut world = Self {
             options,
             fabric,
@@ -100,6 +104,7 @@ impl World {
             turning: Rc::default(),
             faults: Rc::default(),
             unlock_keys: UnlockKeys::default(),
+            repository,
             trace,
             corrupted: BTreeSet::new(),
             repeating: BTreeMap::new(),
@@ -126,6 +131,7 @@ impl World {
             host.records.set_disk(host.disk.clone(), seed);
         }
         host.engine.set_failure_rates(self.options.failure_rates);
+        host.repository = Some(self.repository.clone());
         host
     }
 

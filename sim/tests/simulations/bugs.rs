@@ -85,6 +85,18 @@ fn volume_checker_detects_injected_bugs() {
 
 #[test]
 #[ignore = "long simulation"]
+fn retention_checker_detects_injected_bugs() {
+    for (bug, violation) in [
+        ("backup-lineage-ignored", "it belongs to another service"),
+        ("incomplete-backup-counted", "it is one of the last backups"),
+        ("backup-time-trusted", "it has the newest data"),
+    ] {
+        assert_detected("backups-retention", bug, violation);
+    }
+}
+
+#[test]
+#[ignore = "long simulation"]
 fn failure_delay_checker_detects_injected_bug() {
     assert_detected(
         "orchestrator-node-failures",

@@ -4,6 +4,7 @@
 //! simulations -- --ignored`. CI skips the slowest, which `tests/pre-release` runs.
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod bugs;
 mod clusters;
 mod discovery;

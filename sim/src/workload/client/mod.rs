@@ -1,5 +1,6 @@
 //! Simulated API clients that change services, nodes and networks and record every response.
 
+mod backups;
 mod cluster;
 mod expectation;
 mod networks;
@@ -20,6 +21,7 @@ use shoal_actors::node::Node;
 use shoal_model::{JoinTokens, ServiceId, ServiceSpec};
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 
+pub use self::backups::backed_up_volumes;
 use self::expectation::{Expectation, Outcome};
 pub use self::spec::is_absent;
 use self::spec::summary_text;
@@ -188,6 +190,7 @@ impl Client {
             | Action::Intruder { .. }
             | Action::WriteAndRead { .. }
             | Action::Kv(_)
+            | Action::Backups(_)
             | Action::CreateContainer(_)
             | Action::ChangeContainer { .. }
             | Action::RunContainer { .. }

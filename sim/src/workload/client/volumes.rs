@@ -17,7 +17,7 @@ use super::{Client, pick};
 use crate::address::host_number;
 use crate::engine::containers::Engine;
 use crate::hooks::clock;
-use crate::workload::apps::App;
+use crate::workload::apps::{App, Backups};
 use crate::workload::operations::{Rollout, Shape};
 
 /// Time for all nodes of a new cluster to report their volumes.
@@ -39,9 +39,12 @@ fn advice(state: &State, task: &Task) -> Option<String> {
     }
 }
 
-/// Returns the volume name from the `shoal volume pin` hint in a message.
+/// Returns the volume name from the `shoal volume pin` or `shoal volume restore` hint in a message.
+/// Simulated engines cannot import a backup, so the operator pins the volume in both cases.
 fn suggested_volume(message: &str) -> Option<&str> {
-    message.split_once("`shoal volume pin ")?.1.split(' ').next()
+    let hints = ["`shoal volume pin ", "`shoal volume restore "];
+    let (_, arguments) = hints.into_iter().find_map(|hint| message.split_once(hint))?;
+    arguments.split(' ').next()
 }
 
 impl Client {
@@ -136,9 +139,23 @@ impl Client {
         service: Option<&str>,
     ) {
         let request = PinRequest { volume, node: target, service, allow_empty: true, force: true };
-        let Ok(step) = storage::pin(state, request, clock()()) else { return };
-        // Record the pin first, because the change may be committed even if no response arrives.
-        self.pins.borrow_mut().extend(host_number(target.hostname()).map(|host| (volume.to_owned(), host)));
+        let Ok(mut step) = storage::pin(state, request, clock()()) else { return };
+
+        // A task cannot start while its volumes are on different nodes.
+        let mut volumes = vec![volume];
+        let together = Backups::of_volume(volume).map(|backups| backups.volumes).unwrap_or_default();
+        for &other in together.iter().filter(|other| **other != volume) {
+            if let Ok(more) = storage::pin(state, PinRequest { volume: other, ..request }, clock()()) {
+                step.expects.extend(more.expects);
+                step.writes.extend(more.writes);
+                volumes.push(other);
+            }
+        }
+
+        // Record the pins first, because the change may be committed even if no response arrives.
+        if let Some(host) = host_number(target.hostname()) {
+            self.pins.borrow_mut().extend(volumes.into_iter().map(|volume| (volume.to_owned(), host)));
+        }
         let text = format!("pin volume {volume} to {}", target.hostname());
         self.propose(node, &text, step.expects, step.writes).await;
     }
