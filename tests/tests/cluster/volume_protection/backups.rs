@@ -102,12 +102,15 @@ pub(super) fn sftp(lab: &mut Lab, peer: Peer) -> Result<()> {
     shoal(&cluster, &format!("{set} --known-hosts-file {home}/known"))?;
 
     cluster.place_on(3, &["ledger"], || {
-        create_ledger(&cluster, "volume.backup=1h volume.backup.keep=last=2 volume.pause=10s", &[])
+        create_ledger(&cluster, "volume.backup=1h volume.backup.keep=last=1 volume.pause=10s", &[])
     })?;
     let key = file(cluster.lab, "backup.key", &shoal(&cluster, "backup key --rotate")?)?;
-    (0..3).try_for_each(|_| eventually("a backup", || shoal(&cluster, "volume backup one")).map(drop))?;
+    // The simulator checks which backups expire. Here, restic only has to remove some.
+    for _ in 0..2 {
+        eventually("a backup", || shoal(&cluster, "volume backup one"))?;
+    }
     let backups: Value = serde_json::from_str(&shoal(&cluster, "volume backups --format json")?)?;
-    ensure!(backups.as_array().map(Vec::len) == Some(4), "expected two backups of each volume: {backups}");
+    ensure!(backups.as_array().map(Vec::len) == Some(2), "expected one backup of each volume: {backups}");
     bash(dir.path(), &format!("restic --no-cache -r repository -p {key} snapshots"))?;
 
     let host = cluster.lab.host(3);

@@ -264,7 +264,8 @@ pub(super) fn storage(lab: &mut Lab, peer: Peer) -> Result<()> {
     let await_alert = |text| {
         eventually("the alert", || ensure_contains(&volume(&cluster, "data")?["Alerts"].to_string(), text))
     };
-    bash(&data, "head -c 64M /dev/urandom >large")?;
+    // The file must appear at once, or a round could copy a part of it that fits.
+    bash(&data, "head -c 64M /dev/urandom >../large; mv ../large .")?;
     await_alert("the disk is full")?;
     bash(&data, "rm file large")?;
     await_alert("lost all its files")?;
