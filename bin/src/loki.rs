@@ -5,7 +5,9 @@
 //! [Loki's push API]: https://grafana.com/docs/loki/latest/reference/loki-http-api/#ingest-logs
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,14 +21,17 @@ use crate::http_client::{exchange, post, rejection};
 
 /// File next to the segments that has the offset up to which each has been forwarded.
 const OFFSETS: &str = "forwarded.json";
+/// The next version of that file. The next write replaces one that a crash has left.
+const OFFSETS_DRAFT: &str = "forwarded.new";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// Runs until it is cancelled. Blocks its thread on the disk.
 pub(crate) async fn forward(store: Arc<LogStore>, dir: PathBuf, url: Secret, node: String) {
-    let (url, path, mut backoff) = (String::from_utf8_lossy(&url.0).into_owned(), dir.join(OFFSETS), RETRY);
-    let stored = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let url = String::from_utf8_lossy(&url.0).into_owned();
+    let mut backoff = RETRY;
+    let stored = std::fs::read(dir.join(OFFSETS)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let mut offsets: BTreeMap<u64, u64> = stored.unwrap_or_default();
     loop {
         let Some(chunk) = store.read_after(&mut offsets) else {
@@ -48,9 +53,18 @@ pub(crate) async fn forward(store: Arc<LogStore>, dir: PathBuf, url: Secret, nod
         backoff.reset();
         offsets.insert(chunk.segment, chunk.end);
         // Without the file, lines are sent again after a restart, and Loki ignores the duplicates.
-        let new = path.with_extension("new");
-        let _ = std::fs::write(&new, json!(offsets).to_string()).and_then(|()| std::fs::rename(new, &path));
+        let _ = save_offsets(&dir, &offsets);
     }
+}
+
+fn save_offsets(dir: &Path, offsets: &BTreeMap<u64, u64>) -> io::Result<()> {
+    let mut draft = tempfile::Builder::new()
+        .prefix(OFFSETS_DRAFT)
+        .rand_bytes(0)
+        .make_in(dir, |path| File::create(path))?;
+    draft.write_all(&serde_json::to_vec(offsets)?)?;
+    draft.persist(dir.join(OFFSETS))?;
+    Ok(())
 }
 
 /// The error indicates whether the server has rejected the lines themselves, for example as too old.
@@ -75,4 +89,19 @@ fn body(chunk: &LogChunk, node: &str) -> Value {
         json!({"stream": labels, "values": values})
     });
     json!({"streams": streams.collect::<Vec<_>>()})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saving_offsets_replaces_the_draft_of_a_crashed_daemon() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(OFFSETS_DRAFT), "an interrupted write").unwrap();
+
+        save_offsets(dir.path(), &[(7, 9)].into()).unwrap();
+        assert_eq!(std::fs::read_to_string(dir.path().join(OFFSETS)).unwrap(), r#"{"7":9}"#);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 }

@@ -9,7 +9,7 @@
 //!
 //! A module imports only from its own layer, without cycles, and from the layers before it:
 //!
-//! 1. `error`, `output`, `clock`, `host` and `local_dir` are basic types and helpers.
+//! 1. `error`, `output`, `clock`, `draft`, `host` and `local_dir` are basic types and helpers.
 //! 2. `connection` and `registry` read the settings and reach the nodes.
 //! 3. `client`, `objects`, `transport` and `completion` send requests.
 //! 4. `args` defines the command line.
@@ -40,6 +40,7 @@ mod commands;
 mod completion;
 mod connection;
 mod demo;
+mod draft;
 mod error;
 mod frames;
 mod host;

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
-use std::io;
 use std::io::ErrorKind::{HostUnreachable, NotFound, PermissionDenied};
+use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,6 +27,9 @@ use crate::host::rtnetlink::{MAIN_TABLE, Route, Rtnetlink, Target};
 use crate::host::tools::run;
 
 pub(super) const DIR: &str = "endpoints";
+/// The file that is being written. Readers skip it, and the next write replaces one that a crash has
+/// left.
+const DRAFT: &str = ".new";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Before version 28, the engine creates a container's namespace after it has joined the networks. It
 /// then configures the interfaces, which takes at least 50 ms, and only then starts the process.
@@ -86,6 +89,15 @@ impl Endpoint {
     }
 }
 
+/// Replaces an endpoint's file atomically. It is not flushed, because no endpoint survives a reboot.
+fn write_file(dir: &Path, id: &EndpointId, content: &[u8]) -> io::Result<()> {
+    let mut draft =
+        tempfile::Builder::new().prefix(DRAFT).rand_bytes(0).make_in(dir, |path| fs::File::create(path))?;
+    draft.write_all(content)?;
+    draft.persist(dir.join(&id.0))?;
+    Ok(())
+}
+
 pub(super) struct Endpoints {
     dir: PathBuf,
     overlay: Namespace,
@@ -140,9 +152,7 @@ impl Endpoints {
     }
 
     fn store(&mut self, id: EndpointId, endpoint: Endpoint) -> io::Result<()> {
-        let (path, temporary) = (self.dir.join(&id.0), self.dir.join(".new"));
-        fs::write(&temporary, serde_json::to_vec(&endpoint)?)?;
-        fs::rename(temporary, path)?;
+        write_file(&self.dir, &id, &serde_json::to_vec(&endpoint)?)?;
         self.all.insert(id, endpoint);
         Ok(())
     }
@@ -381,6 +391,17 @@ fn ensure_bridge(kernel: &Rtnetlink, bridge: &str, gateways: &[IpAddr]) -> io::R
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn write_replaces_the_draft_of_a_crashed_proxy() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(DRAFT), "an interrupted write").unwrap();
+
+        let id = EndpointId::try_from("0123456789abcdef".to_owned()).unwrap();
+        write_file(dir.path(), &id, b"{}").unwrap();
+        assert_eq!(fs::read(dir.path().join(&id.0)).unwrap(), b"{}");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn endpoint_id_cannot_name_another_file_or_device() {

@@ -2,7 +2,8 @@
 //! disk is nearly full. [`shoal_agent::image::cleanup`] has the rules.
 
 use std::collections::BTreeSet;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::SystemTime;
@@ -41,6 +42,22 @@ pub(crate) struct Cleanup {
 
 fn now() -> Timestamp {
     Timestamp::default().plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+/// Replaces `file` atomically. The draft always has the same name, so that the next write replaces
+/// one that a crash has left.
+fn replace_file(file: &Path, content: &[u8]) -> io::Result<()> {
+    let name = file.file_name().unwrap_or_default();
+    let dir = file.parent().unwrap_or(file);
+    let mut draft = tempfile::Builder::new()
+        .prefix(name)
+        .suffix(".new")
+        .rand_bytes(0)
+        .make_in(dir, |path| File::create(path))?;
+
+    draft.write_all(content)?;
+    draft.persist(file)?;
+    Ok(())
 }
 
 impl Cleanup {
@@ -104,12 +121,9 @@ impl Cleanup {
 
     async fn save(&self) {
         let _saving = self.saving.lock().await;
-        let (file, content) = (self.file.clone(), serde_json::to_vec(&*self.fetched.lock()));
-        let write = move || {
-            let draft = file.with_added_extension("new");
-            std::fs::write(&draft, content?)?;
-            std::fs::rename(draft, file)
-        };
+        let file = self.file.clone();
+        let content = serde_json::to_vec(&*self.fetched.lock());
+        let write = move || replace_file(&file, &content?);
         if let Err(error) = tokio::task::spawn_blocking(write).await.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, file = %self.file.display(), "failed to write the list of fetched images");
         }
@@ -216,4 +230,20 @@ async fn list_images(docker: &Docker) -> Result<StoredImages, Failure> {
         (image.id, stored)
     });
     Ok(entries.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_replaces_the_draft_of_a_crashed_daemon() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("images.json");
+        std::fs::write(dir.path().join("images.json.new"), "an interrupted write").unwrap();
+
+        replace_file(&file, b"{}").unwrap();
+        assert_eq!(std::fs::read(&file).unwrap(), b"{}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 }

@@ -1,8 +1,7 @@
 //! The `shoal backup` commands.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use super::backup_destination;
 use crate::args::{BackupCommand, BackupFile, ListArgs};
 use crate::client::Client;
 use crate::connection::RequestBody;
+use crate::draft::{Draft, PRIVATE};
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 
@@ -206,19 +206,18 @@ async fn write_new(path: &Path, mut content: impl RequestBody + Unpin) -> io::Re
         Err(_) => Ok(()),
     };
     check_absent()?;
-    let partial = path.with_added_extension(format!("partial-{}", std::process::id()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial)?;
-    let written = async {
-        while let Some(frame) = timeout(DOWNLOAD_IDLE_TIMEOUT, content.frame()).await? {
-            if let Some(data) = frame.map_err(|error| io::Error::other(error.to_string()))?.data_ref() {
-                file.write_all(data)?;
-            }
+
+    let mut draft = Draft::create(path, PRIVATE)?;
+    while let Some(frame) = timeout(DOWNLOAD_IDLE_TIMEOUT, content.frame()).await? {
+        if let Some(data) = frame.map_err(|error| io::Error::other(error.to_string()))?.data_ref() {
+            draft.file().write_all(data)?;
         }
-        file.sync_all()?;
-        check_absent()?;
-        std::fs::rename(&partial, path)
-    };
-    written.await.inspect_err(|_| drop(std::fs::remove_file(&partial)))
+    }
+
+    // The flush can take long, so it precedes the second check.
+    draft.file().sync_all()?;
+    check_absent()?;
+    draft.persist()
 }
 
 async fn verify(client: &Client, backup: &BackupFile) -> Outcome<BackupContents> {
@@ -362,9 +361,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let frames = futures_util::stream::pending::<io::Result<hyper::body::Frame<Bytes>>>();
-        // Dropping the future skips the cleanup, as a signal does.
-        let download = write_new(&path, http_body_util::StreamBody::new(frames));
-        assert!(timeout(Duration::ZERO, download).await.is_err());
+        let mut download = Box::pin(write_new(&path, http_body_util::StreamBody::new(frames)));
+        assert!(timeout(Duration::ZERO, &mut download).await.is_err());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         assert!(!path.exists());
     }
 

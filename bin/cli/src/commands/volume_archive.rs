@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use http_body_util::BodyExt as _;
@@ -10,6 +9,7 @@ use hyper::body::Incoming;
 use shoal_api_types::v1::operations::{ExportVolume, ImportVolume};
 
 use crate::client::Client;
+use crate::draft::{Draft, PRIVATE};
 use crate::error::{CliError, Outcome};
 use crate::output;
 
@@ -34,13 +34,9 @@ pub(super) async fn export(
         return download(archive, &mut File::create(file).map_err(write_failed)?).await;
     }
     // A failure must neither leave a partial archive nor destroy an earlier one.
-    let partial = file.with_added_extension(format!("partial-{}", std::process::id()));
-    let mut out =
-        File::options().write(true).create_new(true).mode(0o600).open(&partial).map_err(write_failed)?;
-    let result = download(archive, &mut out).await;
-    let result = result
-        .and_then(|()| out.sync_all().and_then(|()| std::fs::rename(&partial, file)).map_err(write_failed));
-    result.inspect_err(|_| drop(std::fs::remove_file(&partial)))
+    let mut draft = Draft::create(file, PRIVATE).map_err(write_failed)?;
+    download(archive, draft.file()).await?;
+    draft.persist().map_err(write_failed)
 }
 
 async fn download(mut archive: Incoming, out: &mut impl Write) -> Outcome {

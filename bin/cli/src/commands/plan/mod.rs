@@ -3,9 +3,8 @@
 
 mod render;
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -21,6 +20,7 @@ use crate::args::{
 use crate::client::Client;
 use crate::client::planning::Planning;
 use crate::commands::{container, drain, node, service, stack};
+use crate::draft::{Draft, PRIVATE};
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::progress::{Goal, is_scheduled, watch_all};
@@ -150,20 +150,9 @@ async fn perform(client: &Client, subcommand: PlanCommand) -> Outcome {
 
 /// Writes a plan file atomically, readable only by its owner.
 fn keep(file: &Path, plan: &Plan) -> std::io::Result<()> {
-    let mut name = file.file_name().unwrap_or_default().to_owned();
-    name.push(format!(".{}", std::process::id()));
-    let temporary = file.with_file_name(name);
-    let mut options = OpenOptions::new();
-    let written = options.write(true).create_new(true).mode(0o600).open(&temporary).and_then(|mut new| {
-        new.write_all(format!("{}\n", output::json(&json!(plan))).as_bytes())?;
-        new.sync_all()?;
-        std::fs::rename(&temporary, file)
-    });
-    if written.is_err() {
-        // The temporary file may not exist.
-        let _ = std::fs::remove_file(&temporary);
-    }
-    written
+    let mut draft = Draft::create(file, PRIVATE)?;
+    draft.file().write_all(format!("{}\n", output::json(&json!(plan))).as_bytes())?;
+    draft.persist()
 }
 
 fn read(file: &Path) -> Outcome<Plan> {

@@ -7,12 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::UpArgs;
 use crate::client::Client;
+use crate::draft::{self, Draft};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::local_dir::{self, NODES};
 use shoal_config::{DataDir, DataDirError};
 
 const RECORD: &str = "cluster.json";
+/// The draft that Shoal 0.3 can have left.
+const OLD_DRAFT: &str = "cluster.json.new";
+const RECORD_MODE: u32 = 0o666;
 const RECORD_VERSION: u32 = 1;
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 /// Maximum length of a Unix socket path.
@@ -151,21 +155,22 @@ impl Layout {
 
     /// Writes the record atomically.
     pub(crate) fn save(&self, record: &ClusterRecord) -> Outcome {
-        let (path, draft) = (self.dir.join(RECORD), self.dir.join("cluster.json.new"));
+        let path = self.dir.join(RECORD);
         let text = serde_json::to_vec_pretty(record).map_err(CliError::failed)?;
         let write = || {
-            let mut file = std::fs::File::create(&draft)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            std::fs::rename(&draft, &path)
+            let mut draft = Draft::create(&path, RECORD_MODE)?;
+            draft.file().write_all(&text)?;
+            draft.persist()
         };
         write().map_err(|e| CliError::Failed(format!("failed to write {}: {e}", path.display())))
     }
 
     /// Removes the cluster's files, and the directory if it is then empty.
     pub(crate) fn remove(self) -> Outcome {
+        draft::remove_abandoned(&self.dir.join(RECORD));
+
         let mut to_remove: Vec<PathBuf> = (0..usize::from(NODES)).map(|index| self.node_dir(index)).collect();
-        to_remove.extend(["cluster.json.new", RECORD, "node.lock"].map(|name| self.dir.join(name)));
+        to_remove.extend([OLD_DRAFT, RECORD, "node.lock"].map(|name| self.dir.join(name)));
         for path in to_remove {
             let done =
                 if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
@@ -208,6 +213,7 @@ mod tests {
         layout.save(&record()).expect("the record should be saved");
         std::fs::create_dir_all(layout.data(0)).expect("the directory should be created");
         assert_eq!(layout.load().expect("the record should load"), Some(record()));
+        std::fs::write(root.join("cluster.json.shoal-partial-killed"), "").expect("a draft should be left");
         layout.remove().expect("the cluster files should be removed");
         assert!(!root.exists());
     }
