@@ -58,17 +58,37 @@ fn wave(seconds: f64, minutes: f64) -> f64 {
     (seconds / (minutes * 60.0) * std::f64::consts::TAU).sin()
 }
 
-/// Returns sine loads as (period in minutes, mean, relative amplitude).
-fn waves() -> impl Iterator<Item = (f64, f64, f64)> {
+/// Periods of the load in minutes: fast ones, those around the limit on reversals, and a slow one.
+const PERIODS: [u32; 6] = [2, 9, 11, 19, 21, 120];
+
+/// Returns sine loads with these periods as (period in minutes, mean, relative amplitude).
+fn waves(periods: &[u32]) -> impl Iterator<Item = (f64, f64, f64)> {
     let shapes = [(30.0, 0.8), (100.0, 0.2), (100.0, 0.5), (250.0, 0.8), (1000.0, 0.95)];
-    let periods = (2..=45).chain([60, 120, 240]).map(f64::from);
-    periods.flat_map(move |minutes| shapes.map(|(level, height)| (minutes, level, height)))
+    periods.iter().flat_map(move |&minutes| shapes.map(|(level, height)| (f64::from(minutes), level, height)))
 }
 
 #[test]
 fn scaling_on_periodic_load_changes_direction_at_most_every_ten_minutes() {
+    check_reversals_on_load(&PERIODS);
+}
+
+#[test]
+fn scaling_on_latency_changes_direction_at_most_every_ten_minutes() {
+    check_reversals_on_latency(&PERIODS);
+}
+
+#[test]
+#[ignore = "long sweep"]
+fn sweep_of_all_periods_changes_direction_at_most_every_ten_minutes() {
+    let periods: Vec<_> = (2..=45).chain([60, 120, 240]).collect();
+
+    check_reversals_on_load(&periods);
+    check_reversals_on_latency(&periods);
+}
+
+fn check_reversals_on_load(periods: &[u32]) {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
-    for (minutes, level, height) in waves() {
+    for (minutes, level, height) in waves(periods) {
         for noise in [0.0, 0.05] {
             let mut web = Simulated::new(3, &BY_CONNECTIONS);
             let turns = turns(|seconds| {
@@ -90,9 +110,8 @@ fn scaling_on_periodic_load_changes_direction_at_most_every_ten_minutes() {
     }
 }
 
-#[test]
-fn scaling_on_latency_changes_direction_at_most_every_ten_minutes() {
-    for (minutes, level, height) in waves() {
+fn check_reversals_on_latency(periods: &[u32]) {
+    for (minutes, level, height) in waves(periods) {
         let mut web = Simulated::new(1, &[("shoal.scale", "1..100"), ("shoal.scale.latency", "50ms")]);
         let turns = turns(|seconds| {
             let share = web.share(level * (1.0 + height * wave(seconds, minutes)));
