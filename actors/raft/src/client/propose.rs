@@ -8,7 +8,7 @@ use shoal_faults::{Bug, is_injected};
 use shoal_model::NodeId;
 use shoal_model::version::ShoalVersion;
 use shoal_state::kv::Results;
-use shoal_state::store::{ApplyError, Command};
+use shoal_state::store::{ApplyError, Command, Readers, Requirement};
 use shoal_wire::v1::{Outcome, ProposeRequest, ProposeResponse};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, timeout_at};
@@ -107,7 +107,11 @@ impl Consensus {
         let checked = state.check_versions(command.requirements(&state), |node| self.node_version(node));
         checked.map_err(ApplyError::from)?;
 
+        // The gate checks only members, and a cluster that is being created has none.
         let format = command.format(&state);
+        let own = Requirement { subject: "this change", since: format, readers: Readers::Managers };
+        own.check(&self.me.to_string(), ShoalVersion::CURRENT).map_err(ApplyError::from)?;
+
         let bytes = codec::encode_record(command, format);
         let bytes = bytes.map_err(|error| ProposeError::Unavailable(error.to_string()))?;
         if bytes.len() > COMMAND_BYTES_MAX {

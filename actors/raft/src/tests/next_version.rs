@@ -102,6 +102,18 @@ async fn old_leader_commits_only_commands_without_the_new_field() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manager_that_is_no_member_yet_writes_no_format_that_it_cannot_read() {
+    let cluster = Cluster::of(1).await;
+    cluster.leader().await;
+
+    let rejected = cluster.nodes[&1].propose(service(1, true)).await.unwrap_err().to_string();
+    let expected = format!("this change needs all managers to run {}", ShoalVersion::NEXT);
+    assert!(rejected.starts_with(&expected), "{rejected}");
+    assert_eq!(cluster.nodes[&1].state().needs(), ShoalVersion::EARLIEST);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_follower_stores_old_records_of_an_upgraded_leader_but_not_new_ones() {
     let mut cluster = Cluster::new();
     cluster.start(1).await;
