@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_model::labels::MIN_VERSION;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
     Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec, NodeState,
     NodeStatus, ObjectId, Role,
@@ -55,8 +57,12 @@ impl Node {
             worker: JoinToken::generate(&root_ca.cert_der).map_err(internal)?.to_string(),
             manager: JoinToken::generate(&root_ca.cert_der).map_err(internal)?.to_string(),
         };
-        let cluster =
-            Cluster { meta: Default::default(), id: cluster_id, spec: options.spec, root_ca, tokens };
+
+        // A new cluster has no earlier version to return to, so it uses all formats of this one.
+        let mut spec = options.spec;
+        spec.labels.entry(MIN_VERSION.key.to_owned()).or_insert_with(|| ShoalVersion::CURRENT.numbers());
+
+        let cluster = Cluster { meta: Default::default(), id: cluster_id, spec, root_ca, tokens };
         let node = NodeObject {
             id: node_id,
             spec: NodeSpec { role: Role::Manager, availability: options.availability, ..NodeSpec::default() },

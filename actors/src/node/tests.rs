@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
+use shoal_model::labels::MIN_VERSION;
 use shoal_model::time_scale::TimeScale;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Availability, ClusterSpec, ObjectId, Role, UnlockKey};
 use shoal_net::EndpointConfig;
 use shoal_net::runtime::task_scope::Scope;
@@ -96,6 +98,23 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     while !holds() {
         assert!(started.elapsed() < Duration::from_secs(30), "timed out after 30 s waiting for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[test]
+fn new_cluster_requires_the_version_of_its_creator_unless_another_is_given() {
+    for (given, expected) in [(None, ShoalVersion::CURRENT), (Some("0.3"), ShoalVersion::BASE)] {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = Machine::new(dir.path());
+        let mut options = init();
+        options.spec.labels.extend(given.map(|text| (MIN_VERSION.key.to_owned(), text.to_owned())));
+
+        actix_rt::System::new().block_on(async {
+            let node = machine.start().await;
+            node.init(options).await.unwrap();
+            assert_eq!(node.state().unwrap().needs(), expected);
+            node.stop().await;
+        });
     }
 }
 
