@@ -14,6 +14,7 @@ use shoal_agent::task::{
 };
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Task, TaskId, TaskState, TaskStatus, Timestamp};
+use shoal_state::store::needs_of;
 
 use super::guards::Guards;
 use super::handle::Shared;
@@ -180,7 +181,7 @@ impl TaskRunnerActor {
             entry.local.container = Container::Unknown;
             entry.local.status = theirs;
             self.track(Some(ours), self.tasks.get(&id).map(|e| e.local.status.state));
-        } else if complete && theirs.state < ours && !is_injected(Bug::ReportAckedEarly) {
+        } else if complete && is_behind(&theirs, &entry.local.status) && !is_injected(Bug::ReportAckedEarly) {
             let status = entry.local.status.clone();
             self.shared.outbox.put(id, status);
         }
@@ -485,4 +486,10 @@ impl Handler<Shutdown> for TaskRunnerActor {
             ctx.stop();
         }))
     }
+}
+
+/// Returns whether the managers' status of a task lacks a state or a field that this node has
+/// reported. They discard the fields that are newer than the cluster's minimum version.
+fn is_behind(theirs: &TaskStatus, ours: &TaskStatus) -> bool {
+    theirs.state < ours.state || needs_of(theirs).complete < needs_of(ours).complete
 }

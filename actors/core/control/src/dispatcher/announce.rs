@@ -49,10 +49,29 @@ impl Dispatcher {
         for (node, dirty) in &changes.tasks {
             self.assign(state, *node, dirty);
         }
+        self.request_discarded_fields(state);
         if changes.networks {
             for node in self.sessions.keys().copied().collect::<Vec<_>>() {
                 self.request_network_cleanup(state, node);
             }
+        }
+    }
+
+    /// Sends the complete assignments again after the minimum version has risen. A node then repeats
+    /// the statuses whose newer fields the log could not hold.
+    fn request_discarded_fields(&mut self, state: &State) {
+        let before = std::mem::replace(&mut self.minimum_version, state.needs());
+        if before == self.minimum_version {
+            return;
+        }
+
+        let mut nodes = Vec::new();
+        for (node, session) in self.sessions.iter_mut().filter(|(_, session)| session.version > before) {
+            session.sent.reset();
+            nodes.push(*node);
+        }
+        for node in nodes {
+            self.assign(state, node, &DirtySet::All);
         }
     }
 

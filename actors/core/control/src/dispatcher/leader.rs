@@ -9,6 +9,7 @@ use shoal_agent::task::EngineHealth;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::cluster_size::PerNode;
 use shoal_model::time_scale::TimeScale;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NetworkId, Node, NodeCondition, NodeId, NodeState, NodeStatus, TaskId, Timestamp};
 use shoal_state::dirty_set::DirtySet;
 use shoal_state::store::{Command, State};
@@ -66,6 +67,8 @@ pub struct Dispatcher {
     pub(super) routes: RouteTable,
     /// Cluster view as last sent to the nodes.
     pub(super) cluster: Arc<ClusterView>,
+    /// The cluster's minimum version as of the last observed change.
+    pub(super) minimum_version: ShoalVersion,
     pub(super) descriptions: Descriptions,
     pub(super) renewals: Renewals,
     pub(super) inventories: Inventories,
@@ -115,6 +118,7 @@ impl Dispatcher {
             holders: BTreeMap::new(),
             routes: RouteTable::new(state),
             cluster: Arc::new(cluster_view(state)),
+            minimum_version: state.needs(),
             descriptions: Descriptions::default(),
             renewals: Renewals::default(),
             inventories: Inventories::default(),

@@ -362,6 +362,24 @@ mod sessions {
     }
 
     #[test]
+    fn upgraded_node_gets_all_tasks_once_more_when_the_minimum_version_rises() {
+        let mut state = state();
+        place(&mut state, 1, NODE);
+        let mut dispatcher = dispatcher(&state);
+        first_tasks(&mut dispatcher, &state, ShoalVersion::CURRENT);
+
+        let state = state.needing(ShoalVersion::CURRENT);
+        dispatcher.observe(&state, Change::Events(&[]), Timestamp(1));
+        let Assignments::Complete { tasks, .. } = assignments(&mut dispatcher) else {
+            panic!("not complete")
+        };
+        assert_eq!(ids(&tasks), [id(1)]);
+
+        dispatcher.observe(&state, Change::Events(&[]), Timestamp(2));
+        assert_eq!(dispatcher.outputs(), []);
+    }
+
+    #[test]
     fn task_that_an_old_worker_cannot_read_is_rejected_even_after_a_failed_commit() {
         let mut state = state();
         place(&mut state, 1, NODE);
