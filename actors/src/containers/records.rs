@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_agent::attach;
-use shoal_agent::container_reports::{ContainerCopy, accept_reports};
+use shoal_agent::container_reports::{ContainerCopy, REPORTS_MAX, accept_reports};
 use shoal_model::{AttachmentId, NetworkId, NodeId};
 use shoal_net::limits::RateLimiter;
 use shoal_raft::RaftHandle;
 use shoal_state::store::Command;
-use shoal_wire::v1::{NetworkResponse, Outcome, RecordsRequest, RecordsResponse, WarningsResponse};
+use shoal_wire::v1::{NetworkResponse, Outcome, RecordsRequest, RecordsResponse, WarningsResponse, storable};
 
 use crate::clock::Clock;
 use crate::manager_client::SUSPENDED;
@@ -76,7 +76,13 @@ impl RecordServer {
                 self.raft.state().containers_of_node(node).map(|it| ContainerCopy::from(&**it)).collect(),
             );
         };
-        let writes = accept_reports(&self.raft.state(), node, reports);
+
+        // A field that the log cannot hold would otherwise count as a change in every report.
+        let reports = reports[..reports.len().min(REPORTS_MAX)].to_vec();
+        let writes = match storable(reports, self.raft.state().needs()) {
+            Ok(reports) => accept_reports(&self.raft.state(), node, &reports),
+            Err(error) => return Outcome::Conflict(error.to_string()),
+        };
         if writes.is_empty() {
             return Outcome::Done(Vec::new());
         }

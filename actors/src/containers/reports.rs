@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use shoal_agent::attach::StandaloneContainer;
 use shoal_agent::container_reports::{ContainerCopy, REPORTS_MAX, differences};
 use shoal_model::NodeId;
-use shoal_wire::Kind;
 use shoal_wire::v1::RecordsRequest;
+use shoal_wire::{Kind, Report};
 
 use super::records::RecordServer;
 use crate::error::{ApiError, outcome_result};
@@ -138,6 +138,6 @@ impl Reporter {
         if let Some(server) = self.server.get() {
             return outcome_result(server.serve(self.node, request).await);
         }
-        self.managers.call(Kind::ContainerRecords, request).await
+        self.managers.call(Kind::ContainerRecords, &Report(request)).await
     }
 }
