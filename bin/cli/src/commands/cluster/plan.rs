@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use shoal_api_types::{Node, Service};
-use shoal_model::labels::SSH_LABEL;
+use shoal_api_types::{Map, Node, Service};
+use shoal_model::labels::{MIN_VERSION, SSH_LABEL};
+use shoal_model::version::ShoalVersion;
 
 use super::facts::Facts;
 use crate::args::Role;
@@ -320,6 +321,17 @@ pub(super) fn upgrade(
         Ok(Upgrade { rank, version: package.version.clone(), steps })
     };
     hosts.iter().enumerate().map(plan).collect()
+}
+
+/// Returns the minimum version that finalizes these upgrades, unless the cluster's `labels` have it.
+pub(super) fn final_version(upgrades: &[Upgrade], labels: &Map) -> Option<ShoalVersion> {
+    let version = |upgrade: &Upgrade| {
+        let mut numbers = upgrade.version.split('.').map(|number| number.parse::<u8>().ok());
+        Some(ShoalVersion::new(numbers.next()??, numbers.next()??))
+    };
+
+    let oldest = upgrades.iter().map(version).min()??;
+    (oldest > MIN_VERSION.stored(labels).unwrap_or(ShoalVersion::BASE)).then_some(oldest)
 }
 
 /// Returns the address at which a node's host accepts SSH connections.

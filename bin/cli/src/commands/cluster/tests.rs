@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use shoal_api_types::{Node, Service};
+use shoal_model::version::ShoalVersion;
 use tokio::process::Command;
 
 use super::facts::Facts;
@@ -184,6 +185,23 @@ fn hostile_names_and_output_are_neutralized() {
     assert!(facts.hostname.len() == 100 && !facts.hostname.contains('\x1b'));
     let node: Node = fixture(json!({"Spec": {"Labels": {"ssh-address": "-oProxyCommand=x"}}}));
     assert!(plan::ssh_host(&node).is_err());
+}
+
+#[test]
+fn upgrade_is_finalized_to_its_oldest_version_unless_the_cluster_has_it() {
+    let finalized = |versions: &[&str], minimum: Option<&str>| {
+        let upgrade =
+            |version: &&str| plan::Upgrade { rank: 0, version: (*version).to_owned(), steps: Vec::new() };
+        let upgrades: Vec<_> = versions.iter().map(upgrade).collect();
+        let labels = minimum.iter().map(|text| ("shoal.release".to_owned(), (*text).to_owned())).collect();
+        plan::final_version(&upgrades, &labels).map(ShoalVersion::numbers)
+    };
+
+    assert_eq!(finalized(&["0.4.0-dev"], None).as_deref(), Some("0.4"));
+    assert_eq!(finalized(&["0.10.1", "0.9.0"], Some("0.4")).as_deref(), Some("0.9"));
+    assert_eq!(finalized(&["0.4.1"], Some("0.4")), None);
+    assert_eq!(finalized(&["0.3.1"], None), None);
+    assert_eq!(finalized(&["0.4.0", "next"], None), None);
 }
 
 async fn shell(script: &str, seconds: u64) -> Checked<Vec<u8>> {

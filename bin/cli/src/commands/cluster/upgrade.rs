@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_api_types::{Node, Service};
+use shoal_api_types::{Node, Service, Swarm};
 use tokio::time::sleep;
 
 use super::plan::{self, Checked, Degraded, Step, Upgrade};
@@ -73,6 +73,23 @@ pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
         counted(nodes.len(), "node"),
         plans.len() - pending.len()
     ));
+
+    if plans.len() == nodes.len() {
+        suggest_finalizing(client, &plans).await?;
+    }
+    Ok(())
+}
+
+/// Shows how to finalize the upgrade. That cannot be undone, so it stays the operator's decision.
+async fn suggest_finalizing(client: &Client, plans: &[Upgrade]) -> Outcome {
+    let cluster: Swarm = client.get_as("/swarm").await?;
+    let Some(version) = plan::final_version(plans, cluster.spec.labels()) else { return Ok(()) };
+
+    print_status!(
+        "The cluster stores the new details of {version} only after the upgrade is finalized. When you no \
+         longer need to downgrade, run: shoal swarm update --min-version {}",
+        version.numbers()
+    );
     Ok(())
 }
 
