@@ -119,11 +119,9 @@ fn summarize(state: &State, links: &Links, events: Vec<Queued>) -> Vec<Item> {
     let owner_of = |event: &Queued| Owner::of(state, &event.item.notice.subject);
 
     // The owners take turns, each with its most urgent events first.
-    let mut by_urgency: Vec<_> = events.iter().collect();
-    by_urgency.sort_by_key(|event| urgency(event.item.notice.level));
     let mut counts = BTreeMap::<Owner<'_>, usize>::new();
     let mut turns = BTreeMap::new();
-    for event in by_urgency {
+    for event in by_urgency(&events) {
         let count = counts.entry(owner_of(event)).or_default();
         *count += 1;
         turns.insert((if event.is_infrastructure() { 0 } else { *count }, event.number), event);
@@ -145,6 +143,23 @@ fn summarize(state: &State, links: &Links, events: Vec<Queued>) -> Vec<Item> {
 
     items.extend(rest.into_iter().filter_map(|(owner, items)| summary(links, owner, items)));
     items
+}
+
+/// Returns the events, the most urgent first. Those of one problem keep their order, because a
+/// resolution that follows the problem's return would end it by mistake.
+fn by_urgency(events: &[Queued]) -> Vec<&Queued> {
+    let mut rank_by_key = BTreeMap::<&str, u8>::new();
+    let mut ranked = BTreeMap::new();
+
+    // An event is as urgent as any later one of its problem.
+    for event in events.iter().rev() {
+        let notice = &event.item.notice;
+        let rank = rank_by_key.entry(notice.key.as_str()).or_insert(u8::MAX);
+        *rank = urgency(notice.level).min(*rank);
+        ranked.insert((*rank, event.number), event);
+    }
+
+    ranked.into_values().collect()
 }
 
 /// Returns the item that stands for `items`. A single one stands for itself.

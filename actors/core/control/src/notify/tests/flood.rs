@@ -166,3 +166,23 @@ fn actions_of_services_do_not_displace_that_of_a_node() {
     }
     assert!(world.has_queued("node h1: paused"));
 }
+
+#[test]
+fn summary_keeps_the_order_of_a_problem_that_has_returned() {
+    let mut world = world();
+    world.fail_services("shop", 1);
+    world.pass(9);
+    world.others.clear();
+    world.pass(16);
+    world.fail_services("shop", 1);
+    world.pass(9);
+    world.fail_services("shop", 40);
+    world.pass(9);
+
+    let message = world.send("ops").message;
+    assert!(message.items.iter().any(|item| !item.summarized.is_empty()), "expected a summary");
+
+    let events = message.items.iter().flat_map(|item| std::iter::once(item).chain(&item.summarized));
+    let levels = events.filter(|item| item.name() == "shop_0").map(|item| item.notice.level);
+    assert_eq!(Vec::from_iter(levels), [Level::Critical, Level::Resolved, Level::Critical]);
+}
