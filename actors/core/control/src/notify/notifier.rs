@@ -154,7 +154,7 @@ impl Notifier {
             };
 
             let mut candidates = self.begun(target, outbox, &conditions, now);
-            candidates.extend(self.ended(outbox, &conditions, now));
+            candidates.extend(self.ended(outbox, now));
             candidates.extend(new_actions(state, target, outbox));
             let has_actions = candidates.iter().any(|notice| notice.level == Level::Info);
 
@@ -181,7 +181,8 @@ impl Notifier {
         for (key, notice) in state.notifications().outboxes.values().flat_map(|outbox| &outbox.open) {
             // The previous leader may have seen it a moment ago.
             let sighting = self.sightings.entry(key.clone()).or_insert(new);
-            if conditions.undecided.contains(key) || is_being_updated(state, notice) {
+            let may_last = conditions.worsened.contains(key) || conditions.undecided.contains(key);
+            if may_last || is_being_updated(state, notice) {
                 sighting.last = now;
             }
         }
@@ -227,9 +228,8 @@ impl Notifier {
     }
 
     /// Returns the resolutions of the problems that a target knows, and that have ended.
-    fn ended(&self, outbox: &Outbox, conditions: &Conditions, now: Timestamp) -> Vec<Notice> {
-        let open = outbox.open.values().filter(|problem| !conditions.worsened.contains(&problem.key));
-        let resolutions = open.filter_map(|problem| {
+    fn ended(&self, outbox: &Outbox, now: Timestamp) -> Vec<Notice> {
+        let resolutions = outbox.open.values().filter_map(|problem| {
             let sighting = self.sightings.get(&problem.key).filter(|it| it.is_over(now))?;
             Some(resolution(problem, sighting.last))
         });

@@ -272,6 +272,23 @@ fn retries_back_off_and_a_busy_target_gets_fewer_messages() {
     );
 }
 
+#[test]
+fn short_recovery_does_not_resolve_a_warning_that_has_become_critical() {
+    let mut world = World::new();
+    world.add("ops", true);
+    let mut phase = |severity: Option<Severity>, seconds| {
+        (world.severity, world.has_problem) = (severity, severity.is_some());
+        world.pass(seconds);
+        world.deliver("ops")
+    };
+
+    assert_eq!(phase(Some(Severity::Warning), 20), [Level::Warning]);
+    assert_eq!(phase(Some(Severity::Critical), 20), [Level::Critical]);
+    assert_eq!(phase(None, 2), []);
+    assert_eq!(phase(Some(Severity::Critical), 20), []);
+    assert_eq!(phase(None, 16), [Level::Resolved, Level::Resolved]);
+}
+
 proptest! {
     #[test]
     fn outages_are_announced_and_resolved_once_across_leader_changes(
