@@ -10,7 +10,7 @@ use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteReplica, RestoreVolume};
 use shoal_control::volume_protection::Snapshot;
 use shoal_model::labels::VOLUME_BACKUP;
-use shoal_model::{Node, NodeState, ObjectId, VolumeId};
+use shoal_model::{Node, NodeState, ObjectId, Timestamp, VolumeId};
 use shoal_state::plan::Step;
 use shoal_state::protection::{self, Group, TakeoverError, Work, WorkChange};
 use shoal_state::storage::dated_name;
@@ -31,6 +31,8 @@ use crate::http::reply::{Handled, Reply};
 /// Maximum number of attempts of a takeover, which can conflict with a concurrent placement.
 const TAKEOVER_ATTEMPTS: usize = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How far the time of a backup may be ahead of this manager's clock and still be trusted.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
 
 impl From<TakeoverError> for HttpError {
     fn from(error: TakeoverError) -> Self {
@@ -155,6 +157,7 @@ fn select(
     volume: &str,
     id: Option<&str>,
     whole_group: bool,
+    now: Timestamp,
 ) -> Result<Vec<Snapshot>, HttpError> {
     let backup_of =
         |first: &Snapshot| if whole_group { with_group(all, first) } else { Some(vec![first.clone()]) };
@@ -163,7 +166,16 @@ fn select(
     let Some(id) = id.filter(|id| !id.is_empty()) else {
         let missing =
             || HttpError::not_found(format!("volume {volume} has no backup: see `shoal volume backups`"));
-        return own.find_map(backup_of).ok_or_else(missing);
+        let newest = own.find_map(backup_of).ok_or_else(missing)?;
+
+        // One of the clocks was wrong, so backups with an earlier time may have newer data.
+        if newest.iter().any(|snapshot| snapshot.at.since(now) > CLOCK_SKEW_MAX) {
+            return Err(HttpError::conflict(format!(
+                "a backup of volume {volume} has a time in the future, so the newest one is unknown: \
+                 choose an ID from `shoal volume backups`"
+            )));
+        }
+        return Ok(newest);
     };
 
     let matching: Vec<_> = own.filter(|snapshot| snapshot.id.starts_with(id)).collect();
@@ -266,7 +278,7 @@ impl Restore {
 
         let replaces = may_replace && is_pinned(state, volume);
         let all = snapshots(context, state).await?;
-        let selected = select(&all, volume, request.backup.as_deref(), replaces)?;
+        let selected = select(&all, volume, request.backup.as_deref(), replaces, clock::now())?;
 
         let is_free = |name: &str| state.volume(name).is_none();
         let new_name = match name {
@@ -390,7 +402,6 @@ pub(crate) async fn restore(
 #[cfg(test)]
 mod tests {
     use shoal_control::volume_protection::SnapshotGroup;
-    use shoal_model::Timestamp;
 
     use super::*;
 
@@ -405,12 +416,28 @@ mod tests {
         };
         let all = [snapshot("a2", "data", 2), snapshot("a1", "data", 1), snapshot("b1", "wal", 1)];
         let ids = |id, whole| {
-            select(&all, "data", id, whole).map(|it| Vec::from_iter(it.into_iter().map(|it| it.id)))
+            select(&all, "data", id, whole, Timestamp(2))
+                .map(|it| Vec::from_iter(it.into_iter().map(|it| it.id)))
         };
         assert_eq!(ids(None, true).unwrap(), ["a1", "b1"]);
         assert_eq!(ids(None, false).unwrap(), ["a2"]);
         for (id, problem) in [("a2", "lacks some"), ("a", "only one"), ("b1", "has no backup")] {
             assert!(ids(Some(id), true).unwrap_err().message.contains(problem), "{id}");
         }
+    }
+
+    #[test]
+    fn backup_from_the_future_is_restored_only_by_its_id() {
+        let snapshot =
+            |id: &str, at| Snapshot { id: id.into(), volume: Some("data".into()), at, ..Snapshot::default() };
+        let now = Timestamp(1_000);
+        let future = now.plus(CLOCK_SKEW_MAX * 2);
+        let all = [snapshot("a", future), snapshot("b", now)];
+        let selected = |id, now| select(&all, "data", id, false, now).map(|it| it[0].id.clone());
+
+        assert!(selected(None, now).unwrap_err().message.contains("in the future"));
+        assert_eq!(selected(Some("a"), now).unwrap(), "a");
+        assert_eq!(selected(Some("b"), now).unwrap(), "b");
+        assert_eq!(selected(None, future.minus(CLOCK_SKEW_MAX)).unwrap(), "a");
     }
 }
