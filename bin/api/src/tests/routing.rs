@@ -5,6 +5,8 @@
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use serde_json::json;
+use shoal_api_types::v1::Operation as _;
+use shoal_api_types::v1::operations::InspectVolume;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fake::Fake;
@@ -191,5 +193,18 @@ async fn own_rejections_are_counted_but_engine_errors_are_not() {
     encode(&mut metrics, &registry).unwrap();
     for kind in ["invalid", "forbidden", "not_found"] {
         assert!(metrics.contains(&format!("{{kind=\"{kind}\"}} 1\n")), "{metrics}");
+    }
+}
+
+#[tokio::test]
+async fn path_parameter_of_a_client_reaches_the_handler_unchanged() {
+    let server = Server::start(&Fake::manager(), None).await;
+    for name in ["data#x", "data?x=1", "../whoami", "..", ".", "", "%64ata", "a+b c", "{name}", "!", "\u{e4}"]
+    {
+        let target = InspectVolume { name: name.to_owned() }.encode().target;
+        let reply = server.call("GET", &target, "").await;
+
+        assert_eq!(reply.status, 404, "{target}: {reply:?}");
+        assert!(reply.message().ends_with(&format!("volume {name} not found")), "{target}: {reply:?}");
     }
 }
