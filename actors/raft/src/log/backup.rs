@@ -317,4 +317,12 @@ mod tests {
             assert!(!checkpoint.records.is_empty());
         }
     }
+
+    #[tokio::test]
+    async fn backup_of_a_newer_version_is_rejected_with_that_version() {
+        let (header, _) = Sealer::new(&DataKey::new(KEY.0), 0, ShoalVersion::NEXT).unwrap();
+        let file = [&header[..], &sealed().await[FILE_HEADER..]].concat();
+
+        assert_eq!(open(&file, &KEY).await, Err(BackupError::TooNew(ShoalVersion::NEXT)));
+    }
 }
