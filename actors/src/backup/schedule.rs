@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_agent::problems::BackupFacts;
-use shoal_model::{Backoff, NodeId};
+use shoal_model::{Backoff, NodeId, Timestamp};
 use shoal_raft::RaftHandle;
 use shoal_state::backup::Credentials;
 use tokio::time::{sleep, timeout};
@@ -30,6 +30,8 @@ pub(crate) struct ManagerBackups {
     pub(crate) data: Files,
     /// The index of the backup that this manager took in order to step down.
     pub(crate) last_backup: Mutex<Option<u64>>,
+    /// When the backup key was first seen. The checks set it, because the backups may hang.
+    pub(crate) key_seen_at: Mutex<Option<Timestamp>>,
 }
 
 impl ManagerBackups {
@@ -42,9 +44,13 @@ impl ManagerBackups {
         let state = self.raft.state();
         let last = self.backups.last();
 
+        let now = (self.clock)();
+        let key_seen_at = state.backup_key().map(|_| *self.key_seen_at.lock().get_or_insert(now));
+
         BackupFacts {
             directory: self.backups.dir(&state).display().to_string(),
-            has_key: state.backup_key().is_some(),
+            has_key: key_seen_at.is_some(),
+            time_with_key: key_seen_at.map(|at| now.since(at)).unwrap_or_default(),
             interval: Some(self.backups.config().interval).filter(|interval| !interval.is_zero()),
             last_success: last.success.map(|file| file.name.created_at),
             last_error: last.error,

@@ -213,6 +213,7 @@ impl Wiring<'_> {
             backups: Arc::clone(&self.parts.backups),
             data: self.parts.data.clone(),
             last_backup: Mutex::default(),
+            key_seen_at: Mutex::default(),
         });
         self.scope.spawn(Arc::clone(&backups).run());
         backups

@@ -189,6 +189,21 @@ fn each_fault_causes_one_problem_with_a_remedy() {
 }
 
 #[test]
+fn first_backup_that_hangs_is_overdue_after_10_minutes() {
+    let after = |minutes| {
+        problems(findings(|_, member| {
+            let backups = member.status.backups.as_mut().unwrap();
+            backups.last_success = None;
+            backups.time_with_key = Duration::from_mins(minutes);
+        }))
+    };
+    assert_eq!(after(10), [""; 0]);
+
+    let found = after(11);
+    assert!(matches!(&found[..], [one] if one.contains("has not finished after 11 min")), "{found:?}");
+}
+
+#[test]
 fn slow_response_is_not_reported_as_a_wrong_clock() {
     assert_eq!(problems(findings(|_, member| member.peers = vec![peer(responding(4_000, 3_000))])), [""; 0]);
 }

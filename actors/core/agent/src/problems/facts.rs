@@ -64,6 +64,8 @@ pub struct BackupFacts {
     pub directory: String,
     /// Whether the backup key exists. Without it, no backup is taken.
     pub has_key: bool,
+    /// Time for which this manager has had the key since its start.
+    pub time_with_key: Duration,
     /// `None` if automatic backups are turned off.
     pub interval: Option<Duration>,
     pub last_success: Option<Timestamp>,

@@ -23,6 +23,8 @@ const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 86_400);
 const MANUAL_BACKUP_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// Number of intervals after which the last automatic backup is overdue.
 const BACKUP_INTERVALS_MAX: u32 = 3;
+/// Time after which the first automatic backup is overdue. It starts as soon as there is a key.
+const FIRST_BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of recent elections that is still normal, for example during an upgrade.
 const ELECTIONS_MAX: usize = 3;
 
@@ -175,6 +177,12 @@ fn of_backups(backups: &BackupFacts, now: Timestamp) -> Option<Problem> {
         }
         Some(interval) if age > Some(interval.saturating_mul(BACKUP_INTERVALS_MAX)) => {
             Some(Problem::local(ProblemKind::BackupOverdue, backups.summary(now)))
+        }
+        // An attempt that hangs has no error.
+        Some(_) if age.is_none() && backups.time_with_key > FIRST_BACKUP_TIME_MAX => {
+            let time = format_duration(backups.time_with_key);
+            let cause = format!("the first backup in {} has not finished after {time}", backups.directory);
+            Some(Problem::local(ProblemKind::BackupOverdue, cause))
         }
         _ => None,
     }

@@ -297,7 +297,8 @@ kinds! {
     BackupOverdue = "backup-overdue" {
         check: "backups",
         severity: Warning,
-        condition: "A manager's last backup is three intervals old or, without automatic backups, a week",
+        condition: "A manager's last backup is three intervals old or, without automatic backups, a week. \
+                    Its first automatic backup has not finished after 10 minutes",
         remedy: "Run `shoal backup create`, and read the daemon's log if it fails",
         source: Source::Node,
         delay: Duration::from_secs(60),
