@@ -223,6 +223,14 @@ kinds! {
         remedy: "Check the disk, then delete the file",
         source: Source::Node,
     }
+    TasksFailing = "tasks-failing" {
+        check: "tasks",
+        severity: Warning,
+        condition: "More than 10 tasks have failed or were rejected on one node in 15 minutes",
+        remedy: "Run `shoal node ps NODE` for the tasks and their errors",
+        source: Source::Node,
+        delay: Duration::from_secs(300),
+    }
     InodesLow = "inodes-low" {
         check: "disk",
         severity: Warning,
