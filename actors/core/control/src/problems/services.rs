@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::problems::{Occurrence, Problem, ProblemKind, Severity, Subject};
+use shoal_model::units::format_duration;
 use shoal_model::{Service, Task, TaskState, Timestamp};
 use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::State;
@@ -15,20 +16,28 @@ use crate::orchestrator::{TaskCounts, task_counts};
 
 /// Time for which a failed task explains the problem of its service.
 const FAILURE_RELEVANCE: Duration = Duration::from_secs(300);
+/// Time for which a task may wait for a node.
+const PENDING_TIME_MAX: Duration = Duration::from_secs(900);
 
 pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> Vec<Problem> {
     let mut found = Vec::new();
 
     let faults = volume_faults(state);
     for service in state.services() {
-        if let Some(fault) = faults.get(service.spec.name.as_str()) {
+        let shortage = if let Some(fault) = faults.get(service.spec.name.as_str()) {
             let cause = format!("cannot start tasks: {fault}");
-            found.push(Problem::new(ProblemKind::VolumeUnavailable, Subject::service(service), cause));
+            Some(Problem::new(ProblemKind::VolumeUnavailable, Subject::service(service), cause))
         } else if service.spec.mode.is_job() {
-            found.extend(failed_job(state, service, now));
+            failed_job(state, service, now)
         } else {
-            found.extend(missing_tasks(state, service, now));
+            missing_tasks(state, service, now)
+        };
+
+        if shortage.as_ref().is_none_or(|problem| problem.severity == Severity::Notice) {
+            found.extend(pending_task(state, service, now));
         }
+
+        found.extend(shortage);
         found.extend(failed_update(state, service).or_else(|| waiting_update(service)));
     }
 
@@ -105,6 +114,20 @@ fn missing_tasks(state: &State, service: &Service, now: Timestamp) -> Option<Pro
 
     let problem = Problem::new(kind, Subject::service(service), cause).with_severity(severity);
     Some(explained_by(state, problem, failed))
+}
+
+/// Reports a job or an update that is stuck, although no task has failed.
+fn pending_task(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
+    let task = state.tasks_of_service(service.id).find(|task| {
+        let is_pending = task.is_live() && task.status.state < TaskState::Assigned;
+        is_pending && now.since(task.meta.created_at) >= PENDING_TIME_MAX
+    })?;
+
+    let time = format_duration(now.since(task.meta.created_at));
+    let reason = task_message(state, task);
+    let separator = if reason.is_empty() { "" } else { ": " };
+    let cause = format!("task {} has waited {time} for a node{separator}{reason}", task.slot_name());
+    Some(Problem::new(ProblemKind::TaskPending, Subject::service(service), cause))
 }
 
 /// Returns whether the tasks that do not run yet are on their way, which includes image pulls.

@@ -5,9 +5,9 @@ use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_agent::problems::ProblemReport;
 use shoal_model::host::{Disk, DiskSpace};
 use shoal_model::problems::Severity;
-use shoal_model::{ManagerStatus, Metric, Role};
-use shoal_state::store::Write;
-use shoal_state::testkit::{Cluster, cluster_record, create_node, node, node_id};
+use shoal_model::{ManagerStatus, Metric, Role, ServiceId, ServiceMode, Slot, TaskId};
+use shoal_state::store::{NewTask, Write};
+use shoal_state::testkit::{Cluster, cluster_record, create_node, node, node_id, service};
 
 use super::*;
 
@@ -107,4 +107,21 @@ fn two_managers_and_a_missing_backup_key_are_warnings_with_a_remedy() {
         matches!(&found[..], [two, key] if two.remedy().contains("shoal node promote") && key.remedy().contains("shoal backup key")),
         "{found:?}"
     );
+}
+
+#[test]
+fn job_that_finds_no_node_is_a_problem_after_15_minutes() {
+    let mut cluster = cluster(1);
+    let mut job = service(1, "job");
+    job.spec.mode = ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 };
+    cluster.write(Write::ServiceCreate(Box::new(job)));
+    let task = NewTask::new(TaskId::from_u128(1), ServiceId::from_u128(1), Slot::Replica(1));
+    cluster.write(Write::TaskCreate(task));
+
+    let kinds_after = |minutes| {
+        let now = NOW.plus(Duration::from_mins(minutes));
+        let found = problems(&cluster.state, Some(node_id(1)), &MetricsCache::default(), None, now);
+        Vec::from_iter(found.iter().map(|problem| problem.kind))
+    };
+    assert_eq!([kinds_after(14), kinds_after(15)], [vec![], vec![ProblemKind::TaskPending]]);
 }

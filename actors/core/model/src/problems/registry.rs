@@ -355,6 +355,12 @@ kinds! {
         form: Form::Predicate,
         released_key: Some("{subject}"),
     }
+    TaskPending = "task-pending" {
+        check: "services",
+        severity: Warning,
+        condition: "A task, such as one of a job or an update, has waited 15 minutes for a node",
+        remedy: "Run `shoal service explain SERVICE` for the reasons",
+    }
     UpdateFailed = "update-failed" {
         check: "services",
         severity: Critical,
