@@ -13,7 +13,9 @@ pub(super) fn problems(state: &State, cache: &MetricsCache) -> Vec<Problem> {
     let mut found = Vec::new();
 
     for node in state.nodes() {
-        found.extend(stale_entry(node, state.nodes().map(AsRef::as_ref)).or_else(|| of_status(state, node)));
+        found.extend(of_status(state, node));
+        // Any worker can claim the name or address of a lost node, so this must not replace the loss.
+        found.extend(stale_entry(node, state.nodes().map(AsRef::as_ref)));
         // A full disk is a common cause of engine failure, so it is shown in addition.
         found.extend(of_disk(node, cache));
 

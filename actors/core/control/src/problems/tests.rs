@@ -5,7 +5,7 @@ use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_agent::problems::ProblemReport;
 use shoal_model::host::{Disk, DiskSpace};
 use shoal_model::problems::Severity;
-use shoal_model::{ManagerStatus, Metric, Role, ServiceId, ServiceMode, Slot, TaskId};
+use shoal_model::{ManagerStatus, Metric, NodeState, Role, ServiceId, ServiceMode, Slot, TaskId};
 use shoal_state::store::{NewTask, Write};
 use shoal_state::testkit::{Cluster, cluster_record, create_node, node, node_id, service};
 
@@ -124,4 +124,19 @@ fn job_that_finds_no_node_is_a_problem_after_15_minutes() {
         Vec::from_iter(found.iter().map(|problem| problem.kind))
     };
     assert_eq!([kinds_after(14), kinds_after(15)], [vec![], vec![ProblemKind::TaskPending]]);
+}
+
+#[test]
+fn worker_that_claims_the_name_of_a_lost_node_does_not_hide_its_loss() {
+    let mut cluster = cluster(1);
+    cluster.write(Write::NodeStatus(node_id(2), shoal_model::NodeStatus::new(NodeState::Down, "", NOW)));
+    cluster.pass(Duration::from_secs(1));
+    cluster.write(create_node(Node { id: node_id(3), ..node(2) }));
+
+    let found = find(&cluster, &MetricsCache::default());
+    let kinds = Vec::from_iter(found.iter().map(|problem| (problem.kind, problem.severity)));
+    assert_eq!(
+        kinds,
+        [(ProblemKind::NodeDown, Severity::Critical), (ProblemKind::NodeStale, Severity::Warning)]
+    );
 }

@@ -163,7 +163,6 @@ kinds! {
         severity: Warning,
         condition: "A node is down, and its host has joined again as another node",
         remedy: "Remove the old entry with `shoal node rm ID`",
-        released_key: Some("{subject}"),
     }
     NodePaused = "node-paused" {
         check: "nodes",

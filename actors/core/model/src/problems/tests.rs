@@ -42,7 +42,7 @@ fn keys_match_those_that_version_0_3_has_stored() {
         (&[StateBudget], &cluster, "state-budget"),
         (&[UserExpiring], &cluster, "users"),
         (&[NotificationFailed], &cluster, "notify-x"),
-        (&[NodeDown, NodeNotReady, NodeDisconnected, NodeUnknown, NodeStale], &node, "ID"),
+        (&[NodeDown, NodeNotReady, NodeDisconnected, NodeUnknown], &node, "ID"),
         (&[NodePaused, DiskFull], &node, "ID-full"),
         (&[DiskFilling], &node, "ID-disk"),
         (&[LogsFailed], &node, "ID-logs"),

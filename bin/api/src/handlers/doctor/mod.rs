@@ -5,7 +5,7 @@ mod host_names;
 use shoal_agent::doctor::{Finding, NodeReport, Status};
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::Diagnose;
-use shoal_model::problems::{Form, Problem, Severity, Source, Subject};
+use shoal_model::problems::{Form, Problem, ProblemKind, Severity, Source, Subject};
 use shoal_state::store::State;
 use shoal_state::{ingress, protection};
 
@@ -27,6 +27,7 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
     let mut problems =
         state.as_ref().map(|state| context.api.problems(state, clock::now())).unwrap_or_default();
     problems.retain(|problem| !is_checked_again(&reports, problem));
+    merge_stale_entries(&mut problems);
     if is_local {
         problems
             .retain(|problem| problem.subject == Subject::Cluster || report_of(&reports, problem).is_some());
@@ -50,6 +51,14 @@ fn is_checked_again(reports: &[NodeReport], problem: &Problem) -> bool {
 
     declaration.source != Source::State
         && report.findings.iter().any(|it| it.check == declaration.check && it.status != Status::Skipped)
+}
+
+/// Lists a node that is down only as stale if it is both, so that adding its host again succeeds.
+fn merge_stale_entries(problems: &mut Vec<Problem>) {
+    let stale = problems.iter().filter(|problem| problem.kind == ProblemKind::NodeStale);
+    let stale: Vec<_> = stale.map(|problem| problem.subject.clone()).collect();
+
+    problems.retain(|problem| problem.kind != ProblemKind::NodeDown || !stale.contains(&problem.subject));
 }
 
 /// Returns the results of the checks that consist only of problems, for the case that they have none.
