@@ -5,7 +5,9 @@ mod host_names;
 use shoal_agent::doctor::{Finding, NodeReport, Status};
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::Diagnose;
+use shoal_model::Timestamp;
 use shoal_model::problems::{Form, Problem, ProblemKind, Severity, Source, Subject};
+use shoal_model::units::format_duration;
 use shoal_state::store::State;
 use shoal_state::{ingress, protection};
 
@@ -28,6 +30,9 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
         state.as_ref().map(|state| context.api.problems(state, clock::now())).unwrap_or_default();
     problems.retain(|problem| !is_checked_again(&reports, problem));
     merge_stale_entries(&mut problems);
+    if let Some(state) = &state {
+        name_expiring_users(&mut problems, state, clock::now());
+    }
     if is_local {
         problems
             .retain(|problem| problem.subject == Subject::Cluster || report_of(&reports, problem).is_some());
@@ -59,6 +64,24 @@ fn merge_stale_entries(problems: &mut Vec<Problem>) {
     let stale: Vec<_> = stale.map(|problem| problem.subject.clone()).collect();
 
     problems.retain(|problem| problem.kind != ProblemKind::NodeDown || !stale.contains(&problem.subject));
+}
+
+/// Replaces the problem that every role sees with one for each user. Only administrators may list the
+/// users, or run the checks.
+fn name_expiring_users(problems: &mut Vec<Problem>, state: &State, now: Timestamp) {
+    let mut named = Vec::new();
+    for (name, expiry) in state.tokens().expiring_users(now) {
+        let left = format_duration(expiry.since(now));
+        let cause = format!("has the user {name}, whose credentials expire in {left}");
+        let remedy = format!("Run `shoal user renew {name}`, or remove the user");
+        named.push(Problem::new(ProblemKind::UserExpiring, Subject::Cluster, cause).with_remedy(remedy));
+    }
+
+    if !named.is_empty() {
+        problems.retain(|problem| problem.kind != ProblemKind::UserExpiring);
+        problems.extend(named);
+        problems.sort();
+    }
 }
 
 /// Returns the results of the checks that consist only of problems, for the case that they have none.

@@ -99,6 +99,18 @@ async fn expired_credentials_get_401() {
 }
 
 #[tokio::test]
+async fn only_doctor_names_expiring_users() {
+    let team = Team::new().await;
+    add_user(&team.server, json!({"Name": "nightly", "Role": "viewer", "ExpiresIn": "1h"})).await;
+
+    let diagnosis = team.get(ROOT, "/shoal/v1/doctor").await.json().to_string();
+    assert!(diagnosis.contains("shoal user renew nightly"), "{diagnosis}");
+
+    let overview = team.get(ROOT, "/shoal/v1/overview").await.json().to_string();
+    assert!(overview.contains("user-expiring") && !overview.contains("nightly"), "{overview}");
+}
+
+#[tokio::test]
 async fn renewed_credentials_overlap_and_clients_are_warned() {
     let team = Team::new().await;
     let renew = async |body| team.call(ROOT, "POST", "/shoal/v1/users/dan/renew", &body).await;
