@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use shoal_agent::doctor::{Finding, Status};
-use shoal_model::problems::{Problem, ProblemKind};
+use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::{
     ClusterContainer, ContainerId, NodeId, NodeState, PortConfig, Role, TaskState, TaskStatus, Timestamp,
     UpdateState, UpdateStatus,
@@ -113,6 +113,20 @@ async fn doctor_shows_a_reported_problem_unless_its_node_has_repeated_the_check(
     let found = diagnosis().await;
     assert!(!found.contains("no tunnel") && found.contains("networking passed"), "{found}");
     assert!(found.contains("no backup key") && !found.contains("backups passed"), "{found}");
+}
+
+#[tokio::test]
+async fn flood_of_one_kind_hides_no_other_problem_from_doctor() {
+    let problem = |kind, cause: &str| Problem::new(kind, Subject::Cluster, cause);
+    let mut problems = vec![problem(ProblemKind::RouteInvalid, "rejects requests"); 500];
+    problems.push(problem(ProblemKind::UploadFailing, "the upload failed"));
+
+    let fake = Fake::manager();
+    fake.faults(|faults| faults.problems = Some(problems));
+    let server = Server::start(&fake, None).await;
+
+    let found = server.call("GET", "/shoal/v1/doctor", "").await.json().to_string();
+    assert!(found.contains("the upload failed") && found.contains("(400 more not shown)"), "{found}");
 }
 
 /// The daemon's test `every_kind_reaches_every_output_of_the_daemon` covers the other outputs.

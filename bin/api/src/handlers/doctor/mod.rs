@@ -2,6 +2,8 @@
 
 mod host_names;
 
+use std::collections::BTreeMap;
+
 use shoal_agent::doctor::{Finding, NodeReport, Status};
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::Diagnose;
@@ -15,8 +17,8 @@ use crate::clock;
 use crate::context::Context;
 use crate::http::reply::{Handled, Reply};
 
-/// Maximum number of the cluster's problems in a response. They are the most severe ones.
-const PROBLEMS_MAX: usize = 500;
+/// Maximum number of problems of one kind in a response. They are the most severe ones.
+const PROBLEMS_PER_KIND_MAX: usize = 100;
 
 /// Checks this node and, on a manager without `local`, all others.
 pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnose) -> Handled<v1::Diagnosis> {
@@ -37,7 +39,7 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
         problems
             .retain(|problem| problem.subject == Subject::Cluster || report_of(&reports, problem).is_some());
     }
-    problems.truncate(PROBLEMS_MAX);
+    let problems = limit_each_kind(problems);
 
     if let Some(own) = reports.first_mut() {
         own.findings.extend(whole_cluster.into_iter().flat_map(summaries));
@@ -82,6 +84,27 @@ fn name_expiring_users(problems: &mut Vec<Problem>, state: &State, now: Timestam
         problems.extend(named);
         problems.sort();
     }
+}
+
+/// Keeps the first problems of each kind. With one limit for all, a flood would make other checks pass.
+fn limit_each_kind(problems: Vec<Problem>) -> Vec<Problem> {
+    let mut by_kind = BTreeMap::<ProblemKind, Vec<Problem>>::new();
+    for problem in problems {
+        by_kind.entry(problem.kind).or_default().push(problem);
+    }
+
+    let mut kept = Vec::new();
+    for mut of_kind in by_kind.into_values() {
+        let omitted = of_kind.len().saturating_sub(PROBLEMS_PER_KIND_MAX);
+        of_kind.truncate(PROBLEMS_PER_KIND_MAX);
+        if let Some(last) = of_kind.last_mut().filter(|_| omitted > 0) {
+            last.cause = format!("{} ({omitted} more not shown)", last.cause);
+        }
+        kept.extend(of_kind);
+    }
+
+    kept.sort();
+    kept
 }
 
 /// Returns the results of the checks that consist only of problems, for the case that they have none.
