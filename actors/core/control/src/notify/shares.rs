@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_model::problems::Problem;
 use shoal_state::notifications::{Level, Notice, Outbox, QUEUE_MAX};
 use shoal_state::store::State;
 
@@ -20,6 +21,9 @@ const QUEUED_MAX: usize = QUEUE_MAX / 2;
 /// The room beyond these limits for owners that have fewer than [`FEW`] events.
 const RESERVE: usize = 20;
 const FEW: usize = 4;
+/// Maximum number of undelivered events that one node reports about itself. They are never summarized,
+/// so more would let a compromised worker fill the messages that precede the loss of another node.
+const REPORTED_MAX: usize = 3;
 
 /// Counts events by their owner.
 #[derive(Default)]
@@ -61,11 +65,22 @@ struct Shares<'a> {
     problems: Usage<'a>,
     /// The undelivered actions.
     actions: Usage<'a>,
+    /// The number of undelivered events that each node has reported, by its ID. A node chooses its name.
+    reported: BTreeMap<String, usize>,
 }
 
 impl<'a> Shares<'a> {
-    fn count_queued(&mut self, owner: Owner<'a>, level: Level) {
-        if level == Level::Info { self.actions.add(owner) } else { self.problems.add(owner) }
+    fn count_queued(&mut self, owner: Owner<'a>, notice: &Notice) {
+        if let Some(node) = Problem::reporter_in(&notice.key) {
+            *self.reported.entry(node.to_owned()).or_default() += 1;
+        }
+
+        if notice.level == Level::Info { self.actions.add(owner) } else { self.problems.add(owner) }
+    }
+
+    fn is_reporter_at_limit(&self, notice: &Notice) -> bool {
+        let queued = Problem::reporter_in(&notice.key).and_then(|node| self.reported.get(node));
+        queued.is_some_and(|count| *count >= REPORTED_MAX)
     }
 
     fn can_open(&self, owner: Owner<'a>, level: Level) -> bool {
@@ -102,7 +117,7 @@ pub(super) fn admit(state: &State, outbox: &Outbox, mut candidates: Vec<Notice>)
         shares.open.add(owner_of(notice));
     }
     for notice in outbox.queue.values() {
-        shares.count_queued(owner_of(notice), notice.level);
+        shares.count_queued(owner_of(notice), notice);
     }
 
     candidates
@@ -110,6 +125,10 @@ pub(super) fn admit(state: &State, outbox: &Outbox, mut candidates: Vec<Notice>)
 
     let mut admitted = Vec::new();
     for notice in candidates {
+        if shares.is_reporter_at_limit(&notice) {
+            continue;
+        }
+
         let owner = owner_of(&notice);
         let opens = matches!(notice.level, Level::Critical | Level::Warning)
             && !outbox.open.contains_key(&notice.key);
@@ -120,7 +139,7 @@ pub(super) fn admit(state: &State, outbox: &Outbox, mut candidates: Vec<Notice>)
         if opens {
             shares.open.add(owner);
         }
-        shares.count_queued(owner, notice.level);
+        shares.count_queued(owner, &notice);
         admitted.push(notice);
     }
 

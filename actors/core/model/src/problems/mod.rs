@@ -120,6 +120,15 @@ impl Problem {
         pattern.replace("{subject}", &subject).replace("{instance}", &self.instance)
     }
 
+    /// Returns the ID of the node in a text that starts with a [key](Self::key), if that node
+    /// reports the problem about itself.
+    #[must_use]
+    pub fn reporter_in(key: &str) -> Option<&str> {
+        let mut reported = ProblemKind::ALL.iter().filter(|kind| kind.declaration().source == Source::Node);
+        let rest = reported.find_map(|kind| key.strip_prefix(kind.name())?.strip_prefix('-'))?;
+        rest.split('-').next()
+    }
+
     /// Returns the text that follows the name of the [object](Subject::object), such as `is down`.
     #[must_use]
     pub fn message(&self) -> String {

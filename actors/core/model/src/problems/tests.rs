@@ -89,3 +89,15 @@ fn key_of_a_new_kind_has_its_name_subject_and_instance() {
     let peer = Problem::new(ProblemKind::PeerUnreachable, Subject::Cluster, "").with_instance("east");
     assert_eq!(peer.key(), "peer-unreachable-east");
 }
+
+#[test]
+fn key_names_a_reporter_only_for_the_kinds_that_nodes_report() {
+    let id = NodeId::from_u128(7);
+    let id_text = id.to_string();
+
+    for kind in ProblemKind::ALL {
+        let key = Problem::new(*kind, Subject::Node { name: "h1".into(), id }, "").key();
+        let expected = (kind.declaration().source == Source::Node).then_some(id_text.as_str());
+        assert_eq!(Problem::reporter_in(&key), expected, "{kind:?}");
+    }
+}

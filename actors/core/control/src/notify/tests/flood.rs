@@ -186,3 +186,29 @@ fn summary_keeps_the_order_of_a_problem_that_has_returned() {
     let levels = events.filter(|item| item.name() == "shop_0").map(|item| item.notice.level);
     assert_eq!(Vec::from_iter(levels), [Level::Critical, Level::Resolved, Level::Critical]);
 }
+
+#[test]
+fn reports_of_one_worker_do_not_delay_the_loss_of_another_node() {
+    let mut world = world();
+    let worker = node(2);
+    let subject = model::Subject::Node { name: "h1".into(), id: worker.id };
+    world.write(create_node(worker));
+
+    for kind in ProblemKind::ALL.iter().filter(|kind| kind.declaration().source == model::Source::Node) {
+        world.others.push(Problem::new(*kind, subject.clone(), "x".repeat(320)).critical_if(true));
+    }
+    world.pass(301);
+    world.lose_node();
+    world.pass(9);
+
+    let first = world.send("ops").message;
+    assert!(first.text().contains("node h1 is down"), "{}", first.text());
+
+    // The worker's other problems follow.
+    let mut delivered = first.items.len();
+    for _ in 0..world.others.len() {
+        world.pass(1);
+        delivered += world.deliver("ops").len();
+    }
+    assert_eq!(delivered, world.others.len() + 1);
+}
