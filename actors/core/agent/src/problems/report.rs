@@ -87,7 +87,13 @@ fn limit_text(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use shoal_model::Timestamp;
+    use shoal_model::host::{Disk, DiskSpace};
+
     use super::*;
+    use crate::problems::{BackupFacts, Certificate, HostStatus, LostPeer, MemberStatus, check};
 
     fn reported(kind: &str, instance: usize, cause: &str) -> ReportedProblem {
         ReportedProblem {
@@ -118,6 +124,40 @@ mod tests {
             ProblemReport { problems }.into_problems(),
             [Problem::local(ProblemKind::OverlayFailed, "x")]
         );
+    }
+
+    #[test]
+    fn faults_of_a_node_cause_every_kind_that_nodes_report() {
+        let space = DiskSpace { used_bytes: 99, free_bytes: 1, used_inodes: 99, free_inodes: 1 };
+        let host = HostStatus {
+            forwards_ipv4: Some(false),
+            tracked_connections: Some((10, 10)),
+            disks: vec![Disk { path: "/".into(), space: Ok(space) }],
+            certificates: vec![Certificate { path: "api.pem".into(), expiry: Ok(Timestamp(0)) }],
+            corrupt_files: vec!["routes".into()],
+        };
+
+        let mut found = BTreeSet::new();
+        for last_error in [None, Some("no space".to_owned())] {
+            let member = MemberStatus {
+                is_raft_blocked: true,
+                recent_elections: 99,
+                recent_task_failures: 99,
+                root_expiry: Some(Timestamp(0)),
+                overlay_error: Some("no TUN".into()),
+                dns_errors: vec!["in use".into()],
+                mesh_warning: Some("IPv6".into()),
+                backups: Some(BackupFacts { has_key: true, last_error, ..BackupFacts::default() }),
+                lost_peers: vec![LostPeer { name: "east".into(), error: String::new() }],
+                ..MemberStatus::default()
+            };
+            let report = ProblemReport::new(check(Some(&host), Some(&member), Timestamp(1)));
+            found.extend(report.into_problems().iter().map(|problem| problem.kind));
+        }
+
+        let mut expected = BTreeSet::from_iter(ProblemKind::ALL.iter().copied());
+        expected.retain(|kind| matches!(kind.declaration().source, Source::Node | Source::AllManagers));
+        assert_eq!(found, expected);
     }
 
     #[test]

@@ -101,3 +101,34 @@ fn key_names_a_reporter_only_for_the_kinds_that_nodes_report() {
         assert_eq!(Problem::reporter_in(&key), expected, "{kind:?}");
     }
 }
+
+/// The tests of the outputs inject their problems, so they would pass for a kind that never occurs.
+#[test]
+fn every_kind_has_a_detector() {
+    const DETECTORS: [&str; 9] = [
+        "agent/src/problems/mod.rs",
+        "control/src/problems/cluster.rs",
+        "control/src/problems/ingress.rs",
+        "control/src/problems/nodes.rs",
+        "control/src/problems/services.rs",
+        "control/src/problems/trends.rs",
+        "model/src/host.rs",
+        "state/src/ingress/certificates.rs",
+        "state/src/protection/alerts.rs",
+    ];
+
+    let mut raised = BTreeSet::new();
+    for file in DETECTORS {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
+        let text = std::fs::read_to_string(path).unwrap();
+        let code = text.split("#[cfg(test)]").next().unwrap();
+
+        for rest in code.split("ProblemKind::").skip(1) {
+            raised.insert(String::from_iter(rest.chars().take_while(char::is_ascii_alphanumeric)));
+        }
+    }
+
+    let missing =
+        Vec::from_iter(ProblemKind::ALL.iter().filter(|kind| !raised.contains(&format!("{kind:?}"))));
+    assert!(missing.is_empty(), "none of {DETECTORS:?} raises {missing:?}");
+}
