@@ -1,7 +1,7 @@
 //! The API's only access to the wall clock, plus timestamp parsing and formatting.
 
-use shoal_model::Timestamp;
 use shoal_model::units::parse_duration_with_days;
+use shoal_model::{Quoted, Timestamp};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -32,7 +32,10 @@ pub(crate) fn nanos_text(nanos: u64) -> String {
 pub(crate) fn parse_nanos(name: &str, text: &str) -> Result<u64, String> {
     let nanos = parse_time(text, now()).map(|at| at.0.saturating_mul(1_000_000));
     nanos.ok_or_else(|| {
-        format!("{name}: invalid time {text:.100?}: expected a duration such as 2h, or a time such as 2026-01-31T12:00:00Z")
+        format!(
+            "{name}: invalid time {}: expected a duration such as 2h, or a time such as 2026-01-31T12:00:00Z",
+            Quoted(text)
+        )
     })
 }
 

@@ -82,6 +82,22 @@ fn tests_do_not_skip_themselves() {
     assert!(notices.is_empty(), "these would count as passed: use #[ignore = \"needs ...\"]: {notices:#?}");
 }
 
+/// `Debug` for strings ignores a precision. Those with one digit are the decimals of durations.
+#[test]
+fn no_format_truncates_text_with_a_debug_precision() {
+    let sources = rust_sources(repository());
+    let is_length =
+        |precision: &str| precision.parse::<u32>().is_ok_and(|it| it >= 10) || precision.ends_with('$');
+
+    let specifications = sources.split("?}").filter_map(|before| before.rsplit_once('{'));
+    let found: Vec<_> = specifications
+        .map(|(_, specification)| specification)
+        .filter(|it| it.split_once(":.").is_some_and(|(_, precision)| is_length(precision)))
+        .collect();
+
+    assert!(found.is_empty(), "these truncate nothing: use shoal_model::Quoted: {found:#?}");
+}
+
 /// Returns the concatenated content of all Rust files under `root`.
 fn rust_sources(root: &Path) -> String {
     let is_rust = |path: &Path| path.extension().is_some_and(|extension| extension == "rs");

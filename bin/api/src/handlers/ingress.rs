@@ -10,7 +10,7 @@ use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress}
 use shoal_model::ingress::{TraefikSettings, parse_middlewares, parse_range};
 use shoal_model::labels::Labels;
 use shoal_model::units::{format_duration, parse_duration};
-use shoal_model::{ObjectId, Secret, parse_host};
+use shoal_model::{ObjectId, Quoted, Secret, parse_host};
 use shoal_net::pki::web;
 use shoal_state::ingress::{self, AcmeSettings, DnsProvider, DnsSettings, IngressSettings, IngressWrite};
 use shoal_state::store::State;
@@ -208,7 +208,7 @@ fn edit_middlewares(
         .keys()
         .find(|key| !key.contains('.') || key.starts_with('.') || middleware_name(key).contains('@'))
     {
-        return invalid(format!("invalid key {key:.100?}: expected NAME.KIND.OPTION, without @file"));
+        return invalid(format!("invalid key {}: expected NAME.KIND.OPTION, without @file", Quoted(key)));
     }
     let names: BTreeSet<_> = added.keys().map(|key| middleware_name(key)).collect();
     stored.retain(|key, _| !names.contains(middleware_name(key)));

@@ -11,7 +11,7 @@ use shoal_actors::logs::{LogEvent, LogResults, compile_regex};
 use shoal_agent::logs::{FoundLine, LogLine, LogQuery, LogStream};
 use shoal_api_types::v1::operations::SearchLogs;
 use shoal_api_types::v1::{Lines, LogRecord};
-use shoal_model::{NodeId, ServiceId, TaskId};
+use shoal_model::{NodeId, Quoted, ServiceId, TaskId};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 
@@ -102,7 +102,7 @@ fn parse(state: &State, parameters: &SearchLogs) -> Result<LogQuery, HttpError> 
     };
     let streams: Vec<&str> = parameters.stream.iter().flat_map(|names| names.split(',')).collect();
     if let Some(name) = streams.iter().find(|name| LogStream::ALL.iter().all(|it| it.as_str() != **name)) {
-        let problem = format!("invalid stream {name:.100?}: expected stdout, stderr, health or notice");
+        let problem = format!("invalid stream {}: expected stdout, stderr, health or notice", Quoted(name));
         return Err(HttpError::field("stream", problem));
     }
     // Names are not resolved, because a removed service is known only by its name.

@@ -2,12 +2,12 @@
 
 use super::middleware_labels::BCRYPT_COST_MAX;
 use super::rule_parser::{DEPTH_MAX, RULE_BYTES_MAX};
-use crate::objects::InvalidHost;
 use crate::objects::limits::ROUTES_MAX;
+use crate::objects::{InvalidHost, Quoted};
 
 /// A regular expression that is malformed or too large.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid expression {text:.100?}: {cause}")]
+#[error("invalid expression {}: {cause}", Quoted(.text))]
 pub struct InvalidRegex {
     pub(super) text: String,
     pub(super) cause: regex_lite::Error,
@@ -15,7 +15,7 @@ pub struct InvalidRegex {
 
 /// A text that is neither an IP address nor a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid address {0:.100?}: expected one such as 192.0.2.7 or 10.0.0.0/8")]
+#[error("invalid address {}: expected one such as 192.0.2.7 or 10.0.0.0/8", Quoted(.0))]
 pub struct InvalidRange(pub(super) String);
 
 /// Why a text is not a [`Rule`](super::Rule).
@@ -29,16 +29,17 @@ pub enum RuleError {
     TooManyExpressions,
     #[error("invalid rule: expected {expected} at its end")]
     UnexpectedEnd { expected: &'static str },
-    #[error("invalid rule: expected {expected} at {rest:.30?}")]
+    #[error("invalid rule: expected {expected} at {}", Quoted(.rest))]
     UnexpectedText { expected: &'static str, rest: String },
     #[error("invalid rule: expected a name and a value in {matcher}")]
     Arguments { matcher: String },
     #[error(
-        "invalid matcher {0:.40?}: expected Host, HostRegexp, Path, PathPrefix, PathRegexp, Method, Header, \
-         HeaderRegexp, Query, QueryRegexp or ClientIP"
+        "invalid matcher {}: expected Host, HostRegexp, Path, PathPrefix, PathRegexp, Method, Header, \
+         HeaderRegexp, Query, QueryRegexp or ClientIP",
+        Quoted(.0)
     )]
     UnknownMatcher(String),
-    #[error("invalid path {0:.100?}: expected one that starts with /")]
+    #[error("invalid path {}: expected one that starts with /", Quoted(.0))]
     Path(String),
     #[error(transparent)]
     Host(#[from] InvalidHost),
@@ -52,29 +53,30 @@ pub enum RuleError {
 /// the values that may be credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ValueError {
-    #[error("invalid value {0:.40?}: expected a number")]
+    #[error("invalid value {}: expected a number", Quoted(.0))]
     Number(String),
-    #[error("invalid value {0:.40?}: expected true or false")]
+    #[error("invalid value {}: expected true or false", Quoted(.0))]
     Flag(String),
-    #[error("invalid name {0:.40?}: expected letters, digits and -")]
+    #[error("invalid name {}: expected letters, digits and -", Quoted(.0))]
     Name(String),
     #[error("invalid value: expected no control characters")]
     ControlCharacter,
-    #[error("invalid path {0:.100?}: expected one that starts with /")]
+    #[error("invalid path {}: expected one that starts with /", Quoted(.0))]
     Path(String),
     #[error("invalid header {0:?}: expected one that does not delimit the message")]
     FramingHeader(String),
     #[error("invalid user: expected NAME:HASH")]
     User,
     #[error(
-        "invalid password hash of user {user:.40?}: expected one from `htpasswd -nB` or `htpasswd -nm`, \
+        "invalid password hash of user {}: expected one from `htpasswd -nB` or `htpasswd -nm`, \
          with a bcrypt cost up to {max}. In a stack file, write each $ as $$",
+        Quoted(.user),
         max = BCRYPT_COST_MAX
     )]
     PasswordHash { user: String },
     #[error("invalid address: expected a URL such as http://auth:9091/verify")]
     Url,
-    #[error("invalid scheme {0:.40?}: expected http, h2c or https")]
+    #[error("invalid scheme {}: expected http, h2c or https", Quoted(.0))]
     Scheme(String),
     #[error("unsupported label")]
     Unsupported,

@@ -7,7 +7,7 @@ use super::fields::{Fields, header_value, token};
 use super::traefik::{SERVICES, TraefikSettings, hosts_in};
 use super::{Backend, BackendRef, Plain, Router, Rule, RuleError, Scheme, StickyCookie};
 use crate::labels::{LabelError, Labels};
-use crate::objects::parse_host;
+use crate::objects::{Quoted, parse_host};
 
 pub(super) type Backends = BTreeMap<String, Result<Backend, LabelError>>;
 
@@ -182,9 +182,9 @@ fn entry_points(fields: &mut Fields<'_>, has_tls: bool, settings: &TraefikSettin
         }
 
         let problem = format!(
-            "unknown entry point {:.100?}: expected one of {}; see --traefik-https-entry-point of \
+            "unknown entry point {}: expected one of {}; see --traefik-https-entry-point of \
              `shoal ingress update`",
-            names.join(","),
+            Quoted(&names.join(",")),
             known.join(", ")
         );
         fields.fail("entrypoints", problem);
@@ -221,7 +221,7 @@ fn backend_of(fields: &mut Fields<'_>, backends: &Backends) -> Result<BackendRef
         },
         ("noop", "internal") => Ok(BackendRef::None),
         _ => {
-            let problem = format!("unsupported service {service:.100?}: expected one from labels");
+            let problem = format!("unsupported service {}: expected one from labels", Quoted(&service));
             Err(LabelError::new(&key, problem))
         }
     }

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::{is_host_name, normalize_path};
+use super::{Quoted, is_host_name, normalize_path};
 
 /// Maximum length of a path prefix, in bytes.
 const PATH_BYTES_MAX: usize = 1_024;
@@ -24,8 +24,9 @@ pub struct PublishedHost {
 /// A text that is neither a host name nor a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "invalid host name {0:.200?}: expected one such as app.example.com or *.example.com, with \
-     international names in Punycode"
+    "invalid host name {}: expected one such as app.example.com or *.example.com, with \
+     international names in Punycode",
+    Quoted(.0)
 )]
 pub struct InvalidHost(String);
 
@@ -33,12 +34,13 @@ pub struct InvalidHost(String);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishedHostError {
     #[error(
-        "invalid route {0:.200?}: expected HOST[/PATH]:PORT[/https|/http], such as app.example.com:8000/https"
+        "invalid route {}: expected HOST[/PATH]:PORT[/https|/http], such as app.example.com:8000/https",
+        Quoted(.0)
     )]
     Syntax(String),
-    #[error("invalid route {0:.200?}: expected a path prefix without a pattern, such as /api")]
+    #[error("invalid route {}: expected a path prefix without a pattern, such as /api", Quoted(.0))]
     Path(String),
-    #[error("invalid route {0:.200?}: expected a port from 1 to 65535")]
+    #[error("invalid route {}: expected a port from 1 to 65535", Quoted(.0))]
     Port(String),
     #[error(transparent)]
     Host(#[from] InvalidHost),

@@ -1,7 +1,25 @@
 //! Checks and cleans names and messages.
 
+use std::fmt;
+
 /// Maximum number of characters in a message from a node.
 const TEXT_CHARS_MAX: usize = 1024;
+/// Maximum number of characters of an input that an error repeats.
+const QUOTED_CHARS_MAX: usize = 200;
+
+/// Displays the start of an input in quotes, with escapes. A precision in a format string cannot do
+/// this, because `Debug` for strings ignores it.
+#[derive(Debug, Clone, Copy)]
+pub struct Quoted<'a>(pub &'a str);
+
+impl fmt::Display for Quoted<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.char_indices().nth(QUOTED_CHARS_MAX) {
+            Some((end, _)) => write!(f, "{:?}...", &self.0[..end]),
+            None => write!(f, "{:?}", self.0),
+        }
+    }
+}
 
 /// Truncates a node's message and replaces control characters, which could control a terminal.
 #[must_use]
@@ -35,4 +53,18 @@ pub fn is_datacenter_name(name: &str) -> bool {
 #[must_use]
 pub fn is_word(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoted_input_is_escaped_and_truncated() {
+        assert_eq!(Quoted("a\n").to_string(), r#""a\n""#);
+
+        let longest = "é".repeat(QUOTED_CHARS_MAX);
+        assert_eq!(Quoted(&longest).to_string(), format!("\"{longest}\""));
+        assert_eq!(Quoted(&format!("{longest}é")).to_string(), format!("\"{longest}\"..."));
+    }
 }

@@ -6,7 +6,7 @@ use std::{fmt, str};
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use shoal_model::{ObjectId, Outbound, ParseOutboundError, Timestamp};
+use shoal_model::{ObjectId, Outbound, ParseOutboundError, Quoted, Timestamp};
 
 use crate::difference::Difference;
 
@@ -52,13 +52,14 @@ pub enum TenantGrant {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseTenantGrantError {
     #[error(
-        "invalid grant {text:.100?}: expected KIND:VALUE with the kind port, host, network, secret, config, \
-         volume, label, resource or outbound"
+        "invalid grant {}: expected KIND:VALUE with the kind port, host, network, secret, config, \
+         volume, label, resource or outbound",
+        Quoted(.text)
     )]
     Kind { text: String },
-    #[error("invalid grant {text:.100?}: expected a port from 1 to 65535")]
+    #[error("invalid grant {}: expected a port from 1 to 65535", Quoted(.text))]
     Port { text: String },
-    #[error("invalid grant {text:.100?}: expected a name of letters, digits, _, . and -")]
+    #[error("invalid grant {}: expected a name of letters, digits, _, . and -", Quoted(.text))]
     Name { text: String },
     #[error(transparent)]
     Outbound(#[from] ParseOutboundError),
