@@ -3,20 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use crate::cluster::Cluster;
-use crate::wait;
+use crate::{lab, wait};
 
-/// Returns the path of the `traffic` binary, which Cargo builds into the same target directory as
-/// the current executable.
+/// Returns the path of the `traffic` binary. It belongs to the tests, so `SHOAL_BIN_DIR` does not
+/// apply.
 pub fn program() -> Result<String> {
-    let myself = std::env::current_exe()?;
-    let mut candidates = myself.ancestors().skip(1).take(2).map(|dir| dir.join("traffic"));
-
-    let program = candidates.find(|file| file.is_file());
-    let program = program.context("failed to find the traffic program: run `cargo build --workspace`")?;
-    Ok(program.display().to_string())
+    Ok(lab::built_binary("traffic")?.display().to_string())
 }
 
 /// Runs `program` on host `from` until it gets an HTTP response from `at` (`HOST:PORT`).

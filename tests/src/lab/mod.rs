@@ -37,6 +37,7 @@ pub use self::host::Host;
 pub use self::image::NAMES as IMAGES;
 pub use self::namespace::Namespace;
 pub use self::network::{address, address_v6};
+pub(crate) use self::node::built_binary;
 pub use self::node::{NODE_PORT, binary};
 pub use self::process::Process;
 pub use self::processes::{ContainerProcess, container_processes};

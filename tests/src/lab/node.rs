@@ -17,19 +17,25 @@ const START_MAX: Duration = Duration::from_secs(30);
 /// Shutdown timeout, the same as in the systemd unit.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
-/// Finds a built binary in `SHOAL_BIN_DIR` or, if that is unset, next to the current executable or
-/// one directory up.
+/// Finds a binary under test in `SHOAL_BIN_DIR` or, if that is unset, in this build.
 pub fn binary(name: &str) -> Result<PathBuf> {
-    let dirs = match std::env::var_os("SHOAL_BIN_DIR") {
-        Some(dir) => vec![PathBuf::from(dir)],
-        None => {
-            let myself = std::env::current_exe()?;
-            myself.ancestors().skip(1).take(2).map(PathBuf::from).collect()
-        }
-    };
-    dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file()).ok_or_else(|| {
-        anyhow!("{name} not found in {dirs:?}: build it (cargo build --workspace), or set SHOAL_BIN_DIR")
-    })
+    match std::env::var_os("SHOAL_BIN_DIR") {
+        Some(dir) => find_binary(name, &[PathBuf::from(dir)]).context("invalid SHOAL_BIN_DIR"),
+        None => built_binary(name),
+    }
+}
+
+/// Finds a binary of this build, next to the current executable or one directory up.
+pub(crate) fn built_binary(name: &str) -> Result<PathBuf> {
+    let myself = std::env::current_exe()?;
+    let dirs: Vec<_> = myself.ancestors().skip(1).take(2).map(PathBuf::from).collect();
+
+    find_binary(name, &dirs)
+}
+
+fn find_binary(name: &str, dirs: &[PathBuf]) -> Result<PathBuf> {
+    let found = dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file());
+    found.ok_or_else(|| anyhow!("failed to find {name} in {dirs:?}: run `cargo build --workspace`"))
 }
 
 impl Host {

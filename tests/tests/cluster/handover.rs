@@ -14,9 +14,9 @@ use shoal_tests::http::Api;
 use shoal_tests::lab::{Host, Lab, Systemd};
 use shoal_tests::load_generator::LoadGenerator;
 use shoal_tests::runner::Scenario;
-use shoal_tests::wait;
+use shoal_tests::{traffic, wait};
 
-use super::mesh::{self, TRAFFIC, at, lost};
+use super::mesh::{self, at, lost};
 use super::{START_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -181,8 +181,13 @@ fn with_systemd(lab: &mut Lab, _: Peer) -> Result<()> {
     let systemd = Systemd::start(host)?;
     wait::until("the metrics port", START_MAX, POLL, || host.metrics())?;
     let (before, url) = (systemd.node()?, format!("http://{}/metrics", host.metrics_address()));
-    let client =
-        LoadGenerator::start(host.inside().command([TRAFFIC, "load", &url, "until=eof", "pause=5"]))?;
+    let client = LoadGenerator::start(host.inside().command([
+        &traffic::program()?,
+        "load",
+        &url,
+        "until=eof",
+        "pause=5",
+    ]))?;
     thread::sleep(POLL * 3);
     systemd.run(&["systemctl", "restart", "shoal-node"])?;
     host.metrics()?;

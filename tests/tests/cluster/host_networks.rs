@@ -8,8 +8,9 @@ use serde_json::json;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Host, Lab, Process, address, address_v6};
 use shoal_tests::runner::Scenario;
+use shoal_tests::traffic;
 
-use super::mesh::{self, TRAFFIC};
+use super::mesh;
 use super::{ensure_contains, eventually, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -113,7 +114,7 @@ fn coexistence(lab: &mut Lab, peer: Peer) -> Result<()> {
         let filter = node.inside().run(&["sysctl", "-n", "net.ipv4.conf.all.rp_filter"])?;
         let set = |value: &str| format!("sysctl -w net.ipv4.conf.all.rp_filter={value}");
         changes.push(Change::new(node, &set("1"), &set(filter.trim()))?);
-        programs.push(Process::start(node, "program", &[TRAFFIC, "serve", "9000"])?);
+        programs.push(Process::start(node, "program", &[&traffic::program()?, "serve", "9000"])?);
     }
 
     let before = [addresses_and_routes(nodes[0])?, addresses_and_routes(nodes[1])?];

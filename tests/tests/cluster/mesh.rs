@@ -10,7 +10,7 @@ use shoal_tests::runner::Scenario;
 pub(super) use shoal_tests::web::{
     LOAD_TIMEOUT, at, await_response, create, create_of, load, lost, request, run, send_datagrams,
 };
-use shoal_tests::{sh, wait};
+use shoal_tests::{sh, traffic, wait};
 
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
@@ -28,8 +28,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("traffic_avoids_a_lost_node", lost_node),
 ];
 
-/// Path of the `traffic` test server and client.
-pub(super) const TRAFFIC: &str = env!("CARGO_BIN_EXE_traffic");
 const POLL: Duration = Duration::from_millis(100);
 
 /// Returns the status of a service's first published port from a node's API.
@@ -349,8 +347,15 @@ fn udp_flows_during_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     let published = format!("{}:5353", address(2));
     let by_virtual_address =
         || networks::start_client(&cluster, (1, &web), &["stream", &virtual_address, "eof"]);
-    let through_port =
-        || LoadGenerator::start(cluster.lab.host(1).inside().command([TRAFFIC, "stream", &published, "eof"]));
+    let program = traffic::program()?;
+    let through_port = || {
+        LoadGenerator::start(cluster.lab.host(1).inside().command([
+            program.as_str(),
+            "stream",
+            &published,
+            "eof",
+        ]))
+    };
     // A flow sticks to its first task, so both routes must include both tasks before clients start.
     wait::until("echoes from both tasks", START_MAX, POLL, || {
         let args = ["/traffic", "shout", &virtual_address, "20"];
@@ -472,8 +477,9 @@ fn udp_client_address(lab: &mut Lab, peer: Peer) -> Result<()> {
         .iter()
         .flat_map(|port| [1, 2, 3].map(|host| format!("{}:{port}", address(host))))
         .collect();
+    let program = traffic::program()?;
     let command: Vec<_> =
-        [TRAFFIC, "mingle", "5353"].into_iter().chain(all.iter().map(String::as_str)).collect();
+        [program.as_str(), "mingle", "5353"].into_iter().chain(all.iter().map(String::as_str)).collect();
     let stats: Value = serde_json::from_str(&cluster.lab.host(4).inside().run(&command)?)?;
     println!("from one socket: {stats}");
     for (number, at) in all.iter().enumerate() {
@@ -500,9 +506,10 @@ fn udp_return_path_broken(lab: &mut Lab, peer: Peer) -> Result<()> {
         ],
     )?;
     let (client, host) = (address(3), cluster.lab.host(1).inside());
+    let program = traffic::program()?;
     let stream = |at: usize, port: u16, end: &str| {
         let at = format!("{}:{port}", address(at));
-        cluster.lab.host(3).inside().command([TRAFFIC, "stream", &at, end])
+        cluster.lab.host(3).inside().command([program.as_str(), "stream", &at, end])
     };
     let stats = |what: &str, at: usize, port: u16, seconds: &str| -> Result<Value> {
         let stats = parse_stats(&sh::run_checked(&mut stream(at, port, seconds), LOAD_TIMEOUT)?)?;

@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer, bare};
 use shoal_tests::lab::{Lab, address_v6};
 use shoal_tests::runner::Scenario;
-use shoal_tests::wait;
+use shoal_tests::{traffic, wait};
 
-use super::mesh::{self, TRAFFIC, await_response, load, lost, port};
+use super::mesh::{self, await_response, load, lost, port};
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -107,7 +107,8 @@ fn host_port_in_use(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
     let host = cluster.lab.host(2);
     let (log, pid) = (host.dir().join("program.log"), host.dir().join("program.pid"));
-    let mut program = host.inside().spawn(&[TRAFFIC, "serve", "8080"].map(str::to_owned), &log, &pid)?;
+    let command = [traffic::program()?, "serve".to_owned(), "8080".to_owned()];
+    let mut program = host.inside().spawn(&command, &log, &pid)?;
     let result = check_while_port_in_use(&cluster);
     host.inside().signal("KILL", &pid)?;
     program.wait()?;

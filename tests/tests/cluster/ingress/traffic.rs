@@ -7,11 +7,10 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::ingress::{self, Response, await_ok, create_python, curl, h2load, shoal};
 use shoal_tests::lab::{self, Lab};
-use shoal_tests::wait;
+use shoal_tests::{traffic, wait};
 
 use super::CLIENT;
 use crate::eventually;
-use crate::mesh::TRAFFIC;
 
 const URL: &str = "https://app.localhost/";
 const PUBLISH: [&str; 2] = ["--publish", "app.localhost:80/https"];
@@ -74,7 +73,7 @@ pub(super) fn million_requests(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     shoal(&cluster, "ingress enable")?;
     let flags = [&PUBLISH[..], &["--replicas=4", "--update-parallelism=2"]].concat();
-    ingress::create(&cluster, "app", &flags, TRAFFIC, &["serve", "80"])?;
+    ingress::create(&cluster, "app", &flags, &traffic::program()?, &["serve", "80"])?;
     await_ok(cluster.lab.host(CLIENT), 1, URL, &["--insecure"])?;
     let (done, failed, mut rounds) = (&AtomicU64::new(0), &AtomicU64::new(0), 0);
     let client = cluster.lab.host(CLIENT).inside().pid();
