@@ -1,33 +1,16 @@
 //! Helpers that run the `traffic` test server and client (`src/bin/traffic`) in a cluster.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Result;
 
 use crate::cluster::Cluster;
-use crate::{lab, wait};
+use crate::lab;
 
 /// Returns the path of the `traffic` binary. It belongs to the tests, so `SHOAL_BIN_DIR` does not
 /// apply.
 pub fn program() -> Result<String> {
     Ok(lab::built_binary("traffic")?.display().to_string())
-}
-
-/// Runs `program` on host `from` until it gets an HTTP response from `at` (`HOST:PORT`).
-pub fn await_response(
-    cluster: &Cluster<'_>,
-    program: &str,
-    from: usize,
-    at: &str,
-    limit: Duration,
-) -> Result<()> {
-    let url = format!("http://{at}/");
-    wait::until(&format!("a response from {at}"), limit, Duration::from_millis(100), || {
-        let output = cluster.lab.host(from).inside().run(&[program, "load", &url, "requests=1"])?;
-        wait::seen(output.contains("\"lost\":0"), || output)
-    })
-    .map(drop)
 }
 
 /// Creates a service through h1 whose tasks run `subcommand` of `program` on port 80. The

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address, docker};
-use shoal_tests::{requirements, sh, traffic};
+use shoal_tests::{requirements, sh, traffic, web};
 
 use crate::options::within;
 
@@ -65,7 +65,7 @@ fn measure(cluster: &Cluster<'_>, runs: usize) -> Result<Vec<u64>> {
     }
     for port in ports() {
         cluster.await_running(&name(port), REPLICAS, &[], START_MAX)?;
-        traffic::await_response(cluster, &program, 3, &format!("{}:{port}", address(1)), START_MAX)?;
+        web::await_response(cluster, 3, 1, port)?;
     }
     let mut lost = Vec::new();
     while lost.len() < runs {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::json;
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{Lab, address};
-use shoal_tests::traffic;
+use shoal_tests::lab::Lab;
+use shoal_tests::{traffic, web};
 
 use crate::table::{Row, Table};
 
@@ -98,10 +98,9 @@ fn work(cluster: &mut Cluster<'_>) -> Result<()> {
          --health-cmd true --health-interval 2s --mount source=data,destination=/data",
     )?;
     for (host, port) in [(WORKER, 8080), (WORKER, 8081), (1, 8080)] {
-        let at = format!("{}:{port}", address(host));
-        traffic::await_response(cluster, &program, 2, &at, START_MAX)?;
+        web::await_response(cluster, 2, host, port)?;
         for (path, flag) in [("", "each"), ("", "keep"), ("big/300000", "keep")] {
-            let url = format!("http://{at}/{path}");
+            let url = format!("{}{path}", web::at(host, port));
             cluster.lab.host(2).inside().run(&[
                 &program,
                 "load",

@@ -11,9 +11,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use shoal_tests::browser::Browser;
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{Lab, address};
+use shoal_tests::lab::Lab;
 use shoal_tests::ui_proxy::UiProxy;
-use shoal_tests::{requirements, traffic};
+use shoal_tests::{requirements, traffic, web};
 
 const START_MAX: Duration = Duration::from_secs(120);
 
@@ -68,10 +68,9 @@ fn busy_minutes(cluster: &Cluster<'_>) -> Result<()> {
         traffic::create(cluster, &program, "serve", (name, replicas), &flags.split(' ').collect::<Vec<_>>())?;
     }
     cluster.await_running("shop", 1, &[], START_MAX)?;
-    let at = format!("{}:8080", address(1));
-    traffic::await_response(cluster, &program, 2, &at, START_MAX)?;
+    web::await_response(cluster, 2, 1, 8080)?;
     for clients in [1, 2, 2, 8, 9, 8, 6, 5] {
-        let (url, clients) = (format!("http://{at}/"), format!("clients={clients}"));
+        let (url, clients) = (web::at(1, 8080), format!("clients={clients}"));
         cluster.lab.host(2).inside().run(&[
             &program,
             "load",

@@ -30,7 +30,7 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::load_generator::LoadGenerator;
-use shoal_tests::{requirements, sh, traffic};
+use shoal_tests::{requirements, sh, traffic, web};
 
 use crate::options::within;
 use crate::results::{Better, Results, SHOAL};
@@ -138,7 +138,7 @@ fn soak(updates: u32) -> Result<()> {
         4,
         &["--update-parallelism", "2", "--update-order", "start-first", "--update-monitor", "1s"],
     )?;
-    await_response(&cluster, 1, &format!("{}:{PUBLISHED}", address(1)))?;
+    web::await_response(&cluster, 1, 1, PUBLISHED)?;
     let url = format!("http://{}:{PUBLISHED}/", address(1));
     // Each client sends requests until its stdin closes.
     let kinds: [(&str, String, &[&str]); 3] = [
@@ -193,13 +193,9 @@ fn start_task(cluster: &Cluster<'_>) -> Result<String> {
         containers[0]["NetworkSettings"]["Networks"]["bridge"]["IPAddress"].as_str().map(str::to_owned);
     let found = found.filter(|ip| !ip.is_empty()).context("the task's container has no bridge IP address")?;
     for host in [1, 2] {
-        await_response(cluster, host, &format!("{}:{PUBLISHED}", address(host)))?;
+        web::await_response(cluster, host, host, PUBLISHED)?;
     }
     Ok(found)
-}
-
-fn await_response(cluster: &Cluster<'_>, host: usize, at: &str) -> Result<()> {
-    traffic::await_response(cluster, &traffic::program()?, host, at, START_MAX)
 }
 
 /// The proxy processes to compare against. They are killed on drop.
@@ -231,7 +227,7 @@ impl Peers {
         peers.run(cluster, 2, &["nginx", "-c", &write(&dir, "nginx.conf", &nginx)?])?;
         peers.run(cluster, 2, &[&traffic::program()?, "relay", &BARE.to_string(), &format!("{task}:80")])?;
         for (host, port) in [(2, HAPROXY), (1, HAPROXY), (2, NGINX), (2, BARE)] {
-            await_response(cluster, host, &format!("{}:{port}", address(host)))?;
+            web::await_response(cluster, host, host, port)?;
         }
         Ok(peers)
     }
