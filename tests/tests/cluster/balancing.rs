@@ -9,8 +9,8 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::{at, create, create_of, load, lost, send_datagrams};
 
-use super::mesh::{at, create, create_of, load, lost, send_datagrams};
 use super::{START_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =

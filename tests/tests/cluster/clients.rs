@@ -10,9 +10,9 @@ use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
-use shoal_tests::{requirements, sh, wait};
+use shoal_tests::{requirements, sh, wait, web};
 
-use super::{START_MAX, both, ensure_contains, mesh, metrics, ours};
+use super::{START_MAX, both, ensure_contains, metrics, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("voting_app_update_loses_no_votes", voting_app).long(),
@@ -55,10 +55,10 @@ fn voting_app(lab: &mut Lab, peer: Peer) -> Result<()> {
     counted(0)?;
     let url = |host: usize, page: &str| format!("http://{}:{page}", address(host));
     let vote = |host: usize| {
-        mesh::request(&cluster, 5, &url(host, "5000/cgi-bin/vote?a"), &["clients=2", "pause=20"])
+        web::request(&cluster, 5, &url(host, "5000/cgi-bin/vote?a"), &["clients=2", "pause=20"])
     };
     let voting = (1..=3).map(vote).collect::<Result<Vec<_>>>()?;
-    let reading = mesh::request(&cluster, 4, &url(1, "5001/cgi-bin/result"), &["pause=50"])?;
+    let reading = web::request(&cluster, 4, &url(1, "5001/cgi-bin/result"), &["pause=50"])?;
     for revision in ["2", "3"] {
         deploy(revision)?;
         for service in ["vote", "result", "worker"] {
@@ -80,10 +80,10 @@ fn voting_app(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut responded = 0;
     for client in voting {
         let stats = client.end()?;
-        ensure!(mesh::lost(&stats) == 0, "requests to the voting app were lost: {stats}");
+        ensure!(web::lost(&stats) == 0, "requests to the voting app were lost: {stats}");
         responded += stats["answered"].as_u64().unwrap_or_default();
     }
-    ensure!(mesh::lost(&read) == 0, "requests for the results were lost: {read}");
+    ensure!(web::lost(&read) == 0, "requests for the results were lost: {read}");
     ensure!(responded > 100, "expected more than 100 accepted votes, got {responded}");
     println!("{responded} votes, {} results", read["answered"]);
     counted(responded).map(drop)

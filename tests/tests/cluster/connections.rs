@@ -9,9 +9,10 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Host, Lab, address, binary};
 use shoal_tests::runner::Scenario;
+use shoal_tests::web;
 
 use super::host_networks::{docker, words};
-use super::{START_MAX, ensure_contains, eventually, mesh, networks, ours};
+use super::{START_MAX, ensure_contains, eventually, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("connections_survive_daemon_restarts_and_upgrades", restarts),
@@ -193,7 +194,7 @@ fn form(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
 
 fn create_servers(cluster: &Cluster<'_>) -> Result<()> {
     let flags = "--network back --label shoal.failure.delay=10m --constraint node.hostname==h2 --publish";
-    mesh::create_of(cluster, "udp", 1, &words(&format!("{flags} 8081:80/udp")), "echo")?;
+    web::create_of(cluster, "udp", 1, &words(&format!("{flags} 8081:80/udp")), "echo")?;
     networks::create(cluster, "tcp", 1, &words(&format!("{flags} 8080:80")))?;
     cluster.await_tasks("udp", 1)
 }
@@ -349,8 +350,8 @@ fn hung_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
         eventually(&format!("the use of the task on h2 to be {is_used}"), || {
             let mut servers = String::new();
             for host in [1, 2] {
-                let stats = mesh::load(&cluster, CLIENT, &mesh::at(host, 8080), &["requests=20", "each"])?;
-                ensure!(mesh::lost(&stats) == 0, "requests through h{host} were lost: {stats}");
+                let stats = web::load(&cluster, CLIENT, &web::at(host, 8080), &["requests=20", "each"])?;
+                ensure!(web::lost(&stats) == 0, "requests through h{host} were lost: {stats}");
                 servers += &stats["servers"].to_string();
             }
             ensure!(servers.contains("h2 ") == is_used, "{servers}");

@@ -8,8 +8,8 @@ use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::{self, at, lost};
 
-use super::mesh::{self, at, lost};
 use super::networks::{container, form, load, lookup, request};
 use super::{START_MAX, ours};
 
@@ -28,23 +28,23 @@ fn is_connection_refused(reason: &str) -> bool {
 /// Restarts the node that clients connect through. Every accepted request must get a response.
 fn restart_under_load(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 1)?;
-    mesh::create(&cluster, "web", 4, &["--publish", "8080:80"])?;
+    web::create(&cluster, "web", 4, &["--publish", "8080:80"])?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let leader = cluster.leader(1)?;
     for (round, host) in [4, leader, 4, leader % 3 + 1].into_iter().enumerate() {
         let from = (host + 1) % 3 + 1;
-        mesh::await_response(&cluster, from, host, 8080)?;
+        web::await_response(&cluster, from, host, 8080)?;
         let asking: Vec<_> = [("slow/800", "pause=10"), ("", "pause=2"), ("big/3000000", "pause=50")]
             .into_iter()
             .map(|(path, pause)| {
                 let url = format!("{}{path}", at(host, 8080));
-                mesh::request(&cluster, from, &url, &["clients=6", pause])
+                web::request(&cluster, from, &url, &["clients=6", pause])
             })
             .collect::<Result<_>>()?;
         thread::sleep(Duration::from_secs(2));
         let took = cluster.lab.host_mut(host).stop_node()?;
         cluster.restart(host)?;
-        mesh::await_response(&cluster, from, host, 8080)?;
+        web::await_response(&cluster, from, host, 8080)?;
         println!("round {round}: stopping h{host} under load took {took:?}");
         for one in asking {
             let stats = one.end()?;
@@ -72,7 +72,7 @@ fn traffic_outlives_daemon(lab: &mut Lab, peer: Peer) -> Result<()> {
         [("asks", "h2", "8081:80"), ("near", "h2", "8082:80"), ("far", "h3", "8080:80")]
     {
         let constraint = format!("node.hostname=={host}");
-        mesh::create(
+        web::create(
             &cluster,
             name,
             1,
@@ -124,7 +124,7 @@ fn check_restart_keeps_connections(cluster: &mut Cluster<'_>, host: usize) -> Re
         let found = lookup(cluster, from, "far")?;
         wait::seen(found == [address.clone()], || format!("{found:?}"))
     })?;
-    mesh::await_response(cluster, 1, host, 8080)
+    web::await_response(cluster, 1, host, 8080)
 }
 
 /// Checks that names, virtual IPs and published ports of local tasks work while the daemon is down.
@@ -135,21 +135,21 @@ fn check_local_traffic_continues(cluster: &mut Cluster<'_>) -> Result<()> {
         let flags = ["requests=40", "clients=4"];
         let stats = load(cluster, (2, &requester), "http://near:80/", &flags)?;
         ensure!(lost(&stats) == 0, "the service name stopped working while the daemon was down: {stats}");
-        let stats = mesh::load(cluster, 1, &at(2, 8082), &flags)?;
+        let stats = web::load(cluster, 1, &at(2, 8082), &flags)?;
         ensure!(lost(&stats) == 0, "the published port stopped working while the daemon was down: {stats}");
         Ok(())
     };
     ensure_served()?;
     // The first client waits for the daemon. The port then closes, so that clients use another node.
     wait::until("the port without local tasks to close", START_MAX, POLL, || {
-        let stats = mesh::load(cluster, 1, &at(2, 8080), &["requests=1"])?;
+        let stats = web::load(cluster, 1, &at(2, 8080), &["requests=1"])?;
         wait::seen(is_connection_refused(&stats["reasons"].to_string()), || stats.to_string())
     })?;
     ensure_served()?;
-    mesh::await_response(cluster, 1, 3, 8080)?;
+    web::await_response(cluster, 1, 3, 8080)?;
     cluster.restart(2)?;
     cluster.await_ready(1, 3)?;
     cluster.await_running("near", 1, &[], START_MAX)?;
-    mesh::await_response(cluster, 1, 2, 8080)?;
-    mesh::await_response(cluster, 1, 3, 8082)
+    web::await_response(cluster, 1, 2, 8080)?;
+    web::await_response(cluster, 1, 3, 8082)
 }

@@ -9,8 +9,9 @@ use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::http::HttpResponse;
 use shoal_tests::lab::{Lab, Wan, address};
 use shoal_tests::runner::Scenario;
+use shoal_tests::web;
 
-use super::{ensure_contains, eventually, mesh, metrics, ours};
+use super::{ensure_contains, eventually, metrics, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[ours("peered_datacenters_share_exports_and_survive_a_partition", peering)];
@@ -37,7 +38,7 @@ fn peering(lab: &mut Lab, peer: Peer) -> Result<()> {
         spec["Labels"]["shoal.datacenter"] = json!(name);
         cluster.api(host).post(&format!("/swarm/update?version={}", swarm["Version"]["Index"]), &spec)?;
     }
-    mesh::create(
+    web::create(
         &cluster,
         "web",
         1,

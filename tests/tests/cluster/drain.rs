@@ -11,8 +11,8 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::{self, LOAD_TIMEOUT, await_response, lost};
 
-use super::mesh::{self, LOAD_TIMEOUT, await_response, lost};
 use super::streams::{connect, echoes};
 use super::{START_MAX, STOP_MAX, networks, ours};
 
@@ -34,13 +34,13 @@ fn form<'a>(lab: &'a mut Lab, peer: Peer, drain: &str) -> Result<Cluster<'a>> {
     let label = format!("shoal.drain={drain}");
     let flags = ["--publish", "8080:80", "--replicas-max-per-node", "1", "--label", &label];
     let update = ["--update-delay", "0s", "--update-monitor", "500ms"];
-    mesh::create(&cluster, "web", 2, &[&flags[..], &update].concat())?;
+    web::create(&cluster, "web", 2, &[&flags[..], &update].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in [1, 2] {
         await_response(&cluster, CLIENT, host, PORT)?;
         wait::until("responses from both tasks", START_MAX, POLL, || {
             let stats =
-                mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=8", "clients=8", "each"])?;
+                web::load(&cluster, CLIENT, &web::at(host, PORT), &["requests=8", "clients=8", "each"])?;
             let both = stats["servers"].as_object().is_some_and(|servers| servers.len() == 2);
             wait::seen(both, || stats.to_string())
         })?;
@@ -120,7 +120,7 @@ fn upgraded_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
     const DRAIN: Duration = Duration::from_secs(8);
     let cluster = form(lab, peer, "8s")?;
     let open_echo_connections = open_echo_connections(&cluster)?;
-    let kept = mesh::request(&cluster, CLIENT, &mesh::at(1, PORT), &["clients=4", "keep"])?;
+    let kept = web::request(&cluster, CLIENT, &web::at(1, PORT), &["clients=4", "keep"])?;
     let started_at = Instant::now();
     cluster.update(1, "web", &["--env-add", "A=1"])?;
     let ends = await_ends(open_echo_connections, started_at)?;
@@ -141,7 +141,7 @@ fn removal_via_port(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, "60s")?;
     let request = |host| {
         let flags = ["requests=8", "clients=8"];
-        mesh::request(&cluster, CLIENT, &format!("{}slow/4000", mesh::at(host, PORT)), &flags)
+        web::request(&cluster, CLIENT, &format!("{}slow/4000", web::at(host, PORT)), &flags)
     };
     let asking = [request(1)?, request(2)?];
     for host in [1, 2] {
@@ -164,7 +164,7 @@ fn removal_via_port(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     cluster.await_running("web", 0, &[], STOP_MAX)?;
     for host in [1, 2] {
-        let none = mesh::load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=2"])?;
+        let none = web::load(&cluster, CLIENT, &web::at(host, PORT), &["requests=2"])?;
         ensure!(lost(&none) == 2, "expected h{host} to stop serving the removed service: {none}");
     }
     ensure_none_cut(&cluster)
@@ -192,10 +192,10 @@ fn short_drain_timeout(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, "2s")?;
     for end in [&["service", "scale", "--detach", "web=0"][..], &["service", "rm", "web"]] {
         let open_echo_connections = open_echo_connections(&cluster)?;
-        let slow = mesh::request(
+        let slow = web::request(
             &cluster,
             CLIENT,
-            &format!("{}slow/40000", mesh::at(1, PORT)),
+            &format!("{}slow/40000", web::at(1, PORT)),
             &["requests=4", "clients=4"],
         )?;
         std::thread::sleep(POLL * 5);

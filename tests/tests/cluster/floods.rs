@@ -6,8 +6,8 @@ use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
+use shoal_tests::web::{create_of, lost, send_datagrams};
 
-use super::mesh::{create_of, lost, send_datagrams};
 use super::{START_MAX, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

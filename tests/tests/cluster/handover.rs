@@ -14,9 +14,10 @@ use shoal_tests::http::Api;
 use shoal_tests::lab::{Host, Lab, Systemd};
 use shoal_tests::load_generator::LoadGenerator;
 use shoal_tests::runner::Scenario;
+use shoal_tests::web::{self, at, lost};
 use shoal_tests::{traffic, wait};
 
-use super::mesh::{self, at, lost};
+use super::mesh;
 use super::{START_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -50,7 +51,7 @@ fn restart_under_load(lab: &mut Lab, peer: Peer) -> Result<()> {
         let flags = ["--network", "back", "--constraint", &constraint, "--publish", &publish];
         networks::create(&cluster, &service(host), 1, &flags)?;
     }
-    mesh::run(&cluster, WORKER, "alone", &["--network", "back"])?;
+    web::run(&cluster, WORKER, "alone", &["--network", "back"])?;
     for (host, other) in [(WORKER, leader), (leader, WORKER)] {
         wait::until("the Consul API", START_MAX, POLL, || {
             Agent::new(cluster.lab.host(host), &token).put("kv/key", &json!(host))
@@ -82,9 +83,9 @@ fn start_clients(
     const KEEP: &[&str] = &["clients=2", "pause=20", "keep"];
     let mut clients = Vec::new();
     for (entry, target) in [(host, host), (host, other), (other, host)] {
-        mesh::await_response(cluster, other, entry, port(target))?;
+        web::await_response(cluster, other, entry, port(target))?;
         for (path, flags) in [("", NEW), ("", KEEP), ("slow/800", KEEP)] {
-            let client = mesh::request(cluster, other, &format!("{}{path}", at(entry, port(target))), flags)?;
+            let client = web::request(cluster, other, &format!("{}{path}", at(entry, port(target))), flags)?;
             clients.push((format!("/{path} {flags:?} through h{entry} to h{target}"), client));
         }
     }
@@ -104,7 +105,7 @@ fn start_clients(
         ("blocking query", format!("{key}&index=1000000000&wait=1s")),
         ("key", key),
     ] {
-        clients.push((name.to_owned(), mesh::request(cluster, host, &url, &["pause=50"])?));
+        clients.push((name.to_owned(), web::request(cluster, host, &url, &["pause=50"])?));
     }
     Ok(clients)
 }
@@ -145,8 +146,8 @@ fn ensure_refused(host: &Host, to: &str) -> Result<()> {
 /// proxy keeps serving local tasks. Only a deliberate stop closes their ports.
 fn no_successor(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
-    mesh::create(&cluster, "web", 1, &["--publish", "8080:80"])?;
-    mesh::await_response(&cluster, 1, 1, 8080)?;
+    web::create(&cluster, "web", 1, &["--publish", "8080:80"])?;
+    web::await_response(&cluster, 1, 1, 8080)?;
     let host = cluster.lab.host_mut(1);
     let (published, metrics) = (host.address_with(8080), host.metrics_address());
     host.stop_node_with("TERM")?;

@@ -10,8 +10,8 @@ use shoal_tests::cluster::{Cluster, Peer, bare};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::{self, lost};
 
-use super::mesh::{self, lost};
 use super::{START_MAX, ensure_contains, networks, ours};
 use shoal_tests::load_generator::LoadGenerator;
 
@@ -49,7 +49,7 @@ fn form<'a>(lab: &'a mut Lab, peer: Peer, health_cmd: &str, retries: &str) -> Re
     let check = ["--health-cmd", &command, "--health-interval", "300ms", "--health-retries", retries];
     // The delay leaves time to observe that a task is gone before it is replaced.
     let restart = ["--restart-delay", "10s"];
-    mesh::create(&cluster, "web", 2, &[&placed[..], &reached, &check, &restart].concat())?;
+    web::create(&cluster, "web", 2, &[&placed[..], &reached, &check, &restart].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     Ok(cluster)
 }
@@ -65,8 +65,8 @@ impl<'a> AccessPaths<'a> {
     fn answering(&self) -> Result<Vec<(String, Names)>> {
         let mut all = Vec::new();
         for host in 1..=3 {
-            let url = mesh::at(host, 8080);
-            let stats = mesh::load(self.cluster, 4, &url, &["requests=12", "clients=2", "each"])?;
+            let url = web::at(host, 8080);
+            let stats = web::load(self.cluster, 4, &url, &["requests=12", "clients=2", "each"])?;
             all.push((url, responding_hosts(&stats)));
         }
         for name in [self.virtual_address.as_str(), "web"] {
@@ -122,8 +122,8 @@ impl<'a> AccessPaths<'a> {
     fn start_slow_clients(&self) -> Result<Vec<LoadGenerator>> {
         let mut all = Vec::new();
         for host in 1..=3 {
-            let url = format!("{}slow/400", mesh::at(host, 8080));
-            all.push(mesh::request(self.cluster, 4, &url, &["clients=6"])?);
+            let url = format!("{}slow/400", web::at(host, 8080));
+            all.push(web::request(self.cluster, 4, &url, &["clients=6"])?);
         }
         all.push(networks::request(
             self.cluster,

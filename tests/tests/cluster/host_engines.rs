@@ -12,9 +12,10 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::http::Api;
 use shoal_tests::lab::{Engine, Lab, address, binary};
 use shoal_tests::runner::Scenario;
+use shoal_tests::web;
 
 use super::host_networks::{docker, words};
-use super::{START_MAX, ensure_contains, eventually, mesh, networks, ours};
+use super::{START_MAX, ensure_contains, eventually, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("names_and_overlays_outlive_daemon_proxy_and_engine", restarts),
@@ -86,9 +87,9 @@ fn deploy(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
          --restart-delay 0s --dns {} --dns-search corp.test --dns-option ndots:1",
         address(DNS_HOST)
     );
-    mesh::create(&cluster, "near", 1, &words(&near))?;
+    web::create(&cluster, "near", 1, &words(&near))?;
     networks::create(&cluster, "web", 1, &words("--network back --constraint node.role==manager"))?;
-    mesh::run(&cluster, WORKER, "box", &words("--init --network back --restart always"))?;
+    web::run(&cluster, WORKER, "box", &words("--init --network back --restart always"))?;
     await_connectivity(&cluster)?;
     Ok(cluster)
 }
@@ -106,7 +107,7 @@ fn await_connectivity(cluster: &Cluster<'_>) -> Result<()> {
     for (from, to) in [((WORKER, "box"), "web"), ((WORKER, "box"), "near"), ((1, &web), "box")] {
         eventually("the overlay", || ask(cluster, from, to))?;
     }
-    mesh::await_response(cluster, DNS_HOST, WORKER, 8080)
+    web::await_response(cluster, DNS_HOST, WORKER, 8080)
 }
 
 /// Checks that `box` and the task of `plain` use the engine's DNS server, and `near` its own settings.

@@ -8,9 +8,8 @@ use serde_json::json;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Host, Lab, Process, address, address_v6};
 use shoal_tests::runner::Scenario;
-use shoal_tests::traffic;
+use shoal_tests::{traffic, web};
 
-use super::mesh;
 use super::{ensure_contains, eventually, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -161,7 +160,7 @@ fn deploy(cluster: &Cluster<'_>) -> Result<()> {
         ("asks", "--network front --constraint node.hostname==h1"),
     ];
     for (name, flags) in services {
-        mesh::create(cluster, name, 1, &words(&format!("--hostname {name} {flags}")))?;
+        web::create(cluster, name, 1, &words(&format!("--hostname {name} {flags}")))?;
     }
     services.iter().try_for_each(|(name, _)| cluster.await_tasks(name, 1))
 }
@@ -225,7 +224,7 @@ fn check_gateway_prune(cluster: &Cluster<'_>) -> Result<()> {
 
 /// Checks that containers of any network reach the programs and the published ports of their host.
 fn check_own_host(cluster: &Cluster<'_>) -> Result<()> {
-    mesh::run(cluster, 2, "plain", &words("--hostname plain --publish 8083:80"))?;
+    web::run(cluster, 2, "plain", &words("--hostname plain --publish 8083:80"))?;
     let bridge = cluster.api(2).get("/networks/docker_gwbridge")?;
     let gateway = bridge["IPAM"]["Config"][0]["Gateway"].as_str().context("the bridge has no gateway")?;
     let tasks = [networks::container(cluster, 2, "web")?, networks::container(cluster, 2, "other")?];

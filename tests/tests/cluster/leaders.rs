@@ -13,8 +13,8 @@ use shoal_tests::lab::Lab;
 use shoal_tests::observer::Observer;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::{self, at, lost};
 
-use super::mesh::{self, at, lost};
 use super::networks::{container, form, load, request, servers};
 use super::{START_MAX, STOP_MAX, ours};
 
@@ -76,7 +76,7 @@ fn await_update(cluster: &Cluster<'_>, at: usize, service: &str) -> Result<()> {
 /// accepted. Tests both `stop-first` and `start-first`.
 fn failover_during_rollout(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 3, 2)?;
-    mesh::create(&cluster, "web", 4, &[&["--publish", "8080:80"][..], &SLOW_ROLLOUT_FLAGS].concat())?;
+    web::create(&cluster, "web", 4, &[&["--publish", "8080:80"][..], &SLOW_ROLLOUT_FLAGS].concat())?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let observer = Observer::start(cluster.lab);
     // A start-first update runs one extra task.
@@ -85,11 +85,11 @@ fn failover_during_rollout(lab: &mut Lab, peer: Peer) -> Result<()> {
         let (leader, survivor, requester) = managers(&cluster)?;
         let mut asking = Vec::new();
         for host in [4, survivor] {
-            mesh::await_response(&cluster, requester, host, 8080)?;
+            web::await_response(&cluster, requester, host, 8080)?;
             let slow = format!("{}slow/300", at(host, 8080));
-            asking.push(("slow", host, mesh::request(&cluster, requester, &slow, &["clients=6"])?));
+            asking.push(("slow", host, web::request(&cluster, requester, &slow, &["clients=6"])?));
             let flags = ["clients=4", "keep", "pause=20"];
-            asking.push(("keep-alive", host, mesh::request(&cluster, requester, &at(host, 8080), &flags)?));
+            asking.push(("keep-alive", host, web::request(&cluster, requester, &at(host, 8080), &flags)?));
         }
         let mark = format!("RELEASE={order}-{started}-{leader}");
         let is_new = |task: &Value| {
@@ -142,13 +142,13 @@ fn failover_during_network_change(lab: &mut Lab, peer: Peer) -> Result<()> {
     for network in ["one", "two"] {
         cluster.docker(1, &["network", "create", "--driver", "overlay", network])?;
     }
-    mesh::create(
+    web::create(
         &cluster,
         "asks",
         2,
         &["--network", "one", "--network", "two", SLOW_ROLLOUT_FLAGS[0], SLOW_ROLLOUT_FLAGS[1]],
     )?;
-    mesh::create(&cluster, "web", 4, &[&["--network", "one"][..], &SLOW_ROLLOUT_FLAGS].concat())?;
+    web::create(&cluster, "web", 4, &[&["--network", "one"][..], &SLOW_ROLLOUT_FLAGS].concat())?;
     cluster.await_running("asks", 2, &[], START_MAX)?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let requester = container(&cluster, 5, "asks")?;

@@ -7,8 +7,8 @@ use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
-pub(super) use shoal_tests::web::{
-    LOAD_TIMEOUT, at, await_response, create, create_of, load, lost, request, run, send_datagrams,
+use shoal_tests::web::{
+    LOAD_TIMEOUT, at, await_response, create, create_of, load, lost, request, send_datagrams,
 };
 use shoal_tests::{sh, traffic, wait};
 

@@ -10,9 +10,9 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, Process};
 use shoal_tests::prometheus::{Page, packaged_metrics};
 use shoal_tests::runner::Scenario;
-use shoal_tests::{http, requirements, wait};
+use shoal_tests::{http, requirements, wait, web};
 
-use super::{START_MAX, STOP_MAX, ensure_contains, mesh, networks, ours};
+use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("exported_metrics_match_reference_documentation", metrics_match_reference).with_controllers(),
@@ -85,14 +85,14 @@ fn with_traffic(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
     let flags = ["--network", "back", "--constraint", "node.hostname==h2"];
     networks::create(&cluster, "web", 1, &[&flags[..], &ports].concat())?;
     let requester = networks::container(&cluster, 1, "asks")?;
-    mesh::await_response(&cluster, 4, 1, 8080)?;
+    web::await_response(&cluster, 4, 1, 8080)?;
     networks::await_response(&cluster, (1, &requester), "http://web:80/")?;
     let flags = ["requests=50", "clients=2"];
     let metrics = [
-        mesh::load(&cluster, 4, &mesh::at(1, 8080), &flags)?,
+        web::load(&cluster, 4, &web::at(1, 8080), &flags)?,
         networks::load(&cluster, (1, &requester), "http://web:80/", &flags)?,
     ];
-    ensure!(metrics.iter().all(|metrics| mesh::lost(metrics) == 0), "expected no lost requests: {metrics:?}");
+    ensure!(metrics.iter().all(|metrics| web::lost(metrics) == 0), "expected no lost requests: {metrics:?}");
     Ok(cluster)
 }
 

@@ -4,10 +4,10 @@ use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
-use shoal_tests::wait;
+use shoal_tests::{wait, web};
 
 use super::networks::{POLL, PROPAGATION_TIMEOUT, await_response, container, create, form, lookup};
-use super::{START_MAX, STOP_MAX, ensure_contains, mesh, ours};
+use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("standalone_containers_share_network_with_tasks", standalone_containers),
@@ -22,8 +22,8 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", "--ipv6", "back"])?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "shut"])?;
     create(&cluster, "web", 3, &["--network", "back"])?;
-    mesh::run(&cluster, 1, "one", &["--network", "back"])?;
-    mesh::run(&cluster, 3, "two", &["--network", "back", "--network-alias", "deux"])?;
+    web::run(&cluster, 1, "one", &["--network", "back"])?;
+    web::run(&cluster, 3, "two", &["--network", "back", "--network-alias", "deux"])?;
     for name in ["web", "two", "deux", "two.back"] {
         await_response(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
     }
@@ -75,7 +75,7 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     let expected = lookup(&cluster, (3, "two"), "web")?;
     for (host, name, domain) in [(1, "blog", "cache.redis"), (3, "mail", "mail.example.test")] {
         let flags = ["--network", "back", "--network-alias", "web", "--network-alias", domain];
-        mesh::run(&cluster, host, name, &flags)?;
+        web::run(&cluster, host, name, &flags)?;
         await_response(&cluster, (3, "two"), &format!("http://{domain}:80/"))?;
         let found = lookup(&cluster, (3, "two"), "web")?;
         ensure!(found == expected, "web resolves to {found:?} instead of {expected:?}");
@@ -83,7 +83,7 @@ fn standalone_containers(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
 
     // Connect an existing container to the network, then disconnect it.
-    mesh::run(&cluster, 2, "late", &[])?;
+    web::run(&cluster, 2, "late", &[])?;
     cluster.docker(2, &["network", "connect", "--alias", "tard", "back", "late"])?;
     for name in ["late", "tard"] {
         await_response(&cluster, (1, "one"), &format!("http://{name}:80/"))?;
@@ -142,11 +142,11 @@ fn connected_later(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.docker(1, &["network", "create", "--driver", "overlay", "--attachable", network])?;
     }
     cluster.docker(1, &["network", "create", "--driver", "bridge", "local"])?;
-    mesh::run(&cluster, 1, "proxy", &["--network", "local"])?;
-    mesh::run(&cluster, 1, "neighbor", &["--network", "local"])?;
-    mesh::run(&cluster, 1, "near", &["--network", "front", "--network-alias", "web"])?;
-    mesh::run(&cluster, 2, "far", &["--network", "front", "--network-alias", "web"])?;
-    mesh::run(&cluster, 2, "db", &["--network", "back"])?;
+    web::run(&cluster, 1, "proxy", &["--network", "local"])?;
+    web::run(&cluster, 1, "neighbor", &["--network", "local"])?;
+    web::run(&cluster, 1, "near", &["--network", "front", "--network-alias", "web"])?;
+    web::run(&cluster, 2, "far", &["--network", "front", "--network-alias", "web"])?;
+    web::run(&cluster, 2, "db", &["--network", "back"])?;
     let resolves = |cluster: &Cluster<'_>, expected: &[(&str, usize)]| {
         expected.iter().try_for_each(|(name, count)| {
             wait::until(&format!("{count} addresses for {name}"), PROPAGATION_TIMEOUT, POLL, || {

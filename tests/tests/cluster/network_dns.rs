@@ -7,8 +7,8 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::lost;
 
-use super::mesh::lost;
 use super::networks::{
     POLL, PROPAGATION_TIMEOUT, addresses_at, await_response, container, create, form, lookup, request,
 };

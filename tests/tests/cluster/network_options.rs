@@ -5,10 +5,10 @@ use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{self, DOCKER_TIMEOUT, Lab};
 use shoal_tests::runner::Scenario;
-use shoal_tests::sh;
+use shoal_tests::{sh, web};
 
 use super::networks::{await_response, container, create, form, inside};
-use super::{ensure_contains, eventually, mesh, ours};
+use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("overlay_applies_mtu_static_address_and_endpoint_options", overlay_options),
@@ -35,12 +35,12 @@ fn overlay_options(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     // The second container takes the address right after the first one is removed.
     let flags = ["--network", "back", "--ip", ADDRESS];
-    mesh::run(&cluster, 2, "first", &flags)?;
+    web::run(&cluster, 2, "first", &flags)?;
     let taken =
         cluster.docker_fails(1, &[&["run", "--rm"], &flags[..], &["busybox:latest", "true"]].concat())?;
     ensure_contains(&taken, "already in use")?;
     docker(&cluster, 2, "rm --force first")?;
-    mesh::run(&cluster, 2, "second", &flags)?;
+    web::run(&cluster, 2, "second", &flags)?;
     await_response(&cluster, (1, &web), &format!("http://{ADDRESS}:80/big/2000000"))?;
     for member in [(1, web.as_str()), (2, "second")] {
         ensure_contains(&exec(&cluster, member, "cat /sys/class/net/eth0/mtu")?, "1230")?;
@@ -62,7 +62,7 @@ fn macvlan(lab: &mut Lab, peer: Peer) -> Result<()> {
     docker(&cluster, 1, "network create --driver overlay private")?;
     let flags =
         "--network lan --network private --publish 8080:80 --replicas-max-per-node 1 --restart-delay 1s";
-    mesh::create(&cluster, "web", 2, &flags.split_whitespace().collect::<Vec<_>>())?;
+    web::create(&cluster, "web", 2, &flags.split_whitespace().collect::<Vec<_>>())?;
     eventually("the error of the task on h2", || {
         let tasks = docker(&cluster, 1, "service ps --no-trunc web")?;
         ensure_contains(&tasks, "configuration network")

@@ -10,9 +10,9 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, docker};
 use shoal_tests::prometheus::Page;
 use shoal_tests::runner::Scenario;
+use shoal_tests::web::{self, LOAD_TIMEOUT, lost};
 use shoal_tests::{sh, wait};
 
-use super::mesh::{self, LOAD_TIMEOUT, lost};
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
@@ -48,7 +48,7 @@ pub(super) fn form(lab: &mut Lab, peer: Peer, managers: usize, workers: usize) -
 
 /// Creates a service whose tasks serve HTTP on port 80, and waits until h1 lists them as running.
 pub(super) fn create(cluster: &Cluster<'_>, name: &str, replicas: usize, flags: &[&str]) -> Result<()> {
-    mesh::create(cluster, name, replicas, flags)?;
+    web::create(cluster, name, replicas, flags)?;
     cluster.await_running(name, replicas, &[], START_MAX)?;
     cluster.await_tasks(name, replicas)
 }
@@ -345,7 +345,7 @@ fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
     create(&cluster, "both", 1, &[&flags[..], &["--network", "front"]].concat())?;
     create(&cluster, "web", 2, &["--network", "back", "--publish", "8080:80"])?;
     let (inside_only, both) = (container(&cluster, 1, "inside")?, container(&cluster, 1, "both")?);
-    (1..=2).try_for_each(|host| mesh::await_response(&cluster, 2, host, 8080))?;
+    (1..=2).try_for_each(|host| web::await_response(&cluster, 2, host, 8080))?;
     wait::until("responses from both tasks", PROPAGATION_TIMEOUT, POLL, || {
         let stats = load(&cluster, (1, &inside_only), "http://web:80/", &["requests=4", "each"])?;
         wait::seen(lost(&stats) == 0 && servers(&stats) == 2, || stats.to_string())
@@ -620,7 +620,7 @@ fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     let address = cluster.virtual_address("web")?;
     let url = format!("http://{address}:80/");
     await_response(&cluster, (2, &from), &url)?;
-    mesh::await_response(&cluster, 3, 2, 8080)?;
+    web::await_response(&cluster, 3, 2, 8080)?;
     cluster.lab.host(2).inside().script(
         "nft delete table inet shoal_ports; ip rule delete table 5301
          iptables -w -S | sed -n '/shoal-ingress/s/^-A/-D/p' | xargs -L1 iptables -w",
@@ -629,7 +629,7 @@ fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure!(lost(&stats) == 0 && servers(&stats) > 1, "the overlay depends on the host's rules: {stats}");
     wait::until("the published port's rules to be restored", Duration::from_secs(15), POLL, || {
         ensure_contains(&cluster.lab.host(2).inside().script("ip rule")?, "lookup 5301")?;
-        let stats = mesh::load(&cluster, 3, &mesh::at(2, 8080), &["requests=16", "each"])?;
+        let stats = web::load(&cluster, 3, &web::at(2, 8080), &["requests=16", "each"])?;
         wait::seen(lost(&stats) == 0 && servers(&stats) > 1, || stats.to_string())
     })?;
     // Local traffic keeps working while the daemon is down.
@@ -658,7 +658,7 @@ fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn exhausted_subnet(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, 1, 0)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "--subnet", "10.9.9.0/29", "small"])?;
-    mesh::create(&cluster, "web", 6, &["--network", "small"])?;
+    web::create(&cluster, "web", 6, &["--network", "small"])?;
     // The /29 has room for a gateway, a virtual IP and four tasks.
     cluster.await_running("web", 4, &[], START_MAX)?;
     let message = wait::until("a pending task to report the exhausted subnet", STOP_MAX, POLL, || {

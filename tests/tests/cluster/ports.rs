@@ -6,9 +6,10 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer, bare};
 use shoal_tests::lab::{Lab, address_v6};
 use shoal_tests::runner::Scenario;
+use shoal_tests::web::{self, await_response, load, lost};
 use shoal_tests::{traffic, wait};
 
-use super::mesh::{self, await_response, load, lost, port};
+use super::mesh::port;
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -34,7 +35,7 @@ fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
     let on_third = "sh -c 'if [ \"$(hostname)\" = h3 ]; then exec sleep 1d; fi; exec \"$@\"' --";
     let placed = ["--constraint", "node.role==worker", "--replicas-max-per-node", "1"];
     let flags = ["--publish", "8080:80", "--hostname", "{{.Node.Hostname}}", "--entrypoint", on_third];
-    mesh::create(&cluster, "web", 2, &[&placed[..], &flags].concat())?;
+    web::create(&cluster, "web", 2, &[&placed[..], &flags].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in 1..=3 {
         await_response(&cluster, CLIENT, host, 8080)?;
@@ -46,7 +47,7 @@ fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
             .as_u64()
             .context("the port status has no `Retries` count")?;
         // The task that refused a connection is retried after two seconds.
-        let stats = load(&cluster, CLIENT, &mesh::at(host, 8080), &["seconds=7", "clients=4", "each"])?;
+        let stats = load(&cluster, CLIENT, &web::at(host, 8080), &["seconds=7", "clients=4", "each"])?;
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         let servers =
             stats["servers"].as_object().context("the client statistics have no `servers` object")?;
@@ -77,12 +78,12 @@ fn listens_late(lab: &mut Lab, peer: Peer) -> Result<()> {
     let late = "sh -c 'sleep 1; exec \"$@\"' --";
     let flags = ["--publish", "8080:80", "--replicas-max-per-node", "1", "--entrypoint", late];
     let update = ["--update-delay", "0s", "--update-monitor", "500ms"];
-    mesh::create(&cluster, "web", 2, &[&flags[..], &update].concat())?;
+    web::create(&cluster, "web", 2, &[&flags[..], &update].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in 1..=3 {
         await_response(&cluster, CLIENT, host, 8080)?;
     }
-    let request = |host, kind| mesh::request(&cluster, CLIENT, &mesh::at(host, 8080), &["clients=4", kind]);
+    let request = |host, kind| web::request(&cluster, CLIENT, &web::at(host, 8080), &["clients=4", kind]);
     let asking = [request(1, "keep")?, request(1, "each")?, request(2, "keep")?, request(3, "each")?];
     std::thread::sleep(POLL * 5);
     cluster.update(1, "web", &["--env-add", "A=1"])?;
@@ -122,18 +123,18 @@ fn host_port_in_use(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// Runs the checks that apply while another program occupies the port on h2.
 fn check_while_port_in_use(cluster: &Cluster<'_>) -> Result<()> {
-    let own = mesh::at(2, 8080);
+    let own = web::at(2, 8080);
     wait::until("the conflicting program on h2 to respond", STOP_MAX, POLL, || {
         let stats = load(cluster, CLIENT, &own, &["requests=1", "each"])?;
         wait::seen(lost(&stats) == 0, || stats.to_string())
     })?;
-    mesh::create(cluster, "web", 2, &["--publish", "8080:80", "--hostname", "task"])?;
+    web::create(cluster, "web", 2, &["--publish", "8080:80", "--hostname", "task"])?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     for host in [1, 3] {
         await_response(cluster, CLIENT, host, 8080)?;
         let line = port_row(cluster, host, "web")?;
         ensure!(line.ends_with("listening"), "h{host} is not listening on the port: {line}");
-        let stats = load(cluster, CLIENT, &mesh::at(host, 8080), &["requests=20", "each"])?;
+        let stats = load(cluster, CLIENT, &web::at(host, 8080), &["requests=20", "each"])?;
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         ensure_contains(&stats["servers"].to_string(), "task ")?;
     }

@@ -10,8 +10,9 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::{self, at, load, lost};
 
-use super::mesh::{self, at, load, lost};
+use super::mesh;
 use super::networks::servers;
 use super::{START_MAX, ours};
 
@@ -43,7 +44,7 @@ fn changes_with_unreachable_proxy(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     let flags = ["--publish", "8080:80", "--constraint", "node.hostname!=h5"];
     let time_scale = ["--update-delay", "0s", "--update-monitor", "500ms"];
-    mesh::create(&cluster, "web", 4, &[&flags[..], &time_scale].concat())?;
+    web::create(&cluster, "web", 4, &[&flags[..], &time_scale].concat())?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let update = |mark: &str| cluster.update(1, "web", &["--env-add", mark]);
     let steps: [(&str, Silence, Change<'_>); 4] = [
@@ -61,14 +62,14 @@ fn changes_with_unreachable_proxy(lab: &mut Lab, peer: Peer) -> Result<()> {
         }),
     ];
     for (what, silence, change) in steps {
-        mesh::await_response(&cluster, 1, 5, 8080)?;
-        mesh::await_response(&cluster, 1, 4, 8080)?;
+        web::await_response(&cluster, 1, 5, 8080)?;
+        web::await_response(&cluster, 1, 4, 8080)?;
         // Open keep-alive and in-flight connections through h5. Once h5 is unreachable, the tasks
         // receive no FIN or RST for them.
-        let kept = mesh::request(&cluster, 1, &at(5, 8080), &["clients=8", "keep", "pause=50"])?;
+        let kept = web::request(&cluster, 1, &at(5, 8080), &["clients=8", "keep", "pause=50"])?;
         let slow = format!("{}slow/10000", at(5, 8080));
-        let slow = mesh::request(&cluster, 1, &slow, &["clients=8"])?;
-        let other = mesh::request(&cluster, 1, &at(4, 8080), &["clients=4", "keep", "pause=20"])?;
+        let slow = web::request(&cluster, 1, &slow, &["clients=8"])?;
+        let other = web::request(&cluster, 1, &at(4, 8080), &["clients=4", "keep", "pause=20"])?;
         thread::sleep(Duration::from_secs(1));
         silence(&cluster, 5, true)?;
         let started = Instant::now();
@@ -117,11 +118,11 @@ fn await_backends(cluster: &Cluster<'_>, hosts: &[usize], count: u64, limit: Dur
 fn disconnected_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     // The lost task cannot be replaced, so each proxy has one backend fewer until h5 returns.
-    mesh::create(&cluster, "web", 5, &["--publish", "8080:80", "--replicas-max-per-node", "1"])?;
+    web::create(&cluster, "web", 5, &["--publish", "8080:80", "--replicas-max-per-node", "1"])?;
     for _ in 0..2 {
         cluster.await_running("web", 5, &[], START_MAX)?;
         await_backends(&cluster, &[1, 2, 3, 4, 5], 5, START_MAX)?;
-        mesh::await_response(&cluster, 5, 5, 8080)?;
+        web::await_response(&cluster, 5, 5, 8080)?;
         cluster.lab.cut(5)?;
         let took = await_backends(&cluster, &[1, 2, 3, 4], 4, START_MAX)?;
         println!("the lost host's task was removed from the last proxy after {took:?}");

@@ -9,8 +9,8 @@ use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::instances::InstanceWatcher;
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
+use shoal_tests::web::{self, lost};
 
-use super::mesh::{self, lost};
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -121,12 +121,12 @@ fn start_first_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
             1,
             &[&START_FIRST[..], &["--constraint", "node.hostname==h2"]].concat(),
         )?;
-        mesh::create(&cluster, "web", 1, &web)
+        web::create(&cluster, "web", 1, &web)
     })?;
     let mut clients = Vec::new();
     for host in [1, 2] {
-        mesh::await_response(&cluster, 3, host, 8080)?;
-        clients.push(mesh::request(&cluster, 3, &mesh::at(host, 8080), &["clients=2", "pause=10", "each"])?);
+        web::await_response(&cluster, 3, host, 8080)?;
+        clients.push(web::request(&cluster, 3, &web::at(host, 8080), &["clients=2", "pause=10", "each"])?);
     }
     cluster.set_availability(2, "drain")?;
     cluster.await_replaced("web", 1, 2)?;

@@ -11,9 +11,9 @@ use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::consul::{self, Agent};
 use shoal_tests::lab::{self, DOCKER_TIMEOUT, Lab, address, binary};
 use shoal_tests::runner::Scenario;
-use shoal_tests::sh;
+use shoal_tests::{sh, web};
 
-use super::{START_MAX, ensure_contains, eventually, mesh, ours};
+use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("manager_features_work_after_demotion_and_promotion", demote_and_promote).long().with_controllers(),
@@ -156,8 +156,8 @@ fn key_value_store(cluster: &Cluster<'_>, token: &str) -> Result<()> {
 
 fn wake_from_zero(cluster: &Cluster<'_>) -> Result<()> {
     let labels = ["--label", "shoal.scale=0..1", "--label", "shoal.scale.requests=1000"];
-    mesh::create(cluster, "web", 0, &[&["--publish", "8080:80"], &labels[..]].concat())?;
-    mesh::await_response(cluster, MANAGER, WORKER, 8080)
+    web::create(cluster, "web", 0, &[&["--publish", "8080:80"], &labels[..]].concat())?;
+    web::await_response(cluster, MANAGER, WORKER, 8080)
 }
 
 fn containers(cluster: &Cluster<'_>) -> Result<()> {

@@ -8,8 +8,8 @@ use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
+use shoal_tests::web::{at, await_response, create, load, lost, request};
 
-use super::mesh::{at, await_response, create, load, lost, request};
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

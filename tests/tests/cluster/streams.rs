@@ -9,9 +9,10 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::runner::Scenario;
+use shoal_tests::web::{self, await_response, load, lost};
 use shoal_tests::{pattern, wait};
 
-use super::mesh::{self, await_response, load, lost, port};
+use super::mesh::port;
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -31,7 +32,7 @@ const PORT: u16 = 8080;
 fn form(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let flags = ["--publish", "8080:80", "--constraint", "node.hostname==h2"];
-    mesh::create(&cluster, "web", 1, &flags)?;
+    web::create(&cluster, "web", 1, &flags)?;
     cluster.await_running("web", 1, &[], START_MAX)?;
     for (_, host) in INGRESS_HOSTS {
         await_response(&cluster, CLIENT, host, PORT)?;
@@ -219,7 +220,7 @@ fn slow_readers(lab: &mut Lab, peer: Peer) -> Result<()> {
             println!("{route}, {key}: {sent} of {size} bytes are in flight");
             ensure!(sent < buffered_max, "{route}: {sent} bytes are buffered for a stalled reader");
         }
-        let stats = load(&cluster, CLIENT, &mesh::at(host, PORT), &["requests=100", "clients=4"])?;
+        let stats = load(&cluster, CLIENT, &web::at(host, PORT), &["requests=100", "clients=4"])?;
         ensure!(lost(&stats) == 0, "{route}: requests were lost while other readers were stalled: {stats}");
         for (host, (before, now)) in (1..).zip(before.into_iter().zip(memory()?)) {
             let grown = now.saturating_sub(before);

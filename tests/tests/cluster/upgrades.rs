@@ -11,8 +11,8 @@ use shoal_tests::clients::Clients;
 use shoal_tests::cluster::{Cluster, Peer, containers};
 use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
+use shoal_tests::web::{at, await_response, create, lost, request};
 
-use super::mesh::{at, await_response, create, lost, request};
 use super::{START_MAX, ours};
 
 const EARLIER: &str = "SHOAL_EARLIER";
