@@ -11,7 +11,7 @@ mod systems;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use shoal_net::limits::open_files;
 use shoal_tests::lab::Lab;
 use shoal_tests::stats::percentile;
 use shoal_tests::{consul, requirements};
@@ -41,8 +41,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         bail!("this benchmark needs Consul and etcd (run tests/get-clients --benchmarks)");
     }
     // The servers inherit the limit, and each watcher needs a connection.
-    let files = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+    open_files::raise_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut lab, mut results) = (Lab::up(REMOTE)?, Results::default());
     for &kind in (0..options.runs).flat_map(|_| &options.systems) {

@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use shoal_net::limits::open_files;
 use shoal_tests::cluster::{Cluster, POLL, Peer};
 use shoal_tests::lab::{Lab, address, binary};
 use shoal_tests::stats::seconds;
@@ -54,17 +54,12 @@ pub(crate) struct Options {
 
 /// Runs the server in the benchmark's container.
 pub(crate) fn serve(port: u16) -> Result<()> {
-    raise_file_limit()?;
+    open_files::raise_limit();
     protocols::serve(port)
 }
 
-fn raise_file_limit() -> Result<()> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
-}
-
 pub(crate) fn run(options: &Options) -> Result<()> {
-    raise_file_limit()?;
+    open_files::raise_limit();
     let original = match &options.node {
         Some(program) => std::path::absolute(program)?,
         None => binary("node")?,
