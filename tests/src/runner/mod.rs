@@ -45,7 +45,7 @@ pub fn main(scenarios: &[Scenario]) -> ExitCode {
         eprintln!("invalid filter {filter:?}: expected part of a scenario name; --list shows the names");
         return ExitCode::from(2);
     }
-    let wanted: Vec<_> = scenarios.iter().filter(|scenario| options.wants(scenario.name)).collect();
+    let wanted: Vec<_> = scenarios.iter().copied().filter(|scenario| options.wants(scenario.name)).collect();
     if options.list {
         wanted.iter().for_each(|scenario| println!("{}: test", scenario.name));
         return ExitCode::SUCCESS;
@@ -55,7 +55,7 @@ pub fn main(scenarios: &[Scenario]) -> ExitCode {
     let started = Instant::now();
     let due = options.rotation.map(|number| scenario::rotation(scenarios, number)).unwrap_or_default();
     let should_run = |scenario: &Scenario| results.should_run(scenario, &options, &due);
-    let runnable: Vec<_> = wanted.iter().copied().copied().filter(should_run).collect();
+    let runnable: Vec<_> = wanted.iter().copied().filter(should_run).collect();
     if !runnable.is_empty()
         && let Err(error) = run(runnable, &options, &results)
     {
