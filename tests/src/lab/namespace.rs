@@ -116,7 +116,7 @@ impl Namespace {
     }
 
     /// Returns the path through which this process reaches the absolute path `inside`.
-    pub(super) fn path(&self, inside: &str) -> String {
+    pub fn path(&self, inside: &str) -> String {
         format!("/proc/{}/root{inside}", self.pid)
     }
 

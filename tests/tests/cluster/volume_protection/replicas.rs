@@ -216,7 +216,12 @@ pub(super) fn pauses(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     for signal in ["KILL", "STOP"] {
         let marker = cluster.lab.host(2).node_data().join("paused-containers");
-        let is_frozen = |file: &str| Ok(["FROZEN", "1"].contains(&fs::read_to_string(file.trim())?.trim()));
+        // The marker's path is valid only on the host, which can have its own cgroup hierarchy.
+        let root = cluster.lab.host(2).inside().path("");
+        let is_frozen = |file: &str| -> Result<bool> {
+            let state = fs::read_to_string(format!("{root}{}", file.trim()))?;
+            Ok(["FROZEN", "1"].contains(&state.trim()))
+        };
         let (freezer, _) = wait::until("a pause", START_MAX, Duration::from_millis(1), || {
             let file = fs::read_to_string(&marker)?;
             wait::seen(is_frozen(&file)?, String::new).map(|()| file)
