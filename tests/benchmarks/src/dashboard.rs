@@ -135,7 +135,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let services = options.services;
-    let mut lab = Lab::with_controllers(HOSTS)?;
+    let mut lab = Lab::up(HOSTS)?;
     let cluster = Cluster::form(&mut lab, Peer::Shoal, 3, 2)?;
     let api = cluster.api(1);
     for number in 0..services {

@@ -21,7 +21,7 @@ const WATCHED: Duration = Duration::from_secs(60);
 const HERE: [&str; 2] = ["--constraint", "node.role==worker"];
 
 pub(crate) fn run() -> Result<()> {
-    measure(&mut Lab::with_controllers(WORKER)?)
+    measure(&mut Lab::up(WORKER)?)
 }
 
 fn measure(lab: &mut Lab) -> Result<()> {

@@ -22,7 +22,7 @@ fn main() -> Result<()> {
     if let Some(missing) = requirements::missing() {
         bail!("taking the screenshots needs {missing}");
     }
-    let mut lab = Lab::with_controllers(4)?;
+    let mut lab = Lab::up(4)?;
     let mut browser = Browser::start(lab.host(1).inside())?;
     let cluster = Cluster::form(&mut lab, Peer::Shoal, 3, 1)?;
     busy_minutes(&cluster)?;

@@ -95,16 +95,12 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Locks the machine and starts a single lab with `count` hosts.
+    /// Locks the machine and starts a single lab with `count` hosts, for measurements. The hosts have
+    /// the resource controllers, which affect the CPU share of containers and the cost of metrics.
     ///
     /// # Errors
     /// Returns an error if a requirement is missing or an engine fails to start.
     pub fn up(count: usize) -> Result<Self> {
-        Machine::take()?.lab(1, count, Cgroups::default())
-    }
-
-    /// Like [`Self::up`], with hosts that can limit and measure the resources of containers.
-    pub fn with_controllers(count: usize) -> Result<Self> {
         Machine::take()?.lab(1, count, Cgroups::WithControllers)
     }
 

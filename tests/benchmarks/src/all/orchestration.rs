@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const SETTLE: Duration = Duration::from_secs(2);
 
 pub(crate) fn run(runs: u8) -> Result<Results> {
-    let (mut lab, mut results) = (Lab::with_controllers(WORKER)?, Results::default());
+    let (mut lab, mut results) = (Lab::up(WORKER)?, Results::default());
     for _ in 0..runs {
         for (name, peer) in [(SHOAL, Peer::Shoal), ("Swarm", Peer::Swarm)] {
             let cluster = Cluster::form(&mut lab, peer, MANAGERS, 1)?;
