@@ -25,7 +25,7 @@ use std::process::ExitCode;
 
 use shoal_config::NodeConfig;
 
-/// Sets up logging and runs the daemon until it is told to stop or fails.
+/// Sets up logging and runs the daemon until it receives a stop signal or fails.
 ///
 /// This is not in the binary, which would compile its own copy of every future that it polls.
 #[must_use]

@@ -5,7 +5,7 @@
 //! appended, and a proxy ignores messages that it cannot decode.
 //!
 //! A daemon learns a proxy's version from its [`Hello`], and [tags](shoal_wire::tagged) its messages
-//! with the older of the two. A proxy responds in the format of what it has received.
+//! with the older of the two. A proxy responds in the format of the message that it has received.
 
 use std::io::{self, Read};
 use std::time::Duration;

@@ -52,7 +52,7 @@ pub fn encode_record<T: Serialize>(value: &T, version: ShoalVersion) -> Result<V
     write(value, Mode::Format(version), RECORD_BYTES_MAX)
 }
 
-/// Like [`encode`], but omits every field of a later version, whatever its mark.
+/// Like [`encode`], but omits every field of a later version, regardless of its mark.
 pub(crate) fn encode_lossy<T: Serialize>(value: &T, version: ShoalVersion) -> Result<Vec<u8>, CodecError> {
     write(value, Mode::Lossy(version), MESSAGE_BYTES_MAX)
 }

@@ -22,8 +22,8 @@ impl<T: Serialize + Sync> Body for T {
     }
 }
 
-/// What a node reports about itself. An older reader gets it without the fields of later versions,
-/// whatever their marks.
+/// A node's report about itself. An older reader gets it without the fields of later versions,
+/// regardless of their marks.
 pub struct Report<'a, T>(pub &'a T);
 
 impl<T: Serialize + Sync> Body for Report<'_, T> {

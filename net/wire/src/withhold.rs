@@ -1,7 +1,7 @@
 //! Keeps the objects that an older node or proxy cannot read from blocking all others.
 //!
 //! An object is never sent without one of its fields, unless that is informational. It is removed,
-//! or replaced by one that denies what the original controls.
+//! or replaced by one that denies the access that the original controls.
 
 use std::sync::Arc;
 

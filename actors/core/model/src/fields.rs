@@ -95,9 +95,9 @@ impl Needs {
     }
 }
 
-/// Runs `work`, which serializes or deserializes one value. Also returns what the fields that it
-/// has serialized need, including one that has failed. Only the codec and the state's measurements
-/// call this.
+/// Runs `work`, which serializes or deserializes one value. Also returns the versions that the
+/// serialized fields need, including a field that has failed. Only the codec and the state's
+/// measurements call this.
 pub fn with_mode<T>(mode: Mode, work: impl FnOnce() -> T) -> (T, Needs) {
     /// Restores the enclosing call's values, also after a panic.
     struct Outer(Option<Mode>, Needs);
@@ -126,7 +126,7 @@ enum Mark {
     Info,
 }
 
-/// Returns whether a field is written, and records what it needs.
+/// Returns whether a field is written, and records the version that it needs.
 fn is_written(mark: Mark, since: ShoalVersion, is_set: bool) -> Result<bool, String> {
     let mode = MODE.get().ok_or(NO_VERSION)?;
     if is_set {
@@ -211,7 +211,7 @@ macro_rules! mark {
 }
 
 mark! {
-    /// Marks a field that changes what any node does. It is never omitted, so an older node does
+    /// Marks a field that changes the behavior of any node. It is never omitted, so an older node does
     /// not get an object that sets it. When in doubt, use this mark.
     Since, Mark::Nodes
 }

@@ -77,7 +77,7 @@ async fn old_leader_commits_only_commands_without_the_new_field() {
     let leader = &cluster.nodes[&leader_number];
     leader.propose(command(creation(leader_number, Role::Manager))).await.unwrap();
 
-    // Without the new field, the upgraded manager writes what every old manager applies.
+    // Without the new field, the upgraded manager writes an entry that every old manager applies.
     let plain = request(&ProposeRequest { id: 1, command: service(1, false) }).unwrap();
     let response = leader.handle(id(UPGRADED), Kind::Propose, plain).await.unwrap();
     assert!(matches!(codec::decode(&response, ShoalVersion::CURRENT), Ok(ProposeResponse::Done(_))));

@@ -10,10 +10,10 @@ use shoal_model::BoxFuture;
 use super::headers::value;
 use crate::mesh::Shared;
 
-/// Who has connected, and how.
+/// The addresses and transport of a client's connection.
 pub(super) struct Peer {
     pub(super) addr: SocketAddr,
-    /// The address that it has connected to.
+    /// The local address of the connection.
     pub(super) server: SocketAddr,
     pub(super) is_tls: bool,
     /// The IP address in `addr`, formatted once for all requests.

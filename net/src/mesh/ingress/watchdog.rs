@@ -64,7 +64,7 @@ impl Watchdog {
     }
 }
 
-/// What the requests of one connection are doing.
+/// The state of the requests of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     /// The number of requests in progress.

@@ -206,7 +206,7 @@ impl FromNode {
     /// Maximum encoded size of any message other than `Reports`.
     pub const BYTES_MAX: usize = 192 << 10;
 
-    /// Encodes a message that [`Self::decode`] accepts. It only reports what a node has observed, so
+    /// Encodes a message that [`Self::decode`] accepts. It only reports a node's observations, so
     /// an older leader gets it without the fields of later versions.
     ///
     /// # Errors

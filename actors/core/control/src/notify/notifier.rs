@@ -17,7 +17,7 @@ const RESOLVE_AFTER: Duration = Duration::from_secs(15);
 /// Replaces [`RESOLVE_AFTER`] for a problem that has returned within this time after its resolution.
 const FLAPPING_TIME: Duration = Duration::from_secs(300);
 
-/// What the leader knows about the problems at one moment.
+/// The leader's view of the problems at one moment.
 #[derive(Debug, Default)]
 pub struct Observation {
     pub problems: Vec<Problem>,

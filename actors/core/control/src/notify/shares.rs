@@ -1,8 +1,8 @@
 //! Divides an outbox among the owners of its events.
 //!
-//! A full queue drops its oldest action, or else its oldest event, whoever owns it. The leader
-//! therefore holds back what would displace an event of the cluster or a node. It finds the same
-//! problems again every second, so they follow once a message has made room.
+//! A full queue drops its oldest action, or else its oldest event, regardless of the owner. The
+//! leader therefore defers events that would displace an event of the cluster or a node. It finds
+//! the same problems again every second, so they follow once a message has freed capacity.
 
 use std::collections::BTreeMap;
 

@@ -79,7 +79,7 @@ fn of_notification_targets(state: &State) -> impl Iterator<Item = Problem> {
     })
 }
 
-/// Returns the problems on which all managers with a current report agree. Workers have no say.
+/// Returns the problems on which all managers with a current report agree. Workers are ignored.
 pub(super) fn reported_by_all_managers(state: &State, cache: &MetricsCache) -> Vec<Problem> {
     let managers = state.nodes().filter(|node| node.role == Role::Manager);
     let reports: Vec<_> = managers.filter_map(|node| cache.problems(node.id)).collect();

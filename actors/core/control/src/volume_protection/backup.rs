@@ -1,4 +1,4 @@
-//! Decides what one backup of a group uploads.
+//! Selects the content of one backup of a group.
 
 use shoal_model::labels::Retention;
 use shoal_model::{NodeId, Timestamp};

@@ -3,7 +3,7 @@
 //!
 //! - [`plan`] returns the next writes and jobs. Its parts are in `replicas`, `schedule` and
 //!   `takeovers`.
-//! - [`plan_backup`] decides what one backup uploads.
+//! - [`plan_backup`] selects the content of one backup.
 //! - [`retention`] selects the snapshots to delete from the destination.
 
 mod backup;

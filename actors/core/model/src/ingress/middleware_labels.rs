@@ -308,8 +308,8 @@ fn strict_transport(fields: &mut Fields<'_>) -> Option<String> {
 }
 
 fn ssl_redirect(fields: &mut Fields<'_>) -> Option<Middleware> {
-    // These tell Traefik how to recognize HTTPS and the host behind another proxy, and where to
-    // redirect.
+    // These configure how Traefik recognizes HTTPS and the host behind another proxy, and the
+    // target of the redirect.
     fields.take_all("headers.sslproxyheaders.");
     fields.text("headers.hostsproxyheaders");
     fields.text("headers.sslhost");

@@ -162,7 +162,7 @@ fn tls(fields: &mut Fields<'_>) -> Tls {
     Tls { is_on, wildcards: hosts.filter(|host| host.starts_with("*.")).collect() }
 }
 
-/// What a router does on the two ports of the ingress.
+/// The behavior of a router on the two ports of the ingress.
 struct Ports {
     is_https: bool,
     plain: Plain,

@@ -1,4 +1,4 @@
-//! What the registry declares about a kind of problem.
+//! The registry's declaration of a kind of problem.
 
 use std::time::Duration;
 
@@ -58,13 +58,13 @@ pub struct Declaration {
     pub severity: Severity,
     /// When the problem exists, for the reference page.
     pub condition: &'static str,
-    /// What the operator should do.
+    /// The recommended action for the operator.
     pub remedy: &'static str,
     pub source: Source,
     pub form: Form,
     /// Time for which the problem must last before it is sent to notification targets.
     pub delay: Duration,
-    /// Whether each occurrence is sent as a critical event, whatever its present severity.
+    /// Whether each occurrence is sent as a critical event, regardless of its present severity.
     pub is_event: bool,
     /// Whether tenants see the problem, although its subject is the cluster or a node.
     pub concerns_tenants: bool,

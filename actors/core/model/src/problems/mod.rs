@@ -35,7 +35,7 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// Distinguishes the problems of one kind and subject, such as the routes of a service.
     pub instance: String,
-    /// What was observed, in the kind's [`Form`].
+    /// The observation, in the kind's [`Form`].
     pub cause: String,
     /// Replaces the kind's remedy with a more specific one.
     pub specific_remedy: Option<String>,
@@ -98,7 +98,7 @@ impl Problem {
         Self { specific_remedy: Some(remedy.into()), ..self }
     }
 
-    /// Returns what the operator should do.
+    /// Returns the recommended action for the operator.
     #[must_use]
     pub fn remedy(&self) -> &str {
         self.specific_remedy.as_deref().unwrap_or_else(|| self.kind.declaration().remedy)

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::objects::{ContainerId, NodeId, Service, ServiceId};
 
-/// What a problem concerns.
+/// The object that a problem concerns.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     Cluster,

@@ -1,4 +1,4 @@
-//! Collects the problems of an object, and decides who may use a name or a shared thing.
+//! Collects the problems of an object, and checks access to names and shared resources.
 
 use shoal_model::labels::{Labels, STACK_LABEL, stack_of};
 
@@ -22,7 +22,7 @@ pub(super) struct Problem {
 /// Collects the problems of one object. [`profile`](super::profile) has the rules for each kind.
 pub(super) struct Check<'a> {
     pub(super) state: &'a State,
-    /// `None` for the administrators, who only have to keep out of what tenants have reserved.
+    /// `None` for the administrators, who are restricted only by the tenants' reservations.
     pub(super) owner: Option<&'a Tenant>,
     problems: Vec<Problem>,
 }

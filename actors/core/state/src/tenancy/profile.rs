@@ -229,7 +229,8 @@ impl Check<'_> {
         }
     }
 
-    /// Returns whether `port` is a dynamic port that the service has, or can get back by a rollback.
+    /// Returns whether `port` is a dynamic port that the service has, or can get back by a
+    /// rollback.
     fn was_assigned(&self, old: &Service, port: &PortConfig) -> bool {
         if !DYNAMIC_PORTS.contains(&port.published_port) {
             return false;

@@ -111,7 +111,7 @@ fn requested(state: &State, object: ObjectId) -> Amounts {
     amounts
 }
 
-/// Adds what a service and its tasks need to `amounts`, which must be empty.
+/// Adds the quota usage of a service and its tasks to `amounts`, which must be empty.
 fn add_service(amounts: &mut Amounts, state: &State, service: &Service) {
     let spec = &service.spec;
     let slots = spec.mode.slots().unwrap_or_else(|| state.nodes().len() as u64);

@@ -1,4 +1,4 @@
-//! The limits on what a client can make the ingress hold, and for how long.
+//! The size limits and timeouts that apply to clients of the ingress.
 
 use super::fixture::{CLIENT, Fixture, REQUEST, Wire, advance, get};
 

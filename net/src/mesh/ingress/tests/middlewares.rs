@@ -258,7 +258,7 @@ async fn compress_encodes_a_response_and_adapts_its_headers() {
 }
 
 #[tokio::test]
-async fn compress_skips_what_the_client_the_task_or_its_options_exclude() {
+async fn compress_skips_responses_excluded_by_client_task_or_options() {
     let mut fixture = with_mirror();
     let html = || accepting_gzip().header("reply-content-type", "text/html; charset=utf-8");
 

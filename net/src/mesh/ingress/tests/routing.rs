@@ -1,4 +1,4 @@
-//! The choice of a route, the ingress's own responses, and what it records about requests.
+//! The choice of a route, the ingress's own responses, and its records of requests.
 
 use shoal_agent::mesh::PROBE_TOKEN;
 use shoal_model::Secret;
