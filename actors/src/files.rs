@@ -201,8 +201,8 @@ impl Files {
         self.disk.replace(name, bytes).await.map_err(|error| self.named(name, &error))
     }
 
-    /// Writes a record in the oldest format that can hold it. An older version could not read a newer
-    /// format, so the directory's minimum version is raised first.
+    /// Writes a record in the oldest format that can hold it. An older version could not read a
+    /// newer format, so the directory's minimum version is raised first.
     async fn write_record(&self, name: &str, value: impl Serialize) -> io::Result<()> {
         let bytes = tagged::encode_oldest(&Stored::V1(value)).map_err(io::Error::other)?;
 

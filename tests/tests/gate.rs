@@ -13,8 +13,8 @@ fn run(args: &[&str], cargo_status: u8) -> Result<Output> {
     run_with("", args, cargo_status)
 }
 
-/// Runs `.ci/run` in an empty directory with this value of `CI`, and with a `cargo` that only prints
-/// its arguments and its settings, and exits with `cargo_status`.
+/// Runs `.ci/run` in an empty directory with this value of `CI`, and with a `cargo` that only
+/// prints its arguments and its settings, and exits with `cargo_status`.
 fn run_with(ci: &str, args: &[&str], cargo_status: u8) -> Result<Output> {
     let root = tempfile::tempdir()?;
     fs::create_dir(root.path().join(".ci"))?;

@@ -72,8 +72,8 @@ impl<'a> SharedRoutes<'a> {
         Self { routes, encoded: BTreeMap::new() }
     }
 
-    /// Returns the message for a node of `version`. Returns `None` if it cannot be sent, in which case
-    /// the node keeps its current routes.
+    /// Returns the message for a node of `version`. Returns `None` if it cannot be sent, in which
+    /// case the node keeps its current routes.
     pub(super) fn message(&mut self, version: ShoalVersion, withheld: &LogLimit) -> Option<Outgoing> {
         let encode = || {
             let body = encode_readable(self.routes, version, codec::encode, |error| {

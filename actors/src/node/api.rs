@@ -383,8 +383,8 @@ impl MonitoringApi for Node {
     fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>> {
         Box::pin(async move {
             let Some(measures) = &self.0.measures else { return BTreeMap::new() };
-            // Take the allowed destinations from the committed cluster state. Permissions that a dry
-            // run only proposes must not apply.
+            // Take the allowed destinations from the committed cluster state. Permissions that a
+            // dry run only proposes must not apply.
             let destinations = Destinations::of(&self.state().unwrap_or_default());
             autoscaler::numbers(&measures.query, urls.into_iter(), destinations).await
         })

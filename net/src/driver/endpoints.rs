@@ -27,8 +27,8 @@ use crate::host::rtnetlink::{MAIN_TABLE, Route, Rtnetlink, Target};
 use crate::host::tools::run;
 
 pub(super) const DIR: &str = "endpoints";
-/// The file that is being written. Readers skip it, and the next write replaces one that a crash has
-/// left.
+/// The file that is being written. Readers skip it, and the next write replaces one that a crash
+/// has left.
 const DRAFT: &str = ".new";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Before version 28, the engine creates a container's namespace after it has joined the networks. It
@@ -89,7 +89,8 @@ impl Endpoint {
     }
 }
 
-/// Replaces an endpoint's file atomically. It is not flushed, because no endpoint survives a reboot.
+/// Replaces an endpoint's file atomically. It is not flushed, because no endpoint survives a
+/// reboot.
 fn write_file(dir: &Path, id: &EndpointId, content: &[u8]) -> io::Result<()> {
     let mut draft =
         tempfile::Builder::new().prefix(DRAFT).rand_bytes(0).make_in(dir, |path| fs::File::create(path))?;

@@ -4,8 +4,9 @@
 //! length. A daemon also talks to the retired proxies of earlier versions, so variants are only
 //! appended, and a proxy ignores messages that it cannot decode.
 //!
-//! A daemon learns a proxy's version from its [`Hello`], and [tags](shoal_wire::tagged) its messages
-//! with the older of the two. A proxy responds in the format of the message that it has received.
+//! A daemon learns a proxy's version from its [`Hello`], and [tags](shoal_wire::tagged) its
+//! messages with the older of the two. A proxy responds in the format of the message that it has
+//! received.
 
 use std::io::{self, Read};
 use std::time::Duration;

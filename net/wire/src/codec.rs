@@ -1,9 +1,9 @@
 //! The codec for all messages and stored data: bincode 2 via serde, little endian, with
 //! variable-length integers and a size limit. Each encoder has the same limit as its decoder.
 //!
-//! The version of a format decides which [marked fields](shoal_model::fields) it has, so a value must
-//! be decoded with the version that encoded it. A connection or a file's header supplies it. Data
-//! that has neither uses the functions of [`tagged`](crate::tagged).
+//! The version of a format decides which [marked fields](shoal_model::fields) it has, so a value
+//! must be decoded with the version that encoded it. A connection or a file's header supplies it.
+//! Data that has neither uses the functions of [`tagged`](crate::tagged).
 
 use bincode::enc::write::SizeWriter;
 use serde::Serialize;
@@ -28,7 +28,8 @@ pub enum CodecError {
     /// The message exceeds a limit of its type.
     #[error("invalid {what}: expected at most {most} {unit}")]
     TooLarge { what: &'static str, most: usize, unit: &'static str },
-    /// The value sets a field that the reader's version does not know, and must not be read without it.
+    /// The value sets a field that the reader's version does not know, and must not be read without
+    /// it.
     #[error("the data needs {needs} or later, but its reader runs {reader}: upgrade the reader")]
     TooNew { needs: ShoalVersion, reader: ShoalVersion },
     #[error("failed to encode {what}: {source}")]
@@ -103,7 +104,8 @@ fn write<T: Serialize>(value: &T, mode: Mode, limit: usize) -> Result<Vec<u8>, C
 
     let (encoded, needs) = fields::with_mode(mode, || {
         let bytes = bincode::serde::encode_to_vec(value, config)?;
-        // The decoder counts each integer at its full width, which is up to 16 times its encoded size.
+        // The decoder counts each integer at its full width, which is up to 16 times its encoded
+        // size.
         let mut counted = SizeWriter::default();
         if bytes.len() > limit / size_of::<u128>() {
             bincode::serde::encode_into_writer(value, &mut counted, config.with_fixed_int_encoding())?;

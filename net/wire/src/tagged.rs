@@ -1,8 +1,9 @@
 //! Records that name the version of their own format, for files and streams that have no header.
 //!
-//! A record in the format of 0.3 has no tag, as that version wrote it. Any other starts with the byte
-//! 255 and the version's number as a little-endian `u16`. No variant, length, option or integer wider
-//! than a byte starts with 255, so version 0.3 rejects such a record instead of misreading it.
+//! A record in the format of 0.3 has no tag, as that version wrote it. Any other starts with the
+//! byte 255 and the version's number as a little-endian `u16`. No variant, length, option or
+//! integer wider than a byte starts with 255, so version 0.3 rejects such a record instead of
+//! misreading it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

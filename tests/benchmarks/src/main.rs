@@ -1,7 +1,7 @@
 //! Benchmarks that run Shoal and other systems on the same lab hosts. Each is a subcommand.
 //!
-//! They need root and take minutes, so `cargo bench` does not run them. Build them with the settings
-//! of a release: `cargo build --profile dist --workspace`.
+//! They need root and take minutes, so `cargo bench` does not run them. Build them with the
+//! settings of a release: `cargo build --profile dist --workspace`.
 
 mod access;
 mod all;

@@ -95,8 +95,9 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Locks the machine and starts a single lab with `count` hosts, for measurements. The hosts have
-    /// the resource controllers, which affect the CPU share of containers and the cost of metrics.
+    /// Locks the machine and starts a single lab with `count` hosts, for measurements. The hosts
+    /// have the resource controllers, which affect the CPU share of containers and the cost of
+    /// metrics.
     ///
     /// # Errors
     /// Returns an error if a requirement is missing or an engine fails to start.

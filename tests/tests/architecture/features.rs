@@ -7,7 +7,8 @@ use cargo_metadata::{DependencyKind, Package};
 
 use crate::packages::{WORKSPACE_HACK, metadata};
 
-/// Returns the third-party dependencies of `package` as `NAME`, and their features as `NAME/FEATURE`.
+/// Returns the third-party dependencies of `package` as `NAME`, and their features as
+/// `NAME/FEATURE`.
 fn requests(package: &Package) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for dependency in package.dependencies.iter().filter(|dependency| dependency.path.is_none()) {

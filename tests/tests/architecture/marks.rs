@@ -84,8 +84,8 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Returns `roots` and the types within them. A name refers to a type of its own package if there is
-/// one, and otherwise to all types with that name.
+/// Returns `roots` and the types within them. A name refers to a type of its own package if there
+/// is one, and otherwise to all types with that name.
 fn contained<'a>(lines: &[Line<'a>], mut roots: Vec<(&'a str, &'a str)>) -> BTreeSet<(&'a str, &'a str)> {
     let types: BTreeSet<_> = lines.iter().map(Line::key).collect();
     let mut found = BTreeSet::new();

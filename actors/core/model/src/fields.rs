@@ -114,7 +114,8 @@ pub fn with_mode<T>(mode: Mode, work: impl FnOnce() -> T) -> (T, Needs) {
     (result, NEEDS.get())
 }
 
-/// Announces the field that a serializer visits next, because serde does not pass its name to a mark.
+/// Announces the field that a serializer visits next, because serde does not pass its name to a
+/// mark.
 pub fn enter_field(name: &'static str) {
     FIELD.set(name);
 }
@@ -211,8 +212,8 @@ macro_rules! mark {
 }
 
 mark! {
-    /// Marks a field that changes the behavior of any node. It is never omitted, so an older node does
-    /// not get an object that sets it. When in doubt, use this mark.
+    /// Marks a field that changes the behavior of any node. It is never omitted, so an older node
+    /// does not get an object that sets it. When in doubt, use this mark.
     Since, Mark::Nodes
 }
 
@@ -222,7 +223,7 @@ mark! {
 }
 
 mark! {
-    /// Marks a field that only informs, such as a detail of a status. An older reader gets the object
-    /// without it, so no decision about safety may depend on its presence.
+    /// Marks a field that only informs, such as a detail of a status. An older reader gets the
+    /// object without it, so no decision about safety may depend on its presence.
     InfoSince, Mark::Info
 }

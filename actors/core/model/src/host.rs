@@ -110,8 +110,8 @@ impl Disk {
         }
     }
 
-    /// Reports a lack of space or inodes. A disk that cannot be measured has no problem, because the
-    /// engine may run in a virtual machine, or the user may lack permission.
+    /// Reports a lack of space or inodes. A disk that cannot be measured has no problem, because
+    /// the engine may run in a virtual machine, or the user may lack permission.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let Ok(space) = &self.space else { return Vec::new() };

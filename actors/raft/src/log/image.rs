@@ -60,7 +60,8 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// Creates a decoder for the format of `version`. Its result shares unchanged objects with `known`.
+    /// Creates a decoder for the format of `version`. Its result shares unchanged objects with
+    /// `known`.
     pub(crate) fn sharing(known: State, version: ShoalVersion) -> Self {
         let (builder, dedup) = (StateBuilder::sharing(known), DedupTable::default());
         Self { version, builder, dedup, only_checks: false, pending: Vec::new() }

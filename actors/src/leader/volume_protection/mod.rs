@@ -1,7 +1,7 @@
 //! Runs the plan for the replicas and backups of volumes on the leader.
 //!
-//! `tracker` selects the jobs to start, and `jobs` runs one. `replicas` and `backups` have the steps
-//! of each kind of job.
+//! `tracker` selects the jobs to start, and `jobs` runs one. `replicas` and `backups` have the
+//! steps of each kind of job.
 
 mod backups;
 mod jobs;

@@ -1,4 +1,5 @@
-//! Tests for `/shoal/v1/overview`, which `shoal top` displays, and for its problems in `shoal doctor`.
+//! Tests for `/shoal/v1/overview`, which `shoal top` displays, and for its problems in
+//! `shoal doctor`.
 
 use serde_json::json;
 use shoal_agent::doctor::{Finding, Status};

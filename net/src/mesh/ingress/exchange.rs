@@ -139,8 +139,8 @@ pub(super) fn is_grpc(head: &Parts) -> bool {
     head.version == Version::HTTP_2 && rest.is_some_and(|rest| !rest.starts_with(b"-"))
 }
 
-/// Returns the value of `Host`, which the authority in the request's target overrides. Returns `None`
-/// if there are several.
+/// Returns the value of `Host`, which the authority in the request's target overrides. Returns
+/// `None` if there are several.
 fn authority_of(head: &Parts) -> Option<HeaderValue> {
     let mut headers = head.headers.get_all(HOST).into_iter();
     let header = headers.next();

@@ -11,8 +11,8 @@ use super::exchange::Exchange;
 
 const CLIENT: &str = "192.0.2.7";
 
-/// Checks the exchange for the head of an HTTP/1 request, and returns whether there is one. The three
-/// lowest bits of `flags` select a trusted peer, TLS and HTTP/2.
+/// Checks the exchange for the head of an HTTP/1 request, and returns whether there is one. The
+/// three lowest bits of `flags` select a trusted peer, TLS and HTTP/2.
 pub(crate) fn check(flags: u8, bytes: &[u8]) -> bool {
     let is_trusted = flags & 1 != 0;
     let is_tls = flags & 2 != 0;

@@ -57,8 +57,8 @@ impl Finish<'_> {
     }
 }
 
-/// Changes a request, and adds the changes for its response to `finish`. Fails with the response of a
-/// middleware that has rejected or redirected the request.
+/// Changes a request, and adds the changes for its response to `finish`. Fails with the response of
+/// a middleware that has rejected or redirected the request.
 pub(super) async fn on_request<'a>(
     middlewares: &'a [Middleware],
     exchange: &mut Exchange,

@@ -246,8 +246,8 @@ impl FromNode {
     }
 }
 
-/// Resets the fields of a node's report that are newer than `minimum`, the cluster's minimum version.
-/// The log could not hold them, and a worker must not be able to raise that version.
+/// Resets the fields of a node's report that are newer than `minimum`, the cluster's minimum
+/// version. The log could not hold them, and a worker must not be able to raise that version.
 ///
 /// # Errors
 /// Returns an error if the report is too large for a message.

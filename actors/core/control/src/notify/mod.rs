@@ -5,8 +5,8 @@
 //! delivery, so a change of the leader can repeat a message, but never loses one.
 //!
 //! The services of one owner can cause any number of events. Three rules keep such a flood from
-//! hiding the events of the cluster and its nodes: it gets only a share of the outbox (`shares`), it
-//! is summarized ([`Batch`]), and it does not count toward their limit of messages ([`Pace`]).
+//! hiding the events of the cluster and its nodes: it gets only a share of the outbox (`shares`),
+//! it is summarized ([`Batch`]), and it does not count toward their limit of messages ([`Pace`]).
 
 mod actions;
 mod batch;

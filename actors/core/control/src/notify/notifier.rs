@@ -14,7 +14,8 @@ use super::{TEXT_CHARS_MAX, is_wanted, notice, resolution, service_subject, targ
 
 /// Time for which a problem must be absent.
 const RESOLVE_AFTER: Duration = Duration::from_secs(15);
-/// Replaces [`RESOLVE_AFTER`] for a problem that has returned within this time after its resolution.
+/// Replaces [`RESOLVE_AFTER`] for a problem that has returned within this time after its
+/// resolution.
 const FLAPPING_TIME: Duration = Duration::from_secs(300);
 
 /// The leader's view of the problems at one moment.

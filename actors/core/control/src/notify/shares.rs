@@ -13,8 +13,8 @@ use shoal_state::store::State;
 use super::owner::Owner;
 use super::urgency;
 
-/// Maximum number of unresolved warnings per target, for the infrastructure and for all other owners
-/// together. Critical problems have twice the room, so that no flood of warnings hides them.
+/// Maximum number of unresolved warnings per target, for the infrastructure and for all other
+/// owners together. Critical problems have twice the room, so that no flood of warnings hides them.
 pub(super) const OPEN_MAX: usize = 200;
 /// The part of a queue that the problems of services and containers may fill.
 const QUEUED_MAX: usize = QUEUE_MAX / 2;

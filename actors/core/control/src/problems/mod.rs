@@ -1,5 +1,6 @@
 //! Detects the cluster's current problems. This list is the only source of `shoal top`, the
-//! dashboard, notifications and the metric `shoal_problems`, and `shoal doctor` adds its probes to it.
+//! dashboard, notifications and the metric `shoal_problems`, and `shoal doctor` adds its probes to
+//! it.
 //!
 //! The kinds are declared in [`shoal_model::problems`]. Every manager gets the metrics and the
 //! reports of all nodes, so all managers find the same problems, also right after an election.
@@ -47,8 +48,9 @@ pub fn problems(
     found
 }
 
-/// Returns the [keys](Problem::key) of the problems that can be neither found nor ruled out, because
-/// their node has sent nothing recently. A node that falls silent has not repaired its backups.
+/// Returns the [keys](Problem::key) of the problems that can be neither found nor ruled out,
+/// because their node has sent nothing recently. A node that falls silent has not repaired its
+/// backups.
 #[must_use]
 pub fn undecided_keys(state: &State, cache: &MetricsCache) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();

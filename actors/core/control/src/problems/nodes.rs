@@ -80,7 +80,8 @@ pub fn stale_entry<'a>(node: &Node, mut all: impl Iterator<Item = &'a Node>) -> 
     let old = node.description.as_ref().filter(|_| node.is_down())?;
     let is_successor = |other: &&Node| {
         let Some(new) = &other.description else { return false };
-        // Different hosts can have the same name, but then they usually were members at the same time.
+        // Different hosts can have the same name, but then they usually were members at the same
+        // time.
         let is_same_host = !old.addr.is_empty() && new.addr == old.addr
             || new.hostname == old.hostname && other.meta.created_at >= node.status.since;
         is_same_host && other.meta.created_at > node.meta.created_at

@@ -116,8 +116,8 @@ impl Planner<'_> {
         kept
     }
 
-    /// Returns whether the replica on `node` has to stay. It does until enough ready nodes have data
-    /// that is at least as new.
+    /// Returns whether the replica on `node` has to stay. It does until enough ready nodes have
+    /// data that is at least as new.
     fn is_needed(&self, group: &Group<'_>, replicas: &[NodeId], node: NodeId) -> bool {
         let time_on = |node: NodeId| group.current_point_on(node).map(|point| point.at);
         let replaces = |other: NodeId| time_on(other).is_some_and(|at| Some(at) >= time_on(node));

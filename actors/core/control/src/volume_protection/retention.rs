@@ -30,7 +30,8 @@ pub struct Series {
 }
 
 impl Series {
-    /// Returns the series of the cluster's own backups. Each has one snapshot, so it has no remains.
+    /// Returns the series of the cluster's own backups. Each has one snapshot, so it has no
+    /// remains.
     #[must_use]
     pub fn of_cluster() -> Self {
         Self { volume: None, lineage: "cluster".into(), backed_up_at: None }

@@ -64,7 +64,8 @@ impl Declaration {
         routers.chain(middlewares).chain(&self.ignored)
     }
 
-    /// Reports the label that a service lacks, if it has Traefik's rules and has not turned them off.
+    /// Reports the label that a service lacks, if it has Traefik's rules and has not turned them
+    /// off.
     fn report_missing(&mut self, labels: &Labels, missing: Field<'_>) {
         if traefik::rules(labels).next().is_some() && !traefik::is_disabled(labels) {
             let problem =

@@ -49,8 +49,8 @@ pub enum RuleError {
     Range(#[from] InvalidRange),
 }
 
-/// Why the value of an option is invalid. The label's key is added when it is reported. Variants omit
-/// the values that may be credentials.
+/// Why the value of an option is invalid. The label's key is added when it is reported. Variants
+/// omit the values that may be credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ValueError {
     #[error("invalid value {}: expected a number", Quoted(.0))]

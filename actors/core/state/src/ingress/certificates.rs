@@ -233,8 +233,8 @@ fn secure_names<'a>(settings: &IngressSettings, routes: &'a [HttpRoute]) -> BTre
     names
 }
 
-/// Returns whether a wildcard covers `name`: one among `names` that can be obtained, or a stored one
-/// that is not due for renewal.
+/// Returns whether a wildcard covers `name`: one among `names` that can be obtained, or a stored
+/// one that is not due for renewal.
 fn has_wildcard(
     state: &State,
     settings: &IngressSettings,

@@ -65,9 +65,10 @@ impl Requirement {
 }
 
 impl Write {
-    /// Returns the version that this write requires apart from its marked fields, or `None` if every
-    /// supported version can read it. The match has no wildcard, so that a new variant does not
-    /// compile without a decision. A new variant of an enum within a write needs its own arm too.
+    /// Returns the version that this write requires apart from its marked fields, or `None` if
+    /// every supported version can read it. The match has no wildcard, so that a new variant does
+    /// not compile without a decision. A new variant of an enum within a write needs its own arm
+    /// too.
     fn requirement(&self) -> Option<Requirement> {
         match self {
             Self::Cluster(cluster) => MIN_VERSION.stored(&cluster.spec.labels).map(|since| Requirement {
@@ -156,8 +157,8 @@ impl Command {
         self.writes_need().max(needs_of(self).complete)
     }
 
-    /// Returns the version in whose format this command enters the log. Informational fields of later
-    /// versions are omitted, so they neither stop an older manager nor prevent a downgrade.
+    /// Returns the version in whose format this command enters the log. Informational fields of
+    /// later versions are omitted, so they neither stop an older manager nor prevent a downgrade.
     #[must_use]
     pub fn format(&self, state: &State) -> ShoalVersion {
         self.writes_need().max(needs_of(self).required()).max(state.needs)

@@ -23,7 +23,8 @@ pub fn label_target_name(service: &str) -> String {
     format!("{SERVICE_TARGET}{service}")
 }
 
-/// Returns the service whose label defines the target with this name, or `None` for a stored target.
+/// Returns the service whose label defines the target with this name, or `None` for a stored
+/// target.
 #[must_use]
 pub fn labeled_service(target: &str) -> Option<&str> {
     target.strip_prefix(SERVICE_TARGET)

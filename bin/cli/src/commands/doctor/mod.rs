@@ -68,7 +68,8 @@ fn count(diagnosis: &Diagnosis, status: &str) -> usize {
     diagnosis.nodes.iter().flat_map(|node| &node.findings).filter(|it| it.status == status).count()
 }
 
-/// Renders the output of `shoal doctor`. It lists every result of the first node, and only the problems of the others.
+/// Renders the output of `shoal doctor`. It lists every result of the first node, and only the
+/// problems of the others.
 pub fn render(diagnosis: &Diagnosis) -> String {
     let mut lines = Vec::new();
     for (index, node) in diagnosis.nodes.iter().enumerate() {

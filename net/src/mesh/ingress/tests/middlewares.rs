@@ -7,8 +7,8 @@ use super::fixture::{APP, Call, Fixture, PROXY, Stub, call, get, post, response}
 
 const OFFICE: &str = "203.0.113.9";
 
-/// Starts `app` with a task that responds with 2,000 bytes. Each request header `reply-NAME` becomes
-/// the response header `NAME`.
+/// Starts `app` with a task that responds with 2,000 bytes. Each request header `reply-NAME`
+/// becomes the response header `NAME`.
 fn with_mirror() -> Fixture {
     let mut fixture = Fixture::without_task();
     let stub = Stub::responding(|request| {
