@@ -65,6 +65,23 @@ async fn session_stays_with_its_task_until_that_leaves() {
 }
 
 #[tokio::test]
+async fn session_leaves_a_task_that_is_only_kept_for_a_rollback() {
+    let mut fixture = Fixture::new();
+    fixture.deploy("app", "shoal.route=a.test:PORT/http\nshoal.route.sticky=true");
+    let old = fixture.start_task("app", Stub::ok());
+    let in_session = || get("http://a.test/").header("cookie", &format!("shoal_task={old}"));
+    assert_eq!(tasks_of(&fixture, in_session).await, [old].into());
+
+    let promoted = fixture.start_task("app", Stub::ok());
+    fixture.change_route("app", |route| {
+        route.backends = vec![backend(promoted, Reach::Up)].into();
+        route.others = vec![backend(old, Reach::Up)].into();
+    });
+
+    assert_eq!(tasks_of(&fixture, in_session).await, [promoted].into());
+}
+
+#[tokio::test]
 async fn preview_host_reaches_the_revision_that_awaits_promotion() {
     let mut fixture = Fixture::new();
     fixture.deploy("app", "shoal.route=a.test:PORT/http\nshoal.route.preview=next.test");
