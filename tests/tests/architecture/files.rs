@@ -108,8 +108,11 @@ fn rust_sources(root: &Path) -> String {
 fn threat_model_cites_only_existing_tests() {
     let root = repository();
     let page = fs::read_to_string(root.join("docs/internals/threat-model.md")).unwrap();
-    let table = page.split_once("| It can | It cannot | Tests |").unwrap().1.split_once("\n\n").unwrap().0;
-    let (rows, sources) = (table.trim().lines().skip(1), rust_sources(root));
+    let sources = rust_sources(root);
+
+    let tables = page.split(" | Tests |\n").skip(1);
+    let rows = tables.flat_map(|rest| rest.lines().skip(1).take_while(|line| line.starts_with('|')));
+
     let mut count = 0;
     for row in rows {
         let tests = row.trim_end_matches(" |").rsplit_once(" | ").unwrap().1;
