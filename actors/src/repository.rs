@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use shoal_control::volume_protection::Snapshot;
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataReader, DataWriter, VolumeError};
+use shoal_state::storage::{DataReader, DataWriter, StreamError, VolumeError};
 
 /// Returns the repository at a destination, without accessing it.
 pub type OpenRepository = Arc<dyn Fn(&Destination, &BackupKey) -> Box<dyn Repository> + Send + Sync>;
@@ -34,9 +34,9 @@ pub enum RepositoryError {
     TooManyLocks,
     #[error("restic did not report a snapshot")]
     NoSnapshot,
-    /// The [`DataReader`] or [`DataWriter`] of the content has failed with this message.
-    #[error("{0}")]
-    Content(String),
+    /// The [`DataReader`] or [`DataWriter`] of the content has failed.
+    #[error(transparent)]
+    Content(StreamError),
 }
 
 impl From<RepositoryError> for VolumeError {

@@ -11,7 +11,7 @@ use shoal_control::volume_protection::{Snapshot, StoredBackup};
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
-use shoal_state::storage::{DataReader, VolumeError};
+use shoal_state::storage::{DataReader, StreamError, VolumeError};
 use shoal_wire::v1::VolumeCall;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -99,17 +99,18 @@ impl Archives<'_> {
 }
 
 impl DataReader for Archives<'_> {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
-        Box::pin(async { self.next_bytes().await.map_err(|error| error.to_string()) })
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
+        Box::pin(async { self.next_bytes().await.map_err(|error| StreamError::Broken(error.to_string())) })
     }
 }
 
 struct FileReader(FileStream);
 
 impl DataReader for FileReader {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
-            self.0.next().await.transpose().map(|it| it.map(Vec::from)).map_err(|it| it.to_string())
+            let next = self.0.next().await.transpose();
+            next.map(|bytes| bytes.map(Vec::from)).map_err(|error| StreamError::Broken(error.to_string()))
         })
     }
 }

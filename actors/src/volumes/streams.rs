@@ -8,7 +8,7 @@ use shoal_model::BoxFuture;
 use shoal_net::FrameReceiver;
 use shoal_net::transport::{Rx, Tx};
 use shoal_state::protection::RecoveryPoint;
-use shoal_state::storage::{DataReader, DataWriter};
+use shoal_state::storage::{DataReader, DataWriter, StreamError};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -67,11 +67,14 @@ impl<'a> Incoming<'a> {
 }
 
 impl DataReader for Incoming<'_> {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
             let next = match self.first.take() {
                 Some(first) => Some(first),
-                None => timeout(DATA_TIMEOUT, self.rx.read()).await.map_err(|error| error.to_string())??,
+                None => {
+                    let received = timeout(DATA_TIMEOUT, self.rx.read()).await;
+                    received.map_err(|_| StreamError::TimedOut)?.map_err(StreamError::Broken)?
+                }
             };
             self.bytes.fetch_add(next.as_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);
             Ok(next.map(Vec::from))
@@ -82,9 +85,10 @@ impl DataReader for Incoming<'_> {
 pub(super) struct Outgoing(pub(super) Box<dyn Tx>);
 
 impl DataWriter for Outgoing {
-    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
+    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StreamError>> {
         Box::pin(async {
-            timeout(DATA_TIMEOUT, self.0.write(bytes.into())).await.map_err(|error| error.to_string())?
+            let written = timeout(DATA_TIMEOUT, self.0.write(bytes.into())).await;
+            written.map_err(|_| StreamError::TimedOut)?.map_err(StreamError::Broken)
         })
     }
 }
@@ -96,10 +100,10 @@ pub(super) struct ChannelReader<'a> {
 }
 
 impl DataReader for ChannelReader<'_> {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
             let next =
-                timeout(DATA_TIMEOUT, self.receiver.recv()).await.map_err(|error| error.to_string())?;
+                timeout(DATA_TIMEOUT, self.receiver.recv()).await.map_err(|_| StreamError::TimedOut)?;
             self.bytes.fetch_add(next.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
             Ok(next)
         })
@@ -114,11 +118,11 @@ pub(crate) struct ChannelWriter<T> {
 }
 
 impl<T: Send> DataWriter for ChannelWriter<T> {
-    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
+    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StreamError>> {
         Box::pin(async move {
             for part in bytes.chunks(PART_BYTES_MAX) {
                 let sent = self.sender.send_timeout((self.wrap)(part.to_vec()), DATA_TIMEOUT).await;
-                sent.map_err(|_| "the receiver has stopped reading".to_owned())?;
+                sent.map_err(|_| StreamError::ReceiverStopped)?;
             }
             Ok(())
         })

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::fs::{MemfdFlags, Mode};
 use rustix::process::{Pid, Signal, kill_process};
 use shoal_actors::repository::RepositoryError;
-use shoal_state::storage::{DataReader, DataWriter};
+use shoal_state::storage::{DataReader, DataWriter, StreamError};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::UnixStream;
 use tokio::process::{Child, ChildStdout, Command};
@@ -56,8 +56,8 @@ pub(super) struct Process {
 /// Why a transfer from or to restic has ended early.
 enum Stopped {
     ByRestic,
-    /// The reader or the writer of the content has failed with this message.
-    ByPeer(String),
+    /// The reader or the writer of the content has failed.
+    ByPeer(StreamError),
     TimedOut,
 }
 
@@ -186,7 +186,7 @@ impl Stopped {
             (Self::ByRestic, None) => RepositoryError::Failed { action, cause: "restic was killed".into() },
             (Self::TimedOut, Some(cause)) => RepositoryError::RetriesTimedOut { action, cause },
             (Self::TimedOut, None) => RepositoryError::TimedOut { action },
-            (Self::ByPeer(message), _) => RepositoryError::Content(message),
+            (Self::ByPeer(error), _) => RepositoryError::Content(error),
         }
     }
 }

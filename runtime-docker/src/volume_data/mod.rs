@@ -401,7 +401,9 @@ impl VolumeStore for VolumeData {
             let result = self.send_pass(pass, reader, writer).await;
             let record = Record::Result(result.clone()).encode();
             let record = record.map_err(|error| io_error("send", &pass.volume, error))?;
-            result.and(writer.write(record).await.map_err(VolumeError::Unavailable))
+            let written = writer.write(record).await;
+            let written = written.map_err(|error| VolumeError::Unavailable(error.to_string()));
+            result.and(written)
         })
     }
 

@@ -3,7 +3,7 @@
 use std::io::{self, Cursor, ErrorKind, Read};
 
 use futures_util::FutureExt as _;
-use shoal_state::storage::{DataReader, DataWriter};
+use shoal_state::storage::{DataReader, DataWriter, StreamError};
 use tokio::sync::mpsc;
 
 /// Size at which buffered bytes are passed to the other thread.
@@ -12,14 +12,14 @@ const QUEUED_BATCHES: usize = 8;
 
 /// The blocking end. Its methods fail once the future of [`run`] has been dropped.
 pub(super) struct Pipe {
-    input: mpsc::Receiver<Result<Vec<u8>, String>>,
+    input: mpsc::Receiver<Result<Vec<u8>, StreamError>>,
     unread: Cursor<Vec<u8>>,
     output: mpsc::Sender<Vec<u8>>,
     unsent: Vec<u8>,
 }
 
-fn broken(why: impl Into<String>) -> io::Error {
-    io::Error::new(ErrorKind::BrokenPipe, why.into())
+fn broken(why: impl ToString) -> io::Error {
+    io::Error::new(ErrorKind::BrokenPipe, why.to_string())
 }
 
 impl Pipe {
@@ -92,7 +92,7 @@ pub(super) async fn run<T: Send + 'static>(
 }
 
 /// Passes on everything that has arrived at once, because waking a thread for each packet is slow.
-async fn forward(reader: &mut dyn DataReader, to: mpsc::Sender<Result<Vec<u8>, String>>) -> Option<()> {
+async fn forward(reader: &mut dyn DataReader, to: mpsc::Sender<Result<Vec<u8>, StreamError>>) -> Option<()> {
     let mut batch = Vec::new();
     loop {
         let ready = if batch.len() < BATCH_BYTES { reader.read().now_or_never() } else { None };

@@ -332,7 +332,9 @@ impl ReplicaStore for Replicas {
 
             let record = Record::Result(result.clone()).encode();
             let record = record.map_err(|error| io_error("send", &name_of(round), error))?;
-            result.and(writer.write(record).await.map_err(VolumeError::Unavailable))
+            let written = writer.write(record).await;
+            let written = written.map_err(|error| VolumeError::Unavailable(error.to_string()));
+            result.and(written)
         })
     }
 

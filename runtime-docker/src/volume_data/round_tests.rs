@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use proptest::prelude::*;
 use shoal_model::{VolumeId, VolumeStamp};
 use shoal_state::protection::{Lineage, RecoveryPoint};
-use shoal_state::storage::RoundVolume;
+use shoal_state::storage::{RoundVolume, StreamError};
 use tempfile::{TempDir, tempdir};
 
 use super::capture::{Captured, Paused, Writers, send_round};
@@ -72,7 +72,7 @@ struct Nodes {
 struct Cut<R>(R, usize);
 
 impl<R: DataReader> DataReader for Cut<R> {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
             let Some(mut bytes) = (if self.1 == 0 { None } else { self.0.read().await? }) else {
                 return Ok(None);

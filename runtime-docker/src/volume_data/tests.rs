@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use proptest::prelude::*;
 use shoal_model::BoxFuture;
+use shoal_state::storage::StreamError;
 use tempfile::{TempDir, tempdir};
 use tokio::sync::mpsc;
 
@@ -26,15 +27,15 @@ pub(super) struct Reader(mpsc::UnboundedReceiver<Vec<u8>>);
 pub(super) struct Writer(mpsc::UnboundedSender<Vec<u8>>, pub(super) usize);
 
 impl DataReader for Reader {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async { Ok(self.0.recv().await) })
     }
 }
 
 impl DataWriter for Writer {
-    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
+    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StreamError>> {
         self.1 += bytes.len();
-        Box::pin(std::future::ready(self.0.send(bytes).map_err(|error| error.to_string())))
+        Box::pin(std::future::ready(self.0.send(bytes).map_err(|_| StreamError::ReceiverStopped)))
     }
 }
 

@@ -11,7 +11,7 @@ use shoal_api_types::v1::operations::{
 };
 use shoal_control::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
 use shoal_model::{BoxFuture, MoveId, MoveWrite, NodeId};
-use shoal_state::storage::{self, DataReader, VolumeError};
+use shoal_state::storage::{self, DataReader, StreamError, VolumeError};
 use shoal_state::store::Write;
 use tokio::time::timeout;
 
@@ -137,10 +137,10 @@ fn export_source(context: &Context, name: &str, wanted: Option<&str>) -> Result<
 struct ArchiveReader(Body);
 
 impl DataReader for ArchiveReader {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
-            let frame = timeout(IDLE_TIMEOUT, self.0.frame()).await.map_err(|error| error.to_string())?;
-            let frame = frame.transpose().map_err(|error| error.to_string())?;
+            let frame = timeout(IDLE_TIMEOUT, self.0.frame()).await.map_err(|_| StreamError::TimedOut)?;
+            let frame = frame.transpose().map_err(|error| StreamError::Broken(error.to_string()))?;
             Ok(frame.map(|frame| frame.into_data().map(Vec::from).unwrap_or_default()))
         })
     }

@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use shoal_api_types::v1::Binary;
 use shoal_model::BoxFuture;
-use shoal_state::storage::{DataWriter, VolumeError};
+use shoal_state::storage::{DataWriter, StreamError, VolumeError};
 use tokio::sync::mpsc;
 
 use super::body::HttpResponse;
@@ -20,10 +20,10 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) struct Download(mpsc::Sender<Result<Bytes, VolumeError>>);
 
 impl DataWriter for Download {
-    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
+    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StreamError>> {
         Box::pin(async {
             let sent = self.0.send_timeout(Ok(bytes.into()), IDLE_TIMEOUT).await;
-            sent.map_err(|_| "the client stopped reading".to_owned())
+            sent.map_err(|_| StreamError::ReceiverStopped)
         })
     }
 }

@@ -32,7 +32,7 @@ pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_s
 pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
-pub use store::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
+pub use store::{CopyPass, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture, VolumeStore};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};
 
 pub use moves::is_pinned_by;

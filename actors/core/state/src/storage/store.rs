@@ -34,15 +34,27 @@ impl VolumeError {
     }
 }
 
+/// The failure of a [`DataReader`] or a [`DataWriter`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StreamError {
+    #[error("the transfer timed out")]
+    TimedOut,
+    #[error("the receiver has stopped reading")]
+    ReceiverStopped,
+    /// The connection, file or node at the other end has failed with this message.
+    #[error("{0}")]
+    Broken(String),
+}
+
 /// A stream of untrusted bytes.
 pub trait DataReader: Send {
     /// Returns the next bytes, or `None` at the end.
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>>;
 }
 
 pub trait DataWriter: Send {
     /// Writes `bytes`, and waits while the receiver is busy.
-    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), String>>;
+    fn write(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StreamError>>;
 }
 
 /// One pass of copying one volume. Each pass transfers the changes since the previous one.
