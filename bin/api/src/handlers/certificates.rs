@@ -20,6 +20,17 @@ use crate::{clock, status};
 /// Maximum number of host names in an imported certificate, which is the limit of Let's Encrypt.
 const NAMES_MAX: usize = 100;
 
+/// Why a well-formed certificate is not stored.
+#[derive(Debug, thiserror::Error)]
+enum Unusable {
+    #[error("the certificate expired at {at}")]
+    Expired { at: String },
+    #[error("the certificate is from the staging CA of Let's Encrypt, which no client trusts")]
+    Staging,
+    #[error("too many host names: expected at most {max}", max = NAMES_MAX)]
+    TooManyNames,
+}
+
 pub(crate) async fn list(context: &Context, _: ListCertificates) -> Handled<Vec<v1::Certificate>> {
     let snapshot = context.read().await?;
     Ok(snapshot.mark(Reply::list(status::ingress::certificates(&snapshot.state).into_iter())))
@@ -31,25 +42,10 @@ pub(crate) async fn add(
     AddCertificate { request }: AddCertificate,
 ) -> Handled<Vec<v1::Certificate>> {
     let state = context.read().await?.state;
-    let (field, secrets, issued) = match (request.secrets, request.pem) {
-        (Some(secrets), None) if (1..=2).contains(&secrets.len()) => {
-            ("Secrets", secrets.clone(), load_secrets(&state, &secrets).map_err(|error| error.to_string()))
-        }
-        (None, Some(pem)) => (
-            "PEM",
-            Vec::new(),
-            web::parse(pem.as_bytes(), Source::Imported).map_err(|error| error.to_string()),
-        ),
-        _ => {
-            return Err(HttpError::field(
-                "Secrets",
-                "invalid request: expected one or two secrets, or else PEM",
-            ));
-        }
-    };
     let now = clock::now();
-    let issued =
-        issued.and_then(|issued| check(issued, now)).map_err(|problem| HttpError::field(field, problem))?;
+    let secrets = request.secrets.clone().unwrap_or_default();
+    let issued = load(&state, request, now)?;
+
     let stored = |name: &str| state.ingress().certificates.get(name).map(AsRef::as_ref);
     // An import does not replace a certificate of a public CA that lasts at least as long.
     let is_better = |name: &String| {
@@ -61,6 +57,7 @@ pub(crate) async fn add(
         Some(secret) => vec![format!("{SECRET_PREFIX}{secret}")],
         None => issued.names.iter().filter(|name| is_better(name)).cloned().collect(),
     };
+
     let write = |name: &String| {
         let mut certificate =
             Certificate { secrets: secrets.clone(), ..stored(name).cloned().unwrap_or_default() };
@@ -68,22 +65,46 @@ pub(crate) async fn add(
         IngressWrite::Certificate(name.clone(), certificate).into()
     };
     if let Some(name) = names.first() {
-        let (writes, description) = (names.iter().map(write).collect(), format!("added certificate {name}"));
+        let writes = names.iter().map(write).collect();
+        let description = format!("added certificate {name}");
         context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
     }
+
     let all = status::ingress::certificates(&context.api.state()?);
     Ok(Reply::list(all.into_iter().filter(move |it| names.contains(&it.name))))
 }
 
-fn check(issued: Issued, now: Timestamp) -> Result<Issued, String> {
+/// Reads the certificate from the request's secrets or from its PEM text.
+fn load(state: &State, request: v1::CertificateRequest, now: Timestamp) -> Result<Issued, HttpError> {
+    let field = if request.secrets.is_some() { "Secrets" } else { "PEM" };
+    let invalid = |problem: String| HttpError::field(field, problem);
+
+    let issued = match (request.secrets, request.pem) {
+        (Some(secrets), None) if (1..=2).contains(&secrets.len()) => {
+            load_secrets(state, &secrets).map_err(|error| invalid(error.to_string()))?
+        }
+        (None, Some(pem)) => {
+            web::parse(pem.as_bytes(), Source::Imported).map_err(|error| invalid(error.to_string()))?
+        }
+        _ => {
+            let problem = "invalid request: expected one or two secrets, or else PEM";
+            return Err(HttpError::field("Secrets", problem));
+        }
+    };
+
+    check(&issued, now).map_err(|error| invalid(error.to_string()))?;
+    Ok(issued)
+}
+
+fn check(issued: &Issued, now: Timestamp) -> Result<(), Unusable> {
     if issued.not_after <= now {
-        Err(format!("the certificate expired at {}", clock::text(issued.not_after)))
+        Err(Unusable::Expired { at: clock::text(issued.not_after) })
     } else if issued.source == Source::Imported && issued.issuer.starts_with("(STAGING)") {
-        Err("the certificate is from the staging CA of Let's Encrypt, which no client trusts".to_owned())
+        Err(Unusable::Staging)
     } else if issued.source == Source::Imported && issued.names.len() > NAMES_MAX {
-        Err(format!("too many host names: expected at most {NAMES_MAX}"))
+        Err(Unusable::TooManyNames)
     } else {
-        Ok(issued)
+        Ok(())
     }
 }
 
@@ -101,8 +122,10 @@ fn need(state: &State, name: &str) -> Option<Result<Method, &'static str>> {
 
 /// Makes the next order due, within the CA's limits.
 pub(crate) async fn renew(context: &Context, RenewCertificate { name }: RenewCertificate) -> Handled<Empty> {
-    let (state, now) = (context.read().await?.state, clock::now());
+    let state = context.read().await?.state;
+    let now = clock::now();
     let failed = |cause: &str| HttpError::conflict(format!("failed to renew certificate {name}: {cause}"));
+
     let method = need(&state, &name).transpose().map_err(failed)?;
     let mut certificate = find(&state, &name)?.clone();
     let Some(method) = method else {
@@ -113,6 +136,7 @@ pub(crate) async fn renew(context: &Context, RenewCertificate { name }: RenewCer
             "update its secret with `shoal secret update`"
         }));
     };
+
     let by_ca = certificate.failure.iter().filter(|it| it.settings.is_none()).map(|it| it.retry_at);
     let early = certificate
         .valid(now)
@@ -125,8 +149,12 @@ pub(crate) async fn renew(context: &Context, RenewCertificate { name }: RenewCer
             format_duration(allowed.since(now))
         )));
     }
+
     // The CA's renewal window must not postpone the order again.
-    (certificate.renew_at, certificate.check_at, certificate.failure) = (now, now, None);
+    certificate.renew_at = now;
+    certificate.check_at = now;
+    certificate.failure = None;
+
     let write = IngressWrite::Certificate(name.to_owned(), certificate).into();
     context
         .propose_described(write, ObjectId::Cluster, format!("requested the renewal of certificate {name}"))
@@ -140,12 +168,14 @@ pub(crate) async fn remove(
 ) -> Handled<Empty> {
     let state = context.read().await?.state;
     let version = find(&state, &name)?.version;
+
     // Its record counts the orders, and clients would have no certificate until the next one.
     if need(&state, &name).is_some_and(|method| method.is_ok()) {
         return Err(HttpError::conflict(format!(
             "failed to remove certificate {name}: a route uses it; to replace it, run `shoal certificate renew {name}`"
         )));
     }
+
     let write = IngressWrite::RemoveCertificate(name.to_owned(), version).into();
     context.propose_described(write, ObjectId::Cluster, format!("removed certificate {name}")).await?;
     Ok(Reply::empty_object())

@@ -15,6 +15,7 @@ pub(super) mod explain;
 pub(super) mod forward;
 pub(super) mod history;
 pub(super) mod ingress;
+mod ingress_settings;
 pub(super) mod log_search;
 pub(super) mod logs;
 pub(super) mod names;

@@ -29,10 +29,12 @@ pub fn nodes(state: &State, cache: &MetricsCache) -> Vec<v1::IngressNode> {
             Some((_, None)) => ("ready", String::new()),
             None => ("starting", String::new()),
         };
+
         let addr = node.description.as_ref().and_then(|it| it.addr.parse::<SocketAddr>().ok());
         let address = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
         v1::IngressNode { name: node.name().to_owned(), address, status: status.into(), error }
     };
+
     let mut nodes: Vec<_> =
         state.nodes().filter(|node| settings.runs_on(node)).map(|it| describe(it)).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -50,9 +52,11 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
     let (Some(settings), Some(service)) = (state.ingress().enabled(), state.service(service)) else {
         return Vec::new();
     };
+
     let owner = state.tenants().owner(shoal_model::ObjectId::Service(service.id));
     let mut routes = ingress::routes_of(state, owner, service);
     routes.retain(|route| matches!(&route.action, Ok(it) if it.upstream != Upstream::None));
+
     let has_https = routes.iter().any(|route| route.is_https);
     let shown = routes.iter().filter(|route| route.is_https == has_https);
     Vec::from_iter(shown.flat_map(|route| urls(settings, route)).collect::<BTreeSet<_>>())
@@ -61,13 +65,16 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
 /// Returns all routes, sorted by their first URL.
 #[must_use]
 pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
-    let (settings, now) = (state.ingress().settings.clone().unwrap_or_default(), clock::now());
+    let settings = state.ingress().settings.clone().unwrap_or_default();
+    let now = clock::now();
+
     let all = ingress::routes(state);
     let problems = ingress::certificate_problems(state, &all, now).into_iter();
     let alerts = BTreeMap::from_iter(problems.filter_map(|problem| match problem.subject {
         Subject::Certificate { name, .. } => Some((name, problem.cause)),
         _ => None,
     }));
+
     let name = |id| state.service(id).map(|service| service.spec.name.clone()).unwrap_or_default();
     let describe = |route: &HttpRoute| {
         let (target, tasks) = match route.action.as_ref().map(|action| &action.upstream) {
@@ -78,6 +85,7 @@ pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
             Ok(Upstream::Dashboard) => (ingress::DASHBOARD_ROUTE.to_owned(), None),
             Ok(Upstream::None) | Err(_) => (String::new(), None),
         };
+
         let lacks_certificate = |host: &&str| {
             route.is_https && host.parse::<IpAddr>().is_err() && ingress::serving(state, host, now).is_none()
         };
@@ -88,6 +96,7 @@ pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
             _ if tasks == Some(0) => ("no tasks", String::new()),
             _ => ("ready", String::new()),
         };
+
         v1::HttpRoute {
             service: route.service.map(name).unwrap_or_default(),
             name: route.name.clone(),
@@ -100,6 +109,7 @@ pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
             error,
         }
     };
+
     let mut routes: Vec<_> = all.iter().map(describe).collect();
     routes.sort_by_cached_key(|it| it.urls.first().and_then(|url| Some(url.split_once("://")?.1.to_owned())));
     routes
@@ -108,15 +118,21 @@ pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
 /// Returns the stored certificates and those that routes still need, sorted by name.
 #[must_use]
 pub fn certificates(state: &State) -> Vec<v1::Certificate> {
-    let (settings, now) = (state.ingress().settings.clone().unwrap_or_default(), clock::now());
-    let (stored, new) = (&state.ingress().certificates, Certificate::default());
+    let settings = state.ingress().settings.clone().unwrap_or_default();
+    let now = clock::now();
+    let stored = &state.ingress().certificates;
+    let new = Certificate::default();
+
     let routes = ingress::routes(state);
     let needs = ingress::needs(state, &routes, now);
     let hosts = routes.iter().filter(|route| route.is_https).flat_map(|route| route.rule.hosts());
     let used: BTreeSet<_> = hosts.filter_map(|host| Some(ingress::serving(state, host, now)?.0)).collect();
+
     let describe = |name: &String| {
-        let (certificate, need) = (stored.get(name).map_or(&new, AsRef::as_ref), needs.get(name).copied());
+        let certificate = stored.get(name).map_or(&new, AsRef::as_ref);
+        let need = needs.get(name).copied();
         let issued = certificate.issued.as_deref();
+
         let source = match issued.map(|issued| &issued.source) {
             Some(Source::Secrets(_)) => "secret",
             Some(Source::Imported) => "imported",
@@ -124,6 +140,7 @@ pub fn certificates(state: &State) -> Vec<v1::Certificate> {
             None if need == Some(Ok(Method::Local)) => "local",
             Some(Source::Acme(_)) | None => "acme",
         };
+
         let failure = certificate.failure.as_ref().map(|failure| failure.cause.as_str());
         let error = failure.or_else(|| need?.err()).unwrap_or_default();
         let status = match issued {
@@ -134,6 +151,7 @@ pub fn certificates(state: &State) -> Vec<v1::Certificate> {
             Some(_) if matches!(need, Some(Ok(_))) && certificate.renew_at <= now => "renewing",
             Some(_) => "valid",
         };
+
         let renews_at = certificate.renew_at.max(certificate.next_attempt(&settings));
         let is_planned = matches!(need, Some(Ok(_))) && renews_at > Timestamp::default();
         v1::Certificate {
@@ -147,5 +165,6 @@ pub fn certificates(state: &State) -> Vec<v1::Certificate> {
             error: error.to_owned(),
         }
     };
+
     stored.keys().chain(needs.keys()).collect::<BTreeSet<_>>().into_iter().map(describe).collect()
 }

@@ -73,15 +73,19 @@ fn table(certificates: &[Certificate]) -> String {
         } else {
             it.name.clone()
         };
-        let (expires, renews) = (minute(&it.expires_at), minute(&it.renews_at));
+        let expires = minute(&it.expires_at);
+        let renews = minute(&it.renews_at);
         vec![name, it.source.clone(), it.issuer.clone(), it.status.clone(), expires, renews, it.error.clone()]
     };
+
     let headings = ["NAME", "SOURCE", "ISSUER", "STATUS", "EXPIRES (UTC)", "NEXT ORDER (UTC)", "ERROR"];
     output::untruncated_table(&headings, &Vec::from_iter(certificates.iter().map(row)))
 }
 
 async fn await_renewal(client: &Client, name: &str) -> Outcome {
-    let (deadline, failed) = (Instant::now() + RENEW_TIMEOUT, format!("failed to renew certificate {name}"));
+    let deadline = Instant::now() + RENEW_TIMEOUT;
+    let failed = format!("failed to renew certificate {name}");
+
     print_status!("Waiting for the certificate of {name}");
     while Instant::now() < deadline {
         match client.call(ListCertificates {}).await?.into_iter().find(|it| it.name == name) {
@@ -105,38 +109,56 @@ fn member<'a>(object: &'a Value, name: &str) -> &'a Value {
     members.find(|(key, _)| key.eq_ignore_ascii_case(name)).map_or(&Value::Null, |(_, value)| value)
 }
 
-/// Returns the main name and the PEM text of each certificate in `acme.json`. Traefik 1 lists them
-/// at the top, and later versions for each resolver.
-fn parse_acme_json(bytes: &[u8]) -> Result<Vec<(String, String)>, String> {
-    // A parser's message could quote a key.
+/// A certificate in `acme.json`.
+#[cfg_attr(test, derive(Debug, PartialEq))]
+struct Entry {
+    /// The main host name.
+    name: String,
+    /// The chain and the private key.
+    pem: String,
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum AcmeJsonError {
+    /// Omits the parser's message, which could quote a key.
+    #[error("invalid JSON in line {line}")]
+    Syntax { line: usize },
+    #[error("invalid entry {name:?}: expected a certificate and a key in Base64")]
+    InvalidEntry { name: String },
+    #[error("no certificate found: expected Traefik's acme.json")]
+    NoCertificate,
+}
+
+/// Returns the certificates in `acme.json`. Traefik 1 lists them at the top, and later versions for
+/// each resolver.
+fn parse_acme_json(bytes: &[u8]) -> Result<Vec<Entry>, AcmeJsonError> {
     let file: Value =
-        serde_json::from_slice(bytes).map_err(|error| format!("invalid JSON in line {}", error.line()))?;
+        serde_json::from_slice(bytes).map_err(|error| AcmeJsonError::Syntax { line: error.line() })?;
+
     let resolvers = file.as_object().into_iter().flat_map(|resolvers| resolvers.values()).chain([&file]);
-    let parse = |entry: &Value| {
-        let name = member(member(entry, "domain"), "main").as_str().unwrap_or_default().to_owned();
-        let part = |field| String::from_utf8(STANDARD.decode(member(entry, field).as_str()?).ok()?).ok();
-        let pem = part("certificate").zip(part("key")).map(|(chain, key)| format!("{chain}\n{key}"));
-        Ok((
-            name.clone(),
-            pem.ok_or_else(|| format!("invalid entry {name:?}: expected a certificate and a key in Base64"))?,
-        ))
-    };
-    let entries = resolvers
-        .flat_map(|it| items(member(it, "certificates")))
-        .map(parse)
-        .collect::<Result<Vec<_>, String>>()?;
-    if entries.is_empty() {
-        Err("no certificate found: expected Traefik's acme.json".into())
-    } else {
-        Ok(entries)
+    let listed = resolvers.flat_map(|it| items(member(it, "certificates")));
+    let entries = listed.map(parse_entry).collect::<Result<Vec<_>, _>>()?;
+
+    if entries.is_empty() { Err(AcmeJsonError::NoCertificate) } else { Ok(entries) }
+}
+
+fn parse_entry(entry: &Value) -> Result<Entry, AcmeJsonError> {
+    let name = member(member(entry, "domain"), "main").as_str().unwrap_or_default().to_owned();
+    let part = |field| String::from_utf8(STANDARD.decode(member(entry, field).as_str()?).ok()?).ok();
+
+    match part("certificate").zip(part("key")) {
+        Some((chain, key)) => Ok(Entry { name, pem: format!("{chain}\n{key}") }),
+        None => Err(AcmeJsonError::InvalidEntry { name }),
     }
 }
 
 async fn import(client: &Client, file: &Path) -> Outcome {
     let entries = parse_acme_json(&content::read(file)?)
         .map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
-    let (mut imported, mut rejected) = (Vec::new(), 0);
-    for (name, pem) in &entries {
+
+    let mut imported = Vec::new();
+    let mut rejected = 0;
+    for Entry { name, pem } in &entries {
         let request = CertificateRequest { secrets: None, pem: Some(pem.clone()) };
         match client.call(AddCertificate { request }).await {
             Ok(stored) if stored.is_empty() => {
@@ -151,6 +173,7 @@ async fn import(client: &Client, file: &Path) -> Outcome {
             Err(error) => return Err(error),
         }
     }
+
     if rejected == entries.len() {
         return Err(CliError::failed("failed to import certificates: the file has no valid one"));
     }
@@ -166,7 +189,7 @@ mod tests {
 
     #[test]
     fn acme_json_of_each_traefik_version_is_read() {
-        let expected = Ok(vec![("a.test".to_owned(), "chain\nkey".to_owned())]);
+        let expected = Ok(vec![Entry { name: "a.test".to_owned(), pem: "chain\nkey".to_owned() }]);
         let parse = |file: Value| parse_acme_json(file.to_string().as_bytes());
         let entry = json!({"domain": {"main": "a.test"}, "certificate": "Y2hhaW4=", "key": "a2V5"});
         assert_eq!(
@@ -175,6 +198,6 @@ mod tests {
         );
         let entry = json!({"Domain": {"Main": "a.test"}, "Certificate": "Y2hhaW4=", "Key": "a2V5"});
         assert_eq!(parse(json!({"Account": {}, "Certificates": [entry]})), expected);
-        assert!(parse(json!({"le": {}})).unwrap_err().starts_with("no certificate found"));
+        assert_eq!(parse(json!({"le": {}})), Err(AcmeJsonError::NoCertificate));
     }
 }

@@ -40,12 +40,14 @@ pub(crate) async fn run(client: &Client, subcommand: IngressCommand) -> Outcome 
 fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequest> {
     let list = |items: Vec<String>| Some(items).filter(|items| !items.is_empty());
     let read = |file: String| if file.is_empty() { Ok(Vec::new()) } else { content::read(Path::new(&file)) };
+
     let mut keys = BTreeSet::new();
     if let Some((key, _)) = flags.middleware.iter().find(|(key, _)| !keys.insert(key.to_ascii_lowercase())) {
         return Err(CliError::Usage(format!(
             "--middleware: {key} is repeated: separate its values with commas"
         )));
     }
+
     Ok(IngressRequest {
         enabled,
         placement: flags.nodes,
@@ -79,15 +81,21 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
 }
 
 async fn change(client: &Client, enabled: Option<bool>, flags: IngressSettings) -> Outcome {
-    let (is_dry_run, is_detached) = (flags.dry_run, flags.detach);
+    let is_dry_run = flags.dry_run;
+    let is_detached = flags.detach;
+
     let IngressResponse { mut ingress, routes, warnings } =
         client.call(UpdateIngress { request: request(enabled, flags)? }).await?;
-    warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
+    for warning in &warnings {
+        print_status!("warning: {warning}");
+    }
+
     if is_dry_run {
         print_routes(&routes);
         print_status!("Dry run: nothing was changed.");
         return Ok(());
     }
+
     // A port can still belong to the proxy that the ingress replaces.
     let deadline = Instant::now() + START_TIMEOUT;
     let is_starting = |ingress: &Ingress| {
@@ -100,12 +108,14 @@ async fn change(client: &Client, enabled: Option<bool>, flags: IngressSettings) 
         sleep(POLL_INTERVAL).await;
         ingress = client.call(InspectIngress {}).await?;
     }
+
     output::print(&describe(&ingress));
     if enabled.is_some() && routes.is_empty() {
         print_status!(
             "\nTo serve a host name, run `shoal service update --publish-add HOST:PORT/https SERVICE`."
         );
     }
+
     let failed =
         Vec::from_iter(ingress.nodes.iter().filter(|it| it.status != "ready").map(|it| it.name.as_str()));
     let problem = match &failed[..] {
@@ -120,6 +130,7 @@ async fn change(client: &Client, enabled: Option<bool>, flags: IngressSettings) 
 fn describe(ingress: &Ingress) -> String {
     let on = |is_on| if is_on { "on" } else { "off" }.to_owned();
     let directory = Some(ingress.acme_directory.as_str()).filter(|url| !url.is_empty());
+
     let mut lines = vec![
         ("Ingress", on(ingress.enabled)),
         ("Nodes", ingress.placement.clone()),
@@ -153,6 +164,7 @@ fn describe(ingress: &Ingress) -> String {
         &["NODE", "ADDRESS", "STATUS", "ERROR"],
         &Vec::from_iter(ingress.nodes.iter().map(row)),
     );
+
     let fields = output::fields(&lines);
     if ingress.enabled { format!("{}\n\n{nodes}", fields.trim_end()) } else { fields }
 }
