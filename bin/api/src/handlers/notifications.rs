@@ -57,12 +57,15 @@ pub(crate) async fn add(
     context: &Context,
     AddNotificationTarget { request }: AddNotificationTarget,
 ) -> Handled<NotificationTarget> {
-    let (skips_test, mut target) = (request.skip_test == Some(true), target(request)?);
+    let skips_test = request.skip_test == Some(true);
+    let mut target = target(request)?;
+
     let state = context.read().await?.state;
     state
         .notifications()
         .check_new_target(&target.name)
         .map_err(|error| HttpError::conflict(error.to_string()))?;
+
     let mut generated = String::new();
     if target.channel == Channel::Webhook && target.secret.0.is_empty() {
         let mut key = [0; SECRET_BYTES];
@@ -70,9 +73,11 @@ pub(crate) async fn add(
         generated = format!("whsec_{}", BASE64_STANDARD.encode(key));
         target.secret = Secret(generated.clone().into());
     }
+
     if !skips_test {
         context.api.test_target(Arc::new(target.clone())).await?;
     }
+
     let response = NotificationTarget { secret: generated, ..json(&state, &target) };
     let description = format!("added the notification target {} ({})", target.name, response.destination);
     context
@@ -115,11 +120,13 @@ fn target(request: NotificationTargetRequest) -> Result<Target, HttpError> {
             .map(Option::unwrap_or_default);
     let [to, stacks, services] =
         [request.to, request.stacks, request.services].map(Option::unwrap_or_default);
+
     let is_name = |name: &String| is_word(&name.replace('.', "-")) && name.len() <= NAME_BYTES_MAX;
     require("Name", is_name(&name) && !name.starts_with('.'), "1 to 64 letters, digits, -, _ and .")?;
     for (field, names) in [("Stacks", &stacks), ("Services", &services)] {
         require(field, names.len() <= LIST_MAX && names.iter().all(is_name), "up to 50 names")?;
     }
+
     let is_email = kind == "email";
     require("To", is_email || to.is_empty() && from.is_empty(), "addresses only for email")?;
     let channel = match kind.as_str() {
@@ -130,40 +137,46 @@ fn target(request: NotificationTargetRequest) -> Result<Target, HttpError> {
         "email" => email(from, to)?,
         _ => return Err(HttpError::field("Kind", "expected webhook, slack, ntfy, email or heartbeat")),
     };
+
     let uri = if is_email {
         parse_url("Url", &url, &["smtp", "smtps", "smtp+plain"])
     } else {
         parse_url("Url", &url, &HTTP)
     }?;
+    check_credentials(&channel, &uri, &secret)?;
+
+    let gets_all = request.all == Some(true);
+    let has_scope = !stacks.is_empty() || !services.is_empty();
+    require("Kind", channel != Channel::Heartbeat || !gets_all && !has_scope, "no filters for a heartbeat")?;
+
+    if !dashboard.is_empty() {
+        parse_url("DashboardUrl", &dashboard, &HTTP)?;
+    }
+    let dashboard = dashboard.trim_end_matches('/').trim_end_matches("/ui").to_owned();
+
+    let url = Secret(url.into());
+    let secret = Secret(secret.into());
+    Ok(Target { name, channel, url, secret, gets_all, stacks, services, dashboard })
+}
+
+/// Checks that the channel uses the secret, and that an SMTP login does not expose it.
+fn check_credentials(channel: &Channel, uri: &Uri, secret: &str) -> Result<(), HttpError> {
     let user = uri.authority().and_then(|it| it.as_str().rsplit_once('@')).map(|(user, _)| user);
     let takes_secret = match channel {
         Channel::Webhook | Channel::Ntfy => true,
         Channel::Slack | Channel::Heartbeat => false,
         Channel::Email { .. } => {
+            let is_encrypted = uri.scheme_str() != Some("smtp+plain");
             require("Url", user.is_none_or(|user| !user.contains(':')), "a user without a password")?;
-            require(
-                "Url",
-                user.is_none() || uri.scheme_str() != Some("smtp+plain"),
-                "encryption for a login",
-            )?;
+            require("Url", user.is_none() || is_encrypted, "encryption for a login")?;
             require("Secret", user.is_none() || !secret.is_empty(), "the password of the SMTP user")?;
             user.is_some()
         }
     };
     require("Secret", takes_secret || secret.is_empty(), "none, because this target would not use it")?;
-    require(
-        "Secret",
-        secret.len() <= VALUE_BYTES_MAX && !secret.contains(char::is_control),
-        "one line of text",
-    )?;
-    let (gets_all, has_scope) = (request.all == Some(true), !stacks.is_empty() || !services.is_empty());
-    require("Kind", channel != Channel::Heartbeat || !gets_all && !has_scope, "no filters for a heartbeat")?;
-    if !dashboard.is_empty() {
-        parse_url("DashboardUrl", &dashboard, &HTTP)?;
-    }
-    let dashboard = dashboard.trim_end_matches('/').trim_end_matches("/ui").to_owned();
-    let (url, secret) = (Secret(url.into()), Secret(secret.into()));
-    Ok(Target { name, channel, url, secret, gets_all, stacks, services, dashboard })
+
+    let is_line = secret.len() <= VALUE_BYTES_MAX && !secret.contains(char::is_control);
+    require("Secret", is_line, "one line of text")
 }
 
 const HTTP: [&str; 2] = ["https", "http"];
@@ -190,6 +203,7 @@ fn email(from: String, to: Vec<String>) -> Result<Channel, HttpError> {
         (1..=LIST_MAX).contains(&to.len()) && to.iter().all(is_address),
         "1 to 50 email addresses",
     )?;
+
     let from = if from.is_empty() { to[0].clone() } else { from };
     require("From", is_address(&from), "an email address")?;
     Ok(Channel::Email { from, to })

@@ -40,6 +40,7 @@ async fn add(client: &Client, flags: NotifyAdd) -> Outcome {
         ("heartbeat", flags.heartbeat),
     ];
     let (kind, url) = urls.into_iter().find(|(_, url)| url.is_some()).unwrap_or_default();
+
     let request = NotificationTargetRequest {
         name: Some(flags.name),
         kind: Some(kind.to_owned()),
@@ -53,6 +54,7 @@ async fn add(client: &Client, flags: NotifyAdd) -> Outcome {
         dashboard_url: flags.dashboard_url,
         skip_test: Some(flags.no_test),
     };
+
     let target = client.call(AddNotificationTarget { request }).await.map_err(|error| match error {
         CliError::Client(ClientError::Rejected { message, .. }) if message.contains("test message") => {
             CliError::Failed(format!(
@@ -61,6 +63,7 @@ async fn add(client: &Client, flags: NotifyAdd) -> Outcome {
         }
         error => error,
     })?;
+
     let tested = if flags.no_test { "" } else { ", which has accepted a test message" };
     output::print(&format!("Added the target {}{tested}.", target.name));
     if !target.secret.is_empty() {
@@ -70,11 +73,12 @@ async fn add(client: &Client, flags: NotifyAdd) -> Outcome {
 }
 
 fn read_secret(path: &Path) -> Outcome<String> {
-    let (mut text, file) =
-        (String::new(), if path == Path::new("-") { Path::new("/dev/stdin") } else { path });
+    let file = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
+    let mut text = String::new();
     let read =
         std::fs::File::open(file).and_then(|file| file.take(SECRET_BYTES_MAX).read_to_string(&mut text));
     read.map_err(|error| unreadable(path, &error))?;
+
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err(CliError::Usage(format!("invalid --secret-file {path:?}: the file is empty"))),
         secret => Ok(secret.to_owned()),
@@ -89,6 +93,7 @@ async fn test(client: &Client, mut names: Vec<String>) -> Outcome {
     if names.is_empty() {
         return Err(CliError::failed("the cluster has no notification target: run `shoal notify add`"));
     }
+
     let mut outcome = Ok(());
     for name in names {
         match client.call(TestNotificationTarget { name: name.clone() }).await {
@@ -109,6 +114,7 @@ fn ls(targets: &[NotificationTarget], list: ListArgs) {
     if list.format == Format::Json {
         return output::print(&output::json(&targets));
     }
+
     let row = |target: &NotificationTarget| {
         let scope = [&target.stacks[..], &target.services].concat().join(",");
         let events = match (target.kind.as_str(), target.all) {
@@ -117,6 +123,7 @@ fn ls(targets: &[NotificationTarget], list: ListArgs) {
             (_, false) => "critical",
         };
         let events = if scope.is_empty() { events.to_owned() } else { format!("{events} of {scope}") };
+
         let status = match (target.error.as_str(), target.delivered_at.as_str()) {
             ("", "") => "nothing sent yet".to_owned(),
             ("", at) => format!("last sent {}", output::age(at, crate::clock::now())),
@@ -131,6 +138,7 @@ fn ls(targets: &[NotificationTarget], list: ListArgs) {
             status,
         ]
     };
+
     let rows: Vec<_> = targets.iter().map(row).collect();
     output::print(&output::untruncated_table(
         &["NAME", "KIND", "DESTINATION", "EVENTS", "QUEUED", "STATUS"],
