@@ -14,6 +14,17 @@ use crate::{labels, log_limit, volume_data};
 /// With `NET_RAW`, a task could forge packets. With `MKNOD`, it could keep its volume from moving.
 const DROPPED: [&str; 2] = ["NET_RAW", "MKNOD"];
 
+/// Why a volume is not the tenant's. Each message follows the volume as its subject.
+#[derive(Debug, thiserror::Error)]
+enum ForeignVolume {
+    #[error("stands for a path on the host")]
+    HostPath,
+    #[error("exists without the label {label} of one of the tenant's stacks", label = STACK_LABEL)]
+    Unlabeled,
+    #[error("does not start with the name of one of the tenant's stacks")]
+    OtherPrefix,
+}
+
 /// Applies the task's confinement, if it has one, to the request that creates its container.
 ///
 /// # Errors
@@ -27,11 +38,13 @@ pub(crate) async fn apply(
     let Some(confinement) = &task.spec.confinement else { return Ok(()) };
     let host = body.host_config.get_or_insert_default();
     restrict(host, task, confinement);
+
     let engine_driver = match host.log_config.as_ref().and_then(|config| config.typ.as_ref()) {
         Some(_) => None,
         None => within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?.logging_driver,
     };
     log_limit::apply(host, engine_driver);
+
     for mount in host.mounts.iter_mut().flatten().filter(|mount| mount.typ == Some(MountType::VOLUME)) {
         let Some(name) = mount.source.clone().filter(|name| !is_granted(confinement, task.slot, name)) else {
             continue;
@@ -48,6 +61,7 @@ pub(crate) async fn apply(
             ))
         })?;
     }
+
     let Some((id, inherited)) = images::inspect(docker, &image.reference).await? else {
         return Err(ControllerError::Unavailable("the image was removed before it could be used".into()));
     };
@@ -60,9 +74,11 @@ pub(crate) async fn apply(
 fn restrict(host: &mut HostConfig, task: &Task, confinement: &Confinement) {
     host.cap_add.iter_mut().for_each(|added| added.retain(|it| !DROPPED.contains(&&*capability_name(it))));
     host.cap_drop.get_or_insert_default().extend(DROPPED.map(|name| format!("CAP_{name}")));
+
     let limit = |value: u64| i64::try_from(value).ok().filter(|value| *value > 0);
     host.memory = host.memory.or_else(|| limit(confinement.memory_bytes));
     host.pids_limit = host.pids_limit.or_else(|| limit(confinement.pids));
+
     // The default bridge is shared with other containers, and has no rules that close the host.
     if task.networks.is_empty() {
         host.network_mode = Some("none".to_owned());
@@ -84,22 +100,23 @@ fn claim(
     name: &str,
     found: Option<&Volume>,
     mount: &mut Mount,
-) -> Result<(), String> {
+) -> Result<(), ForeignVolume> {
     let is_own = |stack: Option<&String>| stack.is_some_and(|stack| confinement.stacks.contains(stack));
     if let Some(volume) = found {
         let mut flags = volume.options.get("o").into_iter().flat_map(|flags| flags.split(','));
         if flags.any(|flag| matches!(flag.trim(), "bind" | "rbind")) {
-            return Err("stands for a path on the host".to_owned());
+            return Err(ForeignVolume::HostPath);
         }
         if !is_own(volume.labels.get(STACK_LABEL)) {
-            return Err(format!("exists without the label {STACK_LABEL} of one of the tenant's stacks"));
+            return Err(ForeignVolume::Unlabeled);
         }
     }
+
     let labels = mount.volume_options.get_or_insert_default().labels.get_or_insert_default();
     if found.is_none() && !is_own(labels.get(STACK_LABEL)) {
         // Of nested stacks, the innermost one is the last.
         let stack = confinement.stacks.iter().rfind(|stack| name.starts_with(&format!("{stack}_")));
-        let stack = stack.ok_or("does not start with the name of one of the tenant's stacks")?;
+        let stack = stack.ok_or(ForeignVolume::OtherPrefix)?;
         labels.insert(STACK_LABEL.to_owned(), stack.clone());
     }
     Ok(())
