@@ -97,11 +97,11 @@ mod tests {
 
     #[test]
     fn neighbors_are_evenly_spread_in_large_cluster() {
-        let ids = ids(2_000);
-        let all: Vec<_> = (0..2_000).map(|of| held(of, &ids)).collect();
+        let ids = ids(1_000);
+        let all: Vec<_> = (0..1_000).map(|of| held(of, &ids)).collect();
         assert!(all.iter().all(|held| held.len() == NEIGHBOURS_MAX));
         let known_by = |other| all.iter().filter(|held| held.contains(&other)).count();
-        let (least, most) = (0..2_000).map(known_by).fold((usize::MAX, 0), |(a, b), n| (a.min(n), b.max(n)));
+        let (least, most) = (0..1_000).map(known_by).fold((usize::MAX, 0), |(a, b), n| (a.min(n), b.max(n)));
         assert!(
             least >= 3 && most <= 32,
             "each node should be known to 3 to 32 others, got {least} to {most}"

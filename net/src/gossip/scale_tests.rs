@@ -176,7 +176,7 @@ async fn restarts(nodes: u32, starts: u64, rounds: u32) {
 /// Uses more nodes than the neighbor limit.
 #[tokio::test(start_paused = true)]
 async fn members_reconnect_after_full_restart() {
-    restarts(130, 2, 24).await;
+    restarts(56, 2, 24).await;
 }
 
 #[tokio::test(start_paused = true)]

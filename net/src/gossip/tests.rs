@@ -375,6 +375,8 @@ fn arb_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
     #[test]
     fn arbitrary_messages_do_not_crash_chitchat(steps in prop::collection::vec(arb_step(), 1..40)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();

@@ -2,6 +2,7 @@
 //! crates that do IO, read clocks or run threads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, TargetKind};
 
@@ -128,6 +129,11 @@ fn transitive_dependencies(graph: &Graph, from: &str) -> BTreeSet<String> {
 }
 
 pub(crate) fn metadata() -> Metadata {
+    static METADATA: LazyLock<Metadata> = LazyLock::new(read_metadata);
+    METADATA.clone()
+}
+
+fn read_metadata() -> Metadata {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     // Use only the lock file, and skip dependencies of other platforms, which are not downloaded.
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);

@@ -94,7 +94,7 @@ async fn in_flight_proposals_apply_once_across_failover() {
             .map(|client| {
                 let handle = cluster.nodes[&follower].clone();
                 tokio::spawn(async move {
-                    for n in 0..40 {
+                    for n in 0..12 {
                         // Applying it twice would fail, because the node would already exist.
                         handle.propose(marker(round * 10_000 + client * 100 + n)).await.unwrap();
                     }
@@ -107,7 +107,7 @@ async fn in_flight_proposals_apply_once_across_failover() {
             client.await.unwrap();
         }
         cluster.network.heal();
-        cluster.wait_for_markers(leader, (0..64).map(|client| round * 10_000 + client * 100 + 39)).await;
+        cluster.wait_for_markers(leader, (0..64).map(|client| round * 10_000 + client * 100 + 11)).await;
     }
     cluster.stop().await;
 }

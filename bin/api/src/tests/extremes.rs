@@ -3,6 +3,7 @@
 //! must keep working.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -25,8 +26,6 @@ use crate::http::error::HttpError;
 /// CPU time limit for one decision or log entry, as a multiple of the time for [`baseline_time`]. A
 /// relative limit is independent of the machine and the optimization level.
 const BASELINE_MULTIPLE_MAX: u32 = 12;
-/// Work faster than this passes without being compared to the baseline.
-const TIME_MIN: Duration = Duration::from_millis(20);
 /// Memory limit for one operation. A list of short items takes many times its text size once parsed
 /// as JSON.
 const BYTES_MAX: isize = 16 * BODY_BYTES_MAX.cast_signed();
@@ -52,6 +51,8 @@ fn baseline_time() -> Duration {
 /// Runs `work` and asserts that it stays within the CPU and memory limits. Retries slow runs with
 /// growing delays, because other load on the machine can distort a measurement.
 fn assert_cheap<T>(what: &str, of: &Value, work: impl Fn() -> T) -> T {
+    static FIRST_BASELINE: LazyLock<Duration> = LazyLock::new(baseline_time);
+
     let mut least = f64::MAX;
     for attempt in 0..12 {
         std::thread::sleep(Duration::from_millis(attempt * attempt * 5));
@@ -59,7 +60,9 @@ fn assert_cheap<T>(what: &str, of: &Value, work: impl Fn() -> T) -> T {
         let bytes = peak_bytes(|| done = Some(work()));
         let took = thread_cpu_time() - started;
         assert!(bytes <= BYTES_MAX, "{what} allocated {bytes} bytes for {}", shortened(of));
-        least = least.min(if took <= TIME_MIN { 0.0 } else { took.div_duration_f64(baseline_time()) });
+
+        let baseline = if attempt == 0 { *FIRST_BASELINE } else { baseline_time() };
+        least = least.min(took.div_duration_f64(baseline));
         if least <= f64::from(BASELINE_MULTIPLE_MAX) {
             return done.unwrap();
         }
@@ -307,13 +310,27 @@ fn extreme(whole: &Value, path: &str, which: usize) -> Value {
     whole
 }
 
+/// Returns the body of a request with `value`, unless it exceeds the limit.
+fn body(value: &Value) -> Option<Vec<u8>> {
+    /// Returns a lower bound of the size, because encoding megabytes is slow without optimization.
+    fn text_bytes(value: &Value) -> usize {
+        match value {
+            Value::Object(fields) => fields.iter().map(|(name, it)| name.len() + text_bytes(it)).sum(),
+            Value::Array(items) => items.iter().map(text_bytes).sum(),
+            _ => value.as_str().map_or(0, str::len),
+        }
+    }
+
+    if text_bytes(value) > BODY_BYTES_MAX {
+        return None;
+    }
+    Some(serde_json::to_vec(value).unwrap()).filter(|bytes| bytes.len() <= BODY_BYTES_MAX)
+}
+
 /// Submits a service spec and, if it is accepted, checks that the cluster handles it. Returns
 /// whether it was accepted.
 fn submit_service(cluster: &Cluster, json: &Value) -> bool {
-    let bytes = serde_json::to_vec(json).unwrap();
-    if bytes.len() > BODY_BYTES_MAX {
-        return false;
-    }
+    let Some(bytes) = body(json) else { return false };
     let Ok(spec) =
         assert_cheap("reading", &Value::Null, || service_spec(decode(&bytes, "Spec")?, &cluster.state))
     else {
@@ -418,11 +435,10 @@ fn extreme_swarm_node_network_values_are_rejected_or_cheap() {
         "IPAM": {"Config": [{"Subnet": "10.9.0.0/16", "Gateway": "10.9.0.1"}]}});
     let running = Cluster::new();
     for (whole, kind) in [(cluster_spec, "cluster"), (node, "node"), (network, "network")] {
-        let read = |json: &Value| -> Result<Write, HttpError> {
-            let bytes = serde_json::to_vec(json).unwrap();
+        let read = |bytes: &[u8]| -> Result<Write, HttpError> {
             Ok(match kind {
                 "cluster" => {
-                    let spec = swarm_spec(decode(&bytes, "Spec")?, &ClusterSpec::default())?;
+                    let spec = swarm_spec(decode(bytes, "Spec")?, &ClusterSpec::default())?;
                     let (root_ca, tokens) = (
                         RootCa { cert_der: vec![], key_der: Secret(vec![]) },
                         JoinTokens { worker: String::new(), manager: String::new() },
@@ -436,22 +452,20 @@ fn extreme_swarm_node_network_values_are_rejected_or_cheap() {
                         tokens,
                     }))
                 }
-                "node" => Write::NodeSpec(NodeId::from_u128(1), node_spec(decode(&bytes, "Spec")?)?),
+                "node" => Write::NodeSpec(NodeId::from_u128(1), node_spec(decode(bytes, "Spec")?)?),
                 _ => {
-                    let (id, spec) = (NetworkId::from_u128(6), network_spec(decode(&bytes, "")?)?);
+                    let (id, spec) = (NetworkId::from_u128(6), network_spec(decode(bytes, "")?)?);
                     Write::NetworkCreate(Box::new(Network { id, spec, ..Network::default() }))
                 }
             })
         };
-        read(&whole).unwrap();
+        read(&body(&whole).unwrap()).unwrap();
         for (path, which) in
             leaves(&whole).iter().flat_map(|path| (0..EXTREMES).map(move |which| (path, which)))
         {
             let json = extreme(&whole, path, which);
-            if json.to_string().len() > BODY_BYTES_MAX {
-                continue;
-            }
-            if let Ok(write) = assert_cheap("reading", &Value::Null, || read(&json)) {
+            let Some(bytes) = body(&json) else { continue };
+            if let Ok(write) = assert_cheap("reading", &Value::Null, || read(&bytes)) {
                 let mut cluster = running.clone();
                 cluster.apply(&json, vec![write]);
                 cluster.assert_healthy(&json);

@@ -180,6 +180,9 @@ async fn engine_and_cluster_events_are_merged_by_line() {
         engine.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
         engine
     });
+    // The creation of the service would wait for a second connection to be accepted.
+    drop(listener);
+
     engine.write_all(b"11\r\n{\"Type\":\"volume\"}\r\n").await.unwrap();
     create(&server, "web").await;
     // The engine's line is incomplete, so the cluster event must not be spliced into it.

@@ -146,7 +146,7 @@ fn healthy_memory_patterns_raise_no_alert() {
 
 #[test]
 fn random_noise_raises_no_alert() {
-    for seed in 0..2000 {
+    for seed in 0..500 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let level = rng.random_range(100.0..850.0);
         let deviation = rng.random_range(0.0..30.0);

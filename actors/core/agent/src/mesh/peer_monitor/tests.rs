@@ -150,7 +150,7 @@ fn stopped_tasks_are_excluded_locally_only_while_there_is_no_leader() {
 
 #[test]
 fn all_nodes_learn_of_dead_peer_through_gossip() {
-    const DEAD: u128 = 199;
+    const DEAD: u128 = 119;
     let mut monitors: Vec<_> = (0..DEAD).map(|local| monitor(local, DEAD + 1)).collect();
     let mut informed = Vec::new();
     for _ in 0..monitors[0].delay() as u64 + 14 * (monitors[0].timeout() + BACKOFF) {

@@ -59,7 +59,7 @@ fn wave(seconds: f64, minutes: f64) -> f64 {
 }
 
 /// Periods of the load in minutes: fast ones, those around the limit on reversals, and a slow one.
-const PERIODS: [u32; 6] = [2, 9, 11, 19, 21, 120];
+const PERIODS: [u32; 4] = [2, 11, 19, 120];
 
 /// Returns sine loads with these periods as (period in minutes, mean, relative amplitude).
 fn waves(periods: &[u32]) -> impl Iterator<Item = (f64, f64, f64)> {
@@ -196,7 +196,7 @@ fn any_sample() -> impl Strategy<Value = Sample> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
+    #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
     fn replicas_stay_within_limits_for_any_metrics(

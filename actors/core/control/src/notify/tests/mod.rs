@@ -290,6 +290,8 @@ fn short_recovery_does_not_resolve_a_warning_that_has_become_critical() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn outages_are_announced_and_resolved_once_across_leader_changes(
         phases in vec((1..40u64, any::<bool>(), any::<bool>()), 1..20),

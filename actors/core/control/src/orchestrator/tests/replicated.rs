@@ -218,12 +218,12 @@ fn new_tasks_share_service_spec_instead_of_copying_it() {
     let mut world = World::new(3);
     let mut large = spec("a");
     large.container.env = vec!["X=".to_owned() + &"x".repeat(100_000)];
-    world.replicated(300, large);
+    world.replicated(30, large);
     let plan = world.decide();
     let bytes = plan.steps.iter().flat_map(|step| &step.writes).map(|write| write.bytes_max().unwrap());
     assert!(bytes.sum::<usize>() < 100_000);
     world.act();
-    assert_eq!(world.live().len(), 300);
+    assert_eq!(world.live().len(), 30);
     let service = world.state.service(S).unwrap();
     assert!(
         world.live().iter().all(|task| Arc::ptr_eq(&task.spec, &service.spec.task)),

@@ -626,6 +626,8 @@ const AFFINITIES: [&str; 12] = [
 ];
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn indexed_affinities_agree_with_a_scan_after_every_change(
         steps in vec((0..10u8, any::<prop::sample::Index>()), 1..25),

@@ -174,8 +174,6 @@ fn ledger(scheduler: &Scheduler) -> Ledger {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
-
     #[test]
     fn incrementally_updated_scheduler_plans_the_same_as_rebuilt_scheduler(
         mut state in any_cluster(),

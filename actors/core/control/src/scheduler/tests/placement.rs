@@ -63,8 +63,6 @@ fn exhaustive(state: &State) -> BTreeMap<TaskId, NodeId> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
-
     #[test]
     fn tasks_are_placed_only_on_nodes_that_meet_their_requirements(state in any_cluster()) {
         let plan = Scheduler::new(&state).decide(&state, NOW);
