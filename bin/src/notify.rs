@@ -221,7 +221,8 @@ mod tests {
     #[test]
     fn chat_message_cannot_mention_users() {
         let event = notice(String::new(), Level::Info, Subject::Cluster, "<!channel> @here", Timestamp(0));
-        let message = Message::direct(&State::default(), &Target::default(), NodeId::default(), &[event]);
+        let message =
+            Message::direct(&State::default(), &Target::default(), NodeId::default(), None, &[event]);
         assert!(!chat_text(&message).contains("<!") && !chat_text(&message).contains("@here"));
     }
 }

@@ -147,7 +147,7 @@ impl Notifications {
     pub(crate) async fn test(&self, target: Arc<Target>) -> Result<(), SendError> {
         let text = format!("this is a test of the notification target {}", target.name);
         let test = notice(String::new(), Level::Info, Subject::Cluster, &text, (self.clock)());
-        self.send_direct(&target, &[test]).await
+        self.send_direct(&target, None, &[test]).await
     }
 
     async fn lead(&self, term: u64) {
@@ -244,8 +244,13 @@ impl Notifications {
         timeout(SEND_TIMEOUT, sending).await.unwrap_or(Err(SendError::Timeout))
     }
 
-    async fn send_direct(&self, target: &Arc<Target>, notices: &[Notice]) -> Result<(), SendError> {
-        let message = Message::direct(&self.raft.state(), target, self.node, notices);
+    async fn send_direct(
+        &self,
+        target: &Arc<Target>,
+        kind: Option<ProblemKind>,
+        notices: &[Notice],
+    ) -> Result<(), SendError> {
+        let message = Message::direct(&self.raft.state(), target, self.node, kind, notices);
         self.send(target, message).await
     }
 
@@ -286,11 +291,12 @@ impl Notifications {
 
     /// Sends the loss of the quorum until the target accepts it, and then its resolution.
     async fn report_quorum(self: Arc<Self>, target: Arc<Target>, lost: Notice) {
+        let kind = Some(ProblemKind::NoLeader);
         let mut unsent = vec![lost.clone()];
         let mut backoff = QUORUM_RETRY;
 
         loop {
-            if self.send_direct(&target, &unsent).await.is_ok() {
+            if self.send_direct(&target, kind, &unsent).await.is_ok() {
                 unsent.clear();
                 self.until_leader(true).await;
                 break;
@@ -304,7 +310,7 @@ impl Notifications {
         backoff.reset();
 
         for _ in 0..QUORUM_ATTEMPTS_MAX {
-            let Err(error) = self.send_direct(&target, &unsent).await else { return };
+            let Err(error) = self.send_direct(&target, kind, &unsent).await else { return };
             tracing::warn!(name = target.name, error = error.summary(), "failed to send a notification");
             sleep(backoff.next_delay()).await;
         }

@@ -101,13 +101,21 @@ pub struct Message {
 }
 
 impl Message {
-    /// Creates a message that `sender` sends outside the target's outbox.
+    /// Creates a message that `sender` sends outside the target's outbox. `kind` is set if the
+    /// notices concern a problem.
     #[must_use]
-    pub fn direct(state: &State, target: &Target, sender: NodeId, notices: &[Notice]) -> Self {
+    pub fn direct(
+        state: &State,
+        target: &Target,
+        sender: NodeId,
+        kind: Option<ProblemKind>,
+        notices: &[Notice],
+    ) -> Self {
         let links = Links::new(state, target, sender);
         let id_of = |notice: &Notice| format!("{sender}-{}-{}", notice.at.0, notice.level.as_str());
 
-        let items = notices.iter().map(|notice| links.item(id_of(notice), Arc::new(notice.clone())));
+        let item_of = |notice: &Notice| Item { kind, ..links.item(id_of(notice), Arc::new(notice.clone())) };
+        let items = notices.iter().map(item_of);
         Self::new(state, notices.last().map(id_of).unwrap_or_default(), items.collect())
     }
 

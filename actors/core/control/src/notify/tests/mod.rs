@@ -289,6 +289,17 @@ fn short_recovery_does_not_resolve_a_warning_that_has_become_critical() {
     assert_eq!(phase(None, 16), [Level::Resolved, Level::Resolved]);
 }
 
+#[test]
+fn direct_message_has_the_kind_and_the_remedy_of_its_problem() {
+    let lost = notice("quorum".into(), Level::Critical, Subject::Cluster, "no quorum", Timestamp(0));
+    let ended = resolution(&lost, Timestamp(1));
+    let kind = Some(ProblemKind::NoLeader);
+    let message = Message::direct(&State::default(), &Target::default(), NODE, kind, &[lost, ended]);
+
+    let found = Vec::from_iter(message.items.iter().map(|item| (item.kind, item.remedy())));
+    assert_eq!(found, [(kind, Some(ProblemKind::NoLeader.declaration().remedy)), (kind, None)]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
