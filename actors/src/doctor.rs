@@ -13,7 +13,7 @@ use shoal_agent::doctor::{
     self, Finding, HostFacts, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port, Reachability,
     Status,
 };
-use shoal_agent::problems::{BackupFacts, HostStatus, LostPeer, MemberStatus, RecentEvents};
+use shoal_agent::problems::{BackupFacts, Elections, HostStatus, LostPeer, MemberStatus};
 use shoal_control::problems::stale_entry;
 use shoal_model::{NodeId, Pool, Timestamp};
 use shoal_net::mesh::MeshStats;
@@ -33,7 +33,6 @@ use crate::metrics::port_errors;
 use crate::peer_addresses::PeerAddresses;
 use crate::peering::Peering;
 use crate::role::WhileManager;
-use crate::task_runner::TaskRunnerHandle;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Size of the second probe. It fills several packets, so it fails on a path whose MTU is too small.
@@ -152,23 +151,16 @@ pub(crate) struct MemberDoctor {
     pub(crate) raft: WhileManager<RaftHandle>,
     pub(crate) backups: WhileManager<Arc<ManagerBackups>>,
     pub(crate) peering: WhileManager<Peering>,
-    pub(crate) runner: TaskRunnerHandle,
-    pub(crate) elections: Mutex<RecentEvents>,
-    pub(crate) task_failures: Mutex<RecentEvents>,
+    pub(crate) elections: Mutex<Elections>,
 }
 
 impl MemberDoctor {
     /// Returns the status that the node's components have in memory.
     pub(crate) fn status(&self) -> MemberStatus {
-        let now = (self.clock)();
         let raft = self.raft.get().map(|raft| raft.metrics());
         let recent_elections =
-            raft.as_ref().map_or(0, |raft| self.elections.lock().observe_term(raft.term, now));
+            raft.as_ref().map_or(0, |raft| self.elections.lock().observe(raft.term, (self.clock)()));
         let credentials = Arc::clone(&self.stored.credentials.lock());
-
-        let tasks = self.runner.stats();
-        let recent_task_failures =
-            self.task_failures.lock().observe_total(tasks.failed_total + tasks.rejected_total, now);
 
         let mesh = self.mesh.as_ref();
         let MeshStats { ports, warning, .. } = mesh.map(|mesh| mesh.stats()).unwrap_or_default();
@@ -180,7 +172,6 @@ impl MemberDoctor {
         MemberStatus {
             is_raft_blocked: raft.is_some_and(|raft| raft.disk_full.is_some()),
             recent_elections,
-            recent_task_failures,
             certificate_expiry: credentials.not_after(),
             certificate_renewal: credentials.renew_at(),
             root_expiry: credentials.root_expiry(),

@@ -297,9 +297,7 @@ impl<'a> Wiring<'a> {
             raft: self.raft(),
             backups: self.role.component(|role| Arc::clone(&role.manager.backups)),
             peering: self.role.component(|role| role.manager.peering.clone()),
-            runner: runtime.runner.clone(),
             elections: parking_lot::Mutex::default(),
-            task_failures: parking_lot::Mutex::default(),
         });
         if let Some(node_metrics) = metrics.node_metrics.clone() {
             let inspect_host = parts.inspect_host.clone();

@@ -76,7 +76,6 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         peers: vec![peer(responding(1, 0))],
         status: MemberStatus {
             recent_elections: 3,
-            recent_task_failures: 10,
             certificate_expiry: NOW.plus(DAY * 20),
             certificate_renewal: NOW.plus(DAY),
             root_expiry: Some(NOW.plus(DAY * 900)),
@@ -121,10 +120,9 @@ fn each_fault_causes_one_problem_with_a_remedy() {
     fn backups(member: &mut MemberFacts) -> &mut BackupFacts {
         member.status.backups.as_mut().unwrap()
     }
-    let faults: [(Fault, &str, &str); 34] = [
+    let faults: [(Fault, &str, &str); 33] = [
         (|host, _| host.status.corrupt_files = vec!["routes".into()], "warning cluster", "routes"),
         (|_, member| member.status.recent_elections = 4, "warning cluster", "4 elections"),
-        (|_, member| member.status.recent_task_failures = 11, "warning tasks", "shoal node ps"),
         (|_, member| member.status.overlay_error = Some("no TUN".into()), "error networking", "no TUN"),
         (|_, member| member.status.dns_errors = vec!["in use".into()], "error networking", "in use"),
         (|_, member| member.status.mesh_warning = Some("IPv6".into()), "warning networking", "IPv6"),

@@ -32,10 +32,8 @@ pub struct Certificate {
 pub struct MemberStatus {
     /// Whether Raft writes are waiting for disk space.
     pub is_raft_blocked: bool,
-    /// The number of [recent](super::RecentEvents) elections. Zero on a worker.
+    /// The number of [elections](super::Elections). Zero on a worker.
     pub recent_elections: usize,
-    /// The number of tasks that have recently failed or were rejected on this node.
-    pub recent_task_failures: usize,
     pub certificate_expiry: Timestamp,
     pub certificate_renewal: Timestamp,
     /// The latest expiry among the trusted root certificates.

@@ -1,8 +1,8 @@
 //! The checks that are cheap enough for a node to run all the time. It reports their problems to
 //! the managers, and `shoal doctor` shows them together with the results of its probes.
 
+mod elections;
 mod facts;
-mod recent;
 mod report;
 
 use std::time::Duration;
@@ -12,8 +12,8 @@ use shoal_model::host::Disk;
 use shoal_model::problems::{Problem, ProblemKind};
 use shoal_model::units::format_duration;
 
+pub use self::elections::Elections;
 pub use self::facts::{BackupFacts, Certificate, HostStatus, LostPeer, MemberStatus};
-pub use self::recent::RecentEvents;
 pub use self::report::{CHECK_INTERVAL, ProblemReport, ReportedProblem};
 
 /// Time after which a due renewal counts as failed. A node retries about every 30 s.
@@ -27,8 +27,6 @@ const BACKUP_INTERVALS_MAX: u32 = 3;
 const FIRST_BACKUP_TIME_MAX: Duration = Duration::from_secs(600);
 /// Number of recent elections that is still normal, for example during an upgrade.
 const ELECTIONS_MAX: usize = 3;
-/// Number of recently failed tasks that is still normal.
-const TASK_FAILURES_MAX: usize = 10;
 
 /// Returns the problems of a node. `host` is `None` if it could not be inspected, and `member`
 /// outside a cluster.
@@ -43,7 +41,6 @@ pub fn check(host: Option<&HostStatus>, member: Option<&MemberStatus>, now: Time
 
     if let Some(member) = member {
         found.extend(of_raft(member));
-        found.extend(of_tasks(member));
         found.extend(of_networking(member));
         found.extend(of_certificates(member, now));
         found.extend(member.backups.as_ref().and_then(|backups| of_backups(backups, now)));
@@ -102,23 +99,12 @@ fn of_raft(member: &MemberStatus) -> Vec<Problem> {
     }
 
     if member.recent_elections > ELECTIONS_MAX {
-        let window = format_duration(RecentEvents::WINDOW);
+        let window = format_duration(Elections::WINDOW);
         let cause = format!("the managers have held {} elections in {window}", member.recent_elections);
         found.push(Problem::local(ProblemKind::FrequentElections, cause));
     }
 
     found
-}
-
-/// Finds a node on which the tasks of many services fail, although each service recovers elsewhere.
-fn of_tasks(member: &MemberStatus) -> Option<Problem> {
-    if member.recent_task_failures <= TASK_FAILURES_MAX {
-        return None;
-    }
-
-    let window = format_duration(RecentEvents::WINDOW);
-    let cause = format!("more than {TASK_FAILURES_MAX} tasks have failed in {window}");
-    Some(Problem::local(ProblemKind::TasksFailing, cause))
 }
 
 fn of_networking(member: &MemberStatus) -> Vec<Problem> {

@@ -142,7 +142,6 @@ mod tests {
             let member = MemberStatus {
                 is_raft_blocked: true,
                 recent_elections: 99,
-                recent_task_failures: 99,
                 root_expiry: Some(Timestamp(0)),
                 overlay_error: Some("no TUN".into()),
                 dns_errors: vec!["in use".into()],

@@ -38,7 +38,7 @@ pub fn problems(
 ) -> Vec<Problem> {
     let mut found = cluster::problems(state, leader, now);
     found.extend(cluster::reported_by_all_managers(state, cache));
-    found.extend(nodes::problems(state, cache));
+    found.extend(nodes::problems(state, cache, now));
     found.extend(services::problems(state, cache, now));
     found.extend(trends::problems(state, cache, own));
     found.extend(ingress::problems(state, cache, now));

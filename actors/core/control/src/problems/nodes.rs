@@ -1,15 +1,27 @@
 //! Problems of nodes: those that the managers observe, and those that the nodes report.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use shoal_agent::metrics_cache::{MetricsCache, is_silenced};
 use shoal_model::host::disk_severity;
 use shoal_model::problems::{Problem, ProblemKind, Source};
-use shoal_model::{Metric, Node, NodeState, Role};
+use shoal_model::units::format_duration;
+use shoal_model::{Metric, Node, NodeState, Role, Timestamp};
 use shoal_state::store::State;
 
 use super::node_subject;
+use super::task_text::has_failed;
 use crate::heal::is_paused_for_disk;
 
-pub(super) fn problems(state: &State, cache: &MetricsCache) -> Vec<Problem> {
+/// Time for which a failed task counts against its node.
+const FAILURE_WINDOW: Duration = Duration::from_mins(15);
+/// Number of recently failed tasks that is still normal for a node.
+const FAILED_TASKS_MAX: usize = 10;
+/// The failures of fewer services are more likely their own fault than that of the node.
+const FAILED_SERVICES_MIN: usize = 5;
+
+pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> Vec<Problem> {
     let mut found = Vec::new();
 
     for node in state.nodes() {
@@ -18,6 +30,7 @@ pub(super) fn problems(state: &State, cache: &MetricsCache) -> Vec<Problem> {
         found.extend(stale_entry(node, state.nodes().map(AsRef::as_ref)));
         // A full disk is a common cause of engine failure, so it is shown in addition.
         found.extend(of_disk(node, cache));
+        found.extend(of_tasks(state, node, now));
 
         if let Some(cause) = cache.log_error(node.id) {
             found.push(Problem::new(ProblemKind::LogsFailed, node_subject(node), cause));
@@ -112,9 +125,25 @@ fn of_disk(node: &Node, cache: &MetricsCache) -> Option<Problem> {
     Some(Problem::new(ProblemKind::DiskFull, node_subject(node), cause).with_severity(severity))
 }
 
+/// Finds a node on which the tasks of many services fail, although each service recovers elsewhere.
+fn of_tasks(state: &State, node: &Node, now: Timestamp) -> Option<Problem> {
+    let failed: Vec<_> = state
+        .tasks_of_node(node.id)
+        .filter(|task| has_failed(task) && now.since(task.meta.updated_at) < FAILURE_WINDOW)
+        .collect();
+    let services: BTreeSet<_> = failed.iter().map(|task| task.service_id).collect();
+    if failed.len() <= FAILED_TASKS_MAX || services.len() < FAILED_SERVICES_MIN {
+        return None;
+    }
+
+    let window = format_duration(FAILURE_WINDOW);
+    let cause = format!("{} tasks of {} services have failed in {window}", failed.len(), services.len());
+    Some(Problem::new(ProblemKind::TasksFailing, node_subject(node), cause))
+}
+
 #[cfg(test)]
 mod tests {
-    use shoal_model::{NodeDescription, NodeId, Timestamp};
+    use shoal_model::{NodeDescription, NodeId};
 
     use super::*;
 

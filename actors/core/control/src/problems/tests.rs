@@ -5,9 +5,9 @@ use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_agent::problems::ProblemReport;
 use shoal_model::host::{Disk, DiskSpace};
 use shoal_model::problems::Severity;
-use shoal_model::{ManagerStatus, Metric, NodeState, Role, ServiceId, ServiceMode, Slot, TaskId};
+use shoal_model::{ManagerStatus, Metric, NodeState, Role, ServiceId, ServiceMode, Slot, TaskId, TaskState};
 use shoal_state::store::{NewTask, Write};
-use shoal_state::testkit::{Cluster, cluster_record, create_node, node, node_id, service};
+use shoal_state::testkit::{Cluster, assign, cluster_record, create_node, node, node_id, service};
 
 use super::*;
 
@@ -139,4 +139,31 @@ fn worker_that_claims_the_name_of_a_lost_node_does_not_hide_its_loss() {
         kinds,
         [(ProblemKind::NodeDown, Severity::Critical), (ProblemKind::NodeStale, Severity::Warning)]
     );
+}
+
+#[test]
+fn failing_tasks_are_a_problem_of_their_node_only_if_they_belong_to_many_services() {
+    let is_node_blamed = |services: u64, minutes| {
+        let mut cluster = cluster(1);
+        for number in 0..services {
+            let created = service(u128::from(number + 1), &format!("s{number}"));
+            cluster.write(Write::ServiceCreate(Box::new(created)));
+        }
+
+        for number in 1..=11_u64 {
+            let id = TaskId::from_u128(u128::from(number));
+            let service_id = ServiceId::from_u128(u128::from(number % services + 1));
+            cluster.write(Write::TaskCreate(NewTask::new(id, service_id, Slot::Replica(number))));
+            cluster.write(assign(id, node_id(2), NOW));
+            cluster.report(id, TaskState::Rejected);
+        }
+
+        let now = NOW.plus(Duration::from_mins(minutes));
+        let found = problems(&cluster.state, Some(node_id(1)), &MetricsCache::default(), None, now);
+        found.iter().any(|problem| problem.kind == ProblemKind::TasksFailing)
+    };
+
+    assert!(!is_node_blamed(1, 0));
+    assert!(is_node_blamed(5, 14));
+    assert!(!is_node_blamed(5, 15));
 }

@@ -164,6 +164,14 @@ kinds! {
         condition: "A node is down, and its host has joined again as another node",
         remedy: "Remove the old entry with `shoal node rm ID`",
     }
+    TasksFailing = "tasks-failing" {
+        check: "tasks",
+        severity: Warning,
+        condition: "More than 10 tasks of five or more services have failed or were rejected on one node in \
+                    15 minutes",
+        remedy: "Run `shoal node ps NODE` for the tasks and their errors",
+        delay: Duration::from_secs(300),
+    }
     NodePaused = "node-paused" {
         check: "nodes",
         severity: Warning,
@@ -221,14 +229,6 @@ kinds! {
         condition: "A node has set a corrupt cache aside",
         remedy: "Check the disk, then delete the file",
         source: Source::Node,
-    }
-    TasksFailing = "tasks-failing" {
-        check: "tasks",
-        severity: Warning,
-        condition: "More than 10 tasks have failed or were rejected on one node in 15 minutes",
-        remedy: "Run `shoal node ps NODE` for the tasks and their errors",
-        source: Source::Node,
-        delay: Duration::from_secs(300),
     }
     InodesLow = "inodes-low" {
         check: "disk",
