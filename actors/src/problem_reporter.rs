@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use shoal_agent::problems::{self, CHECK_INTERVAL, ProblemReport};
+use shoal_agent::problems::{self, CHECK_INTERVAL, HostInspections, ProblemReport};
 use shoal_net::Peer;
 use shoal_wire::{Kind, Report};
 use tokio::time::{sleep, timeout};
@@ -27,21 +27,22 @@ pub(crate) struct ProblemReporter {
 impl ProblemReporter {
     /// Runs until it is cancelled.
     pub(crate) async fn run(self) {
-        let mut host = None;
+        let mut inspections = HostInspections::default();
 
         loop {
             // The first pause lets the components start, so that their absence is not a problem.
             sleep(CHECK_INTERVAL).await;
 
-            // If a file system hangs, the last result stays valid.
-            if let Some(inspector) = &self.inspect_host
-                && let Ok(Ok(status)) = timeout(STEP_TIMEOUT, inspector.status()).await
-            {
-                host = Some(status);
+            if let Some(inspector) = &self.inspect_host {
+                let inspected = timeout(STEP_TIMEOUT, inspector.status()).await;
+                inspections.record(inspected.ok().and_then(Result::ok));
             }
 
             let now = (self.doctor.clock)();
-            let report = ProblemReport::new(problems::check(host.as_ref(), Some(&self.doctor.status()), now));
+            let mut found = inspections.problems(now);
+            found.extend(problems::check(None, Some(&self.doctor.status()), now));
+
+            let report = ProblemReport::new(found);
             self.node_metrics.take_problems(self.doctor.node, report.clone(), now);
             self.send(&report).await;
         }

@@ -3,6 +3,7 @@
 
 mod elections;
 mod facts;
+mod inspections;
 mod report;
 
 use std::time::Duration;
@@ -14,6 +15,7 @@ use shoal_model::units::format_duration;
 
 pub use self::elections::Elections;
 pub use self::facts::{BackupFacts, Certificate, HostStatus, LostPeer, MemberStatus};
+pub use self::inspections::HostInspections;
 pub use self::report::{CHECK_INTERVAL, ProblemReport, ReportedProblem};
 
 /// Time after which a due renewal counts as failed. A node retries about every 30 s.

@@ -93,7 +93,9 @@ mod tests {
     use shoal_model::host::{Disk, DiskSpace};
 
     use super::*;
-    use crate::problems::{BackupFacts, Certificate, HostStatus, LostPeer, MemberStatus, check};
+    use crate::problems::{
+        BackupFacts, Certificate, HostInspections, HostStatus, LostPeer, MemberStatus, check,
+    };
 
     fn reported(kind: &str, instance: usize, cause: &str) -> ReportedProblem {
         ReportedProblem {
@@ -137,7 +139,10 @@ mod tests {
             corrupt_files: vec!["routes".into()],
         };
 
-        let mut found = BTreeSet::new();
+        let mut inspections = HostInspections::default();
+        inspections.record(None);
+
+        let mut found = BTreeSet::from_iter(inspections.problems(Timestamp(1)).iter().map(|it| it.kind));
         for last_error in [None, Some("no space".to_owned())] {
             let member = MemberStatus {
                 is_raft_blocked: true,

@@ -49,16 +49,20 @@ pub fn problems(
 }
 
 /// Returns the [keys](Problem::key) of the problems that can be neither found nor ruled out,
-/// because their node has sent nothing recently. A node that falls silent has not repaired its
-/// backups.
+/// because their node has sent nothing recently, or only an incomplete report. A node that falls
+/// silent has not repaired its backups.
 #[must_use]
 pub fn undecided_keys(state: &State, cache: &MetricsCache) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
 
     for node in state.nodes() {
+        let has_complete_report = cache
+            .problems(node.id)
+            .is_some_and(|reported| reported.iter().all(|it| it.kind != ProblemKind::HostUnchecked));
+
         let is_undecided = |kind: &&ProblemKind| match kind.declaration().source {
             Source::Metrics => cache.node(node.id).is_none(),
-            Source::Node => cache.problems(node.id).is_none(),
+            Source::Node => !has_complete_report,
             Source::State | Source::AllManagers => false,
         };
         let kinds = ProblemKind::ALL.iter().filter(is_undecided);

@@ -167,3 +167,16 @@ fn failing_tasks_are_a_problem_of_their_node_only_if_they_belong_to_many_service
     assert!(is_node_blamed(5, 14));
     assert!(!is_node_blamed(5, 15));
 }
+
+#[test]
+fn report_without_an_inspection_of_the_host_resolves_nothing() {
+    let cluster = cluster(1);
+    let key = Problem::new(ProblemKind::TlsFileExpiring, node_subject(&node(2)), "").key();
+    let mut cache = MetricsCache::default();
+
+    report(&mut cache, 2, &[Problem::local(ProblemKind::HostUnchecked, "timed out")]);
+    assert!(undecided_keys(&cluster.state, &cache).contains(&key));
+
+    report(&mut cache, 2, &[]);
+    assert!(!undecided_keys(&cluster.state, &cache).contains(&key));
+}

@@ -230,6 +230,14 @@ kinds! {
         remedy: "Check the disk, then delete the file",
         source: Source::Node,
     }
+    HostUnchecked = "host-unchecked" {
+        check: "host",
+        severity: Warning,
+        condition: "A node cannot read its disks, kernel settings or TLS files in time",
+        remedy: "Look for a hung file system or an overloaded host (dmesg, top)",
+        source: Source::Node,
+        delay: Duration::from_secs(60),
+    }
     InodesLow = "inodes-low" {
         check: "disk",
         severity: Warning,
