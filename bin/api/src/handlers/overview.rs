@@ -14,7 +14,7 @@ use crate::clock;
 use crate::context::Context;
 use crate::http::reply::{Handled, Reply};
 use crate::status::{
-    PROBLEMS_MAX, count, gauges, is_present, node_name, node_status_label, role_label, task_status,
+    count, gauges, is_present, node_name, node_status_label, role_label, shown_problems, task_status,
     update_status,
 };
 
@@ -23,6 +23,7 @@ pub(crate) async fn show(context: &Context, _: GetOverview) -> Handled<v1::Overv
     let state = context.api.state()?;
     let (leader, cache) = (context.api.leader(), context.api.node_metrics());
     let found = context.api.problems(&state, clock::now());
+    let shown = shown_problems(&found);
     let mut placed = slots(&state);
     let pending_tasks = placed.remove(&None).unwrap_or_default();
     let mut nodes: Vec<_> = state.nodes().collect();
@@ -38,8 +39,8 @@ pub(crate) async fn show(context: &Context, _: GetOverview) -> Handled<v1::Overv
     let services = services.into_iter().map(|service| service_json(&state, service, used.get(&service.id)));
     let overview = v1::Overview {
         leader: leader.and_then(|id| state.node(id)).map(|node| node_name(node)),
-        problems: found.iter().take(PROBLEMS_MAX).map(problem_json).collect(),
-        omitted_problems: found.len().saturating_sub(PROBLEMS_MAX),
+        problems: shown.iter().copied().map(problem_json).collect(),
+        omitted_problems: found.len() - shown.len(),
         pending_tasks,
         nodes,
         services: services.collect(),

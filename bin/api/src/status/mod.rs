@@ -6,7 +6,7 @@ pub mod ingress;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::orchestrator::{TaskCounts, task_counts};
-pub use shoal_control::problems::{PROBLEMS_MAX, node_name, task_failure, task_message, update_failure};
+pub use shoal_control::problems::{node_name, shown_problems, task_failure, task_message, update_failure};
 use shoal_model::{
     Availability, Metric, Node, NodeState, Role, Service, ServiceMode, Task, TaskState, units,
 };

@@ -1,6 +1,6 @@
 //! The start page: a summary of the cluster, its problems, and its services and nodes.
 
-use shoal_api::status::{PROBLEMS_MAX, node_name};
+use shoal_api::status::{node_name, shown_problems};
 use shoal_model::problems::{Object, Problem};
 use shoal_model::{Metric, Node, NodeState};
 
@@ -90,9 +90,11 @@ fn add_problems(page: &mut Page, problems: &[Problem]) {
         page.block("problems", alert(Tone::Good, "No problems found."));
         return;
     }
-    let omitted = problems.len().saturating_sub(PROBLEMS_MAX);
+
+    let shown = shown_problems(problems);
+    let omitted = problems.len() - shown.len();
     let more = (omitted > 0).then(|| markup!("<li>{}</li>", muted(format!("and {omitted} more"))));
-    let rows: Html = problems.iter().take(PROBLEMS_MAX).map(problem_row).chain(more).collect();
+    let rows: Html = shown.into_iter().map(problem_row).chain(more).collect();
     page.panel(
         "problems",
         "Needs attention",

@@ -26,7 +26,9 @@ pub use self::nodes::stale_entry;
 pub use self::task_text::{join_reasons, node_name, task_failure, task_message, update_failure};
 
 /// Maximum number of problems in an overview.
-pub const PROBLEMS_MAX: usize = 30;
+const SHOWN_MAX: usize = 30;
+/// The part of an overview that is reserved for the cluster and its nodes.
+const RESERVED: usize = 10;
 
 /// Returns all problems, most severe first. `leader` is the leader as known to the manager `own`.
 pub fn problems(
@@ -46,6 +48,24 @@ pub fn problems(
 
     found.sort();
     found
+}
+
+/// Returns the part of the sorted `problems` that an overview shows, in the same order. These are the
+/// most severe ones, but a flood of services leaves room for the cluster and its nodes.
+#[must_use]
+pub fn shown_problems(problems: &[Problem]) -> Vec<&Problem> {
+    let is_infrastructure =
+        |index: &usize| matches!(problems[*index].subject, Subject::Cluster | Subject::Node { .. });
+    let mut shown: BTreeSet<usize> = (0..problems.len()).filter(is_infrastructure).take(RESERVED).collect();
+
+    for index in 0..problems.len() {
+        if shown.len() == SHOWN_MAX {
+            break;
+        }
+        shown.insert(index);
+    }
+
+    shown.into_iter().map(|index| &problems[index]).collect()
 }
 
 /// Returns the [keys](Problem::key) of the problems that can be neither found nor ruled out,

@@ -180,3 +180,15 @@ fn report_without_an_inspection_of_the_host_resolves_nothing() {
     report(&mut cache, 2, &[]);
     assert!(!undecided_keys(&cluster.state, &cache).contains(&key));
 }
+
+#[test]
+fn overview_keeps_the_warning_of_a_node_during_an_outage_of_many_services() {
+    let outage = Problem::new(ProblemKind::ServiceDown, Subject::service(&service(1, "web")), "is down");
+    let warning = Problem::new(ProblemKind::DiskFull, node_subject(&node(1)), "is low on disk space");
+    let mut found = vec![outage; 40];
+    found.push(warning.clone());
+
+    let shown = shown_problems(&found);
+    assert_eq!(shown.len(), SHOWN_MAX);
+    assert_eq!(shown.last().copied(), Some(&warning));
+}
