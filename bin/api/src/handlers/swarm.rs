@@ -4,11 +4,11 @@ use hyper::StatusCode;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
 use shoal_api_types::JoinTokens;
 use shoal_api_types::v1::operations::SetManagers;
-use shoal_model::labels::DATACENTER;
+use shoal_model::labels::{DATACENTER, MIN_VERSION};
 use shoal_model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
 use shoal_state::auth::{HIDDEN, Permission};
 use shoal_state::catalog;
-use shoal_state::store::{Expect, Write};
+use shoal_state::store::{Expect, State, Write};
 
 use crate::clock;
 use crate::context::Context;
@@ -185,6 +185,7 @@ pub(crate) async fn update(
     let root = root_change(json.ca_config.as_ref(), cluster, rotation, clock::now())?;
     let mut next = Cluster::clone(cluster);
     next.spec = swarm_spec(json, &cluster.spec)?;
+    check_minimum_version(&snapshot.state, &cluster.spec, &next.spec)?;
     let datacenter = DATACENTER.stored_or_default(&next.spec.labels);
     if datacenter != catalog::datacenter(&snapshot.state) {
         snapshot.state.peers().check_own_name(&datacenter)?;
@@ -204,6 +205,21 @@ pub(crate) async fn update(
     writes.extend(root.map(|change| Write::RootRotate(Box::new(change))));
     context.propose(vec![Expect::SpecVersion(ObjectId::Cluster, version)], writes).await?;
     Ok(body::empty(StatusCode::OK))
+}
+
+/// Rejects a change of the label to a version below the cluster's minimum. It would have no effect.
+fn check_minimum_version(state: &State, before: &ClusterSpec, after: &ClusterSpec) -> Result<(), HttpError> {
+    let Some(version) = MIN_VERSION.stored(&after.labels) else { return Ok(()) };
+    if version >= state.needs() || MIN_VERSION.stored(&before.labels) == Some(version) {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "invalid version {:?}: expected {} or later, because the minimum version cannot be lowered",
+        version.numbers(),
+        state.needs().numbers()
+    );
+    Err(HttpError::field(&format!("Spec.Labels.{}", MIN_VERSION.key), problem))
 }
 
 /// Returns `token` with a new secret. The part before the last dash pins the CA and is kept.

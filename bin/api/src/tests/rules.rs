@@ -117,6 +117,21 @@ async fn invalid_init_and_join_options_are_rejected_by_name() {
 }
 
 #[tokio::test]
+async fn minimum_version_cannot_be_lowered() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let set = async |version: &str| {
+        let swarm = server.call("GET", "/swarm", "").await.json();
+        let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
+        server.call("POST", &path, &json!({"Labels": {"shoal.release": version}}).to_string()).await
+    };
+    assert_eq!(set("0.4").await.status, 200);
+
+    let lowered = set("0.3").await;
+    assert_eq!(lowered.status, 400);
+    assert!(lowered.message().contains("cannot be lowered"), "{}", lowered.message());
+}
+
+#[tokio::test]
 async fn join_tokens_rotate_separately_and_keep_ca_digest() {
     let server = Server::start(&Fake::manager(), None).await;
     let before = server.call("GET", "/swarm", "").await.json();
