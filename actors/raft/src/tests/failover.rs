@@ -189,6 +189,16 @@ async fn acknowledged_writes_survive_kills_under_load() {
     let mut cluster = Cluster::of(3).await;
     let acknowledged = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let next = Arc::new(AtomicU64::new(0));
+
+    // Twice as many as there are clients, so that some start after the call.
+    let more_writes = async || {
+        let (wanted, started_at) = (acknowledged.lock().len() + 48, Instant::now());
+        while acknowledged.lock().len() < wanted {
+            assert!(started_at.elapsed() < Duration::from_secs(60), "the writes should continue");
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+
     for victim in [1, 2, 3, 1, 2, 3] {
         let mut clients = Vec::new();
         for handle in cluster.nodes.values() {
@@ -206,9 +216,11 @@ async fn acknowledged_writes_survive_kills_under_load() {
                 }));
             }
         }
-        sleep(Duration::from_millis(300)).await;
+
+        more_writes().await;
         cluster.kill(victim).await;
-        sleep(Duration::from_millis(900)).await;
+        more_writes().await;
+
         for client in clients {
             client.abort();
             let _ = client.await;
@@ -223,7 +235,6 @@ async fn acknowledged_writes_survive_kills_under_load() {
         cluster.start(n).await;
     }
     let acknowledged = acknowledged.lock().clone();
-    assert!(acknowledged.len() > 500, "{}", acknowledged.len());
     for n in 1..=3 {
         cluster.wait_for_markers(n, acknowledged.iter().copied()).await;
     }
