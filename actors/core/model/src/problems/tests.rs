@@ -105,21 +105,19 @@ fn key_names_a_reporter_only_for_the_kinds_that_nodes_report() {
 /// The tests of the outputs inject their problems, so they would pass for a kind that never occurs.
 #[test]
 fn every_kind_has_a_detector() {
-    const DETECTORS: [&str; 9] = [
-        "agent/src/problems/mod.rs",
-        "control/src/problems/cluster.rs",
-        "control/src/problems/ingress.rs",
-        "control/src/problems/nodes.rs",
-        "control/src/problems/services.rs",
-        "control/src/problems/trends.rs",
-        "model/src/host.rs",
-        "state/src/ingress/certificates.rs",
-        "state/src/protection/alerts.rs",
-    ];
+    const DIRECTORIES: [&str; 2] = ["agent/src/problems", "control/src/problems"];
+    const FILES: [&str; 3] =
+        ["model/src/host.rs", "state/src/ingress/certificates.rs", "state/src/protection/alerts.rs"];
+
+    let core = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut detectors = Vec::from(FILES.map(|file| core.join(file)));
+    for directory in DIRECTORIES {
+        let files = std::fs::read_dir(core.join(directory)).unwrap().map(|entry| entry.unwrap().path());
+        detectors.extend(files.filter(|file| file.is_file() && !file.ends_with("tests.rs")));
+    }
 
     let mut raised = BTreeSet::new();
-    for file in DETECTORS {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
+    for path in detectors {
         let text = std::fs::read_to_string(path).unwrap();
         let code = text.split("#[cfg(test)]").next().unwrap();
 
@@ -130,5 +128,5 @@ fn every_kind_has_a_detector() {
 
     let missing =
         Vec::from_iter(ProblemKind::ALL.iter().filter(|kind| !raised.contains(&format!("{kind:?}"))));
-    assert!(missing.is_empty(), "none of {DETECTORS:?} raises {missing:?}");
+    assert!(missing.is_empty(), "no detector raises {missing:?}");
 }
