@@ -33,6 +33,17 @@ fn ranges(text: &str) -> Vec<Range<usize>> {
     ranges
 }
 
+fn forwarded_lines(loki: &Receiver) -> Result<usize> {
+    let mut count = 0;
+    for request in loki.requests(PUSH) {
+        let streams = serde_json::from_str::<Value>(&request.body)?["streams"].take();
+        let values =
+            streams.as_array().into_iter().flatten().filter_map(|stream| stream["values"].as_array());
+        count += values.map(Vec::len).sum::<usize>();
+    }
+    Ok(count)
+}
+
 /// Runs two tasks in turn, each of which prints `steps` thousand numbered lines while its daemon is
 /// killed repeatedly.
 fn outlive(lab: &mut Lab, peer: Peer, steps: usize) -> Result<()> {
@@ -96,14 +107,12 @@ fn outlive(lab: &mut Lab, peer: Peer, steps: usize) -> Result<()> {
     })?;
     loki.set_failing(false);
     loki.await_text(PUSH, &format!("Done {half}"), START_MAX)?;
-    let mut forwarded = 0;
-    for request in loki.requests(PUSH) {
-        let streams = serde_json::from_str::<Value>(&request.body)?["streams"].take();
-        let values =
-            streams.as_array().into_iter().flatten().filter_map(|stream| stream["values"].as_array());
-        forwarded += values.map(Vec::len).sum::<usize>();
-    }
-    ensure!(forwarded == 2 * half + 2, "Loki got {forwarded} lines");
+    // That line is from stderr, and can overtake the last ones from stdout.
+    eventually("Loki to get each line once", || {
+        let forwarded = forwarded_lines(&loki)?;
+        ensure!(forwarded == 2 * half + 2, "Loki got {forwarded} lines");
+        Ok(())
+    })?;
 
     cluster.lab.cut(2)?;
     let output = cluster.try_shoal(1, &["logs", "shop_web"])?;
