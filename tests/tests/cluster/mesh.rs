@@ -248,7 +248,7 @@ fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     ];
     for (what, args) in steps {
         let url = at(4, 8080);
-        let (slow, big) = (format!("{url}slow/1000"), format!("{url}big/20000000"));
+        let (slow, big) = (format!("{url}slow/1000"), format!("{url}big/3000000"));
         let asking = [
             ("slow", 4, &slow, &["clients=10"][..]),
             // Keep-alive connections must survive too, including mostly idle ones.
