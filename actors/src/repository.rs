@@ -6,9 +6,9 @@ use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use shoal_control::volume_protection::Snapshot;
+use shoal_control::volume_protection::{Access, Claim, Inventory, Position, Snapshot, Writer};
 use shoal_state::backup::BackupKey;
-use shoal_state::protection::Destination;
+use shoal_state::protection::{Destination, READ_ONLY};
 use shoal_state::storage::{DataReader, DataWriter, StreamError, VolumeError};
 
 /// Returns the repository at a destination, without accessing it.
@@ -34,6 +34,10 @@ pub enum RepositoryError {
     TooManyLocks,
     #[error("restic did not report a snapshot")]
     NoSnapshot,
+    #[error("{}", READ_ONLY)]
+    ReadOnly,
+    #[error("another cluster is taking over the destination at the same time: stop it, and try again")]
+    ContestedTakeover,
     /// The [`DataReader`] or [`DataWriter`] of the content has failed.
     #[error(transparent)]
     Content(StreamError),
@@ -75,6 +79,58 @@ impl DataSubset {
     pub const ALL: Self = Self { number: 1, count: 1 };
 }
 
+/// Proves that the repository has named this cluster as its writer. Every change of a backup or a
+/// key requires one. Acquire another after each long wait.
+#[derive(Debug)]
+pub struct WritePermit {
+    position: Position,
+    snapshots: Vec<Snapshot>,
+}
+
+impl WritePermit {
+    /// Lists the repository, and claims it if it has no writer and no backups of another cluster.
+    ///
+    /// # Errors
+    /// Returns [`RepositoryError::ReadOnly`] if `writer` may not write.
+    pub async fn acquire(repository: &dyn Repository, writer: &Writer) -> Result<Self, RepositoryError> {
+        let mut inventory = repository.inventory().await?;
+        if let Access::Adopt(claim) = inventory.access(writer) {
+            repository.add_claim(&claim).await?;
+            inventory = repository.inventory().await?;
+        }
+
+        let Access::Write(position) = inventory.access(writer) else { return Err(RepositoryError::ReadOnly) };
+        inventory.snapshots.retain(|snapshot| snapshot.position.term == position.term);
+        Ok(Self { position, snapshots: inventory.snapshots })
+    }
+
+    /// Returns the position of the next backup.
+    #[must_use]
+    pub const fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Returns the snapshots of the writer's term. No others may expire, or count as its backups.
+    #[must_use]
+    pub fn snapshots(&self) -> &[Snapshot] {
+        &self.snapshots
+    }
+}
+
+/// Makes `writer` the writer of a repository. The former one gets no further permit.
+///
+/// # Errors
+/// Returns an error if the repository fails, or if another cluster claims it at the same time.
+pub async fn take_over(repository: &dyn Repository, writer: &Writer) -> Result<(), RepositoryError> {
+    let Some(claim) = repository.inventory().await?.takeover(writer) else { return Ok(()) };
+    repository.add_claim(&claim).await?;
+
+    match repository.inventory().await?.access(writer) {
+        Access::Write(_) => Ok(()),
+        Access::Adopt(_) | Access::Read => Err(RepositoryError::ContestedTakeover),
+    }
+}
+
 /// Stores snapshots. [`shoal_control::volume_protection::retention`] decides which ones to keep.
 /// Dropping a future cancels its operation.
 #[async_trait]
@@ -86,15 +142,19 @@ pub trait Repository: Send + Sync {
     async fn initialize(&self) -> Result<(), RepositoryError>;
 
     /// Lets another key open the repository.
-    async fn add_key(&self, key: &BackupKey) -> Result<(), RepositoryError>;
+    async fn add_key(&self, permit: &WritePermit, key: &BackupKey) -> Result<(), RepositoryError>;
 
-    /// Returns the snapshots that have all of their content, the newest first.
-    async fn snapshots(&self) -> Result<Vec<Snapshot>, RepositoryError>;
+    /// Lists the snapshots and the claims, without writing anything.
+    async fn inventory(&self) -> Result<Inventory, RepositoryError>;
 
-    /// Stores a snapshot and returns the start of its ID. Nothing is stored unless `content` ends
-    /// without an error.
+    /// Stores a claim. Use [`WritePermit::acquire`] or [`take_over`], which check its effect.
+    async fn add_claim(&self, claim: &Claim) -> Result<(), RepositoryError>;
+
+    /// Stores a snapshot at the permit's position, and returns the start of its ID. Nothing is stored
+    /// unless `content` ends without an error.
     async fn store(
         &self,
+        permit: &WritePermit,
         snapshot: &Snapshot,
         content: &mut dyn DataReader,
     ) -> Result<String, RepositoryError>;
@@ -103,8 +163,13 @@ pub trait Repository: Send + Sync {
     async fn load(&self, snapshot: &Snapshot, content: &mut dyn DataWriter) -> Result<(), RepositoryError>;
 
     /// Removes the snapshots with these IDs. After an error, any of them may remain.
-    async fn forget(&self, ids: BTreeSet<String>, removal: Removal) -> Result<(), RepositoryError>;
+    async fn forget(
+        &self,
+        permit: &WritePermit,
+        ids: BTreeSet<String>,
+        removal: Removal,
+    ) -> Result<(), RepositoryError>;
 
     /// Checks the structure, reads a subset of the data, and then deletes unused data.
-    async fn verify(&self, subset: DataSubset) -> Result<(), RepositoryError>;
+    async fn verify(&self, permit: &WritePermit, subset: DataSubset) -> Result<(), RepositoryError>;
 }

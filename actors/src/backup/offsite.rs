@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use shoal_control::volume_protection::retention::Series;
-use shoal_control::volume_protection::{Snapshot, StoredBackup};
+use shoal_control::volume_protection::{Snapshot, StoredBackup, is_in_future};
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::FileStream;
 use super::schedule::ManagerBackups;
 use crate::error::ApiError;
-use crate::repository::{OpenRepository, Repository, RepositoryError};
+use crate::repository::{OpenRepository, Repository, RepositoryError, WritePermit};
 use crate::volumes::{ArchivePart, CallData, ChannelWriter, DATA_TIMEOUT, VolumeCaller};
 
 /// Slowest rate at which a node may send archives, after [`DATA_TIMEOUT`]. Other backups wait for
@@ -150,6 +150,7 @@ impl OffsiteBackups {
     /// claim. Returns the backup of each volume.
     pub(crate) async fn store_volumes(
         &self,
+        permit: &WritePermit,
         node: NodeId,
         snapshots: Vec<Snapshot>,
         now: Timestamp,
@@ -175,8 +176,9 @@ impl OffsiteBackups {
             for snapshot in snapshots {
                 let point = archives.next.take().ok_or(OffsiteError::InvalidArchive)?;
                 let at = point.at.min(now).max(snapshot.at);
-                let id =
-                    repository.store(&Snapshot { at, bytes: point.bytes, ..snapshot }, &mut archives).await?;
+                let id = repository
+                    .store(permit, &Snapshot { at, bytes: point.bytes, ..snapshot }, &mut archives)
+                    .await?;
                 stored.push(StoredBackup { snapshot: LastSnapshot { id, content: point.content }, at });
             }
             Ok(stored)
@@ -222,13 +224,14 @@ impl OffsiteBackups {
     /// `request`.
     pub(crate) async fn store_cluster(
         &self,
+        permit: &WritePermit,
         request: Option<Timestamp>,
     ) -> Result<ClusterSnapshot, OffsiteError> {
         let repository = self.repository()?;
-        repository.check_access().await?;
 
         let local = &self.backups.backups;
-        let file = match local.last().success.filter(|file| Some(file.name.created_at) >= request) {
+        let is_current = |at: Timestamp| Some(at) >= request && !is_in_future(at, (self.backups.clock)());
+        let file = match local.last().success.filter(|file| is_current(file.name.created_at)) {
             Some(file) => file,
             None => self.backups.back_up(true).await?,
         };
@@ -237,7 +240,7 @@ impl OffsiteBackups {
 
         let at = file.name.created_at;
         let snapshot = Snapshot { at, bytes, lineage: Series::of_cluster().lineage, ..Snapshot::default() };
-        let id = repository.store(&snapshot, &mut FileReader(content)).await?;
+        let id = repository.store(permit, &snapshot, &mut FileReader(content)).await?;
         Ok(ClusterSnapshot { id, at })
     }
 }

@@ -132,6 +132,7 @@ impl Node {
             vec![Write::NodeManager(id, Some(ManagerStatus { addr: member.addr().to_string() }))];
         writes.extend(state.demotions(id));
         writes.push(Write::NodeKeysReset);
+        writes.extend(shoal_state::protection::fork(&state));
         let command = Command { at: now, writes, ..Command::default() };
         manager.raft.propose(command).await.map(|_| ()).map_err(propose_error)
     }

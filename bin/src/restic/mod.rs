@@ -2,11 +2,13 @@
 //!
 //! Each snapshot has one file: `VOLUME.tar` or `cluster.backup`. Its tags hold the rest of
 //! [`Snapshot`], and its host name is the lineage. The repository's password is the backup key.
+//! A [`Claim`] is a snapshot too, with a tag of its own.
 
 mod output;
 mod process;
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -14,19 +16,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use shoal_actors::repository::{DataSubset, OpenRepository, Removal, Repository, RepositoryError};
+use shoal_actors::repository::{
+    DataSubset, OpenRepository, Removal, Repository, RepositoryError, WritePermit,
+};
 use shoal_api::{SftpUrl, backup_key_text};
-use shoal_control::volume_protection::{Snapshot, SnapshotGroup};
+use shoal_control::volume_protection::{Claim, Inventory, Position, Snapshot, SnapshotGroup};
 use shoal_model::Timestamp;
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::Destination;
 use shoal_state::storage::{DataReader, DataWriter};
 use tokio::process::Command;
 
-use self::output::{Listed, Lock, file_name, stored_id};
+use self::output::{CLAIM_TAG, Listed, Lock, file_name, host_name, stored_id};
 use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
 
 const TAG: &str = "shoal";
+const CLAIM_TEXT: &str = "The tags of this snapshot name the Shoal cluster that writes here. Keep it.\n";
 /// The limit for the first access. restic would retry an unreachable server for 15 minutes.
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(25);
 /// The limit for each step of a verification.
@@ -151,8 +156,13 @@ impl Restic {
 
     async fn list(&self) -> Result<Vec<Listed>, RepositoryError> {
         let action = "list the backups";
-        let output =
-            self.run(action, &["snapshots", "--json", "--no-lock", "--tag", TAG], IDLE_TIMEOUT).await?;
+        let output = self
+            .run(
+                action,
+                &["snapshots", "--json", "--no-lock", "--tag", TAG, "--tag", CLAIM_TAG],
+                IDLE_TIMEOUT,
+            )
+            .await?;
 
         let listed: Option<Vec<Listed>> =
             serde_json::from_slice(&output).map_err(|error| RepositoryError::Failed {
@@ -193,7 +203,7 @@ impl Repository for Restic {
         }
     }
 
-    async fn add_key(&self, key: &BackupKey) -> Result<(), RepositoryError> {
+    async fn add_key(&self, _: &WritePermit, key: &BackupKey) -> Result<(), RepositoryError> {
         self.check_access().await?;
 
         let action = "add the new backup key to the destination";
@@ -206,16 +216,34 @@ impl Repository for Restic {
         process.output(action, IDLE_TIMEOUT).await.map(drop)
     }
 
-    async fn snapshots(&self) -> Result<Vec<Snapshot>, RepositoryError> {
+    async fn inventory(&self) -> Result<Inventory, RepositoryError> {
         self.run(&self.open_action(), &["cat", "config", "--no-lock"], ACCESS_TIMEOUT).await?;
 
-        let mut snapshots: Vec<_> = self.list().await?.into_iter().filter_map(Listed::parse).collect();
+        let listed = self.list().await?;
+        let claims = listed.iter().filter_map(Listed::claim).collect();
+        let mut snapshots: Vec<_> = listed.into_iter().filter_map(Listed::parse).collect();
         snapshots.sort_by(|a, b| b.at.cmp(&a.at).then_with(|| a.volume.cmp(&b.volume)));
-        Ok(snapshots)
+        Ok(Inventory { snapshots, claims })
+    }
+
+    async fn add_claim(&self, Claim { term, writer }: &Claim) -> Result<(), RepositoryError> {
+        self.check_access().await?;
+
+        // With its own host name, a claim survives `restic forget --keep-last`.
+        let host = host_name(CLAIM_TAG, *term);
+        let tags = format!("{CLAIM_TAG},writer={writer}");
+        let mut args = vec!["backup", "--quiet", "--stdin", "--stdin-filename", "writer.txt"];
+        args.extend(["--host", &host, "--tag", &tags]);
+
+        let mut files = SecretFiles::default();
+        let text =
+            files.add(CLAIM_TEXT.as_bytes()).and_then(File::open).map_err(RepositoryError::NotStarted)?;
+        self.start(&args, text.into(), files)?.output("claim the repository", IDLE_TIMEOUT).await.map(drop)
     }
 
     async fn store(
         &self,
+        permit: &WritePermit,
         snapshot: &Snapshot,
         content: &mut dyn DataReader,
     ) -> Result<String, RepositoryError> {
@@ -223,11 +251,16 @@ impl Repository for Restic {
 
         let Snapshot { volume, at, bytes, lineage, group, .. } = snapshot;
         let SnapshotGroup { first_volume, volume_count } = group;
-        let tags = format!("{TAG},at={},bytes={bytes},group={first_volume},volumes={volume_count}", at.0);
+        let Position { term, sequence } = permit.position();
+        let tags = format!(
+            "{TAG},at={},bytes={bytes},group={first_volume},volumes={volume_count},sequence={sequence}",
+            at.0
+        );
+        let host = host_name(lineage, term);
         let file = file_name(volume.as_deref());
         let time = time_argument(*at);
         let mut args = vec!["backup", "--json", "--quiet", "--stdin", "--stdin-filename", &file];
-        args.extend(["--host", lineage, "--tag", &tags, "--time", &time]);
+        args.extend(["--host", &host, "--tag", &tags, "--time", &time]);
 
         let (input, stdin) = input_pair().map_err(RepositoryError::NotStarted)?;
         let process = self.start(&args, stdin.into(), SecretFiles::default())?;
@@ -242,7 +275,12 @@ impl Repository for Restic {
         process.download("download the backup", content).await
     }
 
-    async fn forget(&self, ids: BTreeSet<String>, removal: Removal) -> Result<(), RepositoryError> {
+    async fn forget(
+        &self,
+        _: &WritePermit,
+        ids: BTreeSet<String>,
+        removal: Removal,
+    ) -> Result<(), RepositoryError> {
         let ids = Vec::from_iter(ids.iter().map(String::as_str));
         for ids in ids.chunks(IDS_PER_COMMAND_MAX) {
             let mut args = vec!["forget", "--"];
@@ -252,7 +290,11 @@ impl Repository for Restic {
         Ok(())
     }
 
-    async fn verify(&self, DataSubset { number, count }: DataSubset) -> Result<(), RepositoryError> {
+    async fn verify(
+        &self,
+        permit: &WritePermit,
+        DataSubset { number, count }: DataSubset,
+    ) -> Result<(), RepositoryError> {
         self.check_access().await?;
 
         // Nothing is deleted from a damaged repository.
@@ -261,7 +303,7 @@ impl Repository for Restic {
 
         // Empty snapshots are not listed, so no retention selects them.
         let empty = self.list().await?.into_iter().filter(Listed::is_empty).map(|it| it.id).collect();
-        self.forget(empty, Removal::Incomplete).await?;
+        self.forget(permit, empty, Removal::Incomplete).await?;
         self.run_locked("delete unused data", &["prune", "--quiet"], VERIFY_TIMEOUT).await
     }
 }

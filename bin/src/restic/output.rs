@@ -3,9 +3,10 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
-use shoal_control::volume_protection::{Snapshot, SnapshotGroup};
+use shoal_control::volume_protection::{Claim, Position, Snapshot, SnapshotGroup};
 use shoal_model::Timestamp;
 
+pub(super) const CLAIM_TAG: &str = "shoal-writer";
 const CLUSTER_FILE: &str = "cluster.backup";
 /// The age at which restic removes a lock without testing its process, and a margin.
 const LOCK_LIFETIME: Duration = Duration::from_secs(31 * 60);
@@ -17,6 +18,12 @@ const SUMMARY_CHARS_MAX: usize = 600;
 /// Returns the name of the file in a snapshot of a volume, or else of the cluster.
 pub(super) fn file_name(volume: Option<&str>) -> String {
     volume.map_or_else(|| CLUSTER_FILE.to_owned(), |volume| format!("{volume}.tar"))
+}
+
+/// Returns the host name of a lineage in a term. It keeps the terms apart for `restic forget`, and
+/// for the retention of version 0.3.
+pub(super) fn host_name(lineage: &str, term: u64) -> String {
+    if term == 0 { lineage.to_owned() } else { format!("{lineage}.{term}") }
 }
 
 /// Returns the last lines of restic's errors as one line, without its hints and stack traces.
@@ -105,6 +112,18 @@ impl Listed {
         self.tags.iter().find_map(|tag| tag.strip_prefix(name)?.strip_prefix('='))
     }
 
+    /// Reverses [`host_name`].
+    fn lineage_and_term(&self) -> (&str, u64) {
+        let parts = self.hostname.rsplit_once('.');
+        parts.and_then(|(lineage, term)| Some((lineage, term.parse().ok()?))).unwrap_or((&self.hostname, 0))
+    }
+
+    pub(super) fn claim(&self) -> Option<Claim> {
+        let (lineage, term) = self.lineage_and_term();
+        let writer = self.tag("writer").filter(|_| lineage == CLAIM_TAG)?;
+        Some(Claim { term, writer: writer.to_owned() })
+    }
+
     /// Returns `None` for a snapshot that is empty, or that Shoal has not stored.
     pub(super) fn parse(self) -> Option<Snapshot> {
         if self.is_empty() || !self.id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -121,7 +140,9 @@ impl Listed {
         };
         let at = Timestamp(self.tag("at")?.parse().ok()?);
         let bytes = self.tag("bytes")?.parse().ok()?;
-        Some(Snapshot { id: self.id, volume, at, bytes, lineage: self.hostname, group })
+        let (lineage, term) = self.lineage_and_term();
+        let position = Position { term, sequence: self.tag("sequence").unwrap_or("0").parse().ok()? };
+        Some(Snapshot { lineage: lineage.to_owned(), id: self.id, volume, at, bytes, position, group })
     }
 }
 
@@ -156,6 +177,23 @@ mod tests {
         let group = SnapshotGroup { first_volume: "a".into(), volume_count: 2 };
         assert_eq!(parse("/b.tar", 9), Some((Some("b".into()), group)));
         assert_eq!((parse("/b.tar", 0), parse("/home", 9)), (None, None));
+    }
+
+    #[test]
+    fn host_name_has_the_term_of_a_snapshot_and_of_a_claim() {
+        for term in [0, 2] {
+            let listed = |lineage: &str, tags: &[&str]| {
+                let host = host_name(lineage, term);
+                let json =
+                    serde_json::json!({"id": "ab", "hostname": host, "paths": ["/a.tar"], "tags": tags});
+                serde_json::from_value::<Listed>(json).unwrap()
+            };
+
+            let snapshot = listed("x-1", &["at=5", "bytes=7", "volumes=1", "sequence=3"]).parse().unwrap();
+            assert_eq!(snapshot.lineage, "x-1");
+            assert_eq!(snapshot.position, Position { term, sequence: 3 });
+            assert_eq!(listed(CLAIM_TAG, &["writer=w"]).claim(), Some(Claim { term, writer: "w".into() }));
+        }
     }
 
     #[test]

@@ -9,8 +9,10 @@ use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
-use shoal_actors::repository::{DataSubset, OpenRepository, Removal, Repository, RepositoryError};
-use shoal_control::volume_protection::Snapshot;
+use shoal_actors::repository::{
+    DataSubset, OpenRepository, Removal, Repository, RepositoryError, WritePermit,
+};
+use shoal_control::volume_protection::{Claim, Inventory, Snapshot};
 use shoal_state::backup::BackupKey;
 use shoal_state::storage::{DataReader, DataWriter};
 use tokio::time::{Instant, sleep};
@@ -71,6 +73,7 @@ struct Contents {
     /// Empty until the repository is created.
     keys: Vec<BackupKey>,
     snapshots: Vec<StoredSnapshot>,
+    claims: Vec<Claim>,
     deletions: Vec<Deletion>,
     totals: Totals,
     faults: Vec<ActiveFault>,
@@ -108,6 +111,7 @@ impl SimRepository {
             rng: ChaCha8Rng::seed_from_u64(seed),
             keys: Vec::new(),
             snapshots: Vec::new(),
+            claims: Vec::new(),
             deletions: Vec::new(),
             totals: Totals::default(),
             faults: Vec::new(),
@@ -225,23 +229,32 @@ impl Repository for Opened {
         self.check_access().await
     }
 
-    async fn add_key(&self, key: &BackupKey) -> Result<(), RepositoryError> {
+    async fn add_key(&self, _: &WritePermit, key: &BackupKey) -> Result<(), RepositoryError> {
         let action = "add the new backup key to the destination";
         self.request(action).await?;
         self.repository.contents.lock().keys.push(key.clone());
         self.respond(action)
     }
 
-    async fn snapshots(&self) -> Result<Vec<Snapshot>, RepositoryError> {
+    async fn inventory(&self) -> Result<Inventory, RepositoryError> {
         self.request("list the backups").await?;
 
         let mut snapshots: Vec<_> = self.repository.stored().into_iter().map(|it| it.snapshot).collect();
         snapshots.sort_by(|a, b| b.at.cmp(&a.at).then_with(|| a.volume.cmp(&b.volume)));
-        Ok(snapshots)
+        Ok(Inventory { snapshots, claims: self.repository.contents.lock().claims.clone() })
+    }
+
+    async fn add_claim(&self, claim: &Claim) -> Result<(), RepositoryError> {
+        let action = "claim the repository";
+        self.request(action).await?;
+        self.repository.contents.lock().claims.push(claim.clone());
+        self.repository.trace.note(Some(self.host), format!("claims term {} of the repository", claim.term));
+        self.respond(action)
     }
 
     async fn store(
         &self,
+        permit: &WritePermit,
         snapshot: &Snapshot,
         content: &mut dyn DataReader,
     ) -> Result<String, RepositoryError> {
@@ -262,7 +275,7 @@ impl Repository for Opened {
             contents.totals.stored += 1;
         }
 
-        let id = self.repository.insert(snapshot.clone(), bytes);
+        let id = self.repository.insert(Snapshot { position: permit.position(), ..snapshot.clone() }, bytes);
         self.note("stores", snapshot);
         self.respond(action).map(|()| id)
     }
@@ -276,7 +289,12 @@ impl Repository for Opened {
         content.write(stored.content.to_vec()).await.map_err(RepositoryError::Content)
     }
 
-    async fn forget(&self, ids: BTreeSet<String>, removal: Removal) -> Result<(), RepositoryError> {
+    async fn forget(
+        &self,
+        _: &WritePermit,
+        ids: BTreeSet<String>,
+        removal: Removal,
+    ) -> Result<(), RepositoryError> {
         if ids.is_empty() {
             return Ok(());
         }
@@ -302,7 +320,7 @@ impl Repository for Opened {
         result
     }
 
-    async fn verify(&self, _: DataSubset) -> Result<(), RepositoryError> {
+    async fn verify(&self, _: &WritePermit, _: DataSubset) -> Result<(), RepositoryError> {
         self.request("verify the backups").await
     }
 }

@@ -207,6 +207,8 @@ bugs! {
     IncompleteBackupCounted = "incomplete-backup-counted",
     /// The backup with the latest time counts as the newest, even after a clock was set back.
     BackupTimeTrusted = "backup-time-trusted",
+    /// A restored copy of a cluster writes to the repository of the original.
+    RepositoryWriterIgnored = "repository-writer-ignored",
     // The routing mesh.
     /// A task is stopped without draining its connections (Swarm loses requests in every update).
     StoppedWithoutDrain = "stopped-without-drain",

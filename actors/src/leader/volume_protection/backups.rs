@@ -3,14 +3,14 @@
 use std::sync::atomic::Ordering;
 
 use shoal_control::volume_protection::retention::{NewBackup, Series, cluster_retention, expired, remains};
-use shoal_control::volume_protection::{BackupPlan, Snapshot, StoredBackup, Upload, Volumes, plan_backup};
+use shoal_control::volume_protection::{BackupPlan, StoredBackup, Upload, Volumes, Writer, plan_backup};
 use shoal_model::NodeId;
-use shoal_state::protection::{ProtectionChange, ProtectionWrite, Work, WorkChange};
+use shoal_state::protection::{ProtectionChange, ProtectionWrite, Work, WorkChange, record_read_only};
 use shoal_state::storage::VolumeError;
 
 use super::jobs::{Attempt, JobResult, changed, group_of};
 use crate::backup::offsite::OffsiteBackups;
-use crate::repository::{DataSubset, Removal, Repository, RepositoryError};
+use crate::repository::{DataSubset, Removal, Repository, RepositoryError, WritePermit};
 use crate::volumes::unavailable;
 
 /// Number of periodic verifications in which all data at the destination is read once.
@@ -21,6 +21,18 @@ impl Attempt<'_> {
         self.protector.offsite.as_deref().ok_or_else(|| unavailable("the leader cannot run restic"))
     }
 
+    /// Asks the repository whether this cluster is its writer, and records the answer.
+    async fn permit(&self, repository: &dyn Repository) -> Result<WritePermit, RepositoryError> {
+        let writer = Writer::of(&self.state());
+        let result = WritePermit::acquire(repository, &writer).await;
+
+        if matches!(result, Ok(_) | Err(RepositoryError::ReadOnly)) {
+            let write = record_read_only(&self.state(), result.is_err());
+            self.commit(Vec::from_iter(write)).await;
+        }
+        result
+    }
+
     pub(super) async fn back_up(&self, volumes: &Volumes, node: NodeId) -> JobResult {
         let repository = self.offsite()?.repository()?;
         // A request that arrives later needs a newer recovery point, and therefore stays pending.
@@ -28,19 +40,26 @@ impl Attempt<'_> {
         let request_of = |volume: &String| before.of(volume).backups.requested_at;
         let is_requested = volumes.iter().any(|volume| request_of(volume).is_some());
 
-        // An unreachable destination must not cause a pause on every retry.
+        // An unusable destination must not cause a pause on every retry.
         let restic = self.protector.restic.lock().await;
-        let listed = repository.snapshots().await?;
+        self.permit(&*repository).await?;
         drop(restic);
         self.refresh(volumes, node).await?;
 
         let _restic = self.protector.restic.lock().await;
+        let permit = self.permit(&*repository).await?;
         let state = self.state();
-        let plan = plan_backup(state.protection(), &group_of(&state, volumes)?, node, &listed, is_requested);
+        let plan = plan_backup(
+            state.protection(),
+            &group_of(&state, volumes)?,
+            node,
+            permit.snapshots(),
+            is_requested,
+        );
         drop(state);
         let stored = match plan.ok_or_else(changed)? {
             BackupPlan::Unchanged(stored) => stored,
-            BackupPlan::Upload(upload) => self.store(&*repository, node, upload, &listed).await?,
+            BackupPlan::Upload(upload) => self.store(&*repository, node, upload, &permit).await?,
         };
 
         let mut writes = Vec::new();
@@ -87,12 +106,12 @@ impl Attempt<'_> {
         repository: &dyn Repository,
         node: NodeId,
         Upload { snapshots, series, retention }: Upload,
-        listed: &[Snapshot],
+        permit: &WritePermit,
     ) -> Result<Vec<StoredBackup>, VolumeError> {
-        repository.forget(remains(listed, &series), Removal::Incomplete).await?;
+        repository.forget(permit, remains(permit.snapshots(), &series), Removal::Incomplete).await?;
 
         self.bytes.store(0, Ordering::Relaxed);
-        let stored = self.offsite()?.store_volumes(node, snapshots, self.now(), &self.bytes).await?;
+        let stored = self.offsite()?.store_volumes(permit, node, snapshots, self.now(), &self.bytes).await?;
 
         if let Some(first) = stored.first() {
             let new = NewBackup { id: &first.snapshot.id, series: &series, retention: &retention };
@@ -105,10 +124,11 @@ impl Attempt<'_> {
     /// again.
     async fn expire(&self, repository: &dyn Repository, new: NewBackup<'_>) {
         let removing = async {
-            let ids = expired(&repository.snapshots().await?, new);
+            let permit = self.permit(repository).await?;
+            let ids = expired(permit.snapshots(), new);
             // A later leader can have stored a newer backup with an earlier time.
             if !ids.is_empty() && self.is_leading().await {
-                repository.forget(ids, Removal::Expired).await?;
+                repository.forget(&permit, ids, Removal::Expired).await?;
             }
             Ok::<_, RepositoryError>(())
         };
@@ -130,15 +150,16 @@ impl Attempt<'_> {
         drop(state);
 
         let repository = self.offsite()?.repository()?;
+        let permit = self.permit(&*repository).await?;
         if let Some(key) = new_key {
-            repository.add_key(&key).await?;
+            repository.add_key(&permit, &key).await?;
             return Ok(vec![
                 ProtectionWrite::KeyAdded(key).into(),
                 Work::Upload.write(WorkChange::Requested),
             ]);
         }
 
-        let stored = self.offsite()?.store_cluster(request).await?;
+        let stored = self.offsite()?.store_cluster(&permit, request).await?;
         let new =
             NewBackup { id: &stored.id, series: &[Series::of_cluster()], retention: &cluster_retention() };
         self.expire(&*repository, new).await;
@@ -156,7 +177,9 @@ impl Attempt<'_> {
             Some(_) => DataSubset::ALL,
             None => DataSubset { number: turn % VERIFIED_PARTS + 1, count: VERIFIED_PARTS },
         };
-        self.offsite()?.repository()?.verify(subset).await?;
+        let repository = self.offsite()?.repository()?;
+        let permit = self.permit(&*repository).await?;
+        repository.verify(&permit, subset).await?;
 
         Ok(vec![Work::Verification.write(WorkChange::Succeeded { at: self.now(), request })])
     }

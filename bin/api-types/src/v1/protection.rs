@@ -146,6 +146,8 @@ responses! {
         pub url: String,
         /// The time between two verifications.
         pub verify_interval_seconds: u64,
+        /// Whether the cluster stores no backups until it takes over the destination.
+        pub is_read_only: bool,
         /// The uploads of the cluster's own backups.
         pub uploads: WorkStatus,
         /// The verifications of all backups.

@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
+use shoal_actors::repository;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{
-    DownloadOffsiteBackup, GetBackupDestination, RemoveBackupDestination, SetBackupDestination, UploadBackup,
-    VerifyBackups,
+    DownloadOffsiteBackup, GetBackupDestination, RemoveBackupDestination, SetBackupDestination,
+    TakeOverBackupDestination, UploadBackup, VerifyBackups,
 };
-use shoal_control::volume_protection::Snapshot;
+use shoal_control::volume_protection::{Inventory, SelectionError, Writer, select_cluster_backup};
 use shoal_model::ObjectId;
 use shoal_model::units::parse_duration_with_days;
-use shoal_state::protection::{Offsite, ProtectionWrite, Work, WorkChange};
+use shoal_state::protection::{Offsite, ProtectionWrite, READ_ONLY, Work, WorkChange, resume_backups};
 use shoal_state::storage::VolumeError;
 use shoal_state::store::State;
 
+use crate::clock;
 use crate::context::Context;
 use crate::convert::backup_key;
 use crate::convert::protection::{destination, status_json};
@@ -30,11 +32,32 @@ pub(super) fn require_offsite(state: &State) -> Result<&Offsite, HttpError> {
     state.protection().offsite.as_deref().ok_or_else(missing)
 }
 
-/// Returns the snapshots at the configured destination, the newest first.
-pub(super) async fn snapshots(context: &Context, state: &State) -> Result<Vec<Snapshot>, HttpError> {
+/// Requires a destination that is not known to have another writer.
+pub(super) fn require_writable(state: &State) -> Result<(), HttpError> {
+    if require_offsite(state)?.is_read_only { Err(HttpError::conflict(READ_ONLY)) } else { Ok(()) }
+}
+
+/// Lists the configured destination.
+pub(super) async fn inventory(context: &Context, state: &State) -> Result<Inventory, HttpError> {
     let offsite = require_offsite(state)?;
     let repository = context.api.open_repository(&offsite.destination, &offsite.key)?;
-    repository.snapshots().await.map_err(|error| HttpError::bad_gateway(error.to_string()))
+    repository.inventory().await.map_err(|error| HttpError::bad_gateway(error.to_string()))
+}
+
+impl From<SelectionError> for HttpError {
+    fn from(error: SelectionError) -> Self {
+        let message = error.to_string();
+        match error {
+            SelectionError::AmbiguousId(_) => Self::field("Backup", message),
+            SelectionError::NoBackup(_)
+            | SelectionError::UnknownId { .. }
+            | SelectionError::NoClusterBackup
+            | SelectionError::UnknownClusterId(_) => Self::not_found(message),
+            SelectionError::Incomplete(_)
+            | SelectionError::UnknownOrder(_)
+            | SelectionError::FutureClusterBackup { .. } => Self::conflict(message),
+        }
+    }
 }
 
 fn verify_interval(text: &str) -> Result<Duration, HttpError> {
@@ -48,6 +71,7 @@ fn respond(state: &State) -> Reply<v1::BackupDestination> {
     let json = |offsite: &Offsite| v1::BackupDestination {
         url: offsite.destination.url.clone(),
         verify_interval_seconds: offsite.verify_interval.as_secs(),
+        is_read_only: offsite.is_read_only,
         uploads: status_json(&offsite.uploads),
         verification: status_json(&offsite.verification),
     };
@@ -92,6 +116,27 @@ pub(crate) async fn remove(context: &Context, _: RemoveBackupDestination) -> Han
     Ok(respond(&context.api.state()?))
 }
 
+pub(crate) async fn take_over(
+    context: &Context,
+    _: TakeOverBackupDestination,
+) -> Handled<v1::BackupDestination> {
+    let state = context.read().await?.state;
+    let Offsite { destination, key, .. } = require_offsite(&state)?;
+    let opened = context.api.open_repository(destination, key)?;
+
+    // Recorded first, so that a manager without a quorum cannot stop the present writer.
+    let description = format!("requested the takeover of the backup destination {}", destination.url);
+    context.propose_described_if(Vec::new(), Vec::new(), ObjectId::Cluster, description).await?;
+
+    let claimed = repository::take_over(&*opened, &Writer::of(&state)).await;
+    claimed.map_err(|error| HttpError::bad_gateway(error.to_string()))?;
+
+    let writes = resume_backups(&context.read().await?.state);
+    let description = format!("took over the backup destination {}", destination.url);
+    context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
+    Ok(respond(&context.api.state()?))
+}
+
 pub(crate) async fn upload(context: &Context, _: UploadBackup) -> Handled<v1::BackupDestination> {
     request(context, Work::Upload).await
 }
@@ -101,7 +146,7 @@ pub(crate) async fn verify(context: &Context, _: VerifyBackups) -> Handled<v1::B
 }
 
 async fn request(context: &Context, work: Work) -> Handled<v1::BackupDestination> {
-    require_offsite(&context.read().await?.state)?;
+    require_writable(&context.read().await?.state)?;
 
     let subject = if work == Work::Upload { "an off-site backup" } else { "a verification of the backups" };
     let description = format!("requested {subject}");
@@ -111,15 +156,14 @@ async fn request(context: &Context, work: Work) -> Handled<v1::BackupDestination
 
 pub(crate) async fn download_newest(
     context: &Context,
-    DownloadOffsiteBackup { key, request }: DownloadOffsiteBackup,
+    DownloadOffsiteBackup { id, key, request }: DownloadOffsiteBackup,
 ) -> Handled<v1::BackupBytes> {
     let key = backup_key(&key)?;
     let destination = destination(&request)?;
 
     let repository = context.api.open_repository(&destination, &key)?;
-    let snapshots = repository.snapshots().await.map_err(|error| HttpError::invalid(error.to_string()))?;
-    let newest = snapshots.into_iter().find(|snapshot| snapshot.volume.is_none());
-    let newest = newest.ok_or_else(|| HttpError::not_found("the destination has no backup of a cluster"))?;
+    let inventory = repository.inventory().await.map_err(|error| HttpError::invalid(error.to_string()))?;
+    let newest = select_cluster_backup(&inventory, id.as_deref(), clock::now())?.clone();
 
     let loading =
         |mut writer| async move { repository.load(&newest, &mut writer).await.map_err(VolumeError::from) };

@@ -16,6 +16,7 @@ use shoal_api_types::v1::operations::{
 use shoal_control::orchestrator::{TaskCounts, task_counts};
 use shoal_model::{Node, NodeId, ObjectId, Role, Service, Task};
 use shoal_state::backup::{self, Awaited, BackupKey, BackupWrite};
+use shoal_state::protection::READ_ONLY;
 use shoal_state::store::{State, Write};
 
 use crate::clock;
@@ -282,6 +283,7 @@ fn status_json(context: &Context, state: &State) -> v1::RestoreStatus {
         warnings: (recovery.checkpoint_index == 0 && !recovery.is_collecting)
             .then(|| unverified.to_owned())
             .into_iter()
+            .chain(state.protection().is_read_only().then(|| READ_ONLY.to_owned()))
             .collect(),
         restored_at: Some(clock::text(recovery.restored_at)),
         backup_created_at: Some(clock::text(recovery.backup_at)),

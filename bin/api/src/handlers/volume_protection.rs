@@ -8,9 +8,9 @@ use std::time::Duration;
 use shoal_api_types::Empty;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteReplica, RestoreVolume};
-use shoal_control::volume_protection::Snapshot;
+use shoal_control::volume_protection::{Snapshot, Wanted, select_backup};
 use shoal_model::labels::VOLUME_BACKUP;
-use shoal_model::{Node, NodeState, ObjectId, Timestamp, VolumeId};
+use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
 use shoal_state::protection::{self, Group, TakeoverError, Work, WorkChange};
 use shoal_state::storage::dated_name;
@@ -18,7 +18,7 @@ use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::backup_destination::{require_offsite, snapshots};
+use super::backup_destination::{inventory, require_writable};
 use super::nodes;
 use crate::clock;
 use crate::context::Context;
@@ -31,8 +31,6 @@ use crate::http::reply::{Handled, Reply};
 /// Maximum number of attempts of a takeover, which can conflict with a concurrent placement.
 const TAKEOVER_ATTEMPTS: usize = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// How far the time of a backup may be ahead of this manager's clock and still be trusted.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
 
 impl From<TakeoverError> for HttpError {
     fn from(error: TakeoverError) -> Self {
@@ -113,7 +111,7 @@ pub(crate) async fn promote(
 pub(crate) async fn back_up(context: &Context, BackUpVolume { name }: BackUpVolume) -> Handled<Empty> {
     let state = context.read().await?.state;
     state.volume(&name).ok_or_else(|| TakeoverError::NotFound(name.to_owned()))?;
-    require_offsite(&state)?;
+    require_writable(&state)?;
 
     let group = Group::of(&state, &name).filter(|group| group.policy.backup.is_some()).ok_or_else(|| {
         HttpError::conflict(format!(
@@ -139,7 +137,7 @@ pub(crate) async fn list_backups(
     ListVolumeBackups { volume }: ListVolumeBackups,
 ) -> Handled<Vec<v1::VolumeBackup>> {
     let state = context.read().await?.state;
-    let mut all = snapshots(context, &state).await?;
+    let mut all = inventory(context, &state).await?.snapshots;
     all.retain(|it| {
         it.volume.as_deref().is_some_and(|name| volume.as_deref().is_none_or(|only| only == name))
     });
@@ -148,64 +146,6 @@ pub(crate) async fn list_backups(
         return Err(TakeoverError::NotFound(name.to_owned()).into());
     }
     Ok(Reply::list(all.into_iter().map(|snapshot| backup_json(&snapshot))))
-}
-
-/// Returns the requested backup of a volume. With `whole_group`, the others of its recovery point
-/// follow.
-fn select(
-    all: &[Snapshot],
-    volume: &str,
-    id: Option<&str>,
-    whole_group: bool,
-    now: Timestamp,
-) -> Result<Vec<Snapshot>, HttpError> {
-    let backup_of =
-        |first: &Snapshot| if whole_group { with_group(all, first) } else { Some(vec![first.clone()]) };
-    let mut own = all.iter().filter(|snapshot| snapshot.volume.as_deref() == Some(volume));
-
-    let Some(id) = id.filter(|id| !id.is_empty()) else {
-        let missing =
-            || HttpError::not_found(format!("volume {volume} has no backup: see `shoal volume backups`"));
-        let newest = own.find_map(backup_of).ok_or_else(missing)?;
-
-        // One of the clocks was wrong, so backups with an earlier time may have newer data.
-        if newest.iter().any(|snapshot| snapshot.at.since(now) > CLOCK_SKEW_MAX) {
-            return Err(HttpError::conflict(format!(
-                "a backup of volume {volume} has a time in the future, so the newest one is unknown: \
-                 choose an ID from `shoal volume backups`"
-            )));
-        }
-        return Ok(newest);
-    };
-
-    let matching: Vec<_> = own.filter(|snapshot| snapshot.id.starts_with(id)).collect();
-    match matching[..] {
-        [first] => backup_of(first).ok_or_else(|| {
-            HttpError::conflict(format!(
-                "backup {id} lacks some of the volumes that belong to it: choose another, or restore it \
-                 under another name"
-            ))
-        }),
-        [] => {
-            let message = format!("volume {volume} has no backup {id:?}: see `shoal volume backups`");
-            Err(HttpError::not_found(message))
-        }
-        _ => {
-            let problem = format!("invalid ID {id:?}: expected a prefix of only one backup");
-            Err(HttpError::field("Backup", problem))
-        }
-    }
-}
-
-/// Returns `first` and the other snapshots of its recovery point, or `None` if some are missing.
-fn with_group(all: &[Snapshot], first: &Snapshot) -> Option<Vec<Snapshot>> {
-    let mut group = vec![first.clone()];
-    for other in all.iter().filter(|other| other.at == first.at && other.group == first.group) {
-        if group.iter().all(|known| known.volume != other.volume) {
-            group.push(other.clone());
-        }
-    }
-    (group.len() == first.group.volume_count).then_some(group)
 }
 
 /// A restore that has been checked.
@@ -277,8 +217,8 @@ impl Restore {
         let requested = optional_node(context, state, request.node.as_deref())?;
 
         let replaces = may_replace && is_pinned(state, volume);
-        let all = snapshots(context, state).await?;
-        let selected = select(&all, volume, request.backup.as_deref(), replaces, clock::now())?;
+        let wanted = Wanted { volume, id: request.backup.as_deref(), whole_group: replaces };
+        let selected = select_backup(&inventory(context, state).await?, state, wanted, clock::now())?;
 
         let is_free = |name: &str| state.volume(name).is_none();
         let new_name = match name {
@@ -397,47 +337,4 @@ pub(crate) async fn restore(
         }
     });
     Ok(Reply::stream(HttpResponse::new(body::queued(queue))))
-}
-
-#[cfg(test)]
-mod tests {
-    use shoal_control::volume_protection::SnapshotGroup;
-
-    use super::*;
-
-    #[test]
-    fn replacement_uses_only_recovery_points_with_all_their_volumes() {
-        let snapshot = |id: &str, volume: &str, at| Snapshot {
-            id: id.into(),
-            volume: Some(volume.into()),
-            at: Timestamp(at),
-            group: SnapshotGroup { first_volume: "data".into(), volume_count: 2 },
-            ..Snapshot::default()
-        };
-        let all = [snapshot("a2", "data", 2), snapshot("a1", "data", 1), snapshot("b1", "wal", 1)];
-        let ids = |id, whole| {
-            select(&all, "data", id, whole, Timestamp(2))
-                .map(|it| Vec::from_iter(it.into_iter().map(|it| it.id)))
-        };
-        assert_eq!(ids(None, true).unwrap(), ["a1", "b1"]);
-        assert_eq!(ids(None, false).unwrap(), ["a2"]);
-        for (id, problem) in [("a2", "lacks some"), ("a", "only one"), ("b1", "has no backup")] {
-            assert!(ids(Some(id), true).unwrap_err().message.contains(problem), "{id}");
-        }
-    }
-
-    #[test]
-    fn backup_from_the_future_is_restored_only_by_its_id() {
-        let snapshot =
-            |id: &str, at| Snapshot { id: id.into(), volume: Some("data".into()), at, ..Snapshot::default() };
-        let now = Timestamp(1_000);
-        let future = now.plus(CLOCK_SKEW_MAX * 2);
-        let all = [snapshot("a", future), snapshot("b", now)];
-        let selected = |id, now| select(&all, "data", id, false, now).map(|it| it[0].id.clone());
-
-        assert!(selected(None, now).unwrap_err().message.contains("in the future"));
-        assert_eq!(selected(Some("a"), now).unwrap(), "a");
-        assert_eq!(selected(Some("b"), now).unwrap(), "b");
-        assert_eq!(selected(None, future.minus(CLOCK_SKEW_MAX)).unwrap(), "a");
-    }
 }

@@ -121,6 +121,7 @@ fn protection_routes(routes: Routes) -> Routes {
         .operation(backup_destination::inspect)
         .operation(backup_destination::set)
         .operation(backup_destination::remove)
+        .operation(backup_destination::take_over)
         .operation(backup_destination::download_newest)
         .operation(backup_destination::upload)
         .operation(backup_destination::verify)

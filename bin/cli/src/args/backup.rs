@@ -34,14 +34,14 @@ pub enum BackupCommand {
     },
     /// Download one of this manager's backups, or the newest one at a destination.
     Download {
-        /// Backup name [default: the newest].
+        /// Backup name, or with --from its restic ID [default: the newest].
         name: Option<String>,
         /// The file to create.
         #[arg(short, long, value_name = "FILE")]
         output: PathBuf,
         /// Download from this destination. Works on any node that has restic, also outside a
         /// cluster.
-        #[arg(long, value_name = "URL", conflicts_with = "name", requires = "key_file")]
+        #[arg(long, value_name = "URL", requires = "key_file")]
         from: Option<String>,
         /// File with the backup key, or - for stdin.
         #[arg(long, value_name = "FILE", requires = "from")]
@@ -134,6 +134,15 @@ pub enum DestinationCommand {
         /// Options for waiting for the result.
         #[command(flatten)]
         converge: ConvergeArgs,
+    },
+    /// Make this cluster the one that writes to the destination, after a restore or a recovery of
+    /// the quorum.
+    ///
+    /// The cluster that has written there so far stores no more backups. No backup is deleted.
+    Takeover {
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Stop backing up to the destination. No backup is deleted.
     #[command(visible_alias = "remove")]

@@ -58,13 +58,18 @@ pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
         }
         BackupCommand::Destination(subcommand) => backup_destination::run(client, subcommand).await?,
         BackupCommand::Download {
-            output, from: Some(url), key_file: Some(key_file), credentials, ..
+            name: id,
+            output,
+            from: Some(url),
+            key_file: Some(key_file),
+            credentials,
         } => {
             let request = backup_destination::request(url, credentials)?;
             let key = key_in(&key_file)?;
             let client = client.clone().with_timeout(backup_destination::RESTIC_TIMEOUT);
-            save(client.call_for_stream(DownloadOffsiteBackup { key, request }).await?, &output).await?;
-            output::print(&format!("Downloaded the newest backup of the cluster to {}.", output.display()));
+            let which = if id.is_some() { "requested" } else { "newest" };
+            save(client.call_for_stream(DownloadOffsiteBackup { id, key, request }).await?, &output).await?;
+            output::print(&format!("Downloaded the {which} backup of the cluster to {}.", output.display()));
         }
         BackupCommand::Ls { list } => ls(&client.call(ListBackups {}).await?, &list),
         BackupCommand::Download { name, output, .. } => {
@@ -125,6 +130,9 @@ async fn restore(
     print_status!("The join tokens have changed. {NOT_RESTORED}");
     if contents.autolock {
         print_status!("The unlock key is the one in the backup: run `shoal swarm unlock-key` now.");
+    }
+    if let Ok(destination) = backup_destination::configured(client).await {
+        backup_destination::warn_read_only(&destination);
     }
     if detach {
         return Ok(());

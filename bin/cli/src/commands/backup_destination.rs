@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use shoal_api_types::v1::operations::{
-    GetBackupDestination, RemoveBackupDestination, SetBackupDestination, UploadBackup, VerifyBackups,
+    GetBackupDestination, RemoveBackupDestination, SetBackupDestination, TakeOverBackupDestination,
+    UploadBackup, VerifyBackups,
 };
 use shoal_api_types::v1::{BackupDestination, DestinationRequest, WorkStatus};
 use shoal_model::units::format_duration;
@@ -30,6 +31,11 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
             print_status!("Checking the destination...");
             let set =
                 client.clone().with_timeout(RESTIC_TIMEOUT).call(SetBackupDestination { request }).await?;
+            if set.is_read_only {
+                warn_read_only(&set);
+                output::print(&format!("Backups can be restored from {}.", set.url));
+                return Ok(());
+            }
             await_upload(client, &WAITING).await?;
             output::print(&format!(
                 "Backups now go to {}, and the cluster is backed up there. To back up a service's volumes, \
@@ -51,12 +57,40 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
                 output::print("All backups at the destination are intact.");
             }
         }
+        DestinationCommand::Takeover { yes } => take_over(client, yes).await?,
         DestinationCommand::Rm => {
             client.call(RemoveBackupDestination {}).await?;
             output::print("The cluster no longer has a backup destination. No backup was deleted.");
         }
     }
     Ok(())
+}
+
+async fn take_over(client: &Client, is_confirmed: bool) -> Outcome {
+    let url = client.call(GetBackupDestination {}).await?.url;
+    if !is_confirmed && !url.is_empty() {
+        output::confirm(&format!(
+            "This cluster will write to {url}, and a disaster recovery will then restore its data. Any other \
+             cluster stops backing up there. Do not continue in a rehearsal."
+        ))?;
+    }
+
+    print_status!("Taking over the destination...");
+    client.clone().with_timeout(RESTIC_TIMEOUT).call(TakeOverBackupDestination {}).await?;
+    await_upload(client, &WAITING).await?;
+    output::print(&format!(
+        "This cluster now writes to {url}, and is backed up there. `shoal volume ls` shows the backups of \
+         its volumes."
+    ));
+    Ok(())
+}
+
+pub(super) fn warn_read_only(destination: &BackupDestination) {
+    print_status!(
+        "warning: this cluster only reads from the backup destination {}, and stores no backups. Unless this \
+         is a rehearsal, run `shoal backup destination takeover`.",
+        destination.url
+    );
 }
 
 pub(super) async fn configured(client: &Client) -> Outcome<BackupDestination> {
@@ -125,9 +159,14 @@ fn describe(destination: &BackupDestination) -> String {
         "" => work_text(status),
         error => format!("{}: {error}", work_text(status)),
     };
+    let uploads = if destination.is_read_only {
+        "none: the destination is read-only until `shoal backup destination takeover`".to_owned()
+    } else {
+        text(&destination.uploads)
+    };
     output::fields(&[
         ("URL", destination.url.clone()),
-        ("Cluster backup", text(&destination.uploads)),
+        ("Cluster backup", uploads),
         ("Verified", text(&destination.verification)),
         ("Verify interval", format_duration(Duration::from_secs(destination.verify_interval_seconds))),
     ])

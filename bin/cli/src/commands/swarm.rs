@@ -11,7 +11,7 @@ use shoal_model::labels::{
 
 use crate::args::{InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
 use crate::client::Client;
-use crate::commands::{ca, unlock};
+use crate::commands::{backup_destination, ca, unlock};
 use crate::error::{CliError, Outcome};
 use crate::objects::WithJson;
 use crate::output::{self, Format};
@@ -132,6 +132,12 @@ async fn init(client: &Client, flags: &InitArgs) -> Outcome {
             "warning: --data-path-port has no effect: overlay traffic uses the UDP port of \
              --advertise-addr, so allow that port in the firewall"
         );
+    }
+    if flags.force_new_cluster
+        && let Ok(destination) = backup_destination::configured(client).await
+        && destination.is_read_only
+    {
+        backup_destination::warn_read_only(&destination);
     }
     let id = id.as_str().unwrap_or_default();
     output::print(&format!("Cluster initialized: this node ({id}) is now a manager.\n"));

@@ -11,6 +11,13 @@ use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply, VolumeTicket};
 
 use super::*;
 
+pub(crate) fn read_only_destination() -> Vec<u8> {
+    let writes = [ProtectionWrite::ReadOnly(true), ProtectionWrite::Forked];
+    let offsite = Offsite { is_read_only: true, ..Offsite::default() };
+    let records = [ProtectionRecord::Offsite(offsite.into()), ProtectionRecord::ForkedAt(Timestamp(1))];
+    codec::encode(&(writes, records), ShoalVersion::new(0, 4)).unwrap()
+}
+
 pub(crate) fn protection() -> Vec<u8> {
     let (stamp, time, at) =
         (VolumeStamp::new(VolumeId::from_u128(3)), Duration::from_millis(4), Timestamp(5));
@@ -72,6 +79,7 @@ pub(crate) fn protection() -> Vec<u8> {
         changed_at: at,
         uploads: status.clone(),
         verification: WorkStatus::default(),
+        is_read_only: false,
     };
     let record = VolumeProtection {
         bytes: 16,

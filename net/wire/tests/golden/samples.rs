@@ -204,6 +204,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
         ("volume protection", protection::protection()),
+        ("read-only-destination", protection::read_only_destination()),
         ("notifications", notifications::notifications()),
         ("problem report", notifications::problem_report()),
         ("log search", notifications::log_search()),

@@ -62,6 +62,15 @@ pub(super) fn total_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     // The CA is gone, so this is the earlier certificate.
     await_ok(cluster.lab.host(5), 3, SITE, &["--cacert", &root])?;
 
+    for (refused, remedy) in
+        [("volume backup pg", "destination takeover"), ("backup destination takeover", "--yes")]
+    {
+        let error = on_new(refused).err().with_context(|| format!("shoal {refused} succeeded"))?;
+        ensure_contains(&format!("{error:#}"), remedy)?;
+    }
+    on_new("backup destination takeover --yes")?;
+    on_new("volume backup pg")?;
+
     let id = on_new("volume backups pg --quiet")?.lines().next().context("no backup")?.to_owned();
     on_new(&format!("volume restore pg {id} --name copy --node h3"))?;
     let (plain, copy) = (cluster.lab.dir().join("plain"), cluster.lab.host(3).volume_dir("copy"));

@@ -85,6 +85,6 @@ pub fn plan_backup(
 }
 
 /// Returns the name under which the destination knows a lineage.
-fn lineage_name(lineage: Lineage) -> String {
+pub(super) fn lineage_name(lineage: Lineage) -> String {
     format!("{:.12}-{}", lineage.id.to_string(), lineage.first)
 }

@@ -5,14 +5,18 @@
 //!   `takeovers`.
 //! - [`plan_backup`] selects the content of one backup.
 //! - [`retention`] selects the snapshots to delete from the destination.
+//! - [`select_backup`] selects the snapshots to restore.
+//! - [`Inventory::access`] decides which cluster may write to the destination.
 
 mod backup;
 mod job;
 mod replicas;
 pub mod retention;
 mod schedule;
+mod selection;
 mod snapshot;
 mod takeovers;
+mod writer;
 
 use std::time::Duration;
 
@@ -24,7 +28,9 @@ use shoal_state::store::{State, Write};
 pub use self::backup::{BackupPlan, StoredBackup, Upload, plan_backup};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::replicas::REPLACE_DELAY;
-pub use self::snapshot::{Snapshot, SnapshotGroup};
+pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
+pub use self::snapshot::{Position, Snapshot, SnapshotGroup};
+pub use self::writer::{Access, Claim, Inventory, Writer};
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ProtectionPlan {

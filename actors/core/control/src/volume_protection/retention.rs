@@ -6,7 +6,7 @@
 //!
 //! Both functions select only snapshots of the given [`Series`], and always leave a complete backup
 //! in each series from which they select any. Neither depends on the present time or on the order
-//! of the listing.
+//! of the listing. They get only the snapshots of the writer's own term.
 
 #[cfg(test)]
 mod tests;

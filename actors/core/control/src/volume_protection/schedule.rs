@@ -6,7 +6,7 @@ use shoal_model::{NodeId, Timestamp};
 use shoal_state::protection::{Group, Offsite, Work, WorkChange, WorkStatus};
 
 use super::replicas::update_failures;
-use super::{Job, JobVersion, PlannedJob, Planner, spec_version};
+use super::{Job, JobVersion, PlannedJob, Planner, is_in_future, spec_version};
 
 /// Age of a service at which an earlier backup is repeated. That backup can have a half-initialized
 /// database, and would be the only one for a whole interval.
@@ -15,8 +15,10 @@ const SETUP_TIME: Duration = Duration::from_secs(600);
 impl Planner<'_> {
     pub(super) fn upload(&mut self, offsite: &Offsite, cluster_backup_at: Option<Timestamp>) {
         let requested_at = offsite.uploads.requested_at;
+        // An upload with a wrong time must not suspend the later ones.
+        let valid = |at: Option<Timestamp>| at.filter(|at| !is_in_future(*at, self.now));
         let is_due = requested_at.is_some()
-            || cluster_backup_at > offsite.uploads.succeeded_at
+            || valid(cluster_backup_at) > valid(offsite.uploads.succeeded_at)
             || self.state.backup_key() != Some(&offsite.key);
 
         self.plan.jobs.push(PlannedJob {
@@ -27,6 +29,11 @@ impl Planner<'_> {
     }
 
     pub(super) fn verify(&mut self, offsite: &Offsite) {
+        // A requested verification still runs, so that its user gets the error.
+        if offsite.is_read_only && offsite.verification.requested_at.is_none() {
+            return;
+        }
+
         let mut status = offsite.verification.clone();
         status.succeeded_at.get_or_insert(offsite.changed_at);
         let due_at = self.due_at(&status, offsite.verify_interval);
@@ -45,7 +52,7 @@ impl Planner<'_> {
         let Some(offsite) = &protection.offsite else { return };
 
         let statuses: Vec<_> = volumes.iter().map(|volume| protection.of(volume).backups.clone()).collect();
-        if statuses.iter().any(|status| status.succeeded_at.is_none() && status.requested_at.is_none()) {
+        if volumes.iter().any(|volume| self.needs_first_backup(group, volume)) {
             if has_source {
                 self.commit(volumes.iter().map(|it| Work::Backup(it.clone()).write(WorkChange::Requested)));
             }
@@ -82,6 +89,15 @@ impl Planner<'_> {
                 && update_failures(self.state, group, node).next().is_some()
         };
         replicas.iter().copied().find(|node| !is_failing(*node)).unwrap_or(group.source)
+    }
+
+    /// Returns whether the data in use has no backup and no request for one. The earlier backups do
+    /// not count if a user has pinned other data.
+    fn needs_first_backup(&self, group: &Group<'_>, volume: &str) -> bool {
+        let record = self.state.protection().of(volume);
+        let is_other_data =
+            group.stamp_of(volume).is_some_and(|stamp| record.lineage.is_some_and(|it| !it.contains(stamp)));
+        record.backups.requested_at.is_none() && (record.backups.succeeded_at.is_none() || is_other_data)
     }
 
     fn backup_due_at(&self, group: &Group<'_>, status: &WorkStatus, interval: Duration) -> Timestamp {

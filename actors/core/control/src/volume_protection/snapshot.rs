@@ -13,9 +13,20 @@ pub struct Snapshot {
     pub at: Timestamp,
     /// The size of the volume or of the cluster's backup.
     pub bytes: u64,
-    /// Snapshots expire only in favor of those with the same lineage.
+    /// Snapshots expire only in favor of those with the same lineage and [`Position::term`].
     pub lineage: String,
+    /// Assigned when the snapshot is stored.
+    pub position: Position,
     pub group: SnapshotGroup,
+}
+
+/// Orders the backups in a repository without a clock. Those of version 0.3 have the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The term of the [`Claim`](super::Claim) under which the backup was stored.
+    pub term: u64,
+    /// Higher than that of every backup that the repository had at the time.
+    pub sequence: u64,
 }
 
 /// Identifies the volumes that are backed up together. A backup of the cluster has the default.

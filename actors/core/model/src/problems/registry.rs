@@ -535,6 +535,14 @@ kinds! {
         remedy: "Run `shoal volume replicas`, and fix the cause",
         released_key: Some("volume-{subject}-takeover"),
     }
+    DestinationReadOnly = "destination-read-only" {
+        check: "volumes",
+        severity: Critical,
+        condition: "The cluster stores no backups, because it was restored or its quorum was recovered, or \
+                    another cluster has taken over the backup destination",
+        remedy: "Run `shoal backup destination takeover`. If the other cluster is still in use, set another \
+                 destination instead",
+    }
     UploadFailing = "upload-failing" {
         check: "volumes",
         severity: Warning,

@@ -37,8 +37,20 @@ impl Applying<'_> {
             ProtectionWrite::KeyAdded(key) => {
                 Arc::make_mut(self.state.protection.offsite.as_mut().ok_or(CONFLICT)?).key = key;
             }
+            ProtectionWrite::ReadOnly(is_read_only) => self.set_read_only(is_read_only),
+            ProtectionWrite::Forked => {
+                self.state.protection.forked_at = Some(self.at);
+                self.state.protection.disown_uploads(self.at);
+                self.set_read_only(true);
+            }
         }
         Ok(())
+    }
+
+    fn set_read_only(&mut self, is_read_only: bool) {
+        if let Some(offsite) = &mut self.state.protection.offsite {
+            Arc::make_mut(offsite).is_read_only = is_read_only;
+        }
     }
 
     /// Changes the record of a volume. It is kept for as long as the volume or a replica exists.

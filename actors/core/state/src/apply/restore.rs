@@ -10,6 +10,7 @@ use shoal_model::{
 };
 
 use crate::backup::{Awaited, Recovery};
+use crate::protection::record_read_only;
 use crate::store::{ApplyError, Command, State, Write};
 
 /// Maximum length of [`Recovery::dropped`].
@@ -61,6 +62,7 @@ impl State {
         Arc::make_mut(&mut state.catalog).restart_at(epoch);
         state.peers.drop_invitations();
         state.preemptions.clear();
+        state.protection.disown_uploads(now);
         // A move may have completed since. Repeating it would replace the data with an older copy.
         state.volume_moves.clear();
         // The leader would abandon these, which removes a container that was created since.
@@ -83,6 +85,7 @@ impl State {
             Write::NodeManager(node, Some(ManagerStatus { addr })),
         ]);
         writes.extend(self.demotions(node));
+        writes.extend(record_read_only(&self, true));
         writes.extend([Write::NodeKeysReset, Write::NodeKey { node, proven: key, issued: key }]);
         // The lost cluster has probably scheduled these.
         let unscheduled = self.tasks().filter(|task| task.status.state < TaskState::Assigned);

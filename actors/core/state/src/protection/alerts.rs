@@ -12,6 +12,7 @@ use shoal_model::units::format_duration;
 use shoal_model::{NodeId, ServiceId, ServiceSpec, Slot, Task, Timestamp, VolumeScope};
 
 use super::group::{Group, groups};
+use super::read_only::READ_ONLY;
 use super::takeover::lost_time;
 use crate::storage::node_names;
 use crate::store::State;
@@ -74,8 +75,20 @@ impl Lapse {
     }
 }
 
+/// Returns why the cluster cannot store any backup.
+fn backup_obstacle(state: &State) -> Option<&'static str> {
+    match &state.protection().offsite {
+        Some(offsite) => offsite.is_read_only.then_some(READ_ONLY),
+        None => Some(NO_DESTINATION),
+    }
+}
+
 fn of_destination(state: &State, now: Timestamp) -> Vec<Problem> {
     let Some(offsite) = &state.protection().offsite else { return Vec::new() };
+    if offsite.is_read_only {
+        let cause = "this cluster stores no backups, because it only reads from the backup destination";
+        return vec![Problem::new(ProblemKind::DestinationReadOnly, Subject::Cluster, cause.to_owned())];
+    }
     let mut found = Vec::new();
 
     let work = "the off-site backup of the cluster";
@@ -147,17 +160,17 @@ fn of_group(state: &State, group: &Group<'_>, now: Timestamp) -> Vec<Problem> {
     };
     let mut found = Vec::new();
 
-    match &policy.backup {
-        Some(_) if state.protection().offsite.is_none() => {
-            let cause = format!("volume {name} is not backed up: {NO_DESTINATION}");
+    match (&policy.backup, backup_obstacle(state)) {
+        (Some(_), Some(obstacle)) => {
+            let cause = format!("volume {name} is not backed up: {obstacle}");
             found.push(Problem::new(ProblemKind::VolumeBackupFailing, subject(), cause).critical_if(true));
         }
-        Some(backup) => {
+        (Some(backup), None) => {
             let lapse =
                 Lapse::of(&format!("the backup of volume {name}"), &record.backups, backup.interval, now);
             found.extend(lapse.map(|it| it.into_problem(ProblemKind::VolumeBackupFailing, subject())));
         }
-        None => {}
+        (None, _) => {}
     }
     if policy.replicas == 0 {
         return found;
@@ -264,8 +277,10 @@ pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     }
 
     let Some(policy) = ProtectionPolicy::of(&spec.labels) else { return warnings };
-    if policy.backup.is_some() && state.protection().offsite.is_none() {
-        warnings.push(format!("{VOLUME_BACKUP} has no effect yet, because {NO_DESTINATION}"));
+    if policy.backup.is_some()
+        && let Some(obstacle) = backup_obstacle(state)
+    {
+        warnings.push(format!("{VOLUME_BACKUP} has no effect yet, because {obstacle}"));
     }
 
     let constraints = &spec.task.placement.constraints;

@@ -6,10 +6,12 @@
 
 mod alerts;
 mod group;
+mod read_only;
 mod takeover;
 
 pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
 pub use group::{Group, groups};
+pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};
 pub use takeover::{
     Promotion, TakeoverError, check_replaceable, lost_time, promote, promotion, replace, volume_labels,
 };

@@ -12,7 +12,7 @@ use super::group::Group;
 use crate::plan::Step;
 use crate::storage::{dated_name, mounts, node_names, stop_tasks, takeover, users};
 use crate::store::{State, Write};
-use crate::tables::protection::{ProtectionChange, Takeover, TakeoverData};
+use crate::tables::protection::{ProtectionChange, Takeover, TakeoverData, Work, WorkChange};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TakeoverError {
@@ -141,9 +141,11 @@ pub fn promote(state: &State, Promotion { group, node, at }: &Promotion<'_>, now
         }
     }
 
-    // A newer replica has writes that the promoted one lacks, so it must not be overwritten.
+    // A newer replica or backup has writes that the promoted one lacks, so it must not be displaced.
     let mut others = group.holders().into_iter().filter_map(|other| group.point_on(other));
-    let continues = group.current_point_on(node.id).is_some() && others.all(|other| other.at <= *at);
+    let continues = group.current_point_on(node.id).is_some()
+        && others.all(|other| other.at <= *at)
+        && group.volumes.iter().all(|it| state.protection().of(it).backups.succeeded_at <= Some(*at));
 
     let reason = format!("the replica of volume {} on node {} was promoted", group.name(), node.name());
     take_over(state, &new_data, node.id, continues, &reason, now)
@@ -224,6 +226,11 @@ fn take_over(
         let takeover =
             Takeover { node, data: data.clone(), stamp, replaced_name: dated_name(name, "replaced", now) };
         step.writes.push(ProtectionChange::TakeOver { takeover, continues }.of(name));
+
+        // The last backup has the replaced data, and must not remain the default.
+        if Group::of(state, name).is_some_and(|group| group.policy.backup.is_some()) {
+            step.writes.push(Work::Backup(name.clone()).write(WorkChange::Requested));
+        }
     }
     step
 }

@@ -9,6 +9,7 @@ use shoal_model::{Node, NodeId, Role};
 
 use super::weight::needs_of;
 use super::{Command, State, Write};
+use crate::tables::protection::ProtectionWrite;
 
 /// The nodes that must be able to read a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +77,15 @@ impl Write {
                 since,
                 readers: Readers::Nodes,
             }),
+            Self::Protection(write)
+                if matches!(**write, ProtectionWrite::ReadOnly(_) | ProtectionWrite::Forked) =>
+            {
+                Some(Requirement {
+                    subject: "a read-only backup destination",
+                    since: ShoalVersion::new(0, 4),
+                    readers: Readers::Managers,
+                })
+            }
             Self::NodeCreate(..)
             | Self::NodeSpec(..)
             | Self::NodeDescription(..)

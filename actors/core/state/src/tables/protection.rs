@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::ManagersSince;
 use shoal_model::{NodeId, Secret, Timestamp, VolumeId, VolumeStamp};
 
 use super::backup::BackupKey;
@@ -155,6 +156,9 @@ pub struct Offsite {
     /// The uploads of the cluster's own backups.
     pub uploads: WorkStatus,
     pub verification: WorkStatus,
+    /// Whether the repository is known to have another writer.
+    #[serde(with = "ManagersSince::<4>")]
+    pub is_read_only: bool,
 }
 
 /// Identifies a [`WorkStatus`]. Each name is that of a volume.
@@ -228,6 +232,10 @@ pub enum ProtectionWrite {
     RemoveDestination,
     /// Records that the repository can be opened with this key.
     KeyAdded(BackupKey),
+    /// Sets [`Offsite::is_read_only`].
+    ReadOnly(bool),
+    /// Sets [`Protection::forked_at`].
+    Forked,
 }
 
 /// A part of [`Protection`] in a snapshot. New variants must be appended.
@@ -235,15 +243,32 @@ pub enum ProtectionWrite {
 pub enum ProtectionRecord {
     Offsite(Arc<Offsite>),
     Volume(String, Arc<VolumeProtection>),
+    ForkedAt(Timestamp),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Protection {
     pub offsite: Option<Arc<Offsite>>,
     pub volumes: OrdMap<String, Arc<VolumeProtection>>,
+    /// When a manager last continued without the others, which may still run as another cluster.
+    pub forked_at: Option<Timestamp>,
 }
 
 impl Protection {
+    /// See [`Offsite::is_read_only`].
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.offsite.as_ref().is_some_and(|offsite| offsite.is_read_only)
+    }
+
+    /// Records that the uploads so far were those of the cluster of which this one is a copy. The
+    /// requested one asks the repository for its writer.
+    pub(crate) fn disown_uploads(&mut self, now: Timestamp) {
+        if let Some(offsite) = &mut self.offsite {
+            Arc::make_mut(offsite).uploads = WorkStatus { requested_at: Some(now), ..WorkStatus::default() };
+        }
+    }
+
     /// Returns the record of a volume, which is empty if nothing is known.
     #[must_use]
     pub fn of(&self, volume: &str) -> Arc<VolumeProtection> {
@@ -274,10 +299,11 @@ impl Protection {
 
     /// Returns the records that are missing or different in `other`.
     pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, ProtectionRecord> {
-        let Self { offsite, volumes } = self;
+        let Self { offsite, volumes, forked_at } = self;
         let mut list = Difference::new();
         list.option(offsite, &other.offsite, ProtectionRecord::Offsite);
         list.map(volumes, &other.volumes, |name, it| ProtectionRecord::Volume(name.clone(), it.clone()));
+        list.option(forked_at, &other.forked_at, ProtectionRecord::ForkedAt);
         list
     }
 
@@ -286,6 +312,7 @@ impl Protection {
         match record {
             ProtectionRecord::Offsite(offsite) => self.offsite = Some(offsite),
             ProtectionRecord::Volume(name, volume) => _ = self.volumes.insert(name, volume),
+            ProtectionRecord::ForkedAt(at) => self.forked_at = Some(at),
         }
     }
 }

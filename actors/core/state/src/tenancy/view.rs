@@ -10,6 +10,7 @@ use super::volumes;
 use crate::store::State;
 use crate::store::addresses::vips_of;
 use crate::tables::ingress::Ingress;
+use crate::tables::protection::Offsite;
 use crate::tables::tenancy::{SLOT_TEMPLATE, Tenant, TenantGrant};
 
 fn copy<K: Ord + Clone, V: Clone>(to: &mut OrdMap<K, V>, from: &OrdMap<K, V>, key: K) {
@@ -151,8 +152,9 @@ impl State {
             }
         }
 
-        // A tenant only learns whether the cluster has a destination.
-        self.protection.offsite = all.protection.offsite.as_ref().map(|_| Arc::default());
+        // A tenant only learns whether the cluster has a destination, and writes to it.
+        let offsite = Offsite { is_read_only: all.protection.is_read_only(), ..Offsite::default() };
+        self.protection.offsite = all.protection.offsite.as_ref().map(|_| Arc::new(offsite));
 
         for volume_move in all.volume_moves() {
             if volume_move.volumes.iter().all(|name| self.volumes.contains_key(name)) {

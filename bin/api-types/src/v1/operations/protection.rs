@@ -38,6 +38,13 @@ operations! {
         errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
     }
 
+    /// Make this cluster the only writer of the destination, and request all backups.
+    TakeOverBackupDestination: Post "/backup-destination/takeover" {
+        access: Administer,
+        response: BackupDestination,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
     /// Request an upload of a new cluster backup.
     UploadBackup: Post "/backup-destination/upload" {
         access: Administer,
@@ -58,6 +65,10 @@ operations! {
         headers: {
             /// The backup key.
             key = BACKUP_KEY_HEADER,
+        },
+        query: {
+            /// The ID of another backup, or a unique prefix.
+            id: Option<String>,
         },
         request: DestinationRequest,
         response: BackupBytes,

@@ -3,15 +3,17 @@
 use shoal_model::{FoundCopy, MoveWrite, VolumeId};
 use shoal_state::protection::{
     Destination, Failure, Group, LastSnapshot, ProtectionChange, ProtectionWrite, RecoveryPoint,
-    TakeoverError, Work, WorkChange, loss_with_node, problems, promote, promotion, replace,
-    unprotected_volumes,
+    TakeoverError, Work, WorkChange, fork, loss_with_node, problems, promote, promotion, replace,
+    resume_backups, unprotected_volumes,
 };
 use shoal_state::storage::{PinRequest, ReplicaUse, pin};
 
 use super::with_scheduler::*;
 use super::*;
 use crate::volume_moves::{MoveRequest, plan_moves};
-use crate::volume_protection::{BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, plan, plan_backup};
+use crate::volume_protection::{
+    BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, Writer, plan, plan_backup,
+};
 
 const AUTOMATIC: [(&str, &str); 3] =
     [("volume.replicas", "1"), ("failure.at-most-one", "true"), ("volume.replicas.promote-max-age", "2m")];
@@ -277,6 +279,79 @@ fn backup_uses_a_replica_or_else_a_local_copy() {
         assert!(world.due_jobs().iter().any(is_backup));
         assert!(world.alert_texts().contains("the backup of volume data is 2 days old"));
     }
+}
+
+/// Returns a cluster whose volume has a replica, and a backup that is newer by `lead`.
+fn backed_up(lead: Duration) -> World {
+    let mut world = protected(&[("volume.backup", "daily"), ("volume.replicas", "1")]);
+    let (destination, key) = (Destination::default(), Default::default());
+    world.write(ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into());
+
+    world.wait(lead);
+    let at = world.now;
+    world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request: None }));
+    world
+}
+
+fn forced_promotion(world: &World) -> shoal_state::plan::Step {
+    promote(&world.state, &promotion(&world.state, "data", None, true).unwrap(), world.now)
+}
+
+#[test]
+fn promoted_restored_and_pinned_data_is_backed_up_at_once() {
+    let changes: [fn(&World) -> shoal_state::plan::Step; 3] = [
+        forced_promotion,
+        |world| {
+            let restored = [("data".to_owned(), "restored".to_owned())].into();
+            replace(&world.state, restored, n(1), VolumeId::from_u128(9), world.now)
+        },
+        |world| {
+            let node = world.state.node(n(3)).unwrap();
+            let request = PinRequest { volume: "data", node, service: None, allow_empty: true, force: true };
+            pin(&world.state, request, world.now).unwrap()
+        },
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut world = backed_up(Duration::ZERO);
+        let is_due = |world: &mut World| world.due_jobs().iter().any(|job| matches!(job, Job::BackUp { .. }));
+        assert!(!is_due(&mut world));
+
+        let step = change(&world);
+        world.commit_steps([step]);
+        world.settle();
+        world.run_jobs();
+        assert!(is_due(&mut world), "change {index}");
+    }
+}
+
+#[test]
+fn promotion_of_a_replica_that_is_older_than_the_backup_starts_a_new_lineage() {
+    for (lead, continues) in [(0, true), (5, false)] {
+        let mut world = backed_up(seconds(lead));
+        let first = |world: &World| world.state.protection().of("data").lineage.unwrap().first;
+        let before = first(&world);
+
+        let step = forced_promotion(&world);
+        world.commit_steps([step]);
+        assert_eq!(first(&world) == before, continues);
+    }
+}
+
+#[test]
+fn forked_cluster_is_another_writer_and_reports_its_lack_of_backups_until_the_takeover() {
+    let mut world = backed_up(Duration::ZERO);
+    let original = Writer::of(&world.state);
+    assert_eq!(fork(&world.state), None, "a cluster of version 0.3 must keep its minimum version");
+
+    world.write(ProtectionWrite::Forked.into());
+    let forked = Writer::of(&world.state);
+    assert!(forked.id != original.id && original.owns_unclaimed && !forked.owns_unclaimed);
+    assert!(world.alert_texts().contains("volume data is not backed up"));
+
+    let writes = resume_backups(&world.state);
+    world.try_commit(Vec::new(), writes).unwrap();
+    assert_eq!(world.alert_texts(), "");
+    assert!(world.due_jobs().iter().any(|job| matches!(job, Job::BackUp { .. })));
 }
 
 #[test]

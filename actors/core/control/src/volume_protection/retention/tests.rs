@@ -42,6 +42,7 @@ impl Destination {
                 bytes: 1,
                 lineage: lineage.to_owned(),
                 group: group.clone(),
+                ..Snapshot::default()
             });
         }
         format!("{:08x}", self.stored)
