@@ -6,6 +6,7 @@ pub mod rate;
 pub mod shares;
 
 use parking_lot::Mutex;
+use shoal_model::fair::Shares;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,8 +14,6 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
-
-use crate::limits::shares::Shares;
 
 /// Default minimum interval between repeated log messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -200,7 +199,7 @@ impl EvictingLimit {
     pub fn take(self: &Arc<Self>) -> EvictablePermit {
         let evicted = Arc::new(Notify::new());
         let mut held = self.held.lock();
-        if held.len() >= self.most
+        if held.total() >= self.most
             && let Some(oldest) = held.evict(1)
         {
             oldest.notify_one();
@@ -282,7 +281,7 @@ mod tests {
         let fourth = limit.take();
         assert!(!is_evicted(&first) && !is_evicted(&fourth));
         drop((first, fourth));
-        assert!(limit.held.lock().len() == 0);
+        assert!(limit.held.lock().total() == 0);
     }
 
     #[tokio::test(start_paused = true)]

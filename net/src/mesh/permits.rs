@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-
+use shoal_model::fair::Shares;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use crate::limits::admission::RemoteHost;
-use crate::limits::shares::{FairLimit, FairPermit, Shares, wait_for_eviction};
+use crate::limits::shares::{FairLimit, FairPermit, wait_for_eviction};
 
 /// Sockets per connection: one to the client and one to the task.
 const SOCKETS_PER_CONNECTION: usize = 2;
@@ -116,7 +116,7 @@ impl Permits {
     /// Returns whether no connection or flow is open.
     pub(super) fn is_idle(&self) -> bool {
         let held = self.held.lock();
-        self.open.available_permits() == self.open_max && held.new.len() + held.kept.len() == 0
+        self.open.available_permits() == self.open_max && held.new.total() + held.kept.total() == 0
     }
 
     /// Waits until all connections have closed. No new connections are admitted during the wait.
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(permits.evicted(), 2);
         drop((flows, fourth, fifth));
         let held = permits.held.lock();
-        assert_eq!((permits.flows.available_permits(), held.new.len(), held.kept.len()), (3, 0, 0));
+        assert_eq!((permits.flows.available_permits(), held.new.total(), held.kept.total()), (3, 0, 0));
     }
 
     #[tokio::test]

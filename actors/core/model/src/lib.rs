@@ -6,6 +6,7 @@
 //! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
 //! - [`ingress`]: the HTTP routes that services declare.
 //! - [`problems`]: the registry of everything that can need an operator's attention.
+//! - [`fair`]: the division of a shared budget between its owners.
 //! - [`host`]: the checks of a host's disks and engine.
 //! - [`time_scale`] and [`cluster_size`]: the rules by which timeouts are extended.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
@@ -15,6 +16,7 @@
 
 pub mod cluster_size;
 pub mod directives;
+pub mod fair;
 pub mod fields;
 pub mod grants;
 pub mod host;
