@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use shoal_agent::task::{Controller, ControllerError};
 use shoal_model::{ContainerSpec, MoveId, NodeId, StampChange, TaskId};
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
-use shoal_state::protection::RecoveryPoint;
+use shoal_state::protection::{RecoveryPoint, without_output};
 use shoal_state::storage::{CopyPass, DataReader as _, ReplicaStore, Round, VolumeError, VolumeStore};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply, VolumeTicket};
 use shoal_wire::{Kind, codec};
@@ -344,7 +344,7 @@ impl VolumeTransfers {
             Granted::Round(round) => self.replicas().ok()?.send_round(round, &mut reader, &mut writer).await,
         };
         if let Err(error) = sent {
-            tracing::warn!(target = %from, %error, "failed to send a volume");
+            tracing::warn!(target = %from, error = without_output(&error.to_string()), "failed to send a volume");
         }
 
         writer.0.finish().ok()?;

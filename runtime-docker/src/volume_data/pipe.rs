@@ -38,6 +38,15 @@ impl Pipe {
         }
     }
 
+    /// Completes when the work is cancelled.
+    pub(super) fn cancelled(&self) -> impl Future<Output = io::Error> + use<> {
+        let output = self.output.clone();
+        async move {
+            output.closed().await;
+            broken("cancelled")
+        }
+    }
+
     /// Fails if the work has been cancelled.
     pub(super) fn check(&self) -> io::Result<()> {
         if self.output.is_closed() { Err(broken("cancelled")) } else { Ok(()) }

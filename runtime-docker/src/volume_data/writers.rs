@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use shoal_model::labels::{
     Label, PointCommands, VOLUME_AFTER, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE,
 };
+use shoal_state::protection::CommandExit;
 use shoal_state::storage::{Round, VolumeError};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -55,10 +56,8 @@ enum CommandError {
     Engine(Failure),
     #[error("has no output")]
     Detached,
-    #[error("exited with code {code}")]
-    Exited { code: i64 },
-    #[error("exited with code {code}: {output}")]
-    ExitedWithOutput { code: i64, output: String },
+    #[error("{0}")]
+    Exited(CommandExit),
     #[error("did not end within {0:?}: raise {label}", label = VOLUME_COMMAND_TIMEOUT)]
     TimedOut(Duration),
 }
@@ -163,6 +162,20 @@ impl Containers {
         self.wait_for(running, pipe).map_err(io::Error::other)
     }
 
+    /// Waits for the commands of other rounds. A cancelled round gives up, so that the threads of
+    /// repeated attempts do not pile up behind a command that hangs.
+    fn await_turn(&self, pipe: &mut Pipe) -> io::Result<OwnedMutexGuard<()>> {
+        let cancelled = pipe.cancelled();
+        let waiting = async {
+            tokio::select! {
+                biased;
+                error = cancelled => Err(error),
+                turn = Arc::clone(&self.turns).lock_owned() => Ok(turn),
+            }
+        };
+        self.wait_for(waiting, pipe)
+    }
+
     /// Keeps the target waiting until `work` ends, even if the round is cancelled.
     fn wait_for<T>(&self, work: impl Future<Output = T>, pipe: &mut Pipe) -> T {
         let mut work = Box::pin(work);
@@ -205,11 +218,8 @@ impl Containers {
         };
 
         let code = ended.map_err(CommandError::Engine)?;
-        match String::from_utf8_lossy(&tail).trim() {
-            _ if code == 0 => Ok(()),
-            "" => Err(CommandError::Exited { code }),
-            output => Err(CommandError::ExitedWithOutput { code, output: output.to_owned() }),
-        }
+        let output = String::from_utf8_lossy(&tail).into_owned();
+        if code == 0 { Ok(()) } else { Err(CommandError::Exited(CommandExit { code, output })) }
     }
 
     /// Waits for the end of a command, which can close its output earlier.
@@ -242,13 +252,13 @@ impl Writers for Containers {
 
     fn run_before(&mut self, pipe: &mut Pipe) -> io::Result<()> {
         if self.has_commands() {
-            self.turn = Some(self.wait_for(Arc::clone(&self.turns).lock_owned(), pipe));
+            self.turn = Some(self.await_turn(pipe)?);
         }
         self.run_commands(&VOLUME_BEFORE, |commands| commands.before.as_ref(), pipe)
     }
 
     fn run_after(&mut self, pipe: &mut Pipe) -> io::Result<()> {
-        let _turn = self.turn.take();
+        let Some(_turn) = self.turn.take() else { return Ok(()) };
         self.run_commands(&VOLUME_AFTER, |commands| commands.after.as_ref(), pipe)
     }
 

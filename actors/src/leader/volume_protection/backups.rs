@@ -79,16 +79,11 @@ impl Attempt<'_> {
     async fn refresh(&self, volumes: &Volumes, node: NodeId) -> Result<(), VolumeError> {
         // The first round may only find that the earlier point is lost.
         for _ in 0..2 {
-            let state = self.state();
-            let group = group_of(&state, volumes)?;
-            if group.is_fresh_for_backup(node, self.now()) {
+            if group_of(&self.state(), volumes)?.is_fresh_for_backup(node, self.now()) {
                 return Ok(());
             }
 
-            let source = group.source;
-            let round = group.round(node).ok_or_else(changed)?;
-            drop(state);
-            let writes = self.run_round(source, round).await?;
+            let writes = self.replicate(volumes, node).await?;
             if !self.commit(writes).await {
                 break;
             }

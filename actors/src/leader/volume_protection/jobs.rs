@@ -89,7 +89,7 @@ impl<'a> Attempt<'a> {
             is_disk_fault: matches!(error, VolumeError::Disk(_)),
         };
         if !is_measurement {
-            tracing::warn!(?job, error = failure.message, "failed to protect volumes; retrying");
+            tracing::warn!(?job, error = failure.summary(), "failed to protect volumes; retrying");
         }
         self.commit_status(&work, WorkChange::Failed(failure)).await;
         false
@@ -97,7 +97,7 @@ impl<'a> Attempt<'a> {
 
     async fn perform(&self, job: &Job) -> JobResult {
         match job {
-            Job::Replicate { volumes, source, target } => self.replicate(volumes, *source, *target).await,
+            Job::Replicate { volumes, target, .. } => self.replicate(volumes, *target).await,
             Job::TakeOver { volume, node, .. } => self.take_over(volume, *node).await,
             Job::FetchImages { volumes, node } => self.fetch_images(volumes, *node).await,
             Job::Supersede { volume, node } => self.supersede(volume, *node).await,

@@ -12,12 +12,18 @@ use super::jobs::{Attempt, JobResult, changed, group_of};
 const SIZE_PRECISION: u64 = 100;
 
 impl Attempt<'_> {
-    pub(super) async fn replicate(&self, volumes: &Volumes, source: NodeId, target: NodeId) -> JobResult {
-        let round = group_of(&self.state(), volumes)?.round(target).ok_or_else(changed)?;
+    /// Runs a round.
+    pub(super) async fn replicate(&self, volumes: &Volumes, target: NodeId) -> JobResult {
+        let state = self.state();
+        let group = group_of(&state, volumes)?;
+        let source = group.source;
+        let round = Round { commands: group.commands()?, ..group.round(target).ok_or_else(changed)? };
+        drop(state);
+
         self.run_round(source, round).await
     }
 
-    pub(super) async fn run_round(&self, source: NodeId, round: Round) -> JobResult {
+    async fn run_round(&self, source: NodeId, round: Round) -> JobResult {
         let target = round.target;
         let started_at = self.now();
         let ticket = VolumeTicket(self.protector.caller.random());

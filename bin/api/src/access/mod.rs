@@ -26,7 +26,7 @@ impl Context {
     /// Returns whether the client may run commands in the container of a task that it can see.
     #[must_use]
     pub fn allows_exec(&self, task: &Task) -> bool {
-        self.allows(if task.spec.confinement.is_some() { Permission::Deploy } else { Permission::Administer })
+        self.allows(Permission::for_exec(task))
     }
 
     /// Requires [`Self::allows_exec`], and room for the audit record.

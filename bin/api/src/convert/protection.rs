@@ -122,8 +122,14 @@ pub(crate) fn status_json(status: &WorkStatus) -> v1::WorkStatus {
         succeeded_at: status.succeeded_at.map(clock::text),
         is_pending: status.requested_at.is_some(),
         copied_bytes: status.copied_bytes,
-        error: status.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default(),
+        error: status.failure.as_ref().map(|failure| failure.summary().to_owned()).unwrap_or_default(),
     }
+}
+
+/// Like [`status_json`], but with the output of a command that has failed.
+pub(crate) fn confidential_status_json(status: &WorkStatus) -> v1::WorkStatus {
+    let error = status.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
+    v1::WorkStatus { error, ..status_json(status) }
 }
 
 pub(crate) fn backup_json(snapshot: &Snapshot) -> v1::VolumeBackup {

@@ -8,6 +8,7 @@ use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{InspectVolume, ListVolumes, PinVolume, UnpinVolume};
 use shoal_model::problems::{Problem, Subject};
 use shoal_model::{Availability, FoundCopy, Node, NodeId, NodeState, VolumeScope};
+use shoal_state::auth::Permission;
 use shoal_state::protection::{self, Group};
 use shoal_state::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
 use shoal_state::store::{State, Write};
@@ -16,7 +17,7 @@ use super::{nodes, services};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::docker_names::node_state;
-use crate::convert::protection::status_json;
+use crate::convert::protection::{confidential_status_json, status_json};
 use crate::engine::fleet::shares_engine;
 use crate::engine::proxy;
 use crate::http::body::HttpResponse;
@@ -41,7 +42,8 @@ pub(crate) async fn list(context: &Context, _: ListVolumes) -> Handled<Vec<v1::V
     let state = &snapshot.state;
     let summaries = storage::summaries(state);
     let alerts = protection::problems(state, clock::now());
-    let volumes: Vec<_> = summaries.iter().map(|(name, it)| volume_json(state, name, it, &alerts)).collect();
+    let volumes: Vec<_> =
+        summaries.iter().map(|(name, it)| volume_json(context, state, name, it, &alerts)).collect();
     Ok(snapshot.mark(Reply::json(&volumes)))
 }
 
@@ -49,8 +51,13 @@ pub(crate) async fn inspect(context: &Context, InspectVolume { name }: InspectVo
     let snapshot = context.read().await?;
     let summary = storage::summaries(&snapshot.state).remove(&name);
     let summary = summary.ok_or_else(|| PinError::NotFound(name.to_owned()))?;
-    let volume =
-        volume_json(&snapshot.state, &name, &summary, &protection::problems(&snapshot.state, clock::now()));
+    let volume = volume_json(
+        context,
+        &snapshot.state,
+        &name,
+        &summary,
+        &protection::problems(&snapshot.state, clock::now()),
+    );
     Ok(snapshot.mark(Reply::json(&volume)))
 }
 
@@ -160,7 +167,21 @@ pub(crate) async fn remove(
     Ok(response)
 }
 
-fn volume_json(state: &State, name: &str, summary: &VolumeSummary, alerts: &[Problem]) -> v1::Volume {
+/// Returns whether the client may see the output of the commands that protect a volume. Those of a
+/// volume that is only granted can belong to another owner.
+fn shows_output(context: &Context, state: &State, volume: &str) -> bool {
+    let owner = state.tenants().reserving(volume);
+    context.allows(Permission::Administer)
+        || owner.is_some_and(|it| context.tenant() == Some(it.name.as_str()))
+}
+
+fn volume_json(
+    context: &Context,
+    state: &State,
+    name: &str,
+    summary: &VolumeSummary,
+    alerts: &[Problem],
+) -> v1::Volume {
     let name_of =
         |id: NodeId, last_name: &str| state.node(id).map_or(last_name, |node| node.name()).to_owned();
     let state_of =
@@ -180,13 +201,14 @@ fn volume_json(state: &State, name: &str, summary: &VolumeSummary, alerts: &[Pro
         node: name_of(pin.node, &pin.hostname),
         node_state: state_of(pin.node),
     });
+    let status = if shows_output(context, state, name) { confidential_status_json } else { status_json };
     let record = state.protection().of(name);
     let replicas = record.replicas.iter().map(|(id, replica)| v1::VolumeReplica {
         node_id: id.to_string(),
         node: name_of(*id, ""),
         node_state: state_of(*id),
         is_local: summary.pins.values().any(|pin| pin.node == *id),
-        status: status_json(&replica.updates),
+        status: status(&replica.updates),
         pause_seconds: replica.point.map_or(0.0, |point| point.pause.as_secs_f64()),
     });
     let policy = Group::of(state, name).map(|group| group.policy).unwrap_or_default();
@@ -197,7 +219,7 @@ fn volume_json(state: &State, name: &str, summary: &VolumeSummary, alerts: &[Pro
         size: (!summary.pins.is_empty() && summary.scope == VolumeScope::Local).then_some(record.bytes),
         wanted_replicas: policy.replicas,
         replicas: replicas.collect(),
-        backups: has_backups.then(|| status_json(&record.backups)),
+        backups: has_backups.then(|| status(&record.backups)),
         takeover: record.takeover.as_ref().map(|(_, status)| status_json(status)),
         alerts: alerts.iter().filter(is_affected).map(|it| it.cause.clone()).collect(),
         name: name.to_owned(),

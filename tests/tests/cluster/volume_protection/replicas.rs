@@ -208,7 +208,8 @@ pub(super) fn pauses(lab: &mut Lab, peer: Peer) -> Result<()> {
         eventually("the alert", || ensure_contains(&shoal(cluster, "top --once")?, text))
     };
     update(&cluster, "--label-add=shoal.volume.before=echo no space; exit 7")?;
-    await_alert(&cluster, "exited with code 7: no space")?;
+    await_alert(&cluster, "exited with code 7")?;
+    eventually("the output", || ensure_contains(&shoal(&cluster, "volume inspect one")?, "7: no space"))?;
     update(&cluster, "--label-rm=shoal.volume.before")?;
     update(&cluster, "--label-add=shoal.volume.pause=2ms")?;
     await_alert(&cluster, "more than 2ms: raise")?;

@@ -247,7 +247,7 @@ registry! {
         /// point.
         VOLUME_AFTER: String = "shoal.volume.after",
             Service, values::COMMAND;
-        /// The time limit of each of the two commands.
+        /// The time limit of each of the two commands. A tenant gets at most one hour.
         VOLUME_COMMAND_TIMEOUT: Duration = "shoal.volume.command-timeout",
             Service, values::DEADLINE, default "10m";
     }

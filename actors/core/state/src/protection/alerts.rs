@@ -11,12 +11,13 @@ use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::units::format_duration;
 use shoal_model::{NodeId, ServiceId, ServiceSpec, Slot, Task, Timestamp, VolumeScope};
 
+use super::commands::timeout_warning;
 use super::group::{Group, groups};
 use super::read_only::READ_ONLY;
 use super::takeover::lost_time;
 use crate::storage::node_names;
 use crate::store::State;
-use crate::tables::protection::WorkStatus;
+use crate::tables::protection::{Failure, WorkStatus};
 
 /// Added to twice the interval, to get the age at which a copy is too old.
 const SLACK: Duration = Duration::from_secs(60);
@@ -61,7 +62,7 @@ impl Lapse {
             _ => None,
         };
 
-        let cause = match (&lateness, status.failure.as_ref().map(|failure| &failure.message)) {
+        let cause = match (&lateness, status.failure.as_ref().map(Failure::summary)) {
             (Some(lateness), Some(cause)) => format!("{work} {lateness}: {cause}"),
             (Some(lateness), None) => format!("{work} {lateness}"),
             (None, cause) => format!("{work} has failed: {}", cause?),
@@ -277,6 +278,7 @@ pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     }
 
     let Some(policy) = ProtectionPolicy::of(&spec.labels) else { return warnings };
+    warnings.extend(timeout_warning(spec));
     if policy.backup.is_some()
         && let Some(obstacle) = backup_obstacle(state)
     {

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use shoal_model::labels::{PointCommands, ProtectionPolicy};
 use shoal_model::{
-    Availability, Node, NodeId, NodeState, Service, Task, Timestamp, VolumeScope, VolumeStamp,
+    Availability, Node, NodeId, NodeState, Service, Task, TaskId, Timestamp, VolumeScope, VolumeStamp,
 };
 
-use crate::storage::{Round, RoundVolume, group, mounts, scope_on, services_of};
+use super::commands::commands_of;
+use crate::storage::{Round, RoundVolume, VolumeError, group, mounts, scope_on, services_of};
 use crate::store::State;
 use crate::tables::protection::RecoveryPoint;
 
@@ -144,21 +145,25 @@ impl<'a> Group<'a> {
     }
 
     /// Returns the round that updates the replicas on `target`, or `None` if the source cannot
-    /// provide the data now.
+    /// provide the data now. It lacks the [commands](Self::commands), which only the source gets.
     #[must_use]
     pub fn round(&self, target: NodeId) -> Option<Round> {
         let volumes =
             self.volumes.iter().map(|name| self.round_volume(name, target)).collect::<Option<_>>()?;
 
+        Some(Round { target, volumes, pause: self.policy.pause, commands: BTreeMap::new() })
+    }
+
+    /// Returns the commands that the source has to run in a round.
+    ///
+    /// # Errors
+    /// Fails if one of them is not allowed. Skipping it could leave an old dump in the copy.
+    pub fn commands(&self) -> Result<BTreeMap<TaskId, PointCommands>, VolumeError> {
         let mut commands = BTreeMap::new();
         for task in self.tasks_on(self.source) {
-            let service = self.state.service(task.service_id);
-            if let Some(own) = service.and_then(|service| PointCommands::of(&service.spec.labels)) {
-                commands.insert(task.id, own);
-            }
+            commands.extend(commands_of(self.state, task)?.map(|own| (task.id, own)));
         }
-
-        Some(Round { target, volumes, pause: self.policy.pause, commands })
+        Ok(commands)
     }
 
     fn round_volume(&self, name: &str, target: NodeId) -> Option<RoundVolume> {

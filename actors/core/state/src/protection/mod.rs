@@ -5,11 +5,13 @@
 //! replica. A *takeover* makes a replica or a restored backup the next generation of a volume.
 
 mod alerts;
+mod commands;
 mod group;
 mod read_only;
 mod takeover;
 
 pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
+pub use commands::{CommandExit, command_timeout, without_output};
 pub use group::{Group, groups};
 pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};
 pub use takeover::{

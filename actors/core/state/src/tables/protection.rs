@@ -45,6 +45,7 @@ impl Lineage {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
+    /// Can end with the output of a command. See [`Self::summary`].
     pub message: String,
     /// Whether the disk of the node that receives the copy is the cause.
     pub is_disk_fault: bool,

@@ -1,10 +1,14 @@
 //! Tests that confidential values are hidden from those who may not deploy their stack.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
-use shoal_model::{ContainerStatus, TaskStatus};
+use shoal_model::{ContainerStatus, PinCause, PinChange, TaskStatus, VolumeCopy, VolumeScope};
+use shoal_state::protection::{CommandExit, Failure, ProtectionWrite, Work, WorkChange};
 use shoal_state::store::Write;
 
 use super::{ROOT, Team, assert_denied, call, content, service, with};
+use crate::tests::fake::OWN;
 use crate::tests::harness::Server;
 use crate::tests::proxying::MockEngine;
 
@@ -88,7 +92,7 @@ async fn label_filter_does_not_confirm_a_guessed_value() {
 async fn health_check_output_is_visible_only_to_deployers_of_its_stack() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
-    team.fake.set_engine(crate::tests::fake::OWN, &engine.socket());
+    team.fake.set_engine(OWN, &engine.socket());
     team.create(ROOT, "services", &service("shop", "web")).await;
     let (task, id) = (team.fake.now().tasks().next().unwrap().clone(), "c".repeat(64));
     let container = Some(ContainerStatus { container_id: id.clone(), ..ContainerStatus::default() });
@@ -136,7 +140,7 @@ async fn engine_responses_are_redacted() {
 #[tokio::test]
 async fn deployer_reads_only_the_logs_of_its_stacks() {
     let team = Team::new().await;
-    team.fake.set_engine(crate::tests::fake::OWN, "/nonexistent".as_ref());
+    team.fake.set_engine(OWN, "/nonexistent".as_ref());
     for stack in ["shop", "blog"] {
         team.create(ROOT, "services", &service(stack, "web")).await;
     }
@@ -153,4 +157,39 @@ async fn history_does_not_reveal_other_users() {
     let names_user =
         async |token| team.get(token, "/shoal/v1/history").await.json().to_string().contains("user dan");
     assert!(names_user(&team.administrator).await && !names_user(&team.viewer).await);
+}
+
+#[tokio::test]
+async fn output_of_a_backup_command_is_visible_only_to_its_owner() {
+    let team = Team::new().await;
+    let copy = VolumeCopy { scope: VolumeScope::Local, stamp: None, created_by: None };
+    let added = vec![("shop_data".to_owned(), copy)];
+    team.fake.apply(vec![Write::NodeVolumes { node: OWN, added, removed: Vec::new() }]);
+    let container = json!({"Mounts": [{"Type": "volume", "Source": "shop_data", "Target": "/d"}]});
+    let db =
+        json!({"Labels": {"shoal.volume.backup": "daily"}, "TaskTemplate": {"ContainerSpec": container}});
+    team.create(ROOT, "services", &with(service("shop", "db"), db)).await;
+    let pin = PinChange {
+        volume: "shop_data".into(),
+        service: "shop_db".into(),
+        from: None,
+        to: Some(OWN),
+        cause: PinCause::Placement,
+    };
+    team.fake.apply(vec![Write::VolumePin(Box::new(pin))]);
+
+    let (destination, key) = Default::default();
+    let message = CommandExit { code: 7, output: "hunter2".into() }.to_string();
+    team.fake.apply(vec![
+        ProtectionWrite::SetDestination { destination, key, verify_interval: Duration::from_secs(60) }.into(),
+        Work::Backup("shop_data".into()).write(WorkChange::Failed(Failure { message, is_disk_fault: false })),
+    ]);
+
+    for path in ["/shoal/v1/volumes", "/shoal/v1/volumes/shop_data", "/shoal/v1/overview"] {
+        let seen = team.get(&team.viewer, path).await.json().to_string();
+        assert!(seen.contains("exited with code 7") && !reveals(seen.as_bytes()), "{path}: {seen}");
+    }
+    for user in [&team.deployer, &team.administrator] {
+        assert!(reveals(&team.get(user, "/shoal/v1/volumes/shop_data").await.body));
+    }
 }

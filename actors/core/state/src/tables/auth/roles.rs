@@ -3,8 +3,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::Timestamp;
 use shoal_model::grants::{Access, Grant, Grants, NamePattern, Resource};
+use shoal_model::{Task, Timestamp};
 
 /// Replaces a value that a user may not see.
 pub const HIDDEN: &str = "<hidden>";
@@ -29,6 +29,15 @@ pub enum Permission {
     /// Changing stacks, reading their confidential values, and running commands in their tasks.
     Deploy,
     Administer,
+}
+
+impl Permission {
+    /// Returns the permission that running any command in a task needs. A task from before the
+    /// adoption of its stack is not isolated from its host.
+    #[must_use]
+    pub fn for_exec(task: &Task) -> Self {
+        if task.spec.confinement.is_some() { Self::Deploy } else { Self::Administer }
+    }
 }
 
 impl Role {
