@@ -170,6 +170,10 @@ pub trait Repository: Send + Sync {
         removal: Removal,
     ) -> Result<(), RepositoryError>;
 
-    /// Checks the structure, reads a subset of the data, and then deletes unused data.
+    /// Deletes unused data. Like [`Self::forget`], it fails during any other change.
+    async fn prune(&self, permit: &WritePermit) -> Result<(), RepositoryError>;
+
+    /// Checks the structure, and reads a subset of the data. Snapshots may be stored meanwhile, but
+    /// nothing may be deleted.
     async fn verify(&self, permit: &WritePermit, subset: DataSubset) -> Result<(), RepositoryError>;
 }

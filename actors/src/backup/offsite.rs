@@ -22,8 +22,8 @@ use crate::error::ApiError;
 use crate::repository::{OpenRepository, Repository, RepositoryError, WritePermit};
 use crate::volumes::{ArchivePart, CallData, ChannelWriter, DATA_TIMEOUT, VolumeCaller};
 
-/// Slowest rate at which a node may send archives, after [`DATA_TIMEOUT`]. Other backups wait for
-/// it.
+/// Slowest rate at which a node may send archives, after [`DATA_TIMEOUT`]. It occupies a slot for
+/// that long.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 
 #[derive(Debug, thiserror::Error)]

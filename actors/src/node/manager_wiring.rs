@@ -284,14 +284,8 @@ impl Wiring<'_> {
             VolumeMover { raft: raft.clone(), clock: clock.clone(), caller: Arc::clone(&caller) }.run(),
         );
         self.scope.spawn(
-            VolumeProtector {
-                raft: raft.clone(),
-                clock: clock.clone(),
-                caller,
-                offsite: offsite.clone(),
-                restic: Default::default(),
-            }
-            .run(),
+            VolumeProtector { raft: raft.clone(), clock: clock.clone(), caller, offsite: offsite.clone() }
+                .run(),
         );
         offsite
     }

@@ -292,15 +292,20 @@ impl Repository for Restic {
 
     async fn verify(
         &self,
-        permit: &WritePermit,
+        _: &WritePermit,
         DataSubset { number, count }: DataSubset,
     ) -> Result<(), RepositoryError> {
         self.check_access().await?;
 
-        // Nothing is deleted from a damaged repository.
+        // Its lock would stop all uploads. They do no harm, because restic lists the snapshots, the
+        // index and the data in the reverse of the order in which it stores them.
         let subset = format!("--read-data-subset={number}/{count}");
-        self.run_locked("verify the backups", &["check", "--quiet", &subset], VERIFY_TIMEOUT).await?;
+        self.run("verify the backups", &["check", "--no-lock", "--quiet", &subset], VERIFY_TIMEOUT)
+            .await
+            .map(drop)
+    }
 
+    async fn prune(&self, permit: &WritePermit) -> Result<(), RepositoryError> {
         // Empty snapshots are not listed, so no retention selects them.
         let empty = self.list().await?.into_iter().filter(Listed::is_empty).map(|it| it.id).collect();
         self.forget(permit, empty, Removal::Incomplete).await?;

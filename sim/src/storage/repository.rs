@@ -320,6 +320,10 @@ impl Repository for Opened {
         result
     }
 
+    async fn prune(&self, _: &WritePermit) -> Result<(), RepositoryError> {
+        self.request("delete unused data").await
+    }
+
     async fn verify(&self, _: &WritePermit, _: DataSubset) -> Result<(), RepositoryError> {
         self.request("verify the backups").await
     }

@@ -2,27 +2,30 @@
 
 use std::sync::atomic::Ordering;
 
-use shoal_control::volume_protection::retention::{NewBackup, Series, cluster_retention, expired, remains};
-use shoal_control::volume_protection::{BackupPlan, StoredBackup, Upload, Volumes, Writer, plan_backup};
+use shoal_control::volume_protection::retention::Series;
+use shoal_control::volume_protection::{
+    BackupPlan, Owner, Pool, StoredBackup, Upload, Volumes, Writer, plan_backup,
+};
 use shoal_model::NodeId;
 use shoal_state::protection::{ProtectionChange, ProtectionWrite, Work, WorkChange, record_read_only};
 use shoal_state::storage::VolumeError;
 
-use super::jobs::{Attempt, JobResult, changed, group_of};
+use super::jobs::{Attempt, JobResult, changed, first_of, group_of};
+use super::retention::Uploaded;
 use crate::backup::offsite::OffsiteBackups;
-use crate::repository::{DataSubset, Removal, Repository, RepositoryError, WritePermit};
+use crate::repository::{DataSubset, Repository, RepositoryError, WritePermit};
 use crate::volumes::unavailable;
 
 /// Number of periodic verifications in which all data at the destination is read once.
 const VERIFIED_PARTS: u64 = 30;
 
 impl Attempt<'_> {
-    fn offsite(&self) -> Result<&OffsiteBackups, VolumeError> {
+    pub(super) fn offsite(&self) -> Result<&OffsiteBackups, VolumeError> {
         self.protector.offsite.as_deref().ok_or_else(|| unavailable("the leader cannot run restic"))
     }
 
     /// Asks the repository whether this cluster is its writer, and records the answer.
-    async fn permit(&self, repository: &dyn Repository) -> Result<WritePermit, RepositoryError> {
+    pub(super) async fn permit(&self, repository: &dyn Repository) -> Result<WritePermit, RepositoryError> {
         let writer = Writer::of(&self.state());
         let result = WritePermit::acquire(repository, &writer).await;
 
@@ -41,26 +44,13 @@ impl Attempt<'_> {
         let is_requested = volumes.iter().any(|volume| request_of(volume).is_some());
 
         // An unusable destination must not cause a pause on every retry.
-        let restic = self.protector.restic.lock().await;
+        let slot = self.slot(Pool::Listings, first_of(volumes)).await?;
         self.permit(&*repository).await?;
-        drop(restic);
-        self.refresh(volumes, node).await?;
+        drop(slot);
 
-        let _restic = self.protector.restic.lock().await;
-        let permit = self.permit(&*repository).await?;
-        let state = self.state();
-        let plan = plan_backup(
-            state.protection(),
-            &group_of(&state, volumes)?,
-            node,
-            permit.snapshots(),
-            is_requested,
-        );
-        drop(state);
-        let stored = match plan.ok_or_else(changed)? {
-            BackupPlan::Unchanged(stored) => stored,
-            BackupPlan::Upload(upload) => self.store(&*repository, node, upload, &permit).await?,
-        };
+        self.refresh(volumes, node).await?;
+        let stored = self.store(volumes, node, is_requested).await?;
+        self.try_expire(is_requested).await;
 
         let mut writes = Vec::new();
         for (volume, StoredBackup { snapshot, at }) in volumes.iter().zip(stored) {
@@ -95,49 +85,39 @@ impl Attempt<'_> {
         Err(changed())
     }
 
-    /// Uploads the replicas on `node`, and removes the snapshots that they replace.
+    /// Uploads the replicas on `node`, unless the last backup has their content.
     async fn store(
         &self,
-        repository: &dyn Repository,
+        volumes: &Volumes,
         node: NodeId,
-        Upload { snapshots, series, retention }: Upload,
-        permit: &WritePermit,
+        is_requested: bool,
     ) -> Result<Vec<StoredBackup>, VolumeError> {
-        repository.forget(permit, remains(permit.snapshots(), &series), Removal::Incomplete).await?;
+        let _slot = self.slot(Pool::Transfers, first_of(volumes)).await?;
+        let repository = self.offsite()?.repository()?;
+        let permit = self.permit(&*repository).await?;
 
-        self.bytes.store(0, Ordering::Relaxed);
-        let stored = self.offsite()?.store_volumes(permit, node, snapshots, self.now(), &self.bytes).await?;
-
-        if let Some(first) = stored.first() {
-            let new = NewBackup { id: &first.snapshot.id, series: &series, retention: &retention };
-            self.expire(repository, new).await;
-        }
-        Ok(stored)
-    }
-
-    /// Applies the retention. A failure does not affect the new backup, and the next one tries
-    /// again.
-    async fn expire(&self, repository: &dyn Repository, new: NewBackup<'_>) {
-        let removing = async {
-            let permit = self.permit(repository).await?;
-            let ids = expired(permit.snapshots(), new);
-            // A later leader can have stored a newer backup with an earlier time.
-            if !ids.is_empty() && self.is_leading().await {
-                repository.forget(&permit, ids, Removal::Expired).await?;
-            }
-            Ok::<_, RepositoryError>(())
+        let state = self.state();
+        let group = group_of(&state, volumes)?;
+        let plan = plan_backup(state.protection(), &group, node, permit.snapshots(), is_requested);
+        drop(state);
+        let Upload { snapshots, series } = match plan.ok_or_else(changed)? {
+            BackupPlan::Unchanged(stored) => return Ok(stored),
+            BackupPlan::Upload(upload) => upload,
         };
 
-        if let Err(error) = removing.await {
-            let volume = new.series.first().and_then(|series| series.volume.as_deref());
-            tracing::warn!(volume, %error, "failed to remove expired backups from the destination");
-        }
+        self.bytes.store(0, Ordering::Relaxed);
+        self.term.retention.lock().begin(volumes);
+        let stored = self.offsite()?.store_volumes(&permit, node, snapshots, self.now(), &self.bytes).await;
+
+        let id = stored.iter().flatten().next().map(|first| first.snapshot.id.clone());
+        self.term.retention.lock().end(volumes, Uploaded { id, series });
+        Ok(stored?)
     }
 
     /// Uploads a backup of the cluster. A new backup key is first added to the repository, and a
     /// backup that it has encrypted is requested instead.
     pub(super) async fn upload(&self) -> JobResult {
-        let _restic = self.protector.restic.lock().await;
+        let slot = self.slot_for(Pool::Transfers, Owner::Cluster).await?;
         let state = self.state();
         let offsite = state.protection().offsite.as_ref().ok_or_else(changed)?;
         let request = offsite.uploads.requested_at;
@@ -154,16 +134,19 @@ impl Attempt<'_> {
             ]);
         }
 
+        self.term.retention.lock().begin(&Volumes::new());
         let stored = self.offsite()?.store_cluster(&permit, request).await?;
-        let new =
-            NewBackup { id: &stored.id, series: &[Series::of_cluster()], retention: &cluster_retention() };
-        self.expire(&*repository, new).await;
+        let upload = Uploaded { id: Some(stored.id), series: vec![Series::of_cluster()] };
+        self.term.retention.lock().end(&Volumes::new(), upload);
+        drop(slot);
+
+        self.try_expire(false).await;
         Ok(vec![Work::Upload.write(WorkChange::Succeeded { at: stored.at, request })])
     }
 
     /// Reads the next part of the data, or all of it on request.
     pub(super) async fn verify(&self) -> JobResult {
-        let _restic = self.protector.restic.lock().await;
+        let slot = self.slot_for(Pool::Transfers, Owner::Cluster).await?;
         let offsite = self.state().protection().offsite.clone().ok_or_else(changed)?;
         let request = offsite.verification.requested_at;
 
@@ -175,6 +158,12 @@ impl Attempt<'_> {
         let repository = self.offsite()?.repository()?;
         let permit = self.permit(&*repository).await?;
         repository.verify(&permit, subset).await?;
+        drop(slot);
+
+        // Nothing is deleted from a damaged repository.
+        let _slot = self.slot_for(Pool::Deletion, Owner::Cluster).await?;
+        let permit = self.permit(&*repository).await?;
+        repository.prune(&permit).await?;
 
         Ok(vec![Work::Verification.write(WorkChange::Succeeded { at: self.now(), request })])
     }

@@ -4,20 +4,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_control::volume_protection::{Job, Volumes};
+use parking_lot::Mutex;
+use shoal_control::volume_protection::{Job, Owner, Pool, Volumes};
 use shoal_model::{NodeId, Timestamp, sanitize_text};
 use shoal_state::plan::Step;
-use shoal_state::protection::{Failure, Group, Work, WorkChange};
+use shoal_state::protection::{Failure, Group, Wait, Work, WorkChange};
 use shoal_state::storage::VolumeError;
 use shoal_state::store::{State, Write};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 use tokio::time::{sleep, timeout};
 
-use super::VolumeProtector;
+use super::queue::Slot;
+use super::{Term, VolumeProtector};
 use crate::volumes::{CallData, unavailable};
 
 /// Interval at which the number of copied bytes is committed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// The bytes in one such interval that only keep a stream alive.
+const IDLE_BYTES_MAX: u64 = 256;
 /// The limit for any job, so that no node can occupy the leader forever.
 const JOB_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
 
@@ -27,7 +31,9 @@ pub(super) type JobResult = Result<Vec<Write>, VolumeError>;
 /// One run of a job.
 pub(super) struct Attempt<'a> {
     pub(super) protector: &'a VolumeProtector,
-    term: u64,
+    pub(super) term: &'a Term,
+    /// What the job waits for while it copies nothing.
+    wait: Mutex<Option<Wait>>,
     /// The bytes that the job has copied.
     pub(super) bytes: Arc<AtomicU64>,
 }
@@ -43,6 +49,11 @@ pub(super) fn group_of<'a>(state: &'a State, volumes: &Volumes) -> Result<Group<
     group.filter(|group| group.volumes == *volumes).ok_or_else(changed)
 }
 
+/// Returns the volume whose owner is charged for the work of a group.
+pub(super) fn first_of(volumes: &Volumes) -> &str {
+    volumes.first().map_or("", String::as_str)
+}
+
 /// Returns the statuses that show the progress and the failures of a job.
 fn work_of(job: &Job) -> Vec<Work> {
     let each = |volumes: &Volumes, work: &dyn Fn(String) -> Work| volumes.iter().cloned().map(work).collect();
@@ -52,6 +63,7 @@ fn work_of(job: &Job) -> Vec<Work> {
         Job::FetchImages { volumes, node } => each(volumes, &|volume| Work::Images(volume, *node)),
         Job::BackUp { volumes, .. } => each(volumes, &Work::Backup),
         Job::Upload { .. } => vec![Work::Upload],
+        Job::Expire { .. } => vec![Work::Retention],
         Job::Verify { .. } => vec![Work::Verification],
         Job::Supersede { .. }
         | Job::RemoveReplica { .. }
@@ -61,8 +73,8 @@ fn work_of(job: &Job) -> Vec<Work> {
 }
 
 impl<'a> Attempt<'a> {
-    pub(super) fn new(protector: &'a VolumeProtector, term: u64) -> Self {
-        Self { protector, term, bytes: Arc::default() }
+    pub(super) fn new(protector: &'a VolumeProtector, term: &'a Term) -> Self {
+        Self { protector, term, wait: Mutex::default(), bytes: Arc::default() }
     }
 
     /// Returns whether the job has succeeded.
@@ -108,8 +120,28 @@ impl<'a> Attempt<'a> {
             Job::Measure { volume, node } => self.measure(volume, *node).await,
             Job::BackUp { volumes, node, .. } => self.back_up(volumes, *node).await,
             Job::Upload { .. } => self.upload().await,
+            Job::Expire { .. } => self.expire().await,
             Job::Verify { .. } => self.verify().await,
         }
+    }
+
+    /// Waits for a slot from the share of a volume's owner.
+    pub(super) async fn slot(&self, pool: Pool, volume: &str) -> Result<Slot<'a>, VolumeError> {
+        let owner = Owner::of(&self.state(), volume);
+        self.slot_for(pool, owner).await
+    }
+
+    /// Waits for a slot. Fails if the leadership has ended in the meantime.
+    pub(super) async fn slot_for(&self, pool: Pool, owner: Owner) -> Result<Slot<'a>, VolumeError> {
+        let slot = self.term.slots.request(pool, owner);
+        let has_to_wait = !slot.is_granted();
+        slot.granted(|wait| *self.wait.lock() = Some(wait)).await;
+        *self.wait.lock() = matches!(pool, Pool::RoundsWithCommands { .. }).then_some(Wait::Commands);
+
+        if has_to_wait && !self.is_leading().await {
+            return Err(changed());
+        }
+        Ok(slot)
     }
 
     /// Never returns.
@@ -119,25 +151,36 @@ impl<'a> Attempt<'a> {
             sleep(PROGRESS_INTERVAL).await;
 
             let bytes = self.bytes.load(Ordering::Relaxed);
+            let wait = self.wait.lock().filter(|_| bytes.abs_diff(reported) <= IDLE_BYTES_MAX);
             if bytes != reported {
                 reported = bytes;
                 self.commit_status(work, WorkChange::Copied(bytes)).await;
             }
+
+            let differs =
+                |work: &Work| self.state().protection().status(work).is_some_and(|it| it.waits_for != wait);
+            if work.iter().any(differs) {
+                self.commit_status(work, WorkChange::Waits(wait)).await;
+            }
         }
     }
 
-    async fn commit_status(&self, work: &[Work], change: WorkChange) {
-        self.commit(work.iter().map(|work| work.clone().write(change.clone())).collect()).await;
+    /// Omits a status that would prevent a downgrade.
+    pub(super) async fn commit_status(&self, work: &[Work], change: WorkChange) {
+        let mut writes: Vec<_> = work.iter().map(|work| work.clone().write(change.clone())).collect();
+        writes.retain(|write| !write.is_newer_than(&self.state()));
+        self.commit(writes).await;
     }
 
     /// Returns whether the writes were committed.
     pub(super) async fn commit(&self, writes: Vec<Write>) -> bool {
-        writes.is_empty() || self.protector.commit(self.term, Step { expects: Vec::new(), writes }).await
+        writes.is_empty()
+            || self.protector.commit(self.term.number, Step { expects: Vec::new(), writes }).await
     }
 
     /// Returns whether a quorum confirms that the term of this attempt has not ended.
     pub(super) async fn is_leading(&self) -> bool {
-        self.protector.raft.confirm_leadership(self.term).await
+        self.protector.raft.confirm_leadership(self.term.number).await
     }
 
     pub(super) fn state(&self) -> State {

@@ -1,11 +1,13 @@
 //! Runs the plan for the replicas and backups of volumes on the leader.
 //!
-//! `tracker` selects the jobs to start, and `jobs` runs one. `replicas` and `backups` have the
-//! steps of each kind of job.
+//! `tracker` selects the jobs to start, and `jobs` runs one. `replicas`, `backups` and `retention`
+//! have the steps of each kind of job, which wait for their slots in `queue`.
 
 mod backups;
 mod jobs;
+mod queue;
 mod replicas;
+mod retention;
 mod tracker;
 
 use std::sync::Arc;
@@ -14,15 +16,17 @@ use std::time::Duration;
 use futures_util::future::{Either, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use shoal_control::volume_protection::{Circumstances, Job, plan};
 use shoal_model::Timestamp;
 use shoal_raft::RaftHandle;
 use shoal_state::plan::Step;
 use shoal_state::store::Command;
-use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use self::jobs::Attempt;
+use self::queue::SlotQueue;
+use self::retention::PendingRetention;
 use self::tracker::Tracker;
 use super::term::while_leading;
 use crate::backup::offsite::OffsiteBackups;
@@ -39,9 +43,13 @@ pub(crate) struct VolumeProtector {
     pub(crate) caller: Arc<VolumeCaller>,
     /// `None` if this node cannot run restic.
     pub(crate) offsite: Option<Arc<OffsiteBackups>>,
-    /// Held while a job runs restic, whose maintenance locks the repository. Rounds run without it,
-    /// so that a slow one delays no other backup.
-    pub(crate) restic: Mutex<()>,
+}
+
+/// What the jobs of one term share.
+struct Term {
+    number: u64,
+    slots: SlotQueue,
+    retention: Mutex<PendingRetention>,
 }
 
 /// Work of the leader that has ended.
@@ -60,7 +68,8 @@ impl VolumeProtector {
         while_leading(&self.raft, |term| self.run_term(term)).await;
     }
 
-    async fn run_term(&self, term: u64) {
+    async fn run_term(&self, number: u64) {
+        let term = Term { number, slots: SlotQueue::new(), retention: Mutex::default() };
         let mut applied = self.raft.applied();
         let leading_since = (self.clock)();
         let mut tracker = Tracker::default();
@@ -71,19 +80,17 @@ impl VolumeProtector {
             applied.borrow_and_update();
             let now = (self.clock)();
             let cluster_backup_at = self.cluster_backup_at();
-            let plan = plan(&self.raft.state(), Circumstances { now, leading_since, cluster_backup_at });
+            let mut plan = plan(&self.raft.state(), Circumstances { now, leading_since, cluster_backup_at });
+            plan.jobs.extend(term.retention.lock().job(&self.raft.state(), now));
 
             if !is_committing && !plan.steps.is_empty() {
                 is_committing = true;
-                work.push(Either::Left(Box::pin(self.commit_all(term, plan.steps)).map(|()| Ended::Steps)));
+                work.push(Either::Left(Box::pin(self.commit_all(number, plan.steps)).map(|()| Ended::Steps)));
             }
 
             let due = tracker.update(plan.jobs, now);
             for job in due.jobs {
-                if tracker.must_wait(&job) {
-                    continue;
-                }
-                let (attempt, handle) = abortable(Box::pin(Attempt::new(self, term).run(job.clone())));
+                let (attempt, handle) = abortable(Box::pin(Attempt::new(self, &term).run(job.clone())));
                 tracker.start(&job, handle);
                 work.push(Either::Right(attempt.map(|result| match result {
                     Ok(is_success) => Ended::Job { job, is_success },

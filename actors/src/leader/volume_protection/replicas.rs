@@ -1,12 +1,12 @@
 //! The jobs that nodes carry out on their volumes and replicas.
 
-use shoal_control::volume_protection::Volumes;
+use shoal_control::volume_protection::{Pool, Volumes};
 use shoal_model::NodeId;
 use shoal_state::protection::{Group, ProtectionChange, RecoveryPoint, Work, WorkChange, volume_labels};
 use shoal_state::storage::{Round, VolumeError, image_of};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeTicket};
 
-use super::jobs::{Attempt, JobResult, changed, group_of};
+use super::jobs::{Attempt, JobResult, changed, first_of, group_of};
 
 /// A measured size is recorded if it differs by more than this fraction.
 const SIZE_PRECISION: u64 = 100;
@@ -14,8 +14,14 @@ const SIZE_PRECISION: u64 = 100;
 impl Attempt<'_> {
     /// Runs a round.
     pub(super) async fn replicate(&self, volumes: &Volumes, target: NodeId) -> JobResult {
+        let pool = Pool::of_round(&group_of(&self.state(), volumes)?, target);
+        let _slot = self.slot(pool, first_of(volumes)).await?;
+
         let state = self.state();
         let group = group_of(&state, volumes)?;
+        if Pool::of_round(&group, target) != pool {
+            return Err(changed());
+        }
         let source = group.source;
         let round = Round { commands: group.commands()?, ..group.round(target).ok_or_else(changed)? };
         drop(state);
@@ -64,6 +70,7 @@ impl Attempt<'_> {
     }
 
     pub(super) async fn fetch_images(&self, volumes: &Volumes, node: NodeId) -> JobResult {
+        let _slot = self.slot(Pool::Images(node), first_of(volumes)).await?;
         let state = self.state();
         let group = group_of(&state, volumes)?;
         let images: Vec<_> =
@@ -99,6 +106,7 @@ impl Attempt<'_> {
     }
 
     pub(super) async fn check_replica(&self, volume: &str, node: NodeId) -> JobResult {
+        let _slot = self.slot(Pool::ReplicaChecks(node), volume).await?;
         let replica = self.state().protection().replica(volume, node).cloned().ok_or_else(changed)?;
         let outcome = self.call(node, VolumeCall::CheckReplica { volume: volume.to_owned() }).await?;
 
@@ -111,6 +119,7 @@ impl Attempt<'_> {
     }
 
     pub(super) async fn measure(&self, volume: &str, node: NodeId) -> JobResult {
+        let _slot = self.slot(Pool::Measurements(node), volume).await?;
         let known = self.state().protection().of(volume).bytes;
         match self.call(node, VolumeCall::Measure { volume: volume.to_owned() }).await? {
             VolumeOutcome::Size(bytes) if bytes.abs_diff(known) > known / SIZE_PRECISION => {

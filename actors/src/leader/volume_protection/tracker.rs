@@ -13,13 +13,13 @@ const PLAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum time between two runs of a job, during which its result reaches the state.
 const JOB_GAP: Duration = Duration::from_secs(1);
 const JOB_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
+/// Backups wait for each attempt.
+const EXPIRE_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
 /// A verification downloads data, for which storage providers charge.
 const VERIFY_RETRY: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(6 * 3600));
 /// The time between two runs of a job that has no schedule, because the state does not show its
 /// need.
 const POLL: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(900));
-/// Maximum number of jobs of one kind on one node.
-const JOBS_PER_NODE_MAX: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Tracker {
@@ -72,12 +72,6 @@ impl Tracker {
         DueJobs { jobs: due.into_iter().map(|(_, job)| job).collect(), next_in }
     }
 
-    /// Returns whether `job` has to wait for some of the running ones.
-    pub(super) fn must_wait(&self, job: &Job) -> bool {
-        let running = self.jobs.iter().filter(|(_, entry)| entry.running.is_some());
-        running.filter(|(other, _)| compete(job, other)).count() >= JOBS_PER_NODE_MAX
-    }
-
     pub(super) fn start(&mut self, job: &Job, handle: AbortHandle) {
         if let Some(entry) = self.jobs.get_mut(job) {
             entry.running = Some(handle);
@@ -104,23 +98,9 @@ fn is_polled(job: &Job) -> bool {
 
 fn backoff_of(job: &Job) -> Backoff {
     match job {
+        Job::Expire { .. } => EXPIRE_RETRY,
         Job::Verify { .. } => VERIFY_RETRY,
         _ if is_polled(job) => POLL,
         _ => JOB_RETRY,
-    }
-}
-
-/// Returns whether two jobs count toward the same limit.
-fn compete(job: &Job, other: &Job) -> bool {
-    match (job, other) {
-        (
-            Job::Replicate { source, target, .. },
-            Job::Replicate { source: other_source, target: other_target, .. },
-        ) => source == other_source && target == other_target,
-        (Job::Measure { node, .. }, Job::Measure { node: other, .. })
-        | (Job::CheckReplica { node, .. }, Job::CheckReplica { node: other, .. })
-        | (Job::BackUp { node, .. }, Job::BackUp { node: other, .. })
-        | (Job::FetchImages { node, .. }, Job::FetchImages { node: other, .. }) => node == other,
-        _ => false,
     }
 }

@@ -69,6 +69,8 @@ responses! {
         pub is_pending: bool,
         /// Bytes that the attempt in progress has copied, once it has run for a few seconds.
         pub copied_bytes: u64,
+        /// What the attempt in progress is waiting for. Otherwise empty.
+        pub waiting_for: String,
         /// The error of the last attempt. Empty if it has succeeded.
         pub error: String,
     }
@@ -152,6 +154,8 @@ responses! {
         pub uploads: WorkStatus,
         /// The verifications of all backups.
         pub verification: WorkStatus,
+        /// The removal of expired backups.
+        pub retention: WorkStatus,
     }
 
     /// The data of a volume that the loss of its node would cost.

@@ -4,7 +4,7 @@ use hyper::Uri;
 use shoal_api_types::v1;
 use shoal_control::volume_protection::Snapshot;
 use shoal_model::Secret;
-use shoal_state::protection::{Destination, WorkStatus};
+use shoal_state::protection::{Destination, Wait, WorkStatus};
 
 use crate::clock;
 use crate::http::error::HttpError;
@@ -122,6 +122,7 @@ pub(crate) fn status_json(status: &WorkStatus) -> v1::WorkStatus {
         succeeded_at: status.succeeded_at.map(clock::text),
         is_pending: status.requested_at.is_some(),
         copied_bytes: status.copied_bytes,
+        waiting_for: status.waits_for.map_or("", Wait::text).to_owned(),
         error: status.failure.as_ref().map(|failure| failure.summary().to_owned()).unwrap_or_default(),
     }
 }

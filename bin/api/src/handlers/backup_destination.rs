@@ -74,6 +74,7 @@ fn respond(state: &State) -> Reply<v1::BackupDestination> {
         is_read_only: offsite.is_read_only,
         uploads: status_json(&offsite.uploads),
         verification: status_json(&offsite.verification),
+        retention: status_json(&offsite.retention),
     };
     Reply::json(&state.protection().offsite.as_deref().map(json).unwrap_or_default())
 }

@@ -167,6 +167,7 @@ fn describe(destination: &BackupDestination) -> String {
     output::fields(&[
         ("URL", destination.url.clone()),
         ("Cluster backup", uploads),
+        ("Retention", text(&destination.retention)),
         ("Verified", text(&destination.verification)),
         ("Verify interval", format_duration(Duration::from_secs(destination.verify_interval_seconds))),
     ])

@@ -38,11 +38,13 @@ pub(crate) async fn follow_work(
                 {
                     return Err(CliError::failed(format!("{error}\nThe cluster keeps trying.")));
                 }
-                Ok(Some(WorkStatus { copied_bytes, .. })) => {
+                Ok(Some(WorkStatus { copied_bytes, waiting_for, .. })) => {
                     responded_at = Instant::now();
-                    let copied =
-                        (copied_bytes > 0).then(|| format!(" ({})", format_size(copied_bytes as f64)));
-                    let next = format!("{activity}{}", copied.unwrap_or_default());
+                    let next = match copied_bytes {
+                        _ if !waiting_for.is_empty() => format!("{activity} (waiting for {waiting_for})"),
+                        0 => activity.to_owned(),
+                        bytes => format!("{activity} ({})", format_size(bytes as f64)),
+                    };
                     if std::mem::replace(&mut line, next) != line {
                         draw.print_status(&line);
                     }
@@ -66,6 +68,9 @@ pub(crate) async fn follow_work(
 pub(crate) fn work_text(status: &WorkStatus) -> String {
     let age = status.succeeded_at.as_ref().map(|at| crate::output::age(at, crate::clock::now()));
     let state = match status {
+        WorkStatus { waiting_for, .. } if !waiting_for.is_empty() => {
+            Some(format!("waiting for {waiting_for}"))
+        }
         WorkStatus { copied_bytes: bytes @ 1.., .. } => {
             Some(format!("copied {}", format_size(*bytes as f64)))
         }

@@ -96,6 +96,7 @@ fn protection_table<'a>(volume: &'a Volume, may_change: bool) -> Table<'a, Prote
         Cell::html(button.confirm(format!("Promote the replica on {}?", replica.node), &consequence).html())
     };
     let state = |status: &WorkStatus| match status {
+        WorkStatus { waiting_for, .. } if !waiting_for.is_empty() => format!("Waiting for {waiting_for}"),
         WorkStatus { copied_bytes: bytes @ 1.., .. } => format!("Copying: {}", bytes_text(*bytes)),
         WorkStatus { error, .. } if !error.is_empty() => "Failing".to_owned(),
         WorkStatus { is_pending, .. } => if *is_pending { "Pending" } else { "Complete" }.to_owned(),

@@ -18,6 +18,13 @@ pub(crate) fn read_only_destination() -> Vec<u8> {
     codec::encode(&(writes, records), ShoalVersion::new(0, 4)).unwrap()
 }
 
+pub(crate) fn waits_and_retention() -> Vec<u8> {
+    let waits = [Wait::Node, Wait::Commands, Wait::Transfers, Wait::Deletion];
+    let writes = waits.map(|wait| Work::Retention.write(WorkChange::Waits(Some(wait))));
+    let retention = WorkStatus { waits_for: Some(Wait::Transfers), ..WorkStatus::default() };
+    codec::encode(&(writes, Offsite { retention, ..Offsite::default() }), ShoalVersion::new(0, 4)).unwrap()
+}
+
 pub(crate) fn protection() -> Vec<u8> {
     let (stamp, time, at) =
         (VolumeStamp::new(VolumeId::from_u128(3)), Duration::from_millis(4), Timestamp(5));
@@ -35,6 +42,7 @@ pub(crate) fn protection() -> Vec<u8> {
         succeeded_at: None,
         failure: Some(failure.clone()),
         copied_bytes: 11,
+        waits_for: None,
     };
     let destination = Destination {
         url: "e".into(),
@@ -79,6 +87,7 @@ pub(crate) fn protection() -> Vec<u8> {
         changed_at: at,
         uploads: status.clone(),
         verification: WorkStatus::default(),
+        retention: WorkStatus::default(),
         is_read_only: false,
     };
     let record = VolumeProtection {

@@ -203,6 +203,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("users and audit records", users_and_audit_records()),
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
+        ("waits and retention", protection::waits_and_retention()),
         ("volume protection", protection::protection()),
         ("read-only-destination", protection::read_only_destination()),
         ("notifications", notifications::notifications()),

@@ -118,9 +118,12 @@ pub(super) fn sftp(lab: &mut Lab, peer: Peer) -> Result<()> {
     for _ in 0..2 {
         eventually("a backup", || shoal(&cluster, "volume backup one"))?;
     }
-    let backups: Value = serde_json::from_str(&shoal(&cluster, "volume backups --format json")?)?;
-    ensure!(backups.as_array().map(Vec::len) == Some(2), "expected one backup of each volume: {backups}");
-    bash(dir.path(), &format!("restic --no-cache -r repository -p {key} snapshots"))?;
+    eventually("the retention", || {
+        let backups: Value = serde_json::from_str(&shoal(&cluster, "volume backups --format json")?)?;
+        ensure!(backups.as_array().map(Vec::len) == Some(2), "expected one backup of each volume: {backups}");
+        Ok(())
+    })?;
+    bash(dir.path(), &format!("restic --no-cache --no-lock -r repository -p {key} snapshots"))?;
 
     let host = cluster.lab.host(3);
     fs::write(host.volume_dir("two").join("later"), "")?;

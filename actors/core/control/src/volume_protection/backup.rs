@@ -1,6 +1,5 @@
 //! Selects the content of one backup of a group.
 
-use shoal_model::labels::Retention;
 use shoal_model::{NodeId, Timestamp};
 use shoal_state::protection::{Group, LastSnapshot, Lineage, Protection};
 
@@ -29,7 +28,6 @@ pub struct Upload {
     pub snapshots: Vec<Snapshot>,
     /// The series that the snapshots continue.
     pub series: Vec<Series>,
-    pub retention: Retention,
 }
 
 /// Plans the backup of a group from its replicas on `node`. `listed` has the snapshots at the
@@ -44,12 +42,12 @@ pub fn plan_backup(
     listed: &[Snapshot],
     is_requested: bool,
 ) -> Option<BackupPlan> {
-    let retention = group.policy.backup.as_ref()?.retention.clone();
+    group.policy.backup.as_ref()?;
     let at = group.current_point_on(node)?.at;
     let snapshot_group =
         SnapshotGroup { first_volume: group.volumes.first()?.clone(), volume_count: group.volumes.len() };
 
-    let mut upload = Upload { snapshots: Vec::new(), series: Vec::new(), retention };
+    let mut upload = Upload { snapshots: Vec::new(), series: Vec::new() };
     let mut unchanged = Vec::new();
     for volume in &group.volumes {
         let record = protection.of(volume);

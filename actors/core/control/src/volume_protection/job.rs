@@ -56,7 +56,12 @@ pub enum Job {
     Upload {
         destination: Timestamp,
     },
-    /// Deletes unused data at the destination, and verifies the rest.
+    /// Applies the retention that backups have left for later. The leader adds it to the plan,
+    /// because the state does not show its need.
+    Expire {
+        destination: Timestamp,
+    },
+    /// Verifies the destination, and then deletes its unused data.
     Verify {
         destination: Timestamp,
     },

@@ -4,6 +4,7 @@
 //! - [`plan`] returns the next writes and jobs. Its parts are in `replicas`, `schedule` and
 //!   `takeovers`.
 //! - [`plan_backup`] selects the content of one backup.
+//! - [`Slots`] decides which jobs run at the same time.
 //! - [`retention`] selects the snapshots to delete from the destination.
 //! - [`select_backup`] selects the snapshots to restore.
 //! - [`Inventory::access`] decides which cluster may write to the destination.
@@ -14,6 +15,7 @@ mod replicas;
 pub mod retention;
 mod schedule;
 mod selection;
+mod slots;
 mod snapshot;
 mod takeovers;
 mod writer;
@@ -29,6 +31,7 @@ pub use self::backup::{BackupPlan, StoredBackup, Upload, plan_backup};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::replicas::REPLACE_DELAY;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
+pub use self::slots::{Owner, Pool, SlotId, Slots};
 pub use self::snapshot::{Position, Snapshot, SnapshotGroup};
 pub use self::writer::{Access, Claim, Inventory, Writer};
 

@@ -1,8 +1,8 @@
 //! Selects the snapshots to delete from the destination of backups.
 //!
 //! A *backup* consists of the snapshots that have the same time and group. It is *complete* if it
-//! has all volumes of that group. A backup job deletes the [`remains`] of earlier attempts, stores
-//! its snapshots, and then deletes the [`expired`] ones.
+//! has all volumes of that group. The leader deletes the [`remains`] after an upload that has
+//! failed, and the [`expired`] snapshots after one that has succeeded.
 //!
 //! Both functions select only snapshots of the given [`Series`], and always leave a complete backup
 //! in each series from which they select any. Neither depends on the present time or on the order

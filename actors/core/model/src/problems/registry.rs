@@ -550,6 +550,12 @@ kinds! {
         remedy: "Run `shoal backup destination inspect`, and fix the cause",
         released_key: Some("volume--upload"),
     }
+    RetentionFailing = "retention-failing" {
+        check: "volumes",
+        severity: Warning,
+        condition: "Expired backups could not be removed from the destination",
+        remedy: "Check that the destination allows deletions, and that no other program locks the repository",
+    }
     VerificationFailing = "verification-failing" {
         check: "volumes",
         severity: Critical,

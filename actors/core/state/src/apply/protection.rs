@@ -208,6 +208,7 @@ impl Applying<'_> {
         match work {
             Work::Upload => apply(offsite.map(|it| &mut Arc::make_mut(it).uploads)),
             Work::Verification => apply(offsite.map(|it| &mut Arc::make_mut(it).verification)),
+            Work::Retention => apply(offsite.map(|it| &mut Arc::make_mut(it).retention)),
             Work::Backup(name) => self.change_protection(name, |it| apply(Some(&mut it.backups))),
             Work::Takeover(name) => {
                 self.change_protection(name, |it| apply(it.takeover.as_mut().map(|(_, status)| status)));
@@ -229,9 +230,11 @@ fn update(status: &mut WorkStatus, change: &WorkChange, now: Timestamp) {
             status.failure = None;
         }
         WorkChange::Copied(bytes) => status.copied_bytes = *bytes,
+        WorkChange::Waits(wait) => status.waits_for = *wait,
         WorkChange::Failed(failure) => {
             status.failure = Some(failure.clone());
             status.copied_bytes = 0;
+            status.waits_for = None;
         }
         WorkChange::Succeeded { at, request } => {
             let requested_at = status.requested_at.filter(|_| status.requested_at != *request);

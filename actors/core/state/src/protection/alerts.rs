@@ -64,7 +64,10 @@ impl Lapse {
 
         let cause = match (&lateness, status.failure.as_ref().map(Failure::summary)) {
             (Some(lateness), Some(cause)) => format!("{work} {lateness}: {cause}"),
-            (Some(lateness), None) => format!("{work} {lateness}"),
+            (Some(lateness), None) => match status.waits_for {
+                Some(wait) => format!("{work} {lateness}: it is waiting for {}", wait.text()),
+                None => format!("{work} {lateness}"),
+            },
             (None, cause) => format!("{work} has failed: {}", cause?),
         };
         Some(Self { cause, is_too_old: lateness.is_some() })
@@ -95,6 +98,11 @@ fn of_destination(state: &State, now: Timestamp) -> Vec<Problem> {
     let work = "the off-site backup of the cluster";
     if let Some(lapse) = Lapse::of(work, &offsite.uploads, UPLOAD_INTERVAL, now) {
         found.push(lapse.into_problem(ProblemKind::UploadFailing, Subject::Cluster));
+    }
+
+    if let Some(failure) = &offsite.retention.failure {
+        let cause = format!("the retention of backups has failed: {}", failure.message);
+        found.push(Problem::new(ProblemKind::RetentionFailing, Subject::Cluster, cause));
     }
 
     let work = "the verification of the backups";

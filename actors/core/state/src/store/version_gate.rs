@@ -9,7 +9,7 @@ use shoal_model::{Node, NodeId, Role};
 
 use super::weight::needs_of;
 use super::{Command, State, Write};
-use crate::tables::protection::ProtectionWrite;
+use crate::tables::protection::{ProtectionWrite, Work, WorkChange};
 
 /// The nodes that must be able to read a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +86,19 @@ impl Write {
                     readers: Readers::Managers,
                 })
             }
+            Self::Protection(write)
+                if matches!(
+                    **write,
+                    ProtectionWrite::Work(Work::Retention, _)
+                        | ProtectionWrite::Work(_, WorkChange::Waits(_))
+                ) =>
+            {
+                Some(Requirement {
+                    subject: "the status of waits and retention",
+                    since: ShoalVersion::new(0, 4),
+                    readers: Readers::Managers,
+                })
+            }
             Self::NodeCreate(..)
             | Self::NodeSpec(..)
             | Self::NodeDescription(..)
@@ -143,6 +156,12 @@ impl Write {
             | Self::Notification(..)
             | Self::Tenant(..) => None,
         }
+    }
+
+    /// Returns whether this kind of write would raise the cluster's minimum version.
+    #[must_use]
+    pub fn is_newer_than(&self, state: &State) -> bool {
+        self.requirement().is_some_and(|requirement| requirement.since > state.needs)
     }
 
     /// Returns whether the write needs no more from `readers` than the object that it replaces.

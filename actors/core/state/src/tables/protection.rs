@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 use shoal_model::fields::ManagersSince;
 use shoal_model::{NodeId, Secret, Timestamp, VolumeId, VolumeStamp};
 
@@ -51,6 +52,28 @@ pub struct Failure {
     pub is_disk_fault: bool,
 }
 
+/// What an attempt waits for. New variants must be appended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wait {
+    Node,
+    Commands,
+    Transfers,
+    Deletion,
+}
+
+impl Wait {
+    /// Completes "waiting for".
+    #[must_use]
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Node => "other copies on its node",
+            Self::Commands => "its commands and the recovery point",
+            Self::Transfers => "other transfers to the destination",
+            Self::Deletion => "the deletion of old backups",
+        }
+    }
+}
+
 /// The state of work that is repeated, such as the updates of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkStatus {
@@ -62,6 +85,9 @@ pub struct WorkStatus {
     pub failure: Option<Failure>,
     /// Bytes that the current attempt has copied. It is 0 during the first seconds.
     pub copied_bytes: u64,
+    /// Set once the current attempt has waited for some seconds.
+    #[serde(with = "InfoSince::<4>")]
+    pub waits_for: Option<Wait>,
 }
 
 /// A node's copy of a volume that no task uses.
@@ -157,6 +183,9 @@ pub struct Offsite {
     /// The uploads of the cluster's own backups.
     pub uploads: WorkStatus,
     pub verification: WorkStatus,
+    /// The removal of expired backups.
+    #[serde(with = "InfoSince::<4>")]
+    pub retention: WorkStatus,
     /// Whether the repository is known to have another writer.
     #[serde(with = "ManagersSince::<4>")]
     pub is_read_only: bool,
@@ -171,6 +200,7 @@ pub enum Work {
     Takeover(String),
     Upload,
     Verification,
+    Retention,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,6 +214,7 @@ pub enum WorkChange {
         at: Timestamp,
         request: Option<Timestamp>,
     },
+    Waits(Option<Wait>),
 }
 
 /// A change to the record of one volume. New variants must be appended.
@@ -295,6 +326,7 @@ impl Protection {
             Work::Takeover(volume) => &self.volumes.get(volume)?.takeover.as_ref()?.1,
             Work::Upload => &self.offsite.as_ref()?.uploads,
             Work::Verification => &self.offsite.as_ref()?.verification,
+            Work::Retention => &self.offsite.as_ref()?.retention,
         })
     }
 

@@ -375,6 +375,21 @@ fn upload_is_skipped_only_for_unchanged_data_whose_backup_still_exists() {
 }
 
 #[test]
+fn failed_retention_is_a_problem_until_it_succeeds() {
+    let mut world = protected(&[]);
+    let (destination, key) = Default::default();
+    world.write(ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into());
+
+    let failure = Failure { message: "access denied".into(), is_disk_fault: false };
+    world.write(Work::Retention.write(WorkChange::Failed(failure)));
+    assert_eq!(world.alert_texts(), "the retention of backups has failed: access denied");
+
+    let at = world.now;
+    world.write(Work::Retention.write(WorkChange::Succeeded { at, request: None }));
+    assert_eq!(world.alert_texts(), "");
+}
+
+#[test]
 fn loss_of_a_node_names_the_newest_remaining_copy() {
     let loss = |world: &World, lost: &[u128]| {
         loss_with_node(&world.state, "data", &lost.iter().copied().map(n).collect(), world.now)
