@@ -10,6 +10,7 @@ use shoal_model::NodeId;
 use shoal_state::protection::{ProtectionChange, ProtectionWrite, Work, WorkChange, record_read_only};
 use shoal_state::storage::VolumeError;
 
+use super::fallback::BackupError;
 use super::jobs::{Attempt, JobResult, changed, first_of, group_of};
 use super::retention::Uploaded;
 use crate::backup::offsite::OffsiteBackups;
@@ -36,7 +37,7 @@ impl Attempt<'_> {
         result
     }
 
-    pub(super) async fn back_up(&self, volumes: &Volumes, node: NodeId) -> JobResult {
+    pub(super) async fn back_up(&self, volumes: &Volumes) -> JobResult {
         let repository = self.offsite()?.repository()?;
         // A request that arrives later needs a newer recovery point, and therefore stays pending.
         let before = self.state().protection().clone();
@@ -48,8 +49,7 @@ impl Attempt<'_> {
         self.permit(&*repository).await?;
         drop(slot);
 
-        self.refresh(volumes, node).await?;
-        let stored = self.store(volumes, node, is_requested).await?;
+        let stored = self.store_any_copy(volumes, is_requested).await?;
         self.try_expire(is_requested).await;
 
         let mut writes = Vec::new();
@@ -66,7 +66,7 @@ impl Attempt<'_> {
     }
 
     /// Updates the replica on `node` for a backup, unless its own schedule has just done so.
-    async fn refresh(&self, volumes: &Volumes, node: NodeId) -> Result<(), VolumeError> {
+    pub(super) async fn refresh(&self, volumes: &Volumes, node: NodeId) -> Result<(), VolumeError> {
         // The first round may only find that the earlier point is lost.
         for _ in 0..2 {
             if group_of(&self.state(), volumes)?.is_fresh_for_backup(node, self.now()) {
@@ -86,15 +86,15 @@ impl Attempt<'_> {
     }
 
     /// Uploads the replicas on `node`, unless the last backup has their content.
-    async fn store(
+    pub(super) async fn store(
         &self,
         volumes: &Volumes,
         node: NodeId,
         is_requested: bool,
-    ) -> Result<Vec<StoredBackup>, VolumeError> {
+    ) -> Result<Vec<StoredBackup>, BackupError> {
         let _slot = self.slot(Pool::Transfers, first_of(volumes)).await?;
         let repository = self.offsite()?.repository()?;
-        let permit = self.permit(&*repository).await?;
+        let permit = self.permit(&*repository).await.map_err(VolumeError::from)?;
 
         let state = self.state();
         let group = group_of(&state, volumes)?;

@@ -118,7 +118,7 @@ impl<'a> Attempt<'a> {
             }
             Job::CheckReplica { volume, node } => self.check_replica(volume, *node).await,
             Job::Measure { volume, node } => self.measure(volume, *node).await,
-            Job::BackUp { volumes, node, .. } => self.back_up(volumes, *node).await,
+            Job::BackUp { volumes, .. } => self.back_up(volumes).await,
             Job::Upload { .. } => self.upload().await,
             Job::Expire { .. } => self.expire().await,
             Job::Verify { .. } => self.verify().await,

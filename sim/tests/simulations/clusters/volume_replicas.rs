@@ -3,12 +3,14 @@
 use std::cell::RefCell;
 
 use rand::{Rng as _, SeedableRng as _};
+use shoal_actors::api::BackupApi as _;
 use shoal_model::VolumeStamp;
 use shoal_sim::checkers::VolumeRows;
 use shoal_sim::engine::containers::Engine;
-use shoal_state::protection::{promote, promotion};
+use shoal_state::backup::{BackupKey, BackupWrite};
+use shoal_state::protection::{Destination, ProtectionChange, ProtectionWrite, promote, promotion};
 
-use super::volume_moves::{SOURCE, TICK, VOLUME, database, propose, state_of, until};
+use super::volume_moves::{SOURCE, TICK, VOLUME, database, id_of, propose, state_of, until};
 use super::*;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -138,4 +140,36 @@ fn replicas_keep_the_rows_under_random_faults() {
         })
     };
     assert!((0..seeds).map(simulate_seed).sum::<usize>() > 0);
+}
+
+#[test]
+fn backup_succeeds_while_the_standby_cannot_reach_the_source() {
+    run(async || {
+        let standby = 5;
+        let mut world = database(&[("volume.backup", "daily")]).await;
+        let nodes = world.nodes.clone();
+        let state = state_of(&nodes);
+        let service = state.service_named("db").unwrap();
+        let mut spec = service.spec.clone();
+        spec.labels.insert("shoal.volume.replicas".into(), "1".into());
+        let replica = ProtectionChange::ResetReplica(id_of(&state, standby)).of(VOLUME);
+        assert!(propose(&world, vec![Write::ServiceSpec(service.id, spec), replica]).await);
+        until("the replica should be complete", &nodes, |state| complete_replicas(state) == 1).await;
+
+        let key = BackupKey([1; 32]);
+        let destination = Destination { url: "/backups".into(), ..Destination::default() };
+        let manager = world.hosts[leader(&world).unwrap() - 1].node().unwrap();
+        manager.check_destination(destination.clone(), key.clone()).await.unwrap();
+        let writes = vec![
+            Write::Backup(Box::new(BackupWrite::Key { key: key.clone(), replaces: true })),
+            ProtectionWrite::SetDestination { destination, key, verify_interval: MAX_AGE }.into(),
+        ];
+        assert!(propose(&world, writes).await);
+
+        let backed_up = until("the volume should be backed up from a local copy", &nodes, |state| {
+            state.protection().of(VOLUME).last_snapshot.is_some() && complete_replicas(state) == 2
+        });
+        tokio::join!(Box::pin(inject(&mut world, Fault::Sever(SOURCE, standby), 40)), backed_up);
+        until("the local copy should be removed", &nodes, |state| complete_replicas(state) == 1).await;
+    });
 }

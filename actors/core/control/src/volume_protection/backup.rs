@@ -1,8 +1,13 @@
 //! Selects the content of one backup of a group.
 
+use std::cmp::Reverse;
+
 use shoal_model::{NodeId, Timestamp};
 use shoal_state::protection::{Group, LastSnapshot, Lineage, Protection};
+use shoal_state::store::State;
 
+use super::is_ready;
+use super::replicas::update_failures;
 use super::retention::Series;
 use super::snapshot::{Snapshot, SnapshotGroup};
 
@@ -28,6 +33,22 @@ pub struct Upload {
     pub snapshots: Vec<Snapshot>,
     /// The series that the snapshots continue.
     pub series: Vec<Series>,
+}
+
+/// Returns the nodes whose replicas a backup tries to read, the best first. If none of them works,
+/// it uses a copy on the source.
+#[must_use]
+pub fn backup_standbys(state: &State, group: &Group<'_>) -> Vec<NodeId> {
+    let time_on = |node: NodeId| group.current_point_on(node).map(|point| point.at);
+    let is_usable =
+        |node: NodeId| is_ready(state, node) && state.node(node).is_some_and(|it| group.suits(it));
+
+    let mut nodes = Vec::from_iter(group.holders());
+    nodes.retain(|node| is_usable(*node) && time_on(*node).is_some());
+    nodes
+        .sort_by_key(|node| (update_failures(state, group, *node).next().is_some(), Reverse(time_on(*node))));
+    nodes.truncate(group.policy.replicas);
+    nodes
 }
 
 /// Plans the backup of a group from its replicas on `node`. `listed` has the snapshots at the

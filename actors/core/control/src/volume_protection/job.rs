@@ -45,11 +45,10 @@ pub enum Job {
         volume: String,
         node: NodeId,
     },
-    /// Uploads the replica on `node` to the destination that was set at `destination`, after a
-    /// round if the replica is not recent enough.
+    /// Uploads a replica to the destination that was set at `destination`, after a round if the
+    /// replica is not recent enough.
     BackUp {
         volumes: Volumes,
-        node: NodeId,
         destination: Timestamp,
     },
     /// Uploads a backup of the cluster.

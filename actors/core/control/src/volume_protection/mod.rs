@@ -27,7 +27,7 @@ use shoal_state::plan::Step;
 use shoal_state::protection::{Group, WorkStatus, groups};
 use shoal_state::store::{State, Write};
 
-pub use self::backup::{BackupPlan, StoredBackup, Upload, plan_backup};
+pub use self::backup::{BackupPlan, StoredBackup, Upload, backup_standbys, plan_backup};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::replicas::REPLACE_DELAY;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
@@ -121,8 +121,7 @@ impl Planner<'_> {
     }
 
     fn is_ready(&self, node: NodeId) -> bool {
-        self.state.node(node).is_some_and(|it| it.status.state == NodeState::Ready)
-            && !self.state.is_suspended(node)
+        is_ready(self.state, node)
     }
 
     fn commit(&mut self, writes: impl IntoIterator<Item = Write>) {
@@ -147,6 +146,10 @@ impl Planner<'_> {
         let last = status.succeeded_at.filter(|_| status.requested_at.is_none());
         last.and_then(|at| at.pending_until(interval, self.now)).unwrap_or(self.now)
     }
+}
+
+fn is_ready(state: &State, node: NodeId) -> bool {
+    state.node(node).is_some_and(|it| it.status.state == NodeState::Ready) && !state.is_suspended(node)
 }
 
 /// Returns the highest spec version among the services of a group.

@@ -87,7 +87,7 @@ impl Planner<'_> {
         }
     }
 
-    pub(super) fn add_replica(&mut self, group: &Group<'_>, node: NodeId) {
+    fn add_replica(&mut self, group: &Group<'_>, node: NodeId) {
         let protection = self.state.protection();
         let missing = group.volumes.iter().filter(|volume| protection.replica(volume, node).is_none());
         self.commit(missing.map(|volume| ProtectionChange::ResetReplica(node).of(volume)));
@@ -124,7 +124,8 @@ impl Planner<'_> {
         let newer = replicas.iter().filter(|other| self.is_ready(**other) && replaces(**other)).count();
 
         if node == group.source {
-            group.policy.backup.is_some() && newer == 0
+            // A backup that is due may have fallen back to this copy.
+            self.next_backup_at(group).is_some_and(|at| newer == 0 || at <= self.now)
         } else {
             replicas.contains(&node) || newer < group.policy.replicas
         }

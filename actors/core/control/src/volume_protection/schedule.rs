@@ -6,7 +6,7 @@ use shoal_model::{NodeId, Timestamp};
 use shoal_state::protection::{Group, Offsite, Work, WorkChange, WorkStatus};
 
 use super::replicas::update_failures;
-use super::{Job, JobVersion, PlannedJob, Planner, is_in_future, spec_version};
+use super::{Job, JobVersion, PlannedJob, Planner, backup_standbys, is_in_future, spec_version};
 
 /// Age of a service at which an earlier backup is repeated. That backup can have a half-initialized
 /// database, and would be the only one for a whole interval.
@@ -48,8 +48,8 @@ impl Planner<'_> {
     pub(super) fn back_up(&mut self, group: &Group<'_>, replicas: &[NodeId], has_source: bool) {
         let protection = self.state.protection();
         let volumes = &group.volumes;
-        let Some(policy) = &group.policy.backup else { return };
         let Some(offsite) = &protection.offsite else { return };
+        let Some(due_at) = self.next_backup_at(group) else { return };
 
         let statuses: Vec<_> = volumes.iter().map(|volume| protection.of(volume).backups.clone()).collect();
         if volumes.iter().any(|volume| self.needs_first_backup(group, volume)) {
@@ -59,36 +59,29 @@ impl Planner<'_> {
             return;
         }
 
-        let node = self.backup_node(group, replicas);
-        if node == group.source && has_source {
-            self.add_replica(group, node);
-        }
-        let can_start = if node == group.source {
-            volumes.iter().all(|volume| protection.replica(volume, node).is_some())
-        } else {
-            group.current_point_on(node).is_some()
-        };
-        if !can_start || !self.is_ready(node) {
-            return;
-        }
-
-        let due_at = statuses.iter().map(|status| self.backup_due_at(group, status, policy.interval)).min();
+        let can_start = has_source && !self.awaits_first_replica(group, replicas);
         let requested_at = statuses.iter().filter_map(|status| status.requested_at).max();
         self.plan.jobs.push(PlannedJob {
-            job: Job::BackUp { volumes: volumes.clone(), node, destination: offsite.changed_at },
-            due_at: due_at.filter(|_| has_source),
+            job: Job::BackUp { volumes: volumes.clone(), destination: offsite.changed_at },
+            due_at: can_start.then_some(due_at),
             version: JobVersion { spec_version: spec_version(group), requested_at },
         });
     }
 
-    /// Returns the node whose copy is backed up. Unless a replica is about to be complete, the
-    /// source's own node keeps a copy for this.
-    fn backup_node(&self, group: &Group<'_>, replicas: &[NodeId]) -> NodeId {
-        let is_failing = |node: NodeId| {
-            group.current_point_on(node).is_none()
-                && update_failures(self.state, group, node).next().is_some()
+    /// Returns whether the only replicas are about to be complete. Waiting for them saves a second
+    /// copy on the source.
+    fn awaits_first_replica(&self, group: &Group<'_>, replicas: &[NodeId]) -> bool {
+        let works = |node: &NodeId| {
+            self.is_ready(*node) && update_failures(self.state, group, *node).next().is_none()
         };
-        replicas.iter().copied().find(|node| !is_failing(*node)).unwrap_or(group.source)
+        backup_standbys(self.state, group).is_empty() && replicas.iter().any(works)
+    }
+
+    /// Returns when the next backup of a group is due, if it has backups.
+    pub(super) fn next_backup_at(&self, group: &Group<'_>) -> Option<Timestamp> {
+        let interval = group.policy.backup.as_ref()?.interval;
+        let records = group.volumes.iter().map(|volume| self.state.protection().of(volume));
+        records.map(|record| self.backup_due_at(group, &record.backups, interval)).min()
     }
 
     /// Returns whether the data in use has no backup and no request for one. The earlier backups do

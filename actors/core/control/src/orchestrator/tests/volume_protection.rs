@@ -12,7 +12,7 @@ use super::with_scheduler::*;
 use super::*;
 use crate::volume_moves::{MoveRequest, plan_moves};
 use crate::volume_protection::{
-    BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, Writer, plan, plan_backup,
+    BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, Writer, backup_standbys, plan, plan_backup,
 };
 
 const AUTOMATIC: [(&str, &str); 3] =
@@ -82,6 +82,10 @@ impl World {
 
     fn replicas(&self) -> Vec<u128> {
         self.state.protection().of("data").replicas.keys().map(|node| node.as_u128()).collect()
+    }
+
+    fn standbys(&self) -> Vec<NodeId> {
+        backup_standbys(&self.state, &Group::of(&self.state, "data").unwrap())
     }
 
     fn home(&self) -> u128 {
@@ -255,19 +259,19 @@ fn restore_waits_for_the_task_to_stop_and_restarts_it() {
 
 #[test]
 fn backup_uses_a_replica_or_else_a_local_copy() {
-    for (replicas, holder) in [("0", 1), ("1", 2)] {
+    for (replicas, standbys) in [("0", Vec::new()), ("1", vec![n(2)])] {
         let mut world = protected(&[("volume.backup", "daily"), ("volume.replicas", replicas)]);
         assert!(world.alert_texts().contains("no backup destination"));
         let (destination, key) = (Destination::default(), Default::default());
         world.write(
             ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into(),
         );
-        let is_backup = |job: &Job| matches!(job, Job::BackUp { node, .. } if *node == n(holder));
+        let is_backup = |job: &Job| matches!(job, Job::BackUp { .. });
         assert!(world.due_jobs().iter().any(is_backup));
         let (at, request) = (world.now, world.state.protection().of("data").backups.requested_at);
         world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request }));
         assert!(!world.due_jobs().iter().any(is_backup));
-        assert_eq!(world.replicas(), [holder]);
+        assert_eq!(world.standbys(), standbys);
         // The first backup may be from the service's setup, so it is repeated once.
         world.wait(seconds(600));
         assert!(world.due_jobs().iter().any(is_backup));
@@ -352,6 +356,27 @@ fn forked_cluster_is_another_writer_and_reports_its_lack_of_backups_until_the_ta
     world.try_commit(Vec::new(), writes).unwrap();
     assert_eq!(world.alert_texts(), "");
     assert!(world.due_jobs().iter().any(|job| matches!(job, Job::BackUp { .. })));
+}
+
+#[test]
+fn backup_starts_without_its_standby_and_keeps_the_local_copy_until_it_ends() {
+    let mut world = protected(&[("volume.backup", "daily"), ("volume.replicas", "1")]);
+    let (destination, key) = Default::default();
+    world.write(ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into());
+    world.node_state(n(2), NodeState::Down);
+    let backup = world.due_jobs().into_iter().find(|job| matches!(job, Job::BackUp { .. })).unwrap();
+    assert!(world.standbys().is_empty());
+
+    world.write(ProtectionChange::ResetReplica(n(1)).of("data"));
+    world.node_state(n(2), NodeState::Ready);
+    world.run_jobs();
+    assert!(world.due_jobs().contains(&backup));
+    assert_eq!(world.replicas(), [1, 2]);
+
+    let (at, request) = (world.now, world.state.protection().of("data").backups.requested_at);
+    world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request }));
+    world.run_jobs();
+    assert_eq!(world.replicas(), [2]);
 }
 
 #[test]

@@ -1,0 +1,105 @@
+//! Makes a backup from the first copy that works: a standby's, or else one on the source.
+
+use std::sync::atomic::Ordering;
+
+use shoal_control::volume_protection::{StoredBackup, Volumes, backup_standbys};
+use shoal_model::{NodeId, sanitize_text};
+use shoal_state::protection::{ProtectionChange, without_output};
+use shoal_state::storage::VolumeError;
+use tokio::time::sleep;
+
+use super::jobs::{Attempt, changed, group_of};
+use crate::backup::offsite::OffsiteError;
+use crate::repository::RepositoryError;
+use crate::volumes::{DATA_TIMEOUT, unavailable};
+
+/// The failure of a backup from one copy.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BackupError {
+    /// Another copy may work.
+    #[error(transparent)]
+    Copy(VolumeError),
+    /// The source or the destination is the cause.
+    #[error(transparent)]
+    Common(#[from] VolumeError),
+}
+
+impl From<OffsiteError> for BackupError {
+    fn from(error: OffsiteError) -> Self {
+        match error {
+            OffsiteError::Repository(RepositoryError::Content(_)) => Self::Copy(error.into()),
+            OffsiteError::Repository(_) | OffsiteError::NoDestination => Self::Common(error.into()),
+            _ => Self::Copy(error.into()),
+        }
+    }
+}
+
+impl Attempt<'_> {
+    pub(super) async fn store_any_copy(
+        &self,
+        volumes: &Volumes,
+        is_requested: bool,
+    ) -> Result<Vec<StoredBackup>, VolumeError> {
+        let state = self.state();
+        let standbys = backup_standbys(&state, &group_of(&state, volumes)?);
+        drop(state);
+
+        for node in standbys {
+            match Box::pin(self.store_standby(volumes, node, is_requested)).await {
+                Ok(stored) => return Ok(stored),
+                Err(BackupError::Common(error)) => return Err(error),
+                Err(BackupError::Copy(error)) => {
+                    let error = sanitize_text(without_output(&error.to_string()));
+                    tracing::warn!(?volumes, %node, error, "failed to back up a replica; using another copy");
+                }
+            }
+        }
+
+        let source = self.add_local_copy(volumes).await?;
+        self.refresh(volumes, source).await?;
+        let stored = Box::pin(self.store(volumes, source, is_requested)).await;
+        stored.map_err(|(BackupError::Copy(error) | BackupError::Common(error))| error)
+    }
+
+    async fn store_standby(
+        &self,
+        volumes: &Volumes,
+        node: NodeId,
+        is_requested: bool,
+    ) -> Result<Vec<StoredBackup>, BackupError> {
+        let refreshed = tokio::select! {
+            biased;
+            result = self.refresh(volumes, node) => result,
+            () = self.stalled() => Err(unavailable("the replica receives no data")),
+        };
+
+        match refreshed {
+            Ok(()) => self.store(volumes, node, is_requested).await,
+            // This is how the source reports its commands, its pause and its disk.
+            Err(error @ VolumeError::Conflict(_)) => Err(BackupError::Common(error)),
+            Err(error) => Err(BackupError::Copy(error)),
+        }
+    }
+
+    /// Completes when nothing has been copied for a long time. A node whose disk hangs still replies.
+    async fn stalled(&self) {
+        loop {
+            let before = self.bytes.load(Ordering::Relaxed);
+            sleep(DATA_TIMEOUT).await;
+            if self.bytes.load(Ordering::Relaxed) == before {
+                return;
+            }
+        }
+    }
+
+    /// Records a replica on the source unless it has one, and returns the source.
+    async fn add_local_copy(&self, volumes: &Volumes) -> Result<NodeId, VolumeError> {
+        let state = self.state();
+        let group = group_of(&state, volumes)?;
+        let source = group.round(group.source).ok_or_else(changed)?.target;
+
+        let missing = volumes.iter().filter(|volume| state.protection().replica(volume, source).is_none());
+        let writes = missing.map(|volume| ProtectionChange::ResetReplica(source).of(volume)).collect();
+        if self.commit(writes).await { Ok(source) } else { Err(changed()) }
+    }
+}
