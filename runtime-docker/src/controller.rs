@@ -23,7 +23,7 @@ use shoal_model::host::CleanupThreshold;
 use shoal_model::template::TaskFile;
 use shoal_model::{
     BoxFuture, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode,
-    Task, TaskId,
+    Task, TaskId, WritableMount,
 };
 use shoal_state::storage::{ReplicaStore, VolumeStore};
 
@@ -36,6 +36,7 @@ use crate::id_map::IdMapCache;
 use crate::images::{self, Cleanup, Images, MeasureDisk};
 use crate::log_limit::EngineDefaults;
 use crate::logs::Collector;
+use crate::mounts::{self, EngineDirectory};
 use crate::probe::Prober;
 use crate::processes::Processes;
 use crate::volume_data::{Replicas, VolumeData};
@@ -52,6 +53,8 @@ const KILLED: i64 = 137;
 /// How long to wait after a SIGKILL exit for the engine to report an OOM kill, which it may do
 /// late.
 const OOM_REPORT_DELAY: Duration = Duration::from_millis(250);
+/// Maximum time by which finding its mounts delays the inspection of an at-most-one task.
+const LEASED_MOUNTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Health poll interval while a container is starting.
 const HEALTH_POLL: Duration = Duration::from_millis(250);
 /// Interval for checking whether a running container has become unhealthy.
@@ -80,6 +83,7 @@ pub struct DockerController {
     promised: Reservations,
     files: Files,
     ids: IdMapCache,
+    engine_dir: EngineDirectory,
     /// Unfinished tasks whose secret and config files were written by this daemon process. Their
     /// files are kept even if no container exists yet.
     given: Mutex<BTreeSet<TaskId>>,
@@ -112,6 +116,7 @@ impl DockerController {
             promised: Reservations::default(),
             files: Files::new(node),
             ids: IdMapCache::default(),
+            engine_dir: EngineDirectory::default(),
             given: Mutex::default(),
             own: Box::new(|| Ok(Vec::new())),
             prober: Prober::default(),
@@ -411,7 +416,16 @@ impl DockerController {
         if of.ports.iter().any(|port| port.mode == PortMode::Host && port.published_port == 0) {
             status.ports = state::assigned_ports(&container, &of.ports);
         }
+        status.mounts = self.mounts_of(&container).await?;
         Ok(status)
+    }
+
+    async fn mounts_of(
+        &self,
+        container: &ContainerInspectResponse,
+    ) -> Result<Vec<WritableMount>, ControllerError> {
+        let points = container.mounts.as_deref().unwrap_or_default();
+        mounts::writable(self.docker()?, &self.engine_dir, points).await.map_err(Failure::unavailable)
     }
 
     fn start_failure(&self, task: TaskId, failure: Failure) -> ControllerError {
@@ -710,7 +724,20 @@ impl Controller for DockerController {
     fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>> {
         Box::pin(async move {
             let _made = self.creating(task).lock_owned().await;
-            let (state, status) = state::from_inspect(&self.inspect_state(task).await?);
+            let container = self.inspect_state(task).await?;
+            let (state, mut status) = state::from_inspect(&container);
+            if state != RunState::Created {
+                let mounts = self.mounts_of(&container);
+                // The stop of an at-most-one task follows this call, and must not be late.
+                let is_leased = container
+                    .config
+                    .iter()
+                    .flat_map(|it| &it.labels)
+                    .any(|it| it.contains_key(labels::LEASE));
+                let limit = if is_leased { LEASED_MOUNTS_TIMEOUT } else { INSPECT_TIMEOUT };
+                let mounts = tokio::time::timeout(limit, mounts).await;
+                status.mounts = mounts.ok().and_then(Result::ok).unwrap_or_default();
+            }
             Ok(LocalContainer { task_id: task, state, status })
         })
     }

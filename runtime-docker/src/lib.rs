@@ -53,6 +53,7 @@ pub mod json;
 mod labels;
 mod log_limit;
 mod logs;
+mod mounts;
 mod networks;
 mod other_writers;
 mod probe;

@@ -403,7 +403,12 @@ impl Handler<StepDone> for TaskRunnerActor {
             return;
         }
         entry.step = None;
+        let had_mounts = !entry.local.status.mounts().is_empty();
         entry.local.absorb(done.outcome.clone(), now);
+        // No other report follows while the task waits for its health check, or was running before.
+        if !had_mounts && entry.local.status.has_started() && !entry.local.status.mounts().is_empty() {
+            self.shared.outbox.put(done.task_id, entry.local.status.clone());
+        }
         let runs = matches!(entry.local.container, Container::Running(_));
         let adopted = std::mem::take(&mut entry.restored) && runs;
         self.count_outcome(&done.outcome, adopted);

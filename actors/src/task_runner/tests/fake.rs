@@ -25,6 +25,8 @@ pub(super) struct World {
     /// Whether tasks assigned from now on hang forever while draining.
     pub(super) hang_drains: bool,
     pub(super) fail_removals: bool,
+    /// The mounts that an inspection finds.
+    pub(super) mounts: Vec<shoal_model::WritableMount>,
     /// Initial health of a started container.
     pub(super) health: Option<bool>,
     /// If set, `prepare` fails with this message.
@@ -235,7 +237,8 @@ impl Controller for Fake {
     fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>> {
         Box::pin(self.call(Action::Inspect, task, MS, move |world| {
             let state = world.containers.get(&task).ok_or(ControllerError::NotFound(task))?.clone();
-            Ok(LocalContainer { task_id: task, state, status: ids(task) })
+            let status = ContainerStatus { mounts: world.mounts.clone(), ..ids(task) };
+            Ok(LocalContainer { task_id: task, state, status })
         }))
     }
 

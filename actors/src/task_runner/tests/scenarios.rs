@@ -338,3 +338,32 @@ fn containers_keep_running_when_the_runner_shuts_down() {
         assert!(node.runner.set_complete(vec![]).await.is_err());
     });
 }
+
+#[test]
+fn mounts_are_reported_after_an_upgrade_and_again_until_the_managers_store_them() {
+    use shoal_model::{Backing, WritableKind, WritableMount};
+
+    run(async {
+        let mut node = Node::new();
+        node.runner.set_complete(tasks([1])).await.unwrap();
+        node.until_state(1, TaskState::Running).await;
+        let without_mounts = node.status(1);
+
+        node.fake.world().mounts.push(WritableMount {
+            kind: WritableKind::Bind,
+            source: "/srv".into(),
+            target: "/data".into(),
+            backing: Backing::Local,
+        });
+        node.restart().await;
+        node.until("the mounts are reported", |node| !node.status(1).mounts().is_empty()).await;
+        let complete = node.status(1);
+
+        for (stored, expected) in [(without_mounts, Some(&complete)), (complete.clone(), None)] {
+            node.reported.clear();
+            node.runner.set_complete(vec![Arc::new(Task { status: stored, ..task(1) })]).await.unwrap();
+            node.pass(1).await;
+            assert_eq!(node.reported.get(&id(1)), expected);
+        }
+    });
+}

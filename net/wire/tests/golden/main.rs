@@ -8,6 +8,7 @@
 mod containers;
 mod discovery;
 mod ingress;
+mod mounts;
 mod networks;
 mod next_version;
 mod notifications;

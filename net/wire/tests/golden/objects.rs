@@ -138,6 +138,7 @@ pub(crate) fn task() -> Task {
                 exit_code: Some(-1),
                 fault: ContainerFault::OutOfMemory,
                 ports: Vec::new(),
+                mounts: Vec::new(),
             }),
         },
     }

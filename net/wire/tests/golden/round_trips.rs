@@ -87,6 +87,7 @@ fn encoded_write_never_exceeds_bytes_max() {
                 exit_code: Some(i64::MIN),
                 fault: ContainerFault::OutOfMemory,
                 ports: Vec::new(),
+                mounts: Vec::new(),
             }),
         };
         let port = PortConfig { name: text.clone(), ..port() };

@@ -242,8 +242,8 @@ impl Local {
         self.store_container_status(ContainerStatus { pid: status.pid.or(Some(0)), ..status });
     }
 
-    /// Stores the container status, keeping the recorded fault and ports if the runtime reports
-    /// none.
+    /// Stores the container status, keeping the recorded fault, ports and mounts if the runtime
+    /// reports none.
     fn store_container_status(&mut self, mut status: ContainerStatus) {
         if status.fault == ContainerFault::None {
             status.fault = self.status.container.as_ref().map_or(ContainerFault::None, |known| known.fault);
@@ -252,6 +252,9 @@ impl Local {
             && let Some(known) = &mut self.status.container
         {
             status.ports = std::mem::take(&mut known.ports);
+        }
+        if status.mounts.is_empty() {
+            status.mounts = self.status.mounts().to_vec();
         }
         self.status.container = Some(status);
     }

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use shoal_faults::{Bug, is_injected};
 use shoal_model::limits::PORTS_MAX;
-use shoal_model::{NodeId, Task, TaskId, TaskState, TaskStatus};
+use shoal_model::{NodeId, Task, TaskId, TaskState, TaskStatus, WritableMount};
 use shoal_state::store::{State, Write};
 
 /// Maximum length of a status message or error, in bytes. Longer texts are truncated.
@@ -130,7 +130,7 @@ fn advances(known: &TaskStatus, next: &TaskStatus) -> bool {
     !known.state.is_terminal() && !back && next != known
 }
 
-/// Truncates the texts and the port list of a status to their limits.
+/// Truncates the texts and the lists of a status to their limits.
 pub fn shorten(status: &mut TaskStatus) {
     truncate(&mut status.message, TEXT_BYTES_MAX);
     truncate(&mut status.error, TEXT_BYTES_MAX);
@@ -138,6 +138,13 @@ pub fn shorten(status: &mut TaskStatus) {
         truncate(&mut container.container_id, ID_BYTES_MAX);
         if container.ports.len() > PORTS_MAX && !is_injected(Bug::ReportedPortsUnlimited) {
             container.ports = container.ports[..PORTS_MAX].to_vec();
+        }
+
+        container.mounts.truncate(WritableMount::COUNT_MAX);
+        container.mounts.shrink_to_fit();
+        for path in container.mounts.iter_mut().flat_map(|it| [&mut it.source, &mut it.target]) {
+            truncate(path, WritableMount::PATH_BYTES_MAX);
+            *path = path.replace(char::is_control, "?");
         }
     }
 }

@@ -43,6 +43,7 @@ mod update;
 mod volume;
 mod volume_move;
 mod volume_stamp;
+mod writable_mount;
 
 mod condition;
 pub mod constraint;
@@ -117,6 +118,7 @@ pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateSta
 pub use volume::{ListedVolume, PinCause, PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 pub use volume_move::{MovePhase, MoveWrite, VolumeMove};
 pub use volume_stamp::{CopyFault, FoundCopy, StampChange, VolumeClaim, VolumeStamp};
+pub use writable_mount::{Backing, WritableKind, WritableMount, is_anonymous_volume};
 
 use serde::{Deserialize, Serialize};
 

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Meta, NodeId, PortConfig, Protocol, Service, ServiceId, TaskId, TaskNetwork, TaskSpec, Timestamp,
-    VolumeClaim,
+    VolumeClaim, WritableMount,
 };
+use crate::fields::InfoSince;
 
 /// The lifecycle state of a task, which only moves forward. The numeric values match Swarm's and
 /// leave gaps for new states.
@@ -145,6 +146,9 @@ pub struct ContainerStatus {
     pub fault: ContainerFault,
     /// Host ports that the engine picked.
     pub ports: Vec<ChosenPort>,
+    /// The mounts that the container can write to. Empty until it has started, or if unknown.
+    #[serde(default, with = "InfoSince::<4>")]
+    pub mounts: Vec<WritableMount>,
 }
 
 /// The observed state of a task.
@@ -167,6 +171,12 @@ impl TaskStatus {
     pub fn has_started(&self) -> bool {
         let has_process = self.container.as_ref().is_some_and(|container| container.pid.is_some());
         self.state == TaskState::Running || self.state == TaskState::Starting && has_process
+    }
+
+    /// Returns the writable mounts that the node has reported.
+    #[must_use]
+    pub fn mounts(&self) -> &[WritableMount] {
+        self.container.as_ref().map_or(&[], |container| &container.mounts)
     }
 
     fn has(&self, fault: ContainerFault) -> bool {

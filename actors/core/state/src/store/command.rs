@@ -274,7 +274,8 @@ impl Write {
             Self::TaskStatus(_, status) => {
                 let container = status.container.as_ref();
                 let container = container.map_or(0, |it| it.container_id.len() + it.ports.len() * 8);
-                FIXED + status.message.len() + status.error.len() + container
+                let mounts: usize = status.mounts().iter().map(|mount| mount.bytes_max()).sum();
+                FIXED + status.message.len() + status.error.len() + container + mounts
             }
             Self::NodeTrust(_, trust) => FIXED + size_of_val(&*trust.roots),
             Self::NodeStatus(_, status) => FIXED + status.reason.text().len(),

@@ -1,0 +1,191 @@
+//! Finds the writable mounts of a container, and what stores each of them.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bollard::Docker;
+use bollard::models::MountPoint;
+use shoal_model::{Backing, WritableKind, WritableMount, is_anonymous_volume};
+use tokio::sync::OnceCell;
+
+use crate::call::{Failure, INSPECT_TIMEOUT, within};
+
+/// Time for examining the sources of one container. A network file system can hang.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The `statfs` types of file systems that several hosts can mount. Any other counts as local,
+/// because a task that waits for its node loses nothing.
+const SHARED_TYPES: [u32; 14] = [
+    0x0000_6969, // NFS
+    0xff53_4d42, // CIFS
+    0xfe53_4d42, // SMB 2
+    0x00c3_6400, // Ceph
+    0x6573_5546, // FUSE, including GlusterFS and virtiofs
+    0x0bd0_0bd0, // Lustre
+    0x0102_1997, // 9P
+    0x0116_1970, // GFS2
+    0x7461_636f, // OCFS2
+    0x4750_4653, // GPFS
+    0x1983_0326, // BeeGFS
+    0x5346_414f, // OpenAFS
+    0x6b41_4653, // kAFS
+    0x786f_4256, // VirtualBox
+];
+/// The `statfs` types of tmpfs, ramfs and hugetlbfs.
+const MEMORY_TYPES: [u32; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
+const KERNEL_TREES: [&str; 3] = ["/dev", "/proc", "/sys"];
+/// Directories that no single application owns. It can own one of their subdirectories.
+const SYSTEM_DIRECTORIES: [&str; 16] = [
+    "/bin",
+    "/boot",
+    "/etc",
+    "/lib",
+    "/lib/modules",
+    "/run",
+    "/tmp",
+    "/usr",
+    "/usr/bin",
+    "/usr/lib",
+    "/usr/lib/modules",
+    "/usr/share",
+    "/var",
+    "/var/lib",
+    "/var/log",
+    "/var/tmp",
+];
+
+/// The engine's data directory, which is looked up once.
+#[derive(Default)]
+pub(crate) struct EngineDirectory(OnceCell<Option<PathBuf>>);
+
+impl EngineDirectory {
+    /// Returns `None` if the daemon cannot access the directory.
+    pub(crate) async fn get(&self, docker: &Docker) -> Result<Option<&Path>, Failure> {
+        let find = || async {
+            let info = within(INSPECT_TIMEOUT, docker.info()).await?;
+            Ok::<_, Failure>(info.docker_root_dir.map(PathBuf::from))
+        };
+        let root = Box::pin(self.0.get_or_try_init(find)).await?;
+        Ok(root.as_deref().filter(|root| root.join("volumes").is_dir()))
+    }
+}
+
+/// Returns the volumes and bind mounts among `points` that are writable, sorted by target.
+pub(crate) async fn writable(
+    docker: &Docker,
+    engine: &EngineDirectory,
+    points: &[MountPoint],
+) -> Result<Vec<WritableMount>, Failure> {
+    let mut mounts: Vec<_> = points.iter().filter_map(unexamined).collect();
+    mounts.sort_by(|a, b| a.target.cmp(&b.target));
+    if mounts.is_empty() {
+        return Ok(mounts);
+    }
+    // The daemon may see other files than the engine does.
+    let Some(engine) = engine.get(docker).await?.map(Path::to_owned) else { return Ok(mounts) };
+
+    let mut examined = mounts.clone();
+    let examining = tokio::task::spawn_blocking(move || {
+        for mount in examined.iter_mut().filter(|mount| mount.backing == Backing::Unknown) {
+            mount.backing = match mount.kind {
+                WritableKind::Bind => backing(Path::new(&mount.source), &engine).unwrap_or(Backing::Unknown),
+                WritableKind::Named | WritableKind::Anonymous => Backing::Local,
+            };
+        }
+        examined
+    });
+    let examined = tokio::time::timeout(EXAMINE_TIMEOUT, examining).await;
+    Ok(examined.ok().and_then(Result::ok).unwrap_or(mounts))
+}
+
+fn unexamined(point: &MountPoint) -> Option<WritableMount> {
+    let target = point.destination.clone().filter(|_| point.rw != Some(false))?;
+    let (kind, source) = match point.name.clone().filter(|name| !name.is_empty()) {
+        Some(name) if is_anonymous_volume(&name) => (WritableKind::Anonymous, name),
+        Some(name) => (WritableKind::Named, name),
+        // A tmpfs has no source.
+        None => (WritableKind::Bind, point.source.clone().filter(|source| !source.is_empty())?),
+    };
+
+    let is_plugin = !matches!(point.driver.as_deref(), None | Some("" | "local"));
+    let backing = if is_plugin { Backing::Shared } else { Backing::Unknown };
+    Some(WritableMount { kind, source, target, backing })
+}
+
+/// Examines the source of a bind mount. It can block. `engine` is the engine's data directory.
+pub(crate) fn backing(source: &Path, engine: &Path) -> io::Result<Backing> {
+    let path = source.canonicalize()?;
+    let status = path.metadata()?;
+    let file_system = rustix::fs::statfs(&path)?.f_type as u32;
+
+    // On a host without a disk, a directory lasts as long as a volume does.
+    let is_in_memory = MEMORY_TYPES.contains(&file_system) && status.dev() != engine.metadata()?.dev();
+    let is_special =
+        !(status.is_dir() || status.is_file()) || KERNEL_TREES.iter().any(|tree| path.starts_with(tree));
+    let is_system = engine.starts_with(&path)
+        || path.starts_with(engine)
+        || path.starts_with("/usr/share/zoneinfo")
+        || SYSTEM_DIRECTORIES.iter().any(|it| path == Path::new(it));
+
+    Ok(if is_special || is_in_memory {
+        Backing::Volatile
+    } else if SHARED_TYPES.contains(&file_system) {
+        Backing::Shared
+    } else if is_system {
+        Backing::System
+    } else if status.is_file() {
+        Backing::File
+    } else {
+        Backing::Local
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_an_ordinary_directory_is_local() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let engine = root.join("engine");
+        fs::create_dir_all(engine.join("volumes")).unwrap();
+        fs::create_dir(root.join("data")).unwrap();
+        fs::write(root.join("file"), "").unwrap();
+        std::os::unix::fs::symlink("/etc", root.join("link")).unwrap();
+        let _socket = std::os::unix::net::UnixListener::bind(root.join("socket")).unwrap();
+
+        for (source, expected) in [
+            ("data", Backing::Local),
+            ("file", Backing::File),
+            ("socket", Backing::Volatile),
+            ("/proc/sys", Backing::Volatile),
+            ("link", Backing::System),
+            (".", Backing::System),
+            ("engine/volumes", Backing::System),
+        ] {
+            assert_eq!(backing(&root.join(source), &engine).unwrap(), expected, "{source}");
+        }
+    }
+
+    #[test]
+    fn read_only_mounts_and_tmpfs_are_not_reported() {
+        for (mut point, expected) in [
+            (json!({"Name": "a".repeat(64), "Source": "/v"}), Some(WritableKind::Anonymous)),
+            (json!({"Name": "data", "Source": "/v"}), Some(WritableKind::Named)),
+            (json!({"Source": "/srv", "RW": true}), Some(WritableKind::Bind)),
+            (json!({"Source": "/srv", "RW": false}), None),
+            (json!({"Source": "", "RW": true}), None),
+        ] {
+            point["Destination"] = json!("/data");
+            let mount = unexamined(&serde_json::from_value(point).unwrap());
+            assert_eq!(mount.map(|mount| mount.kind), expected);
+        }
+    }
+}
