@@ -62,12 +62,12 @@ pub(crate) async fn apply(
         })?;
     }
 
-    let Some((id, inherited)) = images::inspect(docker, &image.reference).await? else {
+    let Some(inspected) = images::inspect(docker, &image.reference).await? else {
         return Err(ControllerError::Unavailable("the image was removed before it could be used".into()));
     };
     // The tag must not move to an image with other labels.
-    image.expected_id.get_or_insert(id);
-    mask_labels(body, task, inherited);
+    image.expected_id.get_or_insert(inspected.id);
+    mask_labels(body, task, inspected.labels);
     Ok(())
 }
 

@@ -25,7 +25,7 @@ use shoal_model::{
     BoxFuture, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode,
     Task, TaskId, WritableMount,
 };
-use shoal_state::storage::{ReplicaStore, VolumeStore};
+use shoal_state::storage::{ReplicaStore, VolumeError, VolumeStore};
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
@@ -276,6 +276,7 @@ impl DockerController {
         let mut image = Box::pin(self.images.get(docker, task, progress)).await?;
         config::set_image(&mut body, task, &image.reference);
         Box::pin(confinement::apply(docker, task, &mut image, &mut body)).await?;
+        Box::pin(self.provide_volumes(task, &image.reference, &mut body)).await?;
         let _promise = self.promised.assign(docker, task, &mut body).await?;
         let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);
@@ -306,6 +307,22 @@ impl DockerController {
             ));
         }
         Ok(status)
+    }
+
+    /// Prepares the implicit volumes of a task, and adds their mounts to `body`.
+    async fn provide_volumes(
+        &self,
+        task: &Task,
+        image: &str,
+        body: &mut ContainerCreateBody,
+    ) -> Result<(), ControllerError> {
+        if !task.implicit_volumes.is_empty() {
+            let image = images::inspect(self.docker()?, image).await?;
+            mounts::add_kept(body, task, &image.map(|image| image.volumes).unwrap_or_default())?;
+        }
+
+        let Some((data, _)) = self.volume_stores() else { return Ok(()) };
+        data.provide(task).await.map_err(volume_error)
     }
 
     /// Handles the result of a create request and connects the container's remaining networks.
@@ -547,6 +564,9 @@ impl DockerController {
         if let Some(logs) = &self.logs {
             logs.finish(task).await;
         }
+        if let Some((data, _)) = self.volume_stores() {
+            Box::pin(data.release(&id)).await.map_err(volume_error)?;
+        }
         self.remove_container(task, &id).await?;
         self.bridges.remove_unused(self.docker()?).await;
         Ok(())
@@ -578,6 +598,13 @@ impl DockerController {
     ) -> Result<String, String> {
         let docker = self.docker().map_err(|error| error.to_string())?;
         images::receive(docker, offer, archive).await.map_err(|error| error.to_string())
+    }
+}
+
+fn volume_error(error: VolumeError) -> ControllerError {
+    match error {
+        VolumeError::Unavailable(cause) => ControllerError::Unavailable(cause),
+        error => ControllerError::Blocked(error.to_string()),
     }
 }
 
@@ -665,7 +692,16 @@ impl Controller for DockerController {
     }
 
     fn volumes(&self) -> BoxFuture<'_, Result<BTreeMap<String, ListedVolume>, ControllerError>> {
-        Box::pin(async { volumes::list(self.docker()?).await })
+        Box::pin(async {
+            // In this order, a volume that is settled in between is in both lists instead of none.
+            let linked = match self.volume_stores() {
+                Some((data, _)) => data.list_linked().await.map_err(volume_error)?,
+                None => BTreeMap::new(),
+            };
+            let mut listed = volumes::list(self.docker()?).await?;
+            listed.extend(linked);
+            Ok(listed)
+        })
     }
 
     fn prefetch_image<'a>(

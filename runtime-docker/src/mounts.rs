@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::Docker;
-use bollard::models::MountPoint;
-use shoal_model::{Backing, WritableKind, WritableMount, is_anonymous_volume};
+use bollard::models::{ContainerCreateBody, Mount, MountPoint, MountType};
+use shoal_agent::task::ControllerError;
+use shoal_model::labels::VOLUME_DISPOSABLE;
+use shoal_model::{Backing, Task, WritableKind, WritableMount, is_anonymous_volume, is_same_path};
 use tokio::sync::OnceCell;
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
@@ -142,6 +144,37 @@ pub(crate) fn backing(source: &Path, engine: &Path) -> io::Result<Backing> {
     })
 }
 
+/// Mounts the anonymous volumes that a task inherits from its predecessors. `declared` has the
+/// paths of the image's volumes.
+///
+/// # Errors
+/// Fails if the container would have no volume at such a path. A worker has reported the path, and
+/// must not be able to replace the image's programs on another node.
+pub(crate) fn add_kept(
+    body: &mut ContainerCreateBody,
+    task: &Task,
+    declared: &[String],
+) -> Result<(), ControllerError> {
+    let mounts = body.host_config.get_or_insert_default().mounts.get_or_insert_default();
+    for (name, kept) in task.implicit_volumes.iter().filter(|(_, mount)| mount.directory().is_none()) {
+        let target = &kept.target;
+        let is_target = |path: &String| is_same_path(path, target);
+
+        if let Some(own) = mounts.iter_mut().find(|mount| mount.target.as_ref().is_some_and(is_target)) {
+            own.source.get_or_insert_with(|| name.clone());
+        } else if declared.iter().any(is_target) {
+            let (source, target) = (Some(name.clone()), Some(target.clone()));
+            mounts.push(Mount { typ: Some(MountType::VOLUME), source, target, ..Mount::default() });
+        } else {
+            return Err(ControllerError::Task(format!(
+                "volume {name} has the data of {target}, where this revision has no volume: add one with \
+                 `--mount-add target={target}`, or list the path in {VOLUME_DISPOSABLE}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -172,6 +205,26 @@ mod tests {
         ] {
             assert_eq!(backing(&root.join(source), &engine).unwrap(), expected, "{source}");
         }
+    }
+
+    #[test]
+    fn kept_volume_is_mounted_only_where_the_container_would_have_a_volume() {
+        use shoal_model::{ImplicitMount, ImplicitSource, ServiceId, Slot, TaskId};
+
+        let mut task =
+            Task::new(TaskId::default(), ServiceId::default(), "db", Slot::Replica(1), Default::default());
+        let kept = ImplicitMount { target: "/data".into(), source: ImplicitSource::Anonymous(String::new()) };
+        task.implicit_volumes.insert("db.1.data".into(), kept);
+        let mounts = |own, declared: &str| {
+            let mut body = serde_json::from_value(json!({"HostConfig": {"Mounts": own}})).unwrap();
+            add_kept(&mut body, &task, &[declared.to_owned()]).ok()?;
+            Some(json!(body.host_config?.mounts))
+        };
+
+        let expected = Some(json!([{"Type": "volume", "Source": "db.1.data", "Target": "/data"}]));
+        assert_eq!(mounts(json!([]), "/data/"), expected);
+        assert_eq!(mounts(json!([{"Type": "volume", "Target": "/data"}]), "/other"), expected);
+        assert_eq!(mounts(json!([]), "/other"), None);
     }
 
     #[test]

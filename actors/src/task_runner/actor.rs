@@ -174,6 +174,11 @@ impl TaskRunnerActor {
             // The wait starts again, and then stamps the volumes according to the new claims.
             entry.step.take_if(|step| step.action == Action::Wait);
         }
+        if task.implicit_volumes != entry.task.implicit_volumes && ours >= TaskState::Starting {
+            // Backups wait for the first stamp, and a task that has ended takes no further step.
+            let volumes = TaskVolumes::new(&task, &*self.controller, &self.clock);
+            actix_rt::spawn(async move { volumes.record_later_use().await });
+        }
         entry.task = task;
         if theirs.state > ours {
             // The managers have a later task state: either this node reported it before a restart,
@@ -407,7 +412,12 @@ impl Handler<StepDone> for TaskRunnerActor {
         entry.local.absorb(done.outcome.clone(), now);
         // No other report follows while the task waits for its health check, or was running before.
         if !had_mounts && entry.local.status.has_started() && !entry.local.status.mounts().is_empty() {
-            self.shared.outbox.put(done.task_id, entry.local.status.clone());
+            let mut status = entry.local.status.clone();
+            // With a PID, that wait would count as a stable run, and reset the restart backoff.
+            if let (TaskState::Starting, Some(container)) = (status.state, &mut status.container) {
+                container.pid = None;
+            }
+            self.shared.outbox.put(done.task_id, status);
         }
         let runs = matches!(entry.local.container, Container::Running(_));
         let adopted = std::mem::take(&mut entry.restored) && runs;

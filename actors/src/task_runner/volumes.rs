@@ -32,7 +32,15 @@ impl TaskVolumes {
     /// Checks the volumes and advances their stamps. Must precede the start of the container.
     pub(super) async fn record_use(&self) -> Result<(), ControllerError> {
         let Some(store) = &self.store else { return Ok(()) };
+        store.link(&self.task).await.map_err(|error| ControllerError::Blocked(error.to_string()))?;
         check_claims(&**store, &self.task, Some((self.clock)())).await
+    }
+
+    /// Like [`Self::record_use`], for a container that has already started.
+    pub(super) async fn record_later_use(&self) {
+        if let Err(error) = self.record_use().await {
+            tracing::warn!(task = %self.task.name(), %error, "failed to record the use of a volume");
+        }
     }
 
     /// Records the use of the volumes for as long as `running` waits for the container.
@@ -40,9 +48,7 @@ impl TaskVolumes {
         let stamps = async {
             while self.store.is_some() {
                 sleep(STAMP_INTERVAL).await;
-                if let Err(error) = self.record_use().await {
-                    tracing::warn!(task = %self.task.name(), %error, "failed to record the use of a volume");
-                }
+                self.record_later_use().await;
             }
             std::future::pending().await
         };

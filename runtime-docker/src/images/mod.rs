@@ -267,25 +267,37 @@ impl Images {
 
 /// Returns the ID of a local image, or `None` if the engine does not have it.
 pub(crate) async fn id_of(docker: &Docker, reference: &str) -> Result<Option<String>, ControllerError> {
-    Ok(inspect(docker, reference).await?.map(|(id, _)| id))
+    Ok(inspect(docker, reference).await?.map(|image| image.id))
 }
 
-/// Like [`id_of`], but also returns the keys of the image's labels.
-pub(crate) async fn inspect(
-    docker: &Docker,
-    reference: &str,
-) -> Result<Option<(String, Vec<String>)>, ControllerError> {
+/// What a container inherits from its image.
+pub(crate) struct Inspected {
+    pub(crate) id: String,
+    /// The keys of the labels.
+    pub(crate) labels: Vec<String>,
+    /// The paths of the declared volumes.
+    pub(crate) volumes: Vec<String>,
+}
+
+/// Like [`id_of`], with further details.
+pub(crate) async fn inspect(docker: &Docker, reference: &str) -> Result<Option<Inspected>, ControllerError> {
     match within(INSPECT_TIMEOUT, docker.inspect_image(reference)).await {
         Ok(image) => {
-            let labels = image.config.and_then(|config| config.labels).unwrap_or_default();
-            Ok(image.id.map(|id| (id, labels.into_keys().collect())))
+            let config = image.config.unwrap_or_default();
+            let labels = config.labels.unwrap_or_default().into_keys().collect();
+            Ok(image.id.map(|id| Inspected { id, labels, volumes: config.volumes.unwrap_or_default() }))
         }
         // The containerd image store omits required fields if it lacks a compressed layer.
         Err(Failure::Engine(bollard::errors::Error::JsonDataError { contents, .. })) => {
             let image: serde_json::Value = serde_json::from_str(&contents).unwrap_or_default();
-            let labels =
-                image["Config"]["Labels"].as_object().into_iter().flat_map(|all| all.keys().cloned());
-            Ok(image["Id"].as_str().map(|id| (id.to_owned(), labels.collect())))
+            let keys = |field: &str| {
+                image["Config"][field].as_object().into_iter().flat_map(|all| all.keys().cloned()).collect()
+            };
+            Ok(image["Id"].as_str().map(|id| Inspected {
+                id: id.to_owned(),
+                labels: keys("Labels"),
+                volumes: keys("Volumes"),
+            }))
         }
         // 400 means that the engine cannot parse the name. The pull reports that error.
         Err(failure) if matches!(failure.status(), Some(400 | 404)) => Ok(None),

@@ -6,8 +6,11 @@
 mod archive;
 mod capture;
 mod entry;
+mod host_directory;
+mod implicit;
 mod index;
 mod index_cache;
+mod link;
 mod owners;
 mod pipe;
 mod receive;
@@ -37,11 +40,9 @@ use std::time::Duration;
 
 use bollard::Docker;
 use bollard::models::{ContainerSummary, Volume, VolumeCreateRequest};
-use bollard::query_parameters::{
-    ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, RemoveVolumeOptions,
-};
+use bollard::query_parameters::{RemoveContainerOptionsBuilder, RemoveVolumeOptions};
 use shoal_model::labels::VOLUME_MOVE;
-use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, StampChange};
+use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, StampChange, Task};
 use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
 use tokio::sync::{Mutex, Notify};
 
@@ -51,10 +52,11 @@ use self::record::{Header, Record};
 pub(crate) use self::replicas::Replicas;
 use self::send::Source;
 use self::walk::Devices;
-use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+use crate::call::{CHANGE_TIMEOUT, Failure, within};
 use crate::freezer::Freezer;
 use crate::id_map::IdMap;
 use crate::labels;
+use crate::mounts::EngineDirectory;
 
 /// Prefix of the volumes that hold incomplete data. They are not reported to the cluster.
 pub(crate) const STAGING_PREFIX: &str = "shoal-staging-";
@@ -87,6 +89,11 @@ pub(crate) struct VolumeData {
     /// Notified when a stamp has changed, for which the engine has no event.
     restamped: Arc<Notify>,
     freezer: Option<Arc<Freezer>>,
+    engine_dir: Arc<EngineDirectory>,
+    /// Held while a link is created or settled.
+    linking: Arc<Mutex<()>>,
+    /// Held while the content of a host directory is replaced.
+    refilling: Arc<Mutex<()>>,
 }
 
 fn engine_error(failure: &Failure) -> VolumeError {
@@ -179,7 +186,17 @@ impl VolumeData {
         restamped: Arc<Notify>,
         freezer: Option<Arc<Freezer>>,
     ) -> Self {
-        Self { docker, node, sending: Arc::default(), staged: Arc::default(), restamped, freezer }
+        Self {
+            docker,
+            node,
+            sending: Arc::default(),
+            staged: Arc::default(),
+            restamped,
+            freezer,
+            engine_dir: Arc::default(),
+            linking: Arc::default(),
+            refilling: Arc::default(),
+        }
     }
 
     async fn ids(&self) -> Result<IdMap, VolumeError> {
@@ -187,7 +204,10 @@ impl VolumeData {
     }
 
     async fn find(&self, name: &str) -> Result<Option<Volume>, VolumeError> {
-        find(&self.docker, name).await
+        match Box::pin(self.find_linked(name)).await? {
+            None => find(&self.docker, name).await,
+            linked => Ok(linked),
+        }
     }
 
     /// Runs `access` on the directory of a volume. Volumes without one have no stamp.
@@ -222,7 +242,13 @@ impl VolumeData {
         directory(&created.map_err(|failure| engine_error(&failure))?)
     }
 
+    /// Removes a volume. A host directory keeps its files.
     async fn remove(&self, name: &str) -> Result<(), VolumeError> {
+        Box::pin(self.unlink(name)).await?;
+        self.remove_from_engine(name).await
+    }
+
+    async fn remove_from_engine(&self, name: &str) -> Result<(), VolumeError> {
         match within(CHANGE_TIMEOUT, self.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await {
             Err(failure) if failure.status() != Some(404) => Err(engine_error(&failure)),
             _ => Ok(()),
@@ -233,14 +259,6 @@ impl VolumeData {
         if let Err(error) = self.remove(name).await {
             tracing::warn!(volume = name, %error, "failed to remove the data of a failed import");
         }
-    }
-
-    /// Lists the containers that mount a volume: the running ones, or `all`.
-    async fn users(&self, volume: &str, all: bool) -> Result<Vec<ContainerSummary>, VolumeError> {
-        let filters = [("volume".to_owned(), vec![volume.to_owned()])].into();
-        let options = ListContainersOptionsBuilder::default().all(all).filters(&filters).build();
-        let listed = within(INSPECT_TIMEOUT, self.docker.list_containers(Some(options))).await;
-        listed.map_err(|failure| engine_error(&failure))
     }
 
     fn is_task(&self, container: &ContainerSummary) -> bool {
@@ -294,7 +312,7 @@ impl VolumeData {
             blocking("create", &to, renaming).await?;
             this.restamped.notify_one();
             match from {
-                Some(from) => this.remove(&from).await,
+                Some(from) => this.remove_from_engine(&from).await,
                 None => Ok(()),
             }
         });
@@ -391,6 +409,10 @@ impl VolumeStore for VolumeData {
         }))
     }
 
+    fn link<'a>(&'a self, task: &'a Task) -> VolumeFuture<'a> {
+        Box::pin(self.link_mounted(task))
+    }
+
     fn send<'a>(
         &'a self,
         pass: &'a CopyPass,
@@ -469,14 +491,17 @@ impl VolumeStore for VolumeData {
             if let Ok(mut sending) = self.sending.try_lock() {
                 sending.indexes.retain(|(_, name), _| name != volume);
             }
-            let Some(found) = self.find(volume).await? else { return Ok(()) };
             self.require_unused(volume, false).await?;
+            self.unlink(volume).await?;
+            let Some(found) = self.find(volume).await? else { return Ok(()) };
             let users = self.users(volume, true).await?;
             if let Some(other) = users.iter().find(|container| !self.is_task(container)) {
                 return Err(in_use(volume, other));
             }
             for id in users.iter().filter_map(|container| container.id.as_deref()) {
-                let options = RemoveContainerOptionsBuilder::default().v(true).build();
+                // Its anonymous volumes stay, because they may have data that no backup has.
+                self.release(id).await?;
+                let options = RemoveContainerOptionsBuilder::default().v(false).build();
                 match within(CHANGE_TIMEOUT, self.docker.remove_container(id, Some(options))).await {
                     // A conflict means that the task runner is already removing the container.
                     Err(failure) if failure.status() != Some(404) => {

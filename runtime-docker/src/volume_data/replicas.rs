@@ -25,10 +25,9 @@ use super::replica::{Replica, StoredPoint};
 use super::round::{Receiving, receive_round};
 use super::writers::Containers;
 use super::{
-    Labels, VolumeData, archive, blocking, check_name, directory, engine_error, io_error, labels_of, pipe,
-    staging_name, without_own_labels,
+    Labels, VolumeData, archive, blocking, check_name, directory, io_error, labels_of, pipe, staging_name,
+    without_own_labels,
 };
-use crate::call::{INSPECT_TIMEOUT, within};
 use crate::id_map::IdMap;
 
 /// The locks of one replica. To take both, lock `files` first.
@@ -117,8 +116,7 @@ impl Replicas {
 
     /// Returns the directory of this node's replicas.
     async fn find_dir(&self) -> Result<PathBuf, VolumeError> {
-        let info = within(INSPECT_TIMEOUT, self.data.docker.info()).await.map_err(|it| engine_error(&it))?;
-        let root = info.docker_root_dir.map(PathBuf::from).filter(|root| root.join("volumes").is_dir());
+        let root = self.data.engine_directory().await?;
         let root =
             root.ok_or_else(|| VolumeError::Disk("the daemon cannot access the engine's directory".into()))?;
         Ok(root.join("shoal-replicas").join(self.data.node.to_string()))
@@ -279,7 +277,10 @@ impl Replicas {
         takeover: &Takeover,
         labels: Labels,
     ) -> Result<(), VolumeError> {
-        check_name(volume)?;
+        if self.data.replace_directory(volume, from, takeover).await? {
+            return Ok(());
+        }
+
         // The renaming of a cancelled attempt may still be in progress.
         let lock = self.lock_point(volume).await;
 

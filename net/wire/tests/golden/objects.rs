@@ -123,6 +123,7 @@ pub(crate) fn task() -> Task {
             addresses: vec!["10.128.0.3".parse().unwrap()],
         }],
         volumes: [("data".into(), claim())].into(),
+        implicit_volumes: BTreeMap::new(),
         desired: TaskState::Running,
         start_after: Some(Timestamp(77)),
         restarts: 0,

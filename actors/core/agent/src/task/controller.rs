@@ -204,8 +204,8 @@ pub trait Controller: Send + Sync + 'static {
     /// status.
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>>;
 
-    /// Removes the container and its anonymous volumes, killing it if necessary. Succeeds if it
-    /// does not exist.
+    /// Removes the container and those of its anonymous volumes that the cluster has not named,
+    /// killing it if necessary. Succeeds if it does not exist.
     fn remove(&self, task: TaskId) -> BoxFuture<'_, Result<(), ControllerError>>;
 
     fn inspect(&self, task: TaskId) -> BoxFuture<'_, Result<LocalContainer, ControllerError>>;

@@ -67,7 +67,8 @@ impl Storage {
 pub fn written_volumes(task: &Task) -> BTreeSet<String> {
     let mounts = task.spec.container.mounts.iter();
     let written = mounts.filter(|mount| !mount.read_only && scope(mount).is_some());
-    written.map(|mount| VolumeName::of(mount, task, &Labels::new()).text).collect()
+    let named = written.map(|mount| VolumeName::of(mount, task, &Labels::new()).text);
+    named.chain(task.implicit_volumes.keys().cloned()).collect()
 }
 
 /// Returns whether the service runs one task at a time, except during updates.

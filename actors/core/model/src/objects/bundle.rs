@@ -6,9 +6,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Meta, NodeId, PortConfig, ServiceId, Slot, Task, TaskId, TaskNetwork, TaskSpec, TaskState, TaskStatus,
-    Timestamp, VolumeClaim,
+    ImplicitMount, Meta, NodeId, PortConfig, ServiceId, Slot, Task, TaskId, TaskNetwork, TaskSpec, TaskState,
+    TaskStatus, Timestamp, VolumeClaim,
 };
+use crate::fields::Since;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskBundle {
@@ -30,6 +31,8 @@ pub struct TaskRecord {
     ports: Vec<PortConfig>,
     networks: Vec<TaskNetwork>,
     volumes: BTreeMap<String, VolumeClaim>,
+    #[serde(default, with = "Since::<4>")]
+    implicit_volumes: BTreeMap<String, ImplicitMount>,
     desired: TaskState,
     start_after: Option<Timestamp>,
     restarts: u32,
@@ -51,6 +54,7 @@ impl TaskRecord {
             ports,
             networks,
             volumes,
+            implicit_volumes,
             desired,
             start_after,
             restarts,
@@ -69,6 +73,7 @@ impl TaskRecord {
             ports: ports.clone(),
             networks: networks.clone(),
             volumes: volumes.clone(),
+            implicit_volumes: implicit_volumes.clone(),
             desired: *desired,
             start_after: *start_after,
             restarts: *restarts,
@@ -100,6 +105,7 @@ impl TaskRecord {
             ports: self.ports,
             networks: self.networks,
             volumes: self.volumes,
+            implicit_volumes: self.implicit_volumes,
             desired: self.desired,
             start_after: self.start_after,
             restarts: self.restarts,

@@ -16,6 +16,7 @@ mod http_path;
 mod http_route;
 mod ids;
 mod image;
+mod implicit_mount;
 mod local_address;
 mod metric;
 mod network;
@@ -77,6 +78,7 @@ pub use ids::{
     ServiceId, TaskId, VolumeId,
 };
 pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage, is_same_image, resolved_image};
+pub use implicit_mount::{ImplicitMount, ImplicitSource};
 pub use local_address::{is_local, is_local_host};
 pub use metric::{AlertKind, Metric};
 pub use network::{
@@ -118,7 +120,7 @@ pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateSta
 pub use volume::{ListedVolume, PinCause, PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 pub use volume_move::{MovePhase, MoveWrite, VolumeMove};
 pub use volume_stamp::{CopyFault, FoundCopy, StampChange, VolumeClaim, VolumeStamp};
-pub use writable_mount::{Backing, WritableKind, WritableMount, is_anonymous_volume};
+pub use writable_mount::{Backing, WritableKind, WritableMount, is_anonymous_volume, is_same_path};
 
 use serde::{Deserialize, Serialize};
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::constraint::{Attribute, Constraint};
 use super::label_keys::SCHEDULE;
+use super::writable_mount::is_same_path;
 use super::{
     Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, Platform, Privileges,
     ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
@@ -102,6 +103,14 @@ pub struct Mount {
     pub tmpfs_mode: u32,
     /// Kernel mount options of a tmpfs, each a name and an optional value.
     pub tmpfs_options: Vec<Vec<String>>,
+}
+
+impl ContainerSpec {
+    /// Returns the mount at a path in the container. Like the engine, it ignores redundant slashes.
+    #[must_use]
+    pub fn mount_at(&self, target: &str) -> Option<&Mount> {
+        self.mounts.iter().find(|mount| is_same_path(&mount.target, target))
+    }
 }
 
 /// A Docker health check. Zero and empty values are inherited from the image.

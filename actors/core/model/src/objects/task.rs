@@ -7,10 +7,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Meta, NodeId, PortConfig, Protocol, Service, ServiceId, TaskId, TaskNetwork, TaskSpec, Timestamp,
-    VolumeClaim, WritableMount,
+    ImplicitMount, Meta, NodeId, PortConfig, Protocol, Service, ServiceId, TaskId, TaskNetwork, TaskSpec,
+    Timestamp, VolumeClaim, WritableMount,
 };
-use crate::fields::InfoSince;
+use crate::fields::{InfoSince, Since};
 
 /// The lifecycle state of a task, which only moves forward. The numeric values match Swarm's and
 /// leave gaps for new states.
@@ -214,6 +214,9 @@ pub struct Task {
     /// The data that the task must find in the volumes that pin it, by name. Set only by
     /// `State::apply`.
     pub volumes: BTreeMap<String, VolumeClaim>,
+    /// The mounts of those `volumes` that the spec does not name. Set only by `State::apply`.
+    #[serde(default, with = "Since::<4>")]
+    pub implicit_volumes: BTreeMap<String, ImplicitMount>,
     /// Desired state: `Ready` (prepare but do not start), `Running`, `Shutdown`, `Failed` (no
     /// further retries) or `Remove`.
     pub desired: TaskState,
@@ -253,6 +256,7 @@ impl Task {
             ports: Vec::new(),
             networks: Vec::new(),
             volumes: BTreeMap::new(),
+            implicit_volumes: BTreeMap::new(),
             desired: TaskState::Running,
             start_after: None,
             restarts: 0,

@@ -68,3 +68,10 @@ impl fmt::Display for WritableMount {
 pub fn is_anonymous_volume(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
+
+/// Compares two absolute paths, ignoring redundant slashes and `.`.
+#[must_use]
+pub fn is_same_path(a: &str, b: &str) -> bool {
+    let is_name = |part: &&str| !matches!(*part, "" | ".");
+    a.split('/').filter(is_name).eq(b.split('/').filter(is_name))
+}

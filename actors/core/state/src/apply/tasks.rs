@@ -58,6 +58,7 @@ impl Applying<'_> {
             ports,
             networks,
             volumes: BTreeMap::new(),
+            implicit_volumes: BTreeMap::new(),
             desired,
             start_after,
             restarts,

@@ -1,7 +1,7 @@
 //! The interface through which a node reads and writes the data of its local volumes.
 
 use serde::{Deserialize, Serialize};
-use shoal_model::{BoxFuture, FoundCopy, MoveId, StampChange};
+use shoal_model::{BoxFuture, FoundCopy, MoveId, StampChange, Task};
 
 /// The failure of an operation on a volume's data. Each variant has the complete message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -84,6 +84,12 @@ pub trait VolumeStore: Send + Sync + 'static {
         volume: &'a str,
         change: StampChange,
     ) -> BoxFuture<'a, Result<FoundCopy, VolumeError>>;
+
+    /// Makes the names of a task's implicit volumes refer to the data that its container mounts.
+    /// Succeeds if they already do, or if the runtime reports no mounts.
+    fn link<'a>(&'a self, _task: &'a Task) -> VolumeFuture<'a> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Sends a volume and its stamp to the node that calls [`Self::receive`].
     fn send<'a>(

@@ -1,0 +1,275 @@
+//! Resolves the names of implicit volumes, and mounts them in the containers of tasks.
+//!
+//! An anonymous volume stays where it is until another container needs it, or its own is removed.
+//! It is then *settled*: its directory becomes that of an ordinary volume.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bollard::models::{ContainerSummary, MountPoint, Volume};
+use bollard::query_parameters::ListContainersOptionsBuilder;
+use shoal_model::{
+    FoundCopy, ImplicitSource, ListedVolume, MountKind, Task, VolumeClaim, VolumeScope, is_same_path,
+};
+use shoal_state::storage::VolumeError;
+
+use super::link::Link;
+use super::record::Header;
+use super::{VolumeData, blocking, check_name, directory, engine_error, find, io_error, stamp};
+use crate::call::{INSPECT_TIMEOUT, within};
+use crate::labels;
+
+impl VolumeData {
+    pub(super) async fn engine_directory(&self) -> Result<Option<&Path>, VolumeError> {
+        self.engine_dir.get(&self.docker).await.map_err(|failure| engine_error(&failure))
+    }
+
+    /// Returns `None` if this node cannot have links.
+    pub(super) async fn link_of(&self, name: &str) -> Result<Option<Link>, VolumeError> {
+        check_name(name)?;
+        Ok(self.engine_directory().await?.map(|engine| Link::new(engine, name)))
+    }
+
+    pub(super) async fn require_link(&self, name: &str) -> Result<Link, VolumeError> {
+        let inaccessible = || VolumeError::Disk("the daemon cannot access the engine's directory".into());
+        self.link_of(name).await?.ok_or_else(inaccessible)
+    }
+
+    async fn links(&self) -> Result<BTreeMap<String, Link>, VolumeError> {
+        let Some(engine) = self.engine_directory().await? else { return Ok(BTreeMap::new()) };
+        let names = Link::names(engine).map_err(|error| io_error("list", "links", error))?;
+        let valid = names.into_iter().filter(|name| check_name(name).is_ok());
+        Ok(valid.map(|name| (name.clone(), Link::new(engine, &name))).collect())
+    }
+
+    /// Describes the data that a link points to as a volume. Returns `None` if there is none.
+    pub(super) async fn find_linked(&self, name: &str) -> Result<Option<Volume>, VolumeError> {
+        let Some(link) = self.link_of(name).await? else { return Ok(None) };
+        let data = match link.anonymous() {
+            Some(anonymous) => find(&self.docker, &anonymous).await?.and_then(|it| directory(&it).ok()),
+            None => Some(link.data()),
+        };
+
+        Ok(data.filter(|data| data.is_dir()).map(|data| Volume {
+            name: name.to_owned(),
+            driver: "local".to_owned(),
+            mountpoint: data.to_string_lossy().into_owned(),
+            ..Volume::default()
+        }))
+    }
+
+    /// Lists the volumes that the engine does not know by their names.
+    pub(crate) async fn list_linked(&self) -> Result<BTreeMap<String, ListedVolume>, VolumeError> {
+        let mut listed = BTreeMap::new();
+        for name in self.links().await?.into_keys() {
+            let Some(found) = self.find_linked(&name).await? else { continue };
+            let stamp = blocking("list", &name, move || Ok(stamp::read(found.mountpoint.as_ref()))).await?;
+            listed.insert(name, ListedVolume { scope: VolumeScope::Local, stamp });
+        }
+        Ok(listed)
+    }
+
+    async fn containers(
+        &self,
+        filter: &str,
+        value: String,
+        all: bool,
+    ) -> Result<Vec<ContainerSummary>, VolumeError> {
+        let filters = [(filter.to_owned(), vec![value])].into();
+        let options = ListContainersOptionsBuilder::default().all(all).filters(&filters).build();
+        let listed = within(INSPECT_TIMEOUT, self.docker.list_containers(Some(options))).await;
+        listed.map_err(|failure| engine_error(&failure))
+    }
+
+    /// Lists the containers that mount a volume: the running ones, or `all`. Their mounts of its
+    /// data have its name, even if the engine uses another.
+    pub(super) async fn users(&self, volume: &str, all: bool) -> Result<Vec<ContainerSummary>, VolumeError> {
+        let link = self.link_of(volume).await?;
+        if let Some(path) = link.as_ref().and_then(Link::directory) {
+            return self.directory_writers(volume, &path, all).await;
+        }
+
+        let mut users = self.containers("volume", volume.to_owned(), all).await?;
+        if let Some(anonymous) = link.and_then(|link| link.anonymous()) {
+            let first = self.containers("volume", anonymous.clone(), all).await?;
+            users.extend(with_name(first, volume, |mount| mount.name.as_ref() == Some(&anonymous)));
+        }
+        Ok(users)
+    }
+
+    /// Lists the containers with a writable mount of `path`, or of something in it.
+    pub(super) async fn directory_writers(
+        &self,
+        volume: &str,
+        path: &Path,
+        all: bool,
+    ) -> Result<Vec<ContainerSummary>, VolumeError> {
+        let options = ListContainersOptionsBuilder::default().all(all).build();
+        let listed = within(INSPECT_TIMEOUT, self.docker.list_containers(Some(options))).await;
+
+        let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let writes = |mount: &MountPoint| {
+            let source = Path::new(mount.source.as_deref().unwrap_or_default());
+            mount.rw != Some(false) && (source.starts_with(path) || source.starts_with(&resolved))
+        };
+        Ok(with_name(listed.map_err(|failure| engine_error(&failure))?, volume, writes))
+    }
+
+    /// Links the implicit volumes of a task that has a container.
+    pub(super) async fn link_mounted(&self, task: &Task) -> Result<(), VolumeError> {
+        for (name, mount) in &task.implicit_volumes {
+            let Some(&claim) = task.volumes.get(name) else { continue };
+            if let ImplicitSource::Anonymous(anonymous) = &mount.source {
+                self.link_anonymous(task, name, anonymous, claim).await?;
+                continue;
+            }
+            if self.require_link(name).await?.directory().is_some() {
+                continue;
+            }
+            // It would be stamped and copied instead of the directory.
+            if find(&self.docker, name).await?.is_some() {
+                return Err(VolumeError::Conflict(format!(
+                    "volume {name} is not {mount}: remove the volume"
+                )));
+            }
+
+            // The spec can have templates.
+            let own = self.containers("label", format!("{}={}", labels::TASK_ID, task.id), true).await?;
+            let mut points =
+                own.iter().filter(|it| self.is_task(it)).flat_map(|it| it.mounts.iter().flatten());
+            let point =
+                points.find(|it| it.destination.as_ref().is_some_and(|it| is_same_path(it, &mount.target)));
+            if let Some(source) = point.and_then(|point| point.source.as_ref()) {
+                self.link_directory(name, Path::new(source), claim).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts the data of a task's volumes where its new container will mount it. The templates of
+    /// its spec must be expanded.
+    pub(crate) async fn provide(&self, task: &Task) -> Result<(), VolumeError> {
+        let spec = &task.spec.container;
+        for (name, mount) in &task.implicit_volumes {
+            let Some(&claim) = task.volumes.get(name) else { continue };
+            if let ImplicitSource::Anonymous(anonymous) = &mount.source {
+                self.link_anonymous(task, name, anonymous, claim).await?;
+                self.settle(name).await?;
+            } else if let Some(bind) = spec.mount_at(&mount.target).filter(|it| it.kind == MountKind::Bind) {
+                let path = Path::new(&bind.source);
+                self.install(name, self.require_link(name).await?, path, claim).await?;
+                self.link_directory(name, path, claim).await?;
+            }
+        }
+
+        // A spec can also mount an implicit volume by its name.
+        let named =
+            spec.mounts.iter().filter(|it| it.kind == MountKind::Volume && check_name(&it.source).is_ok());
+        for name in named.map(|mount| &mount.source).collect::<Vec<_>>() {
+            if self.link_of(name).await?.is_some_and(|link| link.directory().is_some()) {
+                return Err(VolumeError::Invalid(format!(
+                    "volume {name} is a host directory: use a bind mount"
+                )));
+            }
+            self.settle(name).await?;
+        }
+        Ok(())
+    }
+
+    async fn link_anonymous(
+        &self,
+        task: &Task,
+        name: &str,
+        anonymous: &str,
+        claim: VolumeClaim,
+    ) -> Result<(), VolumeError> {
+        let _lock = self.linking.lock().await;
+        if claim != VolumeClaim::to(FoundCopy::Missing) || self.find(name).await?.is_some() {
+            return Ok(());
+        }
+
+        // Another node may have reported the name, so it must be that of this service's volume.
+        let is_own = |user: &ContainerSummary| {
+            let service = user.labels.as_ref().and_then(|all| all.get(labels::SERVICE_NAME));
+            self.is_task(user) && service.is_some_and(|it| **it == *task.service_name)
+        };
+        if !self.containers("volume", anonymous.to_owned(), true).await?.iter().any(is_own) {
+            return Ok(());
+        }
+
+        let (link, anonymous) = (self.require_link(name).await?, anonymous.to_owned());
+        blocking("link", name, move || link.set_anonymous(&anonymous)).await
+    }
+
+    /// Links a host directory as it is, if the claim expects no earlier data on this node.
+    async fn link_directory(&self, name: &str, path: &Path, claim: VolumeClaim) -> Result<(), VolumeError> {
+        let _lock = self.linking.lock().await;
+        let (link, path) = (self.require_link(name).await?, path.to_owned());
+        let is_new = claim.origin == Some(FoundCopy::Missing);
+        if link.directory().map_or(!is_new, |linked| linked == path) {
+            return Ok(());
+        }
+
+        let linking = move || {
+            link.remove()?;
+            link.set_retired(&path)?;
+            // A user has chosen this directory, and may have copied an older stamp with its files.
+            if is_new && claim.check(FoundCopy::existing(stamp::read(&link.retired_data()))).is_err() {
+                stamp::remove(&link.retired_data());
+            }
+            link.activate()
+        };
+        blocking("link", name, linking).await
+    }
+
+    /// Turns a linked anonymous volume into an ordinary one. A container that is running keeps
+    /// the directory, so the link stays to find that container.
+    pub(super) async fn settle(&self, name: &str) -> Result<(), VolumeError> {
+        if self.link_of(name).await?.and_then(|link| link.anonymous()).is_none() {
+            return Ok(());
+        }
+
+        let lock = self.linking.clone().lock_owned().await;
+        let Some(found) = self.find_linked(name).await? else { return Ok(()) };
+        let data = directory(&found)?;
+        let header = Header { stamp: stamp::read(&data), ..Header::default() };
+        self.rename(None, data, name, header, lock).await
+    }
+
+    /// Settles the anonymous volumes that the engine would remove together with a container.
+    pub(crate) async fn release(&self, container: &str) -> Result<(), VolumeError> {
+        for (name, link) in self.links().await? {
+            let Some(anonymous) = link.anonymous() else { continue };
+            let users = self.containers("volume", anonymous, true).await?;
+            if users.iter().all(|user| user.id.as_deref() == Some(container)) {
+                self.settle(&name).await?;
+                blocking("unlink", &name, move || link.remove()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves only the engine's own volume, if any, under a name. Deletes no data.
+    pub(super) async fn unlink(&self, name: &str) -> Result<(), VolumeError> {
+        if let Some(link) = self.link_of(name).await?.filter(|link| link.directory().is_some()) {
+            blocking("unlink", name, move || link.retire()).await?;
+            self.restamped.notify_one();
+        }
+        self.settle(name).await
+    }
+}
+
+/// Returns the containers with a mount that `is_data` selects, and gives such mounts a name.
+fn with_name(
+    mut containers: Vec<ContainerSummary>,
+    name: &str,
+    is_data: impl Fn(&MountPoint) -> bool,
+) -> Vec<ContainerSummary> {
+    containers.retain(|container| container.mounts.iter().flatten().any(&is_data));
+
+    let mounts = containers.iter_mut().flat_map(|container| container.mounts.iter_mut().flatten());
+    for mount in mounts.filter(|mount| is_data(mount)) {
+        mount.name = Some(name.to_owned());
+    }
+    containers
+}
