@@ -38,7 +38,7 @@ pub fn create_python(cluster: &Cluster<'_>, server: &str, name: &str, flags: &[&
         .join(python.file_name().unwrap_or_default());
     let (script, packages) = (
         format!("type=bind,source={SCRIPT},target=/ingress.py"),
-        format!("type=bind,source={}/site-packages,target=/packages", packages.display()),
+        format!("type=bind,source={}/site-packages,target=/packages,readonly", packages.display()),
     );
     let mut all = vec!["--mount", &script, "--env", "PYTHONHOME=/usr", "--env", "PYTHONPATH=/packages"];
     if server == "grpc" {

@@ -158,7 +158,13 @@ pub(crate) fn volume_moves() -> Vec<u8> {
 
 pub(crate) fn volume_records() -> Vec<Record> {
     let copy = VolumeCopy { scope: VolumeScope::Local, stamp: claim().stamp, created_by: None };
-    let pin = VolumePin { node: node(2), hostname: "h2".into(), is_provisional: true, claim: claim() };
+    let pin = VolumePin {
+        node: node(2),
+        hostname: "h2".into(),
+        is_provisional: true,
+        claim: claim(),
+        implicit: None,
+    };
     let volume = Volume { copies: [(node(2), copy)].into(), pins: [("db".into(), pin)].into() };
     vec![
         Record::Volume("data".into(), Arc::new(volume)),

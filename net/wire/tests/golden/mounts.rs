@@ -18,3 +18,14 @@ pub(crate) fn reported() -> Vec<u8> {
     let mounts = kinds.into_iter().cycle().zip(backings).map(mount).collect();
     codec::encode(&ContainerStatus { mounts, ..with_port() }, VERSION).unwrap()
 }
+
+pub(crate) fn implicit() -> Vec<u8> {
+    let mount = |source| ImplicitMount { target: "/a".into(), source };
+    let implicit_volumes = [("b".into(), mount(ImplicitSource::Anonymous("c".into())))].into();
+    let task = Task { implicit_volumes, ..task() };
+
+    let implicit = Some(mount(ImplicitSource::Directory("/d".into())));
+    let pin =
+        VolumePin { node: node(2), hostname: "h2".into(), is_provisional: false, claim: claim(), implicit };
+    codec::encode(&(TaskRecord::of(&task, 0), task, pin), VERSION).unwrap()
+}

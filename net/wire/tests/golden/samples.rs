@@ -204,6 +204,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
         ("waits and retention", protection::waits_and_retention()),
+        ("implicit volumes", mounts::implicit()),
         ("writable mounts", mounts::reported()),
         ("volume protection", protection::protection()),
         ("read-only-destination", protection::read_only_destination()),

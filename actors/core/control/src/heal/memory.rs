@@ -167,8 +167,8 @@ fn replace(
                  the leak, or raise the limit";
         }
     }
-    let is_only_writer =
-        has_one_writer(&service.spec.mode) && Storage::of(task, &service.spec.labels).is_writable;
+    let is_only_writer = has_one_writer(&service.spec.mode)
+        && (Storage::of(task, &service.spec.labels).is_writable || !task.implicit_volumes.is_empty());
     let stops_first =
         overlap_conflict(&service.spec).is_some() || is_only_writer && !starts_first(&service.spec);
     if stops_first && !task.node_id.and_then(|id| state.node(id)).is_some_and(|node| node.is_schedulable()) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_model::labels::Storage;
 use shoal_model::{AuditRecord, NodeId, ObjectId, Service, Slot, Task, TaskState, Timestamp};
+use shoal_state::storage::keeps_volumes;
 use shoal_state::store::Write;
 
 use super::pass::ReconcilePass;
@@ -35,7 +36,7 @@ pub(super) fn replicas(
     let is_desired = settings.rebalances()
         && settings.strategy().is_none()
         && service.spec.task.placement.preferences.is_empty();
-    if !is_desired || !is_settled || !is_movable(service) {
+    if !is_desired || !is_settled || !is_movable(service) || keeps_volumes(pass.state, service) {
         pass.moved_at = None;
         return replicas;
     }

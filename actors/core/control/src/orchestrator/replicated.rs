@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::labels::Storage;
 use shoal_model::{NodeId, Service, Slot};
+use shoal_state::storage::storage_of_slot;
 use shoal_state::store::State;
 
 use super::node_loss::is_lost;
@@ -58,7 +58,7 @@ pub(super) fn partition_slots(
 
 /// Returns the slots in order of preference for keeping them when scaling down.
 fn slots_by_keep_priority(state: &State, service: &Service, held: &[&SlotTasks<'_>]) -> Vec<Slot> {
-    let volumes = Storage::of_slot(service.id, &service.spec, Slot::Replica(1)).volumes;
+    let volumes = storage_of_slot(state, service, Slot::Replica(1)).volumes;
     if volumes.iter().any(|volume| volume.is_per_slot) {
         // Applications expect the volumes of the lowest slots to remain in use.
         return held.iter().map(|slot| slot.slot).collect();

@@ -17,7 +17,7 @@ use super::slot::SlotTasks;
 /// node.
 pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) {
     let state = pass.state;
-    let mut volumes = service.spec.task.container.mounts.iter().filter(|it| it.kind == MountKind::Volume);
+    let mut volumes = service.spec.task.container.mounts.iter().filter(|it| it.kind != MountKind::Tmpfs);
     let may_own = volumes.any(|mount| has_one_writer(&service.spec.mode) || mount.source.contains("{{"));
     if !may_own {
         return;

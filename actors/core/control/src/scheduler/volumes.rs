@@ -8,7 +8,9 @@ use shoal_model::labels::Storage;
 use shoal_model::{
     NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskId, TaskState, Timestamp,
 };
-use shoal_state::storage::{VolumeConflict, pin_change, requirement, unavailable_message};
+use shoal_state::storage::{
+    VolumeConflict, keeps_volumes, pin_change, requirement, storage_of, unavailable_message,
+};
 use shoal_state::store::{State, Write};
 
 use super::Scheduler;
@@ -53,7 +55,8 @@ impl Scheduler {
         outcome: &mut Outcome,
     ) -> Vec<TaskId> {
         let service = state.service(pass.demand.service);
-        let Some(service) = service.filter(|_| !pass.group.spec.container.mounts.is_empty()) else {
+        let has_mounts = !pass.group.spec.container.mounts.is_empty();
+        let Some(service) = service.filter(|it| has_mounts || keeps_volumes(state, it)) else {
             return tasks;
         };
         let previous = previous_tasks(state, service);
@@ -61,7 +64,7 @@ impl Scheduler {
         tasks.sort_by_key(|id| state.task(*id).map(|task| (!previous.contains_key(&task.slot), task.slot)));
         tasks.retain(|id| {
             let Some(task) = state.task(*id) else { return true };
-            let storage = Storage::of(task, &service.spec.labels);
+            let storage = storage_of(state, service, task);
             if let Err(conflict) = Self::require_volumes(state, pass, *id, outcome) {
                 pass.wait(&[*id], &WaitReason::Volume(conflict.to_string()), outcome);
             } else if let Some(at) = first_use_time(state, service, task, &storage, pass) {

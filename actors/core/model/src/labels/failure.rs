@@ -30,13 +30,20 @@ pub fn lease(labels: &Labels) -> Option<Duration> {
     AT_MOST_ONE.stored_or_default(labels).then(|| delay.saturating_add(LEASE_SLACK))
 }
 
+/// Names data that two tasks of one slot must not write to concurrently. A protected service has
+/// some even if its spec does not show it.
+fn exclusive_data(spec: &ServiceSpec) -> Option<String> {
+    let named = exclusive_volume(spec).map(|volume| format!("volume {volume}"));
+    named.or_else(|| super::ProtectionPolicy::of(&spec.labels).map(|_| "the protected data".to_owned()))
+}
+
 /// Returns a warning if start-first updates would make two tasks write to the same volume.
 #[must_use]
 pub fn start_first_warning(spec: &ServiceSpec) -> Option<String> {
-    let volume = exclusive_volume(spec).filter(|_| starts_first(spec))?;
+    let data = exclusive_data(spec).filter(|_| starts_first(spec))?;
     Some(format!(
-        "service {} uses start-first: during an update, the old and the new task both write to volume \
-         {volume}. Use stop-first unless the application supports this",
+        "service {} uses start-first: during an update, the old and the new task both write to \
+         {data}. Use stop-first unless the application supports this",
         spec.name
     ))
 }
@@ -54,9 +61,9 @@ pub fn overlap_conflict(spec: &ServiceSpec) -> Option<String> {
         return Some(format!("conflicts with {AT_MOST_ONE}: remove one of the two labels"));
     }
     let is_requested = spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst);
-    let volume = exclusive_volume(spec).filter(|_| !is_requested)?;
+    let data = exclusive_data(spec).filter(|_| !is_requested)?;
     Some(format!(
-        "old and new tasks would both write to volume {volume}: set the update order to start-first if \
+        "old and new tasks would both write to {data}: set the update order to start-first if \
          the application supports this, or list the volume in {VOLUME_DISPOSABLE}"
     ))
 }

@@ -45,7 +45,10 @@ pub use host_access::{
 pub use job::COUNTED_MAX;
 pub use job::{JobOptions, Overlap, Schedule};
 pub use label::{Entry, Label, LabelError, Labels, Scope};
-pub use mounts::{Storage, VolumeMount, exclusive_volume, has_one_writer, written_volumes};
+pub use mounts::{
+    Storage, VolumeMount, exclusive_directory, exclusive_volume, has_one_writer, is_disposable_at,
+    written_volumes,
+};
 pub use protection::{BackupPolicy, PointCommands, ProtectionPolicy};
 pub use reference::{reference_page, reference_text};
 pub use registry::*;

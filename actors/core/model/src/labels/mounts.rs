@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::labels::{LabelError, Labels, STACK_LABEL, VOLUME_DISPOSABLE};
 use crate::objects::{
     Mount, MountKind, NodeId, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, VolumeScope,
+    is_same_path,
 };
 use crate::template::{Expansion, NodeAttributes};
 
@@ -103,6 +104,35 @@ pub fn exclusive_volume(spec: &ServiceSpec) -> Option<String> {
     )
 }
 
+/// Returns the source of a writable bind mount that no other slot of the service writes to. The
+/// path is normalized, and its templates are expanded unless they depend on the node.
+#[must_use]
+pub fn exclusive_directory(mount: &Mount, task: &Task, spec: &ServiceSpec) -> Option<VolumeMount> {
+    if mount.kind != MountKind::Bind
+        || mount.read_only
+        || spec.mode.is_global()
+        || is_disposable(mount, &spec.labels)
+    {
+        return None;
+    }
+
+    let VolumeName { text, is_per_task, is_per_node, is_per_slot } =
+        VolumeName::of(mount, task, &spec.labels);
+    let is_exclusive = has_one_writer(&spec.mode) || is_per_slot && !is_per_node;
+    let path = if is_per_node { &mount.source } else { &text };
+    let name =
+        path.split('/').filter(|part| !matches!(*part, "" | ".")).flat_map(|part| ["/", part]).collect();
+    (is_exclusive && !is_per_task).then_some(VolumeMount { name, is_writable: true, is_per_slot })
+}
+
+/// Returns whether the data at a path in a task's container may be lost.
+#[must_use]
+pub fn is_disposable_at(task: &Task, target: &str, labels: &Labels) -> bool {
+    let is_listed = |item: &str| item == "*" || item.starts_with('/') && is_same_path(item, target);
+    VOLUME_DISPOSABLE.items(labels).any(is_listed)
+        || task.spec.container.mount_at(target).is_some_and(|mount| is_disposable(mount, labels))
+}
+
 /// Validates the disposable volumes of a service.
 ///
 /// # Errors
@@ -110,7 +140,10 @@ pub fn exclusive_volume(spec: &ServiceSpec) -> Option<String> {
 pub(super) fn validate(spec: &ServiceSpec) -> Result<(), LabelError> {
     let labels = &spec.labels;
     let volumes = || spec.task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
-    let is_known = |item: &str| item == "*" || volumes().any(|mount| identifies(item, mount, labels));
+    // The image can have a volume at any path.
+    let is_known = |item: &str| {
+        item == "*" || item.starts_with('/') || volumes().any(|mount| identifies(item, mount, labels))
+    };
     match VOLUME_DISPOSABLE.items(labels).find(|item| item.is_empty() || !is_known(item)) {
         None => Ok(()),
         Some(item) => Err(LabelError::new(
@@ -126,7 +159,12 @@ fn is_disposable(mount: &Mount, labels: &Labels) -> bool {
 
 fn identifies(item: &str, mount: &Mount, labels: &Labels) -> bool {
     let in_stack = |stack: &String| mount.source.strip_prefix(stack.as_str())?.strip_prefix('_');
-    item == mount.source || item == mount.target || labels.get(STACK_LABEL).and_then(in_stack) == Some(item)
+    let is_path = |path: &str| item.starts_with('/') && path.starts_with('/') && is_same_path(item, path);
+    item == mount.source
+        || item == mount.target
+        || is_path(&mount.source)
+        || is_path(&mount.target)
+        || labels.get(STACK_LABEL).and_then(in_stack) == Some(item)
 }
 
 /// Returns the scope of a named volume mount, or `None` for any other mount.

@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::retention::Retention;
 use super::{
-    AT_MOST_ONE, LabelError, Labels, Storage, VOLUME_AFTER, VOLUME_BACKUP, VOLUME_BACKUP_KEEP, VOLUME_BEFORE,
-    VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE, VOLUME_PROMOTE_MAX_AGE, VOLUME_REPLICAS, VOLUME_REPLICAS_INTERVAL,
+    AT_MOST_ONE, LabelError, Labels, VOLUME_AFTER, VOLUME_BACKUP, VOLUME_BACKUP_KEEP, VOLUME_BEFORE,
+    VOLUME_COMMAND_TIMEOUT, VOLUME_DISPOSABLE, VOLUME_PAUSE, VOLUME_PROMOTE_MAX_AGE, VOLUME_REPLICAS,
+    VOLUME_REPLICAS_INTERVAL,
 };
-use crate::objects::{ServiceId, ServiceSpec, Slot};
+use crate::objects::ServiceSpec;
 
 /// The shell commands that run in a task's container around a recovery point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,10 +127,8 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), LabelError> {
     if spec.mode.is_global() {
         reject_any(labels, &requests, "not supported for global services: remove the label")?;
     }
-    if Storage::of_slot(ServiceId::default(), spec, Slot::Replica(1)).volumes.is_empty() {
-        let problem = "the service mounts no local named volume: bind mounts, and anonymous, shared and \
-                       disposable volumes are not copied";
-        reject_any(labels, &requests, problem)?;
+    if VOLUME_DISPOSABLE.items(labels).any(|item| item == "*") {
+        reject_any(labels, &requests, "has no effect, because all volumes are disposable")?;
     }
 
     validate_promotion(labels, &policy)
@@ -186,8 +185,7 @@ mod tests {
     fn labels_that_would_not_protect_a_volume_are_rejected() {
         let promotes = "volume.replicas=1 volume.replicas.promote-max-age";
         for (kind, labels, problem) in [
-            (MountKind::Bind, "volume.backup=daily", "no local named volume"),
-            (MountKind::Volume, "volume.backup=1d volume.disposable=*", "no local named volume"),
+            (MountKind::Volume, "volume.backup=1d volume.disposable=*", "all volumes are disposable"),
             (MountKind::Volume, "volume.before=sync", "no effect"),
             (MountKind::Volume, "volume.backup=1h volume.replicas.interval=10s", "no effect"),
             (MountKind::Volume, "volume.backup=1h volume.backup.keep=daily=0", "invalid retention"),

@@ -212,7 +212,8 @@ registry! {
         /// registry or a manager.
         IMAGE_SOURCE: String = "shoal.image.source",
             Service, text("a hostname, a full node ID or each-node");
-        /// Volumes whose data may be lost, so that they do not pin tasks to a node.
+        /// Volumes and bind mounts whose data may be lost, so that they are not copied and do not
+        /// pin tasks to a node.
         VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
             Service, text("a list of volume names or mount paths, or *");
     }

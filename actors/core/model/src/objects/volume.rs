@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CopyFault, FoundCopy, NodeId, VolumeClaim, VolumeStamp};
+use super::{CopyFault, FoundCopy, ImplicitMount, NodeId, VolumeClaim, VolumeStamp};
+use crate::fields::Since;
 
 /// Where the data of a named volume is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +70,9 @@ pub struct VolumePin {
     pub is_provisional: bool,
     /// The data that the service must find there.
     pub claim: VolumeClaim,
+    /// How the service mounts the volume, if its spec does not name it.
+    #[serde(default, with = "Since::<4>")]
+    pub implicit: Option<ImplicitMount>,
 }
 
 /// Everything the cluster knows about one volume name.
@@ -81,6 +85,18 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Returns the mount that an implicit volume stands for.
+    #[must_use]
+    pub fn implicit(&self) -> Option<&ImplicitMount> {
+        self.pins.values().find_map(|pin| pin.implicit.as_ref())
+    }
+
+    /// Returns the host directory that an implicit volume stands for.
+    #[must_use]
+    pub fn directory(&self) -> Option<&str> {
+        self.implicit()?.directory()
+    }
+
     /// Returns what `node` has last reported.
     #[must_use]
     pub fn found_on(&self, node: NodeId) -> FoundCopy {

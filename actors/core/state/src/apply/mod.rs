@@ -5,6 +5,7 @@ mod backup;
 mod budget_tests;
 mod catalog;
 mod containers;
+mod implicit_volumes;
 mod ingress;
 mod kv;
 mod networks;

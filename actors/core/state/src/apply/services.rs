@@ -184,6 +184,7 @@ impl Applying<'_> {
         self.touch(&mut object.meta, true);
         self.state.services.insert(id, service);
         self.event(ObjectId::Service(id), EventKind::SpecChanged);
+        self.name_mounts(id, None);
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use shoal_model::{
 };
 
 use super::{ApplyError, Applying};
-use crate::storage::{claims, is_task_held};
+use crate::storage::{is_task_held, set_claims};
 use crate::store::addresses::{addresses_of, holds};
 use crate::store::{EventKind, InlineTask, NewTask, SpecSource};
 
@@ -165,7 +165,7 @@ impl Applying<'_> {
         object.networks = networks;
         object.node_id = Some(node);
         object.ports = ports;
-        object.volumes = claims(self.state, object);
+        set_claims(self.state, object);
         object.status = TaskStatus { state: TaskState::Assigned, at, message, ..TaskStatus::default() };
         self.state.index_task(&task);
         if let Some(done) = self.state.preemptions.get_mut(&(task.service_id, task.slot)) {
@@ -228,6 +228,7 @@ impl Applying<'_> {
         if held && !holds(&task) {
             self.state.release(addresses_of(&task));
         }
-        self.put_task(task, EventKind::StatusChanged);
+        self.put_task(Arc::clone(&task), EventKind::StatusChanged);
+        self.name_mounts(task.service_id, Some(&task));
     }
 }

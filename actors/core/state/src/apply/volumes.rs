@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use shoal_model::{
-    FoundCopy, NodeId, ObjectId, PinCause, PinChange, Volume, VolumeClaim, VolumeCopy, VolumePin,
+    FoundCopy, NodeId, ObjectId, PinCause, PinChange, Task, Volume, VolumeClaim, VolumeCopy, VolumePin,
 };
 
 use super::{ApplyError, Applying};
 use crate::protection::WorkStatus;
-use crate::storage::{chosen_claim, claims, is_being_renamed, lost_writes, takeover};
+use crate::storage::{chosen_claim, is_being_renamed, lost_writes, set_claims, takeover};
 use crate::store::EventKind;
 
 /// Number of pins per volume above which redundant pins are pruned. Pins of removed services are
@@ -111,7 +111,14 @@ impl Applying<'_> {
         match to {
             Some((node, claim)) => {
                 let known = self.state.node(node).ok_or(ApplyError::NotFound(ObjectId::Node(node)))?;
-                let pin = VolumePin { node, hostname: known.hostname().to_owned(), is_provisional, claim };
+                let implicit = self.state.volume_pin(name, service).and_then(|pin| pin.implicit.clone());
+                let pin = VolumePin {
+                    node,
+                    hostname: known.hostname().to_owned(),
+                    is_provisional,
+                    claim,
+                    implicit,
+                };
                 self.change_volume(name, |volume| {
                     volume.pins.values_mut().filter(|it| it.node == node).for_each(|it| it.claim = claim);
                     volume.pins.insert(service.to_owned(), pin);
@@ -140,12 +147,16 @@ impl Applying<'_> {
         let concerned = self.state.tasks_of_node(node).filter(|task| {
             task.volumes.contains_key(volume) || task.volumes.is_empty() && *task.service_name == *service
         });
-        for mut task in concerned.filter(|task| task.is_live()).cloned().collect::<Vec<_>>() {
-            let volumes = claims(self.state, &task);
-            if volumes != task.volumes {
-                Arc::make_mut(&mut task).volumes = volumes;
-                self.put_task(task, EventKind::SpecChanged);
-            }
+        for task in concerned.filter(|task| task.is_live()).cloned().collect::<Vec<_>>() {
+            self.renew_claims_of(task);
+        }
+    }
+
+    pub(super) fn renew_claims_of(&mut self, task: Arc<Task>) {
+        let mut renewed = Task::clone(&task);
+        set_claims(self.state, &mut renewed);
+        if renewed.volumes != task.volumes {
+            self.put_task(Arc::new(renewed), EventKind::SpecChanged);
         }
     }
 

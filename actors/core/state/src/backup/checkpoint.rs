@@ -65,6 +65,7 @@ impl Checkpoint {
         for (service, tasks) in services {
             // A node may not have reported a new volume yet.
             volumes.extend(service.spec.task.container.mounts.iter().map(|mount| mount.source.clone()));
+            volumes.extend(tasks.iter().flat_map(|task| task.implicit_volumes.keys().cloned()));
             records.extend(tasks.chunks(RECORD_TASKS_MAX).map(|tasks| {
                 Record::Service(Box::new(ServiceRecord {
                     service: Arc::clone(service),

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_model::labels::Storage;
 use shoal_model::{
     MountKind, Node, NodeId, Role, Service, ServiceMode, Slot, Task, TaskState, Timestamp, has_latest_spec,
 };
 
 use super::{Awaited, BackupWrite};
-use crate::storage::pinned_volumes;
+use crate::storage::{pinned_volumes, storage_of_slot};
 use crate::store::State;
 
 /// Returns the first Raft and discovery index of a cluster that is restored at `now`.
@@ -39,7 +38,7 @@ pub fn obstacle(state: &State, service: &Service) -> Option<String> {
             name = grant.name
         ));
     }
-    let writes = Storage::of_slot(service.id, spec, Slot::Replica(1)).is_writable;
+    let writes = storage_of_slot(state, service, Slot::Replica(1)).is_writable;
     let runs_once = spec.mode.is_job() && !spec.is_scheduled();
     // The data of a global service never moves to another node.
     if !runs_once && (!writes || spec.mode == ServiceMode::Global || has_verified_data(state, service)) {
@@ -78,10 +77,15 @@ fn has_verified_data(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
     let mounts = spec.task.container.mounts.iter();
     let written = mounts.filter(|it| !it.read_only && matches!(it.kind, MountKind::Bind | MountKind::Volume));
-    let volumes = Storage::of_slot(service.id, spec, Slot::Replica(1)).volumes;
+    let volumes = storage_of_slot(state, service, Slot::Replica(1)).volumes;
     let is_stamped =
         |name: &str| state.volume_pin(name, &spec.name).is_some_and(|it| it.claim.stamp.is_some());
-    written.count() == volumes.iter().filter(|it| it.is_writable && is_stamped(&it.name)).count()
+    // The volumes of the image are not in the spec.
+    let pins = volumes.iter().filter_map(|it| state.volume_pin(&it.name, &spec.name)?.implicit.as_ref());
+    let of_image =
+        pins.filter(|it| it.directory().is_none() && spec.task.container.mount_at(&it.target).is_none());
+    written.count() + of_image.count()
+        == volumes.iter().filter(|it| it.is_writable && is_stamped(&it.name)).count()
         && state.unlisted_nodes().next().is_none()
 }
 

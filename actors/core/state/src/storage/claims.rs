@@ -10,6 +10,7 @@ use shoal_model::{
     CopyFault, FoundCopy, MovePhase, NodeId, Task, Volume, VolumeClaim, VolumeMove, VolumeStamp,
 };
 
+use super::implicit::storage_of;
 use crate::store::State;
 
 /// A volume whose node does not have the data that its tasks need. Displayed with the remedies.
@@ -153,7 +154,10 @@ pub(crate) fn takeover(volume: &Volume, service: &str, found: FoundCopy) -> Volu
 
 /// Returns whether a task mounts the named volume.
 pub fn mounts(state: &State, task: &Task, name: &str) -> bool {
-    let no_labels = Default::default();
-    let labels = state.service(task.service_id).map_or(&no_labels, |service| &service.spec.labels);
-    Storage::of(task, labels).volumes.iter().any(|mount| mount.name == name)
+    let storage = match state.service(task.service_id) {
+        Some(service) => storage_of(state, service, task),
+        None if task.implicit_volumes.contains_key(name) => return true,
+        None => Storage::of(task, &Default::default()),
+    };
+    storage.volumes.iter().any(|mount| mount.name == name)
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_model::labels::Storage;
 use shoal_model::{NodeId, Service, Slot, VolumeScope};
 
+use super::implicit::{storage_of, storage_of_slot};
 use super::moves::pinned_services;
 use crate::store::State;
 
@@ -25,9 +26,9 @@ pub fn follows(state: &State, service: &Service, volume: &str) -> bool {
 fn storages<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = Storage> {
     // A slot that was scaled away has no task, but keeps its pins.
     let pins = state.volumes().filter(|(_, it)| it.pins.contains_key(&service.spec.name)).count() as u64;
-    let slots = (1..=pins).map(|slot| Storage::of_slot(service.id, &service.spec, Slot::Replica(slot)));
+    let slots = (1..=pins).map(|slot| storage_of_slot(state, service, Slot::Replica(slot)));
     let tasks = state.tasks_of_service(service.id).filter(|task| task.is_live());
-    slots.chain(tasks.map(|task| Storage::of(task, &service.spec.labels)))
+    slots.chain(tasks.map(|task| storage_of(state, service, task)))
 }
 
 /// Returns the existing services that mount any of `volumes` and are pinned to `node` by it, by

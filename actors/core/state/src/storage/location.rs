@@ -12,6 +12,7 @@ use shoal_model::{
 };
 
 use super::claims::{DataFault, data_fault, mounts};
+use super::implicit::{described, implicit_volumes, storage_of};
 use crate::store::State;
 
 type Nodes = BTreeSet<NodeId>;
@@ -131,8 +132,14 @@ pub fn pinned_volumes(state: &State, service: &Service, task: &Task) -> Vec<Stri
     names.filter(|name| !exists_on_other_node(name)).collect()
 }
 
-/// Returns the claims of an assigned task. See [`Task::volumes`].
-pub(crate) fn claims(state: &State, task: &Task) -> BTreeMap<String, VolumeClaim> {
+/// Sets [`Task::volumes`] and [`Task::implicit_volumes`] of an assigned task.
+pub(crate) fn set_claims(state: &State, task: &mut Task) {
+    task.volumes = claims(state, task);
+    let service = state.service(task.service_id).filter(|_| !task.volumes.is_empty());
+    task.implicit_volumes = service.map(|it| implicit_volumes(state, it, task)).unwrap_or_default();
+}
+
+fn claims(state: &State, task: &Task) -> BTreeMap<String, VolumeClaim> {
     let (Some(service), Some(node)) = (state.service(task.service_id), task.node_id) else {
         return BTreeMap::new();
     };
@@ -179,7 +186,7 @@ pub fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &
     };
     let remedy =
         remedy.unwrap_or_else(|| format!("To use another node, run `shoal volume pin {volume} NODE`"));
-    format!("volume {volume} is on node {name}, which {problem}. {remedy}")
+    format!("volume {} is on node {name}, which {problem}. {remedy}", described(state, volume))
 }
 
 /// Names the command that brings back a volume whose node is `lost`, if it has a replica or a
@@ -230,7 +237,7 @@ pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> V
     if service.spec.mode.is_global() || is_injected(Bug::VolumeLocationIgnored) {
         return Vec::new();
     }
-    let mut mounts = Storage::of(task, &service.spec.labels).volumes;
+    let mut mounts = storage_of(state, service, task).volumes;
     let has_one_writer = has_one_writer(&service.spec.mode);
     mounts.retain(|mount| {
         has_one_writer

@@ -13,8 +13,10 @@
 
 mod claims;
 mod groups;
+mod implicit;
 mod location;
 mod moves;
+mod naming;
 mod pin;
 mod round;
 mod store;
@@ -23,12 +25,15 @@ mod summary;
 pub use claims::{DataFault, data_fault, lost_writes, mounts};
 pub(crate) use claims::{chosen_claim, takeover};
 pub use groups::{follows, group, scope_on, services_of};
-pub(crate) use location::claims;
+pub use implicit::{described, implicit_volumes, keeps_volumes, storage_of, storage_of_slot};
 pub use location::pin_change;
+pub(crate) use location::set_claims;
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
 pub use location::{export_source, node_names, recovery_remedy, unavailable_message};
 pub use moves::{MOVES_MAX, awaited_node, image_of, images_of_move, is_moving_to, is_queued};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
+pub use naming::Uncovered;
+pub(crate) use naming::{Named, implicit_volume_at, name_mount};
 pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};

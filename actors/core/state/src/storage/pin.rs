@@ -36,6 +36,11 @@ pub enum PinError {
          --allow-empty to start with an empty volume"
     )]
     NoCopy { volume: String, node: String },
+    #[error(
+        "{path} on node {node} is not known to have the data: use `shoal volume move` to copy it there, or \
+         pass --force to use the directory as it is"
+    )]
+    UnknownDirectory { path: String, node: String },
     #[error("volume {volume} is pinned to several nodes ({nodes}): select a service with --service")]
     SeveralNodes { volume: String, nodes: String },
     #[error("service {service} is not pinned by volume {volume}")]
@@ -75,7 +80,13 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
         return Err(PinError::Outdated { volume: volume.to_owned(), node: node.name().to_owned() });
     }
     if !allow_empty && !known.is_some_and(|known| known.copies.contains_key(&node.id)) {
-        return Err(PinError::NoCopy { volume: volume.to_owned(), node: node.name().to_owned() });
+        let (volume, node) = (volume.to_owned(), node.name().to_owned());
+        // A node reports a host directory only once a task has used it there.
+        match known.and_then(|known| known.directory()) {
+            Some(_) if force => {}
+            Some(path) => return Err(PinError::UnknownDirectory { path: path.to_owned(), node }),
+            None => return Err(PinError::NoCopy { volume, node }),
+        }
     }
     let pins = || known.into_iter().flat_map(|known| &known.pins);
     let service_name = |task: &Task| state.service(task.service_id).map(|it| it.spec.name.as_str());

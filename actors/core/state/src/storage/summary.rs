@@ -96,6 +96,7 @@ fn add_service(state: &State, service: &Service, all: &mut Summaries) {
                     hostname: node.hostname().to_owned(),
                     is_provisional: true,
                     claim: VolumeClaim::to(FoundCopy::Missing),
+                    implicit: None,
                 };
                 all.entry(name).or_default().pins.entry(service.spec.name.clone()).or_insert(pin);
             }

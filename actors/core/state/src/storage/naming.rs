@@ -1,0 +1,140 @@
+//! Decides which of the mounts that a node reports become implicit volumes, and names them.
+//!
+//! The report is untrusted. It only selects among the bind mounts of the task's spec, or adds a
+//! bounded number of new names that belong to the task's service.
+
+use shoal_model::labels::{ProtectionPolicy, exclusive_directory};
+use shoal_model::{
+    Backing, ImplicitMount, ImplicitSource, Service, Task, WritableKind, WritableMount, is_anonymous_volume,
+    is_same_path,
+};
+
+use super::implicit::{anonymous_prefix, directory_prefix, find, may_keep, pins, slug, starting_with};
+use crate::store::State;
+
+/// Maximum number of anonymous volumes that one slot keeps.
+const KEPT_MAX: usize = 16;
+
+/// Why a mount is not copied. Each message follows "is not protected: ", and has a remedy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Uncovered {
+    #[error(
+        "each task starts with an empty one. Mount a named volume there, or add the label shoal.volume.backup"
+    )]
+    NotKept,
+    #[error("each node has its own data. Use a volume or a directory with {{{{.Task.Slot}}}} in its name")]
+    PerNode,
+    #[error("it is on shared storage, or has a driver or driver options. Back it up where it is stored")]
+    Shared,
+    #[error("it is a single file. Mount its directory instead")]
+    File,
+    #[error("it belongs to the host's system or engine. Mount a directory that only has the service's data")]
+    System,
+    #[error(
+        "its node has not examined it. Finalize the cluster's upgrade, and run the daemon as root on the engine's host"
+    )]
+    Unknown,
+    #[error("volume {0} already has other data. Mount that volume there, or remove it")]
+    NameTaken(String),
+    #[error("it exceeds a limit or a quota, or its path has a template. Mount a named volume there")]
+    Limit,
+}
+
+/// The implicit volume for a mount.
+pub(crate) struct Named {
+    pub(crate) volume: String,
+    pub(crate) mount: ImplicitMount,
+}
+
+/// Returns the implicit volume that a task has at a path in its container.
+pub(crate) fn implicit_volume_at(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    target: &str,
+) -> Option<Named> {
+    let found = find(state, service, task).into_iter().find(|it| is_same_path(&it.mount.target, target))?;
+    Some(Named { volume: found.name, mount: found.mount })
+}
+
+/// Returns the implicit volume that a mount of a task would become.
+///
+/// # Errors
+/// Returns the reason why the mount cannot be one.
+pub(crate) fn name_mount(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    mount: &WritableMount,
+) -> Result<Named, Uncovered> {
+    match (mount.backing, mount.kind) {
+        (Backing::Shared, _) => Err(Uncovered::Shared),
+        (_, WritableKind::Named) => Err(Uncovered::PerNode),
+        (Backing::File, _) => Err(Uncovered::File),
+        (Backing::System | Backing::Volatile, _) => Err(Uncovered::System),
+        (Backing::Unknown, _) => Err(Uncovered::Unknown),
+        (Backing::Local, WritableKind::Anonymous) => name_anonymous(state, service, task, mount),
+        (Backing::Local, WritableKind::Bind) => name_directory(state, service, task, &mount.target),
+    }
+}
+
+fn name_anonymous(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    mount: &WritableMount,
+) -> Result<Named, Uncovered> {
+    let WritableMount { source, target, .. } = mount;
+    if ProtectionPolicy::of(&service.spec.labels).is_none() {
+        return Err(Uncovered::NotKept);
+    }
+    if !may_keep(service, task, target) {
+        return Err(Uncovered::Shared);
+    }
+
+    let prefix = anonymous_prefix(state, service, task.slot);
+    let slug = slug(target);
+    let is_unambiguous = format!("/{}", slug.replace('-', "/")) == *target;
+    let volume = if is_unambiguous {
+        format!("{prefix}{slug}")
+    } else {
+        format!("{prefix}{slug}-{:08x}", checksum(target))
+    };
+    if state.volume(&volume).is_some() {
+        return Err(Uncovered::NameTaken(volume));
+    }
+
+    let tenant = task.spec.confinement.as_ref().map(|confinement| &confinement.tenant);
+    let is_valid = is_anonymous_volume(source)
+        && target.len() + size_of::<char>() < WritableMount::PATH_BYTES_MAX
+        && state.tenants.reserving(&volume).map(|holder| &holder.name) == tenant
+        && pins(state, service, prefix).count() < KEPT_MAX;
+    let mount = ImplicitMount { target: target.clone(), source: ImplicitSource::Anonymous(source.clone()) };
+    is_valid.then_some(Named { volume, mount }).ok_or(Uncovered::Limit)
+}
+
+fn name_directory(state: &State, service: &Service, task: &Task, target: &str) -> Result<Named, Uncovered> {
+    if service.spec.task.confinement.is_some() {
+        return Err(Uncovered::System);
+    }
+    let bind = task.spec.container.mount_at(target).ok_or(Uncovered::Limit)?;
+    let path = exclusive_directory(bind, task, &service.spec).ok_or(Uncovered::PerNode)?.name;
+
+    // Services share a volume if they write to one directory of one node. On different nodes, the
+    // same path has different data.
+    let prefix = directory_prefix(&path);
+    let shared = starting_with(state, prefix.clone()).find(|(_, volume)| {
+        volume.directory() == Some(path.as_str())
+            && volume.pins.values().any(|pin| Some(pin.node) == task.node_id)
+    });
+    let own = || format!("{prefix}{:08x}", checksum(&format!("{}{path}", service.spec.name)));
+    let volume = shared.map_or_else(own, |(name, _)| name.clone());
+
+    let mount = ImplicitMount { target: bind.target.clone(), source: ImplicitSource::Directory(path) };
+    Ok(Named { volume, mount })
+}
+
+/// FNV-1a. It must never change, because backups are stored under the names.
+fn checksum(text: &str) -> u32 {
+    text.bytes().fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+}
