@@ -164,6 +164,7 @@ accessors! {
         hold_reason: &str = status.hold_reason;
         hold_volumes: &[String] = status.hold_volumes;
         stop_reason: &str = status.stop_reason;
+        unprotected_mounts: &[String] = status.unprotected_mounts;
     }
     Node {
         id: &str = id;

@@ -36,6 +36,8 @@ object! {
         hold_volumes: Vec<String>,
         /// Shoal extension: why the cluster stopped or replaced the task.
         stop_reason: String,
+        /// Shoal extension: describes each writable mount that no replica or backup can have.
+        unprotected_mounts: Vec<String>,
         container_status: ContainerStatus,
         port_status: PortStatus,
     }

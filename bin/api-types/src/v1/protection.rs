@@ -160,7 +160,7 @@ responses! {
 
     /// The data of a volume that the loss of its node would cost.
     pub struct VolumeLoss {
-        /// The volume's name.
+        /// The volume's name, or the source of an unprotected bind mount.
         pub volume: String,
         /// Describes the lost writes and the remaining copies.
         pub message: String,

@@ -103,6 +103,10 @@ responses! {
         pub status: String,
         /// The volume's problem and its remedy. Empty if there is no problem.
         pub message: String,
+        /// Describes the anonymous volume or the bind mount that the name stands for, if any.
+        pub mount: Option<String>,
+        /// Describes the writable mounts of its services that no replica or backup can have.
+        pub unprotected_mounts: Vec<String>,
         /// Names of the services that mount the volume.
         pub services: Vec<String>,
         /// The node that the volume is pinned to, for each service.

@@ -7,6 +7,7 @@ use shoal_control::orchestrator::hold_reason;
 use shoal_control::problems::join_reasons;
 use shoal_model::labels::{TASK_ROLE, TASK_TRAFFIC};
 use shoal_model::{EngineInfo, PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
+use shoal_state::protection::unprotected_mounts_of;
 use shoal_state::storage::pinned_volumes;
 use shoal_state::store::State;
 
@@ -165,6 +166,9 @@ fn status_json(task: &Task, cluster: &State) -> types::TaskStatus {
         err: non_default(&join_reasons([Some(err.as_str()), stop_reason(false), hold.as_deref()])),
         hold_volumes: held_service.and_then(|service| non_default(&pinned_volumes(cluster, service, task))),
         hold_reason: hold,
+        unprotected_mounts: non_default(
+            &unprotected_mounts_of(cluster, task).iter().map(ToString::to_string).collect(),
+        ),
         stop_reason: stop.map(|record| record.reason.clone()),
         container_status: container.as_ref().map(|c| ContainerStatus {
             container_id: Some(c.container_id.clone()),

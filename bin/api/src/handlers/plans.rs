@@ -15,9 +15,9 @@ use shoal_api_types::v1::operations::{ApplyPlan, CreatePlan};
 use shoal_api_types::v1::{self, Operation, PlannedCall};
 use shoal_control::autoscale::{Decision, preview, urls};
 use shoal_control::dry_run::{Prediction, lose_nodes, object_of, prediction};
-use shoal_model::{Availability, ObjectId, Service, Timestamp};
+use shoal_model::{Availability, NodeId, ObjectId, Service, Timestamp};
 use shoal_state::auth::Permission;
-use shoal_state::protection::loss_with_node;
+use shoal_state::protection::{loss_with_node, mounts_lost_with};
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 use shoal_wire::codec;
 use tokio::sync::Semaphore;
@@ -112,13 +112,7 @@ async fn run(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanR
         let resolved = lost.iter().map(|name| Ok(nodes::resolve(context, state, name)?.id));
         let lost = resolved.collect::<Result<BTreeSet<_>, HttpError>>()?;
         changes.writes.extend(lose_nodes(state, &lost, now));
-        let loss = |(volume, _): (&str, _)| {
-            Some(v1::VolumeLoss {
-                message: loss_with_node(state, volume, &lost, now)?,
-                volume: volume.to_owned(),
-            })
-        };
-        let lost_volumes = state.volumes().filter_map(loss).collect();
+        let lost_volumes = losses(state, &lost, now);
         let prediction = predict(state, changes.writes.clone(), now, seed).await?;
         let autoscaling = loads(context, state, &prediction, now).await;
         response.forecast =
@@ -134,6 +128,22 @@ async fn run(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanR
         }
     }
     Ok(snapshot.mark(Reply::json(&response)))
+}
+
+/// Describes the data that is on the nodes in `lost`.
+fn losses(state: &State, lost: &BTreeSet<NodeId>, now: Timestamp) -> Vec<v1::VolumeLoss> {
+    let mut losses = Vec::new();
+    for (name, volume) in state.volumes() {
+        let Some(loss) = loss_with_node(state, name, lost, now) else { continue };
+        let mount = volume.implicit().map(|mount| format!("{mount} ")).unwrap_or_default();
+        losses.push(v1::VolumeLoss { volume: name.to_owned(), message: mount + &loss });
+    }
+
+    for unprotected in mounts_lost_with(state, lost) {
+        let message = unprotected.to_string();
+        losses.push(v1::VolumeLoss { volume: unprotected.mount.source, message });
+    }
+    losses
 }
 
 /// Runs the call at index `at` against the planned state and returns its status and body.

@@ -215,6 +215,8 @@ fn volume_json(
     let has_backups = policy.backup.is_some() || record.backups.succeeded_at.is_some();
     let is_affected =
         |it: &&Problem| matches!(&it.subject, Subject::Volumes { names, .. } if names.contains(name));
+    let services = summary.services.iter().filter_map(|service| state.service_named(service));
+    let unprotected = services.flat_map(|service| protection::unprotected_mounts(state, service));
     v1::Volume {
         size: (!summary.pins.is_empty() && summary.scope == VolumeScope::Local).then_some(record.bytes),
         wanted_replicas: policy.replicas,
@@ -226,6 +228,8 @@ fn volume_json(
         scope: scope_name(summary.scope).to_owned(),
         status: status_name(summary.status).to_owned(),
         message: message(state, name, summary),
+        mount: state.volume(name).and_then(|volume| volume.implicit()).map(ToString::to_string),
+        unprotected_mounts: unprotected.map(|mount| mount.to_string()).collect(),
         services: summary.services.iter().cloned().collect(),
         pins: pins.collect(),
         copies: copies.collect(),

@@ -161,6 +161,9 @@ pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -
         )));
     }
     output::print(&format!("Volume {name} is backed up."));
+    for mount in client.call(InspectVolume { name: name.to_owned() }).await?.unprotected_mounts {
+        print_status!("warning: {mount}");
+    }
     Ok(())
 }
 

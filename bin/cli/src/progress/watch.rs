@@ -64,6 +64,8 @@ pub(crate) struct Watch<'a> {
     listener: Option<&'a watch::Sender<Stage>>,
     /// Whether the request changed nothing. Cleared by the first successful poll.
     is_unchanged: bool,
+    /// The warnings about the mounts of the up-to-date tasks, as of the last poll.
+    unprotected_mounts: BTreeSet<String>,
 }
 
 impl<'a> Watch<'a> {
@@ -80,6 +82,7 @@ impl<'a> Watch<'a> {
             blocked: (String::new(), Instant::now()),
             listener: None,
             is_unchanged: false,
+            unprotected_mounts: BTreeSet::new(),
         }
     }
 
@@ -179,7 +182,8 @@ impl<'a> Watch<'a> {
                         self.give_up(&view)?;
                     } else if self.is_stable(goal, &mut converged_at).await {
                         if matches!(goal, Goal::Stable | Goal::Reached) {
-                            for problem in port_problems(self.client, self.name).await {
+                            let ports = port_problems(self.client, self.name).await;
+                            for problem in ports.iter().chain(&self.unprotected_mounts) {
                                 self.draw.print_above(&format!("warning: {problem}"));
                             }
                         }
@@ -294,6 +298,7 @@ impl<'a> Watch<'a> {
             self.client.get_as(&format!("/services/{}?insertDefaults=true", encode(self.id))).await?;
         let tasks = get_tasks(self.client, &[("service", &[self.id])]).await?;
         let fresh = get_tasks(self.client, &[("service", &[self.id]), ("_up-to-date", &["true"])]).await?;
+        self.unprotected_mounts = fresh.iter().flat_map(|task| task.unprotected_mounts()).cloned().collect();
         let fresh = fresh.into_iter().filter_map(|task| task.id).collect();
         let nodes = get_list(self.client, "/nodes").await?;
         Ok(view(&service, &tasks, &fresh, &nodes))

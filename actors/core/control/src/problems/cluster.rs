@@ -1,11 +1,13 @@
 //! Problems of the cluster as a whole.
 
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::labels::ProtectionPolicy;
 use shoal_model::problems::{Problem, ProblemKind, Source, Subject};
 use shoal_model::units::format_size_floor;
 use shoal_model::{NodeId, Role, Timestamp};
 use shoal_state::notifications::labeled_service;
-use shoal_state::protection::unprotected_volumes;
+use shoal_state::protection::{unprotected_mounts, unprotected_volumes};
+use shoal_state::storage::described;
 use shoal_state::store::{State, StateUsage};
 
 /// Maximum number of unprotected volumes that a problem names.
@@ -51,7 +53,9 @@ fn of_budget(usage: StateUsage) -> Option<Problem> {
 }
 
 fn of_unprotected_volumes(state: &State) -> Option<Problem> {
-    let volumes = unprotected_volumes(state);
+    let mut volumes: Vec<_> = unprotected_volumes(state).into_iter().map(|it| described(state, it)).collect();
+    let services = state.services().filter(|service| ProtectionPolicy::of(&service.spec.labels).is_none());
+    volumes.extend(services.flat_map(|service| unprotected_mounts(state, service)).map(|it| it.name()));
     if volumes.is_empty() {
         return None;
     }

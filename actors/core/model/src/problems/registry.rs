@@ -479,10 +479,17 @@ kinds! {
     VolumesUnprotected = "volumes-unprotected" {
         check: "volumes",
         severity: Warning,
-        condition: "A pinned volume has no replica and no backup",
+        condition: "A pinned volume, or another mount with data on a node, has no replica and no backup",
         remedy: "Add the label shoal.volume.backup or shoal.volume.replicas to their services, or list them \
                  in shoal.volume.disposable",
         delay: Duration::from_secs(300),
+    }
+    MountUnprotected = "mount-unprotected" {
+        check: "volumes",
+        severity: Warning,
+        condition: "A protected service writes to a mount that is not copied, or has nothing to copy",
+        remedy: "Keep the data in a volume or a local directory, or list the mount's path in the label \
+                 shoal.volume.disposable",
     }
     VolumeUnsupported = "volume-unsupported" {
         check: "volumes",

@@ -105,9 +105,8 @@ fn key_names_a_reporter_only_for_the_kinds_that_nodes_report() {
 /// The tests of the outputs inject their problems, so they would pass for a kind that never occurs.
 #[test]
 fn every_kind_has_a_detector() {
-    const DIRECTORIES: [&str; 2] = ["agent/src/problems", "control/src/problems"];
-    const FILES: [&str; 3] =
-        ["model/src/host.rs", "state/src/ingress/certificates.rs", "state/src/protection/alerts.rs"];
+    const DIRECTORIES: [&str; 3] = ["agent/src/problems", "control/src/problems", "state/src/protection"];
+    const FILES: [&str; 2] = ["model/src/host.rs", "state/src/ingress/certificates.rs"];
 
     let core = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut detectors = Vec::from(FILES.map(|file| core.join(file)));

@@ -15,7 +15,7 @@ use super::commands::timeout_warning;
 use super::group::{Group, groups};
 use super::read_only::READ_ONLY;
 use super::takeover::lost_time;
-use crate::storage::node_names;
+use crate::storage::{node_names, storage_of};
 use crate::store::State;
 use crate::tables::protection::{Failure, WorkStatus};
 
@@ -38,6 +38,7 @@ pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
     }
     found.extend(failed_takeovers(state));
     found.extend(unsupported_volumes(state, &groups, now));
+    found.extend(super::mounts::problems(state));
 
     found
 }
@@ -135,7 +136,7 @@ fn unsupported_volumes(state: &State, groups: &[Group<'_>], now: Timestamp) -> V
     for service in state.services().filter(|it| ProtectionPolicy::of(&it.spec.labels).is_some()) {
         let tasks = state.tasks_of_service(service.id).filter(|it| state.is_running(it) && it.is_live());
         let tasks = tasks.filter(|task| now.since(task.meta.updated_at) > SLACK);
-        let mounted = tasks.flat_map(|task| Storage::of(task, &service.spec.labels).volumes);
+        let mounted = tasks.flat_map(|task| storage_of(state, service, task).volumes);
 
         for volume in mounted.map(|mount| mount.name).collect::<BTreeSet<_>>() {
             let group = groups.iter().find(|group| group.volumes.contains(&volume));
@@ -312,5 +313,7 @@ pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
             spec.name, mount.name
         ));
     }
+
+    warnings.extend(super::mounts::warnings(state, spec));
     warnings
 }

@@ -7,12 +7,14 @@
 mod alerts;
 mod commands;
 mod group;
+mod mounts;
 mod read_only;
 mod takeover;
 
 pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
 pub use commands::{CommandExit, command_timeout, without_output};
 pub use group::{Group, groups};
+pub use mounts::{UnprotectedMount, mounts_lost_with, unprotected_mounts, unprotected_mounts_of};
 pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};
 pub use takeover::{
     Promotion, TakeoverError, check_replaceable, lost_time, promote, promotion, replace, volume_labels,

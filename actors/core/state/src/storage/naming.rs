@@ -36,8 +36,12 @@ pub enum Uncovered {
     Unknown,
     #[error("volume {0} already has other data. Mount that volume there, or remove it")]
     NameTaken(String),
-    #[error("it exceeds a limit or a quota, or its path has a template. Mount a named volume there")]
+    #[error("it exceeds a limit, or its path has a template. Mount a named volume there")]
     Limit,
+    #[error(
+        "another task may replace its own, or the tenant has too many volumes. Finish the update, or raise the quota"
+    )]
+    Waiting,
 }
 
 /// The implicit volume for a mount.

@@ -6,6 +6,7 @@ mod canary;
 mod drain;
 mod failure_policy;
 mod global;
+mod implicit_volumes;
 mod jobs;
 mod loss;
 mod property;

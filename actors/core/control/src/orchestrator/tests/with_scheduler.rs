@@ -43,10 +43,11 @@ impl World {
 
     /// Creates and stamps the volumes of a task that has started.
     pub(super) fn create_volumes(&mut self, node: NodeId, task: &Task) {
-        for mount in Storage::of(task, &BTreeMap::new()).volumes {
-            let exists = self.state.volumes_of_node(node).any(|name| name == mount.name);
+        let named = Storage::of(task, &BTreeMap::new()).volumes.into_iter().map(|mount| mount.name);
+        for volume in named.chain(task.implicit_volumes.keys().cloned()) {
+            let exists = self.state.volumes_of_node(node).any(|name| name == volume);
             if !exists {
-                self.report_volume(node, &mount.name, VolumeScope::Local);
+                self.report_volume(node, &volume, VolumeScope::Local);
             }
         }
         for (name, claim) in &task.volumes {

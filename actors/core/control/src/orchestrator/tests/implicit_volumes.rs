@@ -1,0 +1,199 @@
+//! Tests that each mount which a node reports is a pinned volume, or is named as unprotected.
+
+use proptest::prelude::*;
+use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE};
+use shoal_model::{Backing, ContainerStatus, MountKind, WritableKind, WritableMount};
+use shoal_state::protection::{Group, unprotected_mounts, warnings};
+use shoal_state::storage::{PinError, PinRequest, Uncovered, pin};
+
+use super::with_scheduler::*;
+use super::*;
+
+const KEPT_PATH: &str = "/var/lib/db";
+
+/// Runs a service on node 3, which the scheduler would choose last.
+fn running(replicas: u64, task: TaskSpec) -> World {
+    let mut world = World::scheduled(3);
+    world.write(Write::Cluster(shoal_state::testkit::cluster_record(&[(MIN_VERSION.key, "0.4")])));
+
+    (1..=2).for_each(|node| world.availability(n(node), Availability::Pause));
+    world.replicated(replicas, task);
+    world.settle();
+    (1..=2).for_each(|node| world.availability(n(node), Availability::Active));
+    world
+}
+
+fn with_bind() -> TaskSpec {
+    with_mount(MountKind::Bind, "/srv/db/")
+}
+
+fn bind(backing: Backing) -> WritableMount {
+    WritableMount { kind: WritableKind::Bind, source: "/srv/db".into(), target: "/data".into(), backing }
+}
+
+fn anonymous(target: &str) -> WritableMount {
+    WritableMount {
+        kind: WritableKind::Anonymous,
+        source: "a".repeat(64),
+        target: target.into(),
+        backing: Backing::Local,
+    }
+}
+
+/// Reports the mounts of all live tasks, and then the volumes that they have become.
+fn report(world: &mut World, mounts: &[WritableMount]) {
+    for id in world.live_ids() {
+        let container = Some(ContainerStatus { mounts: mounts.to_vec(), ..ContainerStatus::default() });
+        let status = TaskStatus { container, ..world.state.task(id).unwrap().status.clone() };
+        world.write(Write::TaskStatus(id, status));
+
+        let task = Arc::clone(world.state.task(id).unwrap());
+        world.create_volumes(task.node_id.unwrap(), &task);
+    }
+}
+
+fn implicit(world: &World) -> Vec<String> {
+    world.live().iter().flat_map(|task| task.implicit_volumes.keys().cloned()).collect()
+}
+
+fn reasons(world: &World) -> Vec<Uncovered> {
+    unprotected_mounts(&world.state, world.state.service(S).unwrap())
+        .into_iter()
+        .map(|it| it.reason)
+        .collect()
+}
+
+fn lose_node(world: &mut World) {
+    world.node_state(n(3), NodeState::Down);
+    world.wait(seconds(600));
+}
+
+#[test]
+fn only_a_local_directory_of_a_single_replica_prevents_a_failover() {
+    for (replicas, backing, stays) in [
+        (1, Backing::Local, true),
+        (2, Backing::Local, false),
+        (1, Backing::Shared, false),
+        (1, Backing::File, false),
+        (1, Backing::Volatile, false),
+    ] {
+        let mut world = running(replicas, with_bind());
+        report(&mut world, &[bind(backing)]);
+        lose_node(&mut world);
+        assert_eq!(world.placement(S).contains(&3), stays, "{replicas} {backing:?}");
+    }
+}
+
+#[test]
+fn directory_stops_pinning_once_it_is_disposable_or_shared() {
+    let changes: [fn(&mut World); 2] = [
+        |world| world.set_label(VOLUME_DISPOSABLE.key, "/srv/db"),
+        |world| report(world, &[bind(Backing::Shared)]),
+    ];
+    for change in changes {
+        let mut world = running(1, with_bind());
+        report(&mut world, &[bind(Backing::Local)]);
+        change(&mut world);
+        lose_node(&mut world);
+        assert_eq!(world.placement(S), [1]);
+    }
+}
+
+#[test]
+fn directory_of_another_node_is_used_only_with_force() {
+    let mut world = running(1, with_bind());
+    report(&mut world, &[bind(Backing::Local)]);
+    let volume = implicit(&world).remove(0);
+
+    let node = Arc::clone(world.state.node(n(2)).unwrap());
+    let request =
+        |force| PinRequest { volume: &volume, node: &node, service: None, allow_empty: false, force };
+    assert!(matches!(pin(&world.state, request(false), world.now), Err(PinError::UnknownDirectory { .. })));
+
+    let step = pin(&world.state, request(true), world.now).unwrap();
+    world.commit_steps([step]);
+    world.settle();
+    assert_eq!((world.placement(S), implicit(&world)), (vec![2], vec![volume]));
+}
+
+#[test]
+fn label_adds_the_anonymous_volume_of_a_running_task_to_its_group() {
+    let mut world = running(1, with_volume("data"));
+    report(&mut world, &[anonymous(KEPT_PATH)]);
+    assert_eq!(reasons(&world), [Uncovered::NotKept]);
+
+    let tasks = world.live_ids();
+    world.set_label(VOLUME_BACKUP.key, "daily");
+    world.settle();
+    assert_eq!((world.live_ids(), reasons(&world)), (tasks, Vec::new()));
+
+    let kept = format!("{}.var-lib-db", world.live_in(1).slot_name());
+    assert_eq!(Group::of(&world.state, "data").unwrap().volumes, ["data".into(), kept].into());
+}
+
+#[test]
+fn anonymous_volume_is_kept_through_an_update_and_a_redeployment() {
+    let mut world = running(1, spec("a"));
+    world.set_label(VOLUME_BACKUP.key, "daily");
+    report(&mut world, &[anonymous(KEPT_PATH)]);
+    let expected = (vec![3], implicit(&world));
+
+    world.force_update();
+    world.settle();
+    assert_eq!((world.placement(S), implicit(&world)), expected);
+
+    world.write(Write::ServiceRemove(S));
+    world.settle();
+    world.replicated(1, spec("a"));
+    world.settle();
+    assert_eq!((world.placement(S), implicit(&world)), expected);
+}
+
+#[test]
+fn report_chooses_no_host_path_and_adds_a_limited_number_of_volumes() {
+    let mut world = running(1, with_bind());
+    world.set_label(VOLUME_BACKUP.key, "daily");
+
+    let forged = WritableMount { source: "/root".into(), ..bind(Backing::Local) };
+    let foreign = WritableMount { source: "other_data".into(), ..anonymous(KEPT_PATH) };
+    report(&mut world, &[WritableMount { target: "/other".into(), ..forged.clone() }, forged, foreign]);
+    let directories: Vec<_> = world.state.volumes().map(|(_, volume)| volume.directory()).collect();
+    assert_eq!(directories, [Some("/srv/db")]);
+
+    for number in 0..20 {
+        report(&mut world, &[anonymous(&format!("/{number}"))]);
+    }
+    assert_eq!((world.state.volumes().len(), reasons(&world)), (17, vec![Uncovered::Limit]));
+}
+
+#[test]
+fn cluster_that_is_not_finalized_names_a_bind_mount_as_unprotected() {
+    let mut world = World::scheduled(1);
+    world.replicated(1, with_bind());
+    world.set_label(VOLUME_BACKUP.key, "daily");
+    world.settle();
+
+    assert_eq!(reasons(&world), [Uncovered::Unknown]);
+    let warnings = warnings(&world.state, &world.state.service(S).unwrap().spec);
+    assert!(warnings.iter().any(|it| it.contains("the bind mount of /srv/db")), "{warnings:?}");
+}
+
+proptest! {
+    #[test]
+    fn mount_of_a_protected_service_is_either_copied_or_named(
+        replicas in 1..3u64,
+        is_bind: bool,
+        backing in prop::sample::select(vec![
+            Backing::Local, Backing::Shared, Backing::File, Backing::System, Backing::Unknown,
+        ]),
+    ) {
+        let mut world = running(replicas, if is_bind { with_bind() } else { spec("a") });
+        world.set_label(VOLUME_BACKUP.key, "daily");
+        let mount = if is_bind { bind(backing) } else { WritableMount { backing, ..anonymous(KEPT_PATH) } };
+        report(&mut world, &[mount]);
+
+        let has_round = |name: &String| Group::of(&world.state, name).and_then(|it| it.round(n(1))).is_some();
+        let copied = implicit(&world).into_iter().filter(has_round).count() as u64;
+        prop_assert_eq!(copied, if reasons(&world).is_empty() { replicas } else { 0 });
+    }
+}
