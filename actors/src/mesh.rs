@@ -569,6 +569,10 @@ impl Controller for ClusterController {
         self.runtime.volume_store()
     }
 
+    fn drill_runner(&self) -> Option<&dyn shoal_state::storage::DrillRunner> {
+        self.runtime.drill_runner()
+    }
+
     fn replica_store(&self) -> Option<Arc<dyn shoal_state::storage::ReplicaStore>> {
         self.runtime.replica_store()
     }

@@ -25,7 +25,7 @@ use shoal_model::{
     BoxFuture, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode,
     Task, TaskId, WritableMount,
 };
-use shoal_state::storage::{ReplicaStore, VolumeError, VolumeStore};
+use shoal_state::storage::{DrillRunner, ReplicaStore, VolumeError, VolumeStore};
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
@@ -81,7 +81,7 @@ pub struct DockerController {
     creating: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
     pub(crate) images: Images,
     promised: Reservations,
-    files: Files,
+    pub(crate) files: Files,
     ids: IdMapCache,
     engine_dir: EngineDirectory,
     /// Unfinished tasks whose secret and config files were written by this daemon process. Their
@@ -145,7 +145,7 @@ impl DockerController {
         Self { freezer: Some(freezer), ..self }
     }
 
-    fn volume_stores(&self) -> Option<&(Arc<VolumeData>, Arc<Replicas>)> {
+    pub(crate) fn volume_stores(&self) -> Option<&(Arc<VolumeData>, Arc<Replicas>)> {
         let docker = self.docker().ok()?;
         Some(self.volume_data.get_or_init(|| {
             let data =
@@ -356,7 +356,7 @@ impl DockerController {
     /// Creates the container in a spawned task that holds the task's lock. The engine finishes the
     /// request even if the caller is cancelled, so inspection and removal must wait for it, or the
     /// container and its networks would leak.
-    async fn create_uncancellable(
+    pub(crate) async fn create_uncancellable(
         &self,
         docker: &Docker,
         task: TaskId,
@@ -375,7 +375,7 @@ impl DockerController {
     }
 
     /// Returns the lock that is held while the engine creates or removes the task's container.
-    fn creating(&self, task: TaskId) -> Arc<tokio::sync::Mutex<()>> {
+    pub(crate) fn creating(&self, task: TaskId) -> Arc<tokio::sync::Mutex<()>> {
         let mut creating = self.creating.lock();
         creating.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(creating.entry(task).or_default())
@@ -572,7 +572,7 @@ impl DockerController {
         Ok(())
     }
 
-    async fn remove_container(&self, task: TaskId, id: &str) -> Result<(), ControllerError> {
+    pub(crate) async fn remove_container(&self, task: TaskId, id: &str) -> Result<(), ControllerError> {
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let call = self.docker()?.remove_container(id, Some(options));
         match within(CHANGE_TIMEOUT, call).await.map_err(|failure| failure.into_inspect_error(task)) {
@@ -717,6 +717,10 @@ impl Controller for DockerController {
 
     fn volume_store(&self) -> Option<Arc<dyn VolumeStore>> {
         Some(self.volume_stores()?.0.clone())
+    }
+
+    fn drill_runner(&self) -> Option<&dyn DrillRunner> {
+        Some(self)
     }
 
     fn replica_store(&self) -> Option<Arc<dyn ReplicaStore>> {

@@ -15,7 +15,7 @@
 //! 2. Most other modules handle one concern, such as `images`, `networks` or `volumes`. They take
 //!    an engine client, and do not know the controller.
 //! 3. `controller` combines them.
-//! 4. `standalone` and `cluster` extend the controller to containers that are not tasks.
+//! 4. `standalone`, `cluster` and `drills` extend the controller to containers that are not tasks.
 //!
 //! # Example
 //!
@@ -44,6 +44,8 @@ mod config;
 mod confinement;
 mod controller;
 mod describe;
+mod drills;
+mod exec;
 mod files;
 mod freezer;
 mod generic;

@@ -4,7 +4,7 @@ use bollard::models::{ContainerInspectResponse, HostConfig};
 use parking_lot::Mutex;
 
 /// The only log driver that fills the disk by default.
-const JSON_FILE: &str = "json-file";
+pub(crate) const JSON_FILE: &str = "json-file";
 const LIMITS: [(&str, &str); 2] = [("max-size", "10m"), ("max-file", "3")];
 
 /// Adds the limits if the container's driver, or else `engine_driver`, needs them.

@@ -7,6 +7,7 @@ use bollard::Docker;
 use bollard::query_parameters::ListVolumesOptions;
 use shoal_agent::task::ControllerError;
 use shoal_model::{ListedVolume, VolumeScope, is_anonymous_volume};
+use shoal_state::storage::ScratchVolume;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
@@ -28,9 +29,7 @@ const EVENTS_TARGET: &str = "/events?since=1&filters=%7B%22type%22%3A%5B%22volum
 pub(crate) async fn list(docker: &Docker) -> Result<BTreeMap<String, ListedVolume>, ControllerError> {
     let listed = within(LIST_TIMEOUT, docker.list_volumes(None::<ListVolumesOptions>)).await;
     let volumes = listed.map_err(Failure::unavailable)?.volumes.unwrap_or_default();
-    let named = volumes
-        .into_iter()
-        .filter(|it| !is_anonymous_volume(&it.name) && !it.name.starts_with(STAGING_PREFIX));
+    let named = volumes.into_iter().filter(|it| !is_anonymous_volume(&it.name) && !is_temporary(&it.name));
     let classified = named.filter_map(|volume| {
         let scope = VolumeScope::of(&volume.driver, |key| volume.options.get(key).map(String::as_str))?;
         let stamp = directory(&volume).ok().and_then(|data| stamp::read(&data));
@@ -38,6 +37,10 @@ pub(crate) async fn list(docker: &Docker) -> Result<BTreeMap<String, ListedVolum
     });
     let listed = tokio::task::spawn_blocking(move || classified.collect()).await;
     listed.map_err(|error| ControllerError::Unavailable(error.to_string()))
+}
+
+fn is_temporary(name: &str) -> bool {
+    name.starts_with(STAGING_PREFIX) || name.starts_with(ScratchVolume::PREFIX)
 }
 
 /// A subscription to volume events. It stays open between calls, so no event is lost, and it reads

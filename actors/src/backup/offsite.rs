@@ -199,9 +199,20 @@ impl OffsiteBackups {
         name: String,
         bytes: &Arc<AtomicU64>,
     ) -> Result<(), VolumeError> {
+        let call = VolumeCall::Import { id: MoveId::from_u128(self.caller.random()), volume: name };
+        self.load_into(snapshot, node, call, bytes).await
+    }
+
+    /// Makes a call whose input is the archive of a snapshot.
+    pub(crate) async fn load_into(
+        &self,
+        snapshot: &Snapshot,
+        node: NodeId,
+        call: VolumeCall,
+        bytes: &Arc<AtomicU64>,
+    ) -> Result<(), VolumeError> {
         let repository = self.repository().map_err(|error| VolumeError::Conflict(error.to_string()))?;
         let (data, input) = CallData::counting(bytes).with_input();
-        let call = VolumeCall::Import { id: MoveId::from_u128(self.caller.random()), volume: name };
 
         let loading = async {
             let mut writer = ChannelWriter { sender: input, wrap: std::convert::identity };

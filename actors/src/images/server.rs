@@ -12,6 +12,7 @@ use shoal_model::{
 use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_raft::RaftHandle;
+use shoal_state::protection::is_drilled_on;
 use shoal_state::storage::{is_moving_to, mounts};
 use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
@@ -118,7 +119,8 @@ impl Images {
                 state.protection().volumes.iter().filter(|(_, it)| it.replicas.contains_key(&node));
             let mut is_standby =
                 || task.is_live() && replicated.any(|(volume, _)| mounts(&state, task, volume));
-            (is_own || is_standby() || is_moving_to(&state, task, node)).then(|| task.spec.container.clone())
+            (is_own || is_standby() || is_drilled_on(&state, task, node) || is_moving_to(&state, task, node))
+                .then(|| task.spec.container.clone())
         };
         if let Some(found) = find(raft.state()) {
             return Some(found);

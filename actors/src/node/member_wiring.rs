@@ -41,7 +41,7 @@ use crate::problem_reporter::ProblemReporter;
 use crate::role::{RoleSlot, WhileManager};
 use crate::routing::{Prober, Routing};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
-use crate::volumes::{VolumeTransfers, watch_volumes};
+use crate::volumes::{NodeDrills, VolumeTransfers, watch_volumes};
 
 const FIRST_DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -304,6 +304,8 @@ impl<'a> Wiring<'a> {
             self.scope
                 .spawn(ProblemReporter { doctor: Arc::clone(&doctor), inspect_host, node_metrics }.run());
         }
+        let drills = Arc::new(NodeDrills::new(controller.clone()));
+        self.scope.spawn(Arc::clone(&drills).remove_abandoned());
         Components {
             attachments: Arc::clone(&containers.attachments),
             volumes: Arc::new(VolumeTransfers::new(
@@ -311,6 +313,7 @@ impl<'a> Wiring<'a> {
                 endpoint.clone(),
                 addresses.clone(),
                 parts.open_repository.clone(),
+                drills,
             )),
             images: Images::new(*node, Arc::clone(&engines), self.raft()),
             logs: Arc::new(ClusterLogs::new(

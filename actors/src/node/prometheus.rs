@@ -772,7 +772,12 @@ fn volume_protection(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp)
         let pause = newest.map_or(0.0, |point| point.pause.as_secs_f64());
         let (replicated, backed_up) =
             (seconds(times.iter().copied().max()), seconds(record.backups.succeeded_at));
-        volumes.push((name, [record.bytes as f64, times.len() as f64, replicated, backed_up, pause]));
+        let drilled = seconds(record.drills.status.succeeded_at);
+        let passed = f64::from(record.drills.last.as_ref().is_some_and(|it| it.failure.is_none()));
+        volumes.push((
+            name,
+            [record.bytes as f64, times.len() as f64, replicated, backed_up, pause, drilled, passed],
+        ));
     }
     let metrics = [
         ("shoal_volume_size_bytes", "Disk space that a pinned volume uses"),
@@ -780,6 +785,8 @@ fn volume_protection(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp)
         ("shoal_volume_replica_timestamp_seconds", "Time of a volume's newest replica, or 0 if it has none"),
         ("shoal_volume_backup_timestamp_seconds", "Time of a volume's newest backup, or 0 if it has none"),
         ("shoal_volume_pause_seconds", "Length of the pause for a volume's newest recovery point"),
+        ("shoal_volume_drill_timestamp_seconds", "Time of a volume's last drill, or 0 if it has had none"),
+        ("shoal_volume_drill_passed", "Whether a volume's backup has passed its last drill"),
     ];
     for (position, (name, help)) in metrics.into_iter().enumerate() {
         let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;

@@ -4,14 +4,17 @@
 //! - `transfers`: nodes execute the managers' calls. The data of moves and rounds flows directly
 //!   between them.
 //! - `caller`: the managers' side of these calls.
+//! - `drills`: the calls that test backups, and their cleanup.
 //! - `streams`: connects the stores to streams and channels.
 
 mod caller;
+mod drills;
 mod streams;
 mod transfers;
 mod watch;
 
 pub(crate) use caller::VolumeCaller;
+pub(crate) use drills::NodeDrills;
 pub(crate) use streams::{ArchivePart, CallData, ChannelWriter};
 pub(crate) use transfers::VolumeTransfers;
 pub(crate) use watch::watch_volumes;

@@ -17,6 +17,7 @@ use shoal_wire::{Kind, codec};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
+use super::drills::NodeDrills;
 use super::streams::{ArchivePart, CallData, ChannelReader, ChannelWriter, Incoming, Outgoing, channel};
 use super::{DATA_TIMEOUT, OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, unavailable};
 use crate::peer_addresses::PeerAddresses;
@@ -26,8 +27,9 @@ use crate::repository::OpenRepository;
 const GRANT_LIFETIME: Duration = Duration::from_secs(60);
 /// Maximum number of grants that have not been used.
 const GRANTS_MAX: usize = 256;
-/// Maximum size of a call, and of each part of an archive that follows it.
-const CALL_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a call, and of each part of an archive that follows it. A drill's call has
+/// the secrets and configs of its services.
+const CALL_BYTES_MAX: usize = 16 << 20;
 
 enum Granted {
     Pass(CopyPass),
@@ -54,6 +56,7 @@ pub(crate) struct VolumeTransfers {
     endpoint: Endpoint,
     addresses: PeerAddresses,
     open_repository: Option<OpenRepository>,
+    drills: Arc<NodeDrills>,
     grants: Mutex<Vec<VolumeGrant>>,
     /// The volumes that the latest move has published here. A new leader repeats their last steps.
     published: Mutex<Vec<Published>>,
@@ -75,12 +78,14 @@ impl VolumeTransfers {
         endpoint: Endpoint,
         addresses: PeerAddresses,
         open_repository: Option<OpenRepository>,
+        drills: Arc<NodeDrills>,
     ) -> Self {
         Self {
             controller,
             endpoint,
             addresses,
             open_repository,
+            drills,
             grants: Mutex::default(),
             published: Mutex::default(),
         }
@@ -232,6 +237,11 @@ impl VolumeTransfers {
                 let mut reader = ChannelReader { receiver: input.ok_or_else(unsupported)?, bytes: &bytes };
                 self.volumes()?.import(id, &volume, &mut reader).await?;
             }
+            VolumeCall::ImportScratch(volume) => {
+                let mut reader = ChannelReader { receiver: input.ok_or_else(unsupported)?, bytes: &bytes };
+                self.drills.import(volume, &mut reader).await?;
+            }
+            VolumeCall::Drill { id, checks } => return self.drills.check(id, &checks).await,
             VolumeCall::CheckDestination { destination, key } => {
                 let open = self.open_repository.as_ref().ok_or_else(unsupported)?;
                 let checked = open(&destination, &key).check_access().await;

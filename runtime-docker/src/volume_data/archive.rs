@@ -17,6 +17,7 @@ use super::entry::{Attributes, Entry, Handle, Kind, NANOS_PER_SECOND, at, invali
 use super::owners;
 use super::pipe::Pipe;
 use super::record::{SEGMENT_BYTES, take};
+use super::reserve::Reserve;
 use super::tree::Tree;
 use super::walk::{Devices, Found, next_extent, read_at, walk_with};
 use crate::id_map::IdMap;
@@ -187,7 +188,17 @@ fn parse_records(mut bytes: &[u8], records: &mut Extended) -> Option<()> {
 
 /// Unpacks an archive into the empty directory `root`.
 pub(super) fn import(root: &Path, ids: &IdMap, input: &mut impl Read) -> io::Result<()> {
-    let mut tree = Tree::new(root, false)?;
+    import_within(root, ids, Reserve::COPY, input)
+}
+
+/// Like [`import`], and leaves `reserve` free.
+pub(super) fn import_within(
+    root: &Path,
+    ids: &IdMap,
+    reserve: Reserve,
+    input: &mut impl Read,
+) -> io::Result<()> {
+    let mut tree = Tree::new(root, false)?.with_reserve(reserve);
     let mut unpack = || {
         while let Some((header, extended)) = next_header(input)? {
             let name = header.path_bytes();

@@ -23,6 +23,7 @@ mod reserve;
 mod round;
 #[cfg(test)]
 mod round_tests;
+mod scratch;
 mod send;
 mod spool;
 pub(crate) mod stamp;
@@ -96,7 +97,7 @@ pub(crate) struct VolumeData {
     refilling: Arc<Mutex<()>>,
 }
 
-fn engine_error(failure: &Failure) -> VolumeError {
+pub(crate) fn engine_error(failure: &Failure) -> VolumeError {
     let message = format!("the container engine failed: {}", failure.message());
     if failure.status().is_some() {
         VolumeError::Conflict(message)

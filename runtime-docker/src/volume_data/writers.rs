@@ -5,15 +5,9 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use bollard::exec::{CreateExecOptions, StartExecResults};
 use bollard::models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as Status};
 use bollard::query_parameters::InspectContainerOptions;
-use futures_util::StreamExt as _;
-use rustix::process::{Pid, Signal, kill_process_group};
-use shoal_model::labels::{
-    Label, PointCommands, VOLUME_AFTER, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE,
-};
-use shoal_state::protection::CommandExit;
+use shoal_model::labels::{Label, PointCommands, VOLUME_AFTER, VOLUME_BEFORE, VOLUME_PAUSE};
 use shoal_state::storage::{Round, VolumeError};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -23,13 +17,12 @@ use super::capture::{Paused, Writers};
 use super::pipe::Pipe;
 use super::send::Output as _;
 use super::{VolumeData, engine_error};
-use crate::call::{Failure, INSPECT_TIMEOUT, within};
+use crate::call::{INSPECT_TIMEOUT, within};
+use crate::exec::{CommandError, execute};
 use crate::freezer::{Cgroup, interrupted};
 use crate::labels::TASK_ID;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The end of a failed command's output that is reported.
-const OUTPUT_BYTES_MAX: usize = 300;
 /// The engine's default interval between health checks.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum wait for a time without health checks, and the interval at which it is looked for.
@@ -45,21 +38,6 @@ pub(super) struct Containers {
     /// Keeps the commands of other rounds from changing the files that this one captures.
     pub(super) turns: Arc<Mutex<()>>,
     pub(super) turn: Option<OwnedMutexGuard<()>>,
-}
-
-/// The failure of a command in a container. Each message completes "the command".
-#[derive(Debug, thiserror::Error)]
-enum CommandError {
-    #[error("cannot run while its task starts or stops")]
-    NotRunning,
-    #[error("failed: {}", .0.message())]
-    Engine(Failure),
-    #[error("has no output")]
-    Detached,
-    #[error("{0}")]
-    Exited(CommandExit),
-    #[error("did not end within {0:?}: raise {label}", label = VOLUME_COMMAND_TIMEOUT)]
-    TimedOut(Duration),
 }
 
 fn is_running(container: &ContainerSummary) -> bool {
@@ -150,7 +128,7 @@ impl Containers {
 
                 // A skipped command could leave an old or incomplete dump in the recovery point.
                 let ended = match self.list().await?.into_iter().find(|(_, it)| is_own(it)) {
-                    Some((id, _)) => self.execute(&id, command, commands.timeout).await,
+                    Some((id, _)) => execute(&self.data.docker, &id, command, commands.timeout).await,
                     None => Err(CommandError::NotRunning),
                 };
                 let ended =
@@ -184,63 +162,6 @@ impl Containers {
                 Ok(result) => return result,
                 Err(_) => drop(pipe.keep_alive()),
             }
-        }
-    }
-
-    /// Runs a command in a container.
-    async fn execute(&self, container: &str, command: &str, limit: Duration) -> Result<(), CommandError> {
-        let docker = &self.data.docker;
-        let options = CreateExecOptions {
-            cmd: Some(vec!["sh", "-c", command]),
-            attach_stdout: Some(true),
-            attach_stderr: Some(true),
-            ..CreateExecOptions::default()
-        };
-        let created = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await;
-        let id = created.map_err(CommandError::Engine)?.id;
-
-        let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, None)).await;
-        let StartExecResults::Attached { mut output, .. } = started.map_err(CommandError::Engine)? else {
-            return Err(CommandError::Detached);
-        };
-
-        let mut tail = Vec::new();
-        let ending = async {
-            while let Some(Ok(chunk)) = output.next().await {
-                tail.extend_from_slice(&chunk.into_bytes());
-                tail.drain(..tail.len().saturating_sub(OUTPUT_BYTES_MAX));
-            }
-            self.exit_code(&id).await
-        };
-        let Ok(ended) = timeout(limit, ending).await else {
-            self.kill(container, &id).await;
-            return Err(CommandError::TimedOut(limit));
-        };
-
-        let code = ended.map_err(CommandError::Engine)?;
-        let output = String::from_utf8_lossy(&tail).into_owned();
-        if code == 0 { Ok(()) } else { Err(CommandError::Exited(CommandExit { code, output })) }
-    }
-
-    /// Waits for the end of a command, which can close its output earlier.
-    async fn exit_code(&self, exec: &str) -> Result<i64, Failure> {
-        loop {
-            let status = within(INSPECT_TIMEOUT, self.data.docker.inspect_exec(exec)).await?;
-            if status.running != Some(true) {
-                return Ok(status.exit_code.unwrap_or(-1));
-            }
-            sleep(PROBE_POLL).await;
-        }
-    }
-
-    /// Kills a command, which the engine cannot do. Its process leads its own process group.
-    async fn kill(&self, container: &str, exec: &str) {
-        let status = within(INSPECT_TIMEOUT, self.data.docker.inspect_exec(exec)).await;
-        if let Some(pid) = status.ok().and_then(|status| status.pid)
-            && Cgroup::of(container, pid).is_ok()
-            && let Some(pid) = Pid::from_raw(pid as i32)
-        {
-            let _ = kill_process_group(pid, Signal::KILL);
         }
     }
 }

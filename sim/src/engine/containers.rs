@@ -495,6 +495,10 @@ impl Controller for Engine {
         Some(Arc::new(self.clone()))
     }
 
+    fn drill_runner(&self) -> Option<&dyn shoal_state::storage::DrillRunner> {
+        Some(self)
+    }
+
     fn replica_store(&self) -> Option<Arc<dyn shoal_state::storage::ReplicaStore>> {
         Some(Arc::new(self.clone()))
     }

@@ -5,6 +5,7 @@ pub mod bridges;
 pub mod containers;
 pub mod copies;
 mod daemon;
+mod drills;
 pub mod mesh;
 pub mod new_container;
 pub mod replica_store;

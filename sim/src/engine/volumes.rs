@@ -10,6 +10,7 @@ use shoal_model::{
     FoundCopy, ListedVolume, MountKind, MoveId, StampChange, Task, VolumeId, VolumeScope, VolumeStamp,
 };
 use shoal_state::protection::RecoveryPoint;
+use shoal_state::storage::ScratchVolume;
 use tokio::sync::Notify;
 
 /// Identifies the content of a volume. A volume that is created again has a different identity.
@@ -50,6 +51,9 @@ pub(super) struct Store {
     pub(super) published: BTreeMap<String, MoveId>,
     /// The last row and the recovery point of each replica.
     pub(super) replicas: BTreeMap<String, (u64, RecoveryPoint)>,
+    /// The last row in each volume of a drill.
+    pub(super) scratch: BTreeMap<ScratchVolume, u64>,
+    pub(super) drilled_rows: Vec<u64>,
     /// Whether incoming copies fail for lack of space.
     pub(super) is_full: bool,
 }
@@ -132,6 +136,18 @@ impl Volumes {
     #[must_use]
     pub fn staged(&self) -> usize {
         self.store.lock().staged.len()
+    }
+
+    /// Returns the number of volumes that belong to drills.
+    #[must_use]
+    pub fn scratch(&self) -> usize {
+        self.store.lock().scratch.len()
+    }
+
+    /// Returns the last row of each volume that a drill has checked here, the latest last.
+    #[must_use]
+    pub fn drilled_rows(&self) -> Vec<u64> {
+        self.store.lock().drilled_rows.clone()
     }
 
     pub fn set_full(&self, is_full: bool) {

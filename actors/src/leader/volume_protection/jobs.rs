@@ -60,6 +60,7 @@ fn work_of(job: &Job) -> Vec<Work> {
     match job {
         Job::TakeOver { volume, .. } => vec![Work::Takeover(volume.clone())],
         Job::Replicate { volumes, target, .. } => each(volumes, &|volume| Work::Replica(volume, *target)),
+        Job::Drill { volumes, .. } => each(volumes, &Work::Drill),
         Job::FetchImages { volumes, node } => each(volumes, &|volume| Work::Images(volume, *node)),
         Job::BackUp { volumes, .. } => each(volumes, &Work::Backup),
         Job::Upload { .. } => vec![Work::Upload],
@@ -112,6 +113,7 @@ impl<'a> Attempt<'a> {
             Job::Replicate { volumes, target, .. } => self.replicate(volumes, *target).await,
             Job::TakeOver { volume, node, .. } => self.take_over(volume, *node).await,
             Job::FetchImages { volumes, node } => self.fetch_images(volumes, *node).await,
+            Job::Drill { volumes, node, .. } => Box::pin(self.drill(volumes, *node)).await,
             Job::Supersede { volume, node } => self.supersede(volume, *node).await,
             Job::RemoveReplica { volume, node, keeps_data } => {
                 self.remove_replica(volume, *node, *keeps_data).await

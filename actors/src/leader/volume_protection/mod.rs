@@ -4,6 +4,7 @@
 //! have the steps of each kind of job, which wait for their slots in `queue`.
 
 mod backups;
+mod drills;
 mod fallback;
 mod jobs;
 mod queue;

@@ -15,7 +15,7 @@ const JOB_GAP: Duration = Duration::from_secs(1);
 const JOB_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 /// Backups wait for each attempt.
 const EXPIRE_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(3600));
-/// A verification downloads data, for which storage providers charge.
+/// A verification or a drill downloads data, for which storage providers charge.
 const VERIFY_RETRY: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(6 * 3600));
 /// The time between two runs of a job that has no schedule, because the state does not show its
 /// need.
@@ -99,7 +99,7 @@ fn is_polled(job: &Job) -> bool {
 fn backoff_of(job: &Job) -> Backoff {
     match job {
         Job::Expire { .. } => EXPIRE_RETRY,
-        Job::Verify { .. } => VERIFY_RETRY,
+        Job::Verify { .. } | Job::Drill { .. } => VERIFY_RETRY,
         _ if is_polled(job) => POLL,
         _ => JOB_RETRY,
     }

@@ -24,6 +24,7 @@ mod containers;
 mod declaration;
 mod discovery;
 mod doctor;
+mod drill;
 mod engines;
 mod explain;
 mod history;
@@ -60,6 +61,7 @@ pub use containers::{Container, ContainerPort};
 pub use declaration::{Access, Declaration, Failure, Method, Source};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
 pub use doctor::{Diagnosis, Finding, NodeDiagnosis};
+pub use drill::{DrillRequest, DrillResponse, DrillResult};
 pub use engines::{Engine, StandaloneContainer};
 pub use explain::{
     BoundTask, ContainerCreateRequest, ContainerExplanation, Explanation, NodeEvaluation, PendingTask,

@@ -1,5 +1,6 @@
 //! Types for `/shoal/v1/volumes`.
 
+use super::drill::DrillResult;
 use super::protection::{VolumeReplica, WorkStatus};
 use super::responses;
 use crate::object;
@@ -122,6 +123,10 @@ responses! {
         pub replicas: Vec<VolumeReplica>,
         /// The backups at the destination. Null if the volume neither has nor requests any.
         pub backups: Option<WorkStatus>,
+        /// The attempts to run a drill. One succeeds if it has a result. Null if there was none.
+        pub drills: Option<WorkStatus>,
+        /// The result of the last drill, if any.
+        pub last_drill: Option<DrillResult>,
         /// The promotion or restore that the volume's node has yet to carry out, if any.
         pub takeover: Option<WorkStatus>,
         /// Describes the replicas and backups that fail or are too old.

@@ -4,7 +4,7 @@ use hyper::Uri;
 use shoal_api_types::v1;
 use shoal_control::volume_protection::Snapshot;
 use shoal_model::Secret;
-use shoal_state::protection::{Destination, Wait, WorkStatus};
+use shoal_state::protection::{Destination, DrillResult, Wait, WorkStatus};
 
 use crate::clock;
 use crate::http::error::HttpError;
@@ -131,6 +131,17 @@ pub(crate) fn status_json(status: &WorkStatus) -> v1::WorkStatus {
 pub(crate) fn confidential_status_json(status: &WorkStatus) -> v1::WorkStatus {
     let error = status.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
     v1::WorkStatus { error, ..status_json(status) }
+}
+
+pub(crate) fn drill_json(result: &DrillResult, shows_output: bool) -> v1::DrillResult {
+    let error =
+        result.failure.as_ref().map(|it| if shows_output { it.message.as_str() } else { it.summary() });
+    v1::DrillResult {
+        requested_at: result.requested_at.map(clock::text),
+        backup: result.backup.clone(),
+        backup_created_at: clock::text(result.backup_at),
+        error: error.unwrap_or_default().to_owned(),
+    }
 }
 
 pub(crate) fn backup_json(snapshot: &Snapshot) -> v1::VolumeBackup {

@@ -42,6 +42,7 @@ mod tenant_change;
 pub(super) mod tenants;
 pub(super) mod tokens;
 pub(super) mod users;
+pub(super) mod volume_drills;
 pub(super) mod volume_moves;
 pub(super) mod volume_protection;
 pub(super) mod volumes;

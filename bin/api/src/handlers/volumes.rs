@@ -9,7 +9,7 @@ use shoal_api_types::v1::operations::{InspectVolume, ListVolumes, PinVolume, Unp
 use shoal_model::problems::{Problem, Subject};
 use shoal_model::{Availability, FoundCopy, Node, NodeId, NodeState, VolumeScope};
 use shoal_state::auth::Permission;
-use shoal_state::protection::{self, Group};
+use shoal_state::protection::{self, Drills, Group};
 use shoal_state::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
 use shoal_state::store::{State, Write};
 
@@ -17,7 +17,7 @@ use super::{nodes, services};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::docker_names::node_state;
-use crate::convert::protection::{confidential_status_json, status_json};
+use crate::convert::protection::{confidential_status_json, drill_json, status_json};
 use crate::engine::fleet::shares_engine;
 use crate::engine::proxy;
 use crate::http::body::HttpResponse;
@@ -222,6 +222,8 @@ fn volume_json(
         wanted_replicas: policy.replicas,
         replicas: replicas.collect(),
         backups: has_backups.then(|| status(&record.backups)),
+        drills: (record.drills != Drills::default()).then(|| status(&record.drills.status)),
+        last_drill: record.drills.last.as_ref().map(|it| drill_json(it, shows_output(context, state, name))),
         takeover: record.takeover.as_ref().map(|(_, status)| status_json(status)),
         alerts: alerts.iter().filter(is_affected).map(|it| it.cause.clone()).collect(),
         name: name.to_owned(),

@@ -5,7 +5,7 @@ use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backups, certificates, container_list, doctor, engines, history, ingress, log_search,
     names, notifications, overview, peers, plans, ports, remote, schedules, swarm, tenants, tokens, users,
-    volume_moves, volume_protection, volumes,
+    volume_drills, volume_moves, volume_protection, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -127,6 +127,7 @@ fn protection_routes(routes: Routes) -> Routes {
         .operation(backup_destination::verify)
         .operation(volume_protection::list_backups)
         .operation(volume_protection::back_up)
+        .operation(volume_drills::request)
         .operation(volume_protection::promote)
         .operation(volume_protection::restore)
 }

@@ -51,7 +51,9 @@ async fn volume_reports_pins_copies_and_node_state() {
             "Scope": "local", "NodeID": id, "Node": "host1", "NodeState": "ready",
             "Generation": null, "LastUsedAt": null,
         }],
-        "Size": 0, "WantedReplicas": 0, "Replicas": [], "Backups": null, "Takeover": null, "Alerts": [],
+        "Size": 0, "WantedReplicas": 0, "Replicas": [], "Backups": null, "Takeover": null,
+        "TakeoverError": "", "Alerts": [],
+        "Drills": null, "LastDrill": null, "Mount": null, "UnprotectedMounts": [],
     }]);
     assert_eq!(server.call("GET", "/shoal/v1/volumes", "").await.json(), expected);
     assert_eq!(server.call("GET", "/shoal/v1/volumes/other", "").await.status, 404);

@@ -92,6 +92,11 @@ pub enum VolumeCommand {
         #[command(flatten)]
         converge: ConvergeArgs,
     },
+    /// Test a volume's backup: start its service on a restored copy, and run a check command.
+    ///
+    /// The container has no network, and production is not changed. The command is repeated until it
+    /// succeeds, so that a database has time to recover. Exits with 1 if it does not.
+    Drill(VolumeDrill),
     /// List the backups of volumes at the backup destination.
     Backups {
         /// Volume name [default: all volumes].
@@ -149,6 +154,26 @@ pub struct VolumePin {
     /// Accept a copy that lacks writes which another copy has received.
     #[arg(long, short)]
     pub force: bool,
+}
+
+/// Flags of `volume drill`.
+#[derive(Debug, Args)]
+pub struct VolumeDrill {
+    /// Volume name.
+    #[arg(add = ArgValueCandidates::new(completion::volumes))]
+    pub volume: String,
+    /// Shell command that checks the data [default: the label shoal.volume.drill.command].
+    #[arg(long)]
+    pub command: Option<String>,
+    /// Time within which the command must succeed [default: the label shoal.volume.drill.timeout, or 1m].
+    #[arg(long, value_name = "DURATION")]
+    pub check_timeout: Option<String>,
+    /// Node that gets the data and the secrets [default: the volume's node, if it is ready].
+    #[arg(long, add = ArgValueCandidates::new(completion::nodes))]
+    pub node: Option<String>,
+    /// Options for waiting for the result.
+    #[command(flatten)]
+    pub converge: ConvergeArgs,
 }
 
 /// Flags of `volume promote`.

@@ -40,5 +40,6 @@ pub(crate) mod up;
 pub(crate) mod user;
 pub(crate) mod volume;
 mod volume_archive;
+mod volume_drill;
 mod volume_move;
 mod volume_protection;

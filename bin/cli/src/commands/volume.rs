@@ -11,7 +11,7 @@ use shoal_api_types::v1::{MoveRequest, PinRequest, PinResponse, Volume};
 use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep};
 
-use super::{volume_archive, volume_move, volume_protection};
+use super::{volume_archive, volume_drill, volume_move, volume_protection};
 use crate::args::{ListArgs, VolumeCommand, VolumePin};
 use crate::client::{Client, encode};
 use crate::error::{CliError, Outcome};
@@ -49,6 +49,7 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
         VolumeCommand::Backup { volume, converge } => {
             volume_protection::back_up(client, &volume, &converge).await
         }
+        VolumeCommand::Drill(flags) => volume_drill::run(client, flags).await,
         VolumeCommand::Backups { volume, list } => {
             volume_protection::backups(client, volume.as_deref(), list).await
         }

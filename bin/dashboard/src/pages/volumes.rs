@@ -7,7 +7,8 @@ use shoal_api_types::v1::operations::{
     PromoteReplica, UnpinVolume,
 };
 use shoal_api_types::v1::{
-    MoveRequest, PinRequest, PromoteRequest, Volume, VolumeCopy, VolumeMove, VolumeReplica, WorkStatus,
+    DrillResult, MoveRequest, PinRequest, PromoteRequest, Volume, VolumeCopy, VolumeMove, VolumeReplica,
+    WorkStatus,
 };
 
 use super::{bytes_text, cells};
@@ -124,6 +125,24 @@ fn protection_table<'a>(volume: &'a Volume, may_change: bool) -> Table<'a, Prote
         )
 }
 
+fn drill_table(volume: &Volume) -> Table<'_, &DrillResult> {
+    let ended_at = volume.drills.as_ref().and_then(|status| status.succeeded_at.as_deref());
+    let verdict = |it: &DrillResult| {
+        if it.error.is_empty() { badge(Tone::Good, "passed") } else { badge(Tone::Bad, "failed") }
+    };
+
+    Table::new("drill", &volume.last_drill, |it| it.backup.clone())
+        .title("Last drill")
+        .column("Backup", |it| Cell::text(format!("{:.8}", it.backup)))
+        .column("Result", move |it| Cell::html(verdict(it)))
+        .column("Tested", move |_| ended_at.map(cells::time).unwrap_or_default())
+        .column("Message", |it| Cell::text(&it.error))
+        .empty(
+            "No backup has been tested",
+            "Run shoal volume drill, or add the label shoal.volume.drill to the service.",
+        )
+}
+
 fn is_finished(moving: &VolumeMove) -> bool {
     matches!(moving.state.as_str(), "completed" | "failed")
 }
@@ -185,6 +204,9 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     page.table(visit, copies_table(&volume, may_change));
     if volume.size.is_some() {
         page.table(visit, protection_table(&volume, may_change));
+    }
+    if volume.backups.is_some() {
+        page.table(visit, drill_table(&volume));
     }
     page.table(visit, moves_table(&moves).title("Moves"));
     if may_change && !volume.pins.is_empty() {

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 use shoal_model::labels::Labels;
-use shoal_model::{ContainerSpec, MoveId, NodeId, TaskId, VolumeStamp};
+use shoal_model::{ContainerSpec, DrillId, MoveId, NodeId, TaskId, VolumeStamp};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
-use shoal_state::storage::{CopyPass, Round, VolumeError};
+use shoal_state::storage::{CopyPass, DrillCheck, Round, ScratchVolume, VolumeError};
 
 /// A random value that the leader gives to the source and the target for one pass or round. The
 /// target presents it when it connects.
@@ -116,6 +116,13 @@ pub enum VolumeCall {
         volume: String,
         is_live: bool,
     },
+    /// Like `Import`, for a drill. The node removes the volume unless another call follows soon.
+    ImportScratch(ScratchVolume),
+    /// Runs the checks, and removes the drill's volumes. Responds with `Done` or `CheckFailed`.
+    Drill {
+        id: DrillId,
+        checks: Vec<DrillCheck>,
+    },
 }
 
 /// The result of a [`VolumeCall`].
@@ -128,6 +135,8 @@ pub enum VolumeOutcome {
     Points(Vec<RecoveryPoint>),
     /// The target of a round lacks a point on which the managers count.
     PointLost,
+    /// Why a backup has not passed its drill.
+    CheckFailed(String),
 }
 
 /// A node's response to a [`VolumeCall`].

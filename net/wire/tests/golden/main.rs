@@ -7,6 +7,7 @@
 
 mod containers;
 mod discovery;
+mod drills;
 mod ingress;
 mod mounts;
 mod networks;

@@ -99,6 +99,7 @@ pub(crate) fn protection() -> Vec<u8> {
         last_snapshot: Some(snapshot),
         takeover: Some((promotion, status)),
         superseded: [(node(1), "j".to_owned())].into(),
+        ..VolumeProtection::default()
     };
     let records =
         [ProtectionRecord::Offsite(offsite.into()), ProtectionRecord::Volume(volume(), record.into())];

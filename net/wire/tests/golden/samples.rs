@@ -208,6 +208,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("writable mounts", mounts::reported()),
         ("volume protection", protection::protection()),
         ("read-only-destination", protection::read_only_destination()),
+        ("volume drills", drills::drills()),
         ("notifications", notifications::notifications()),
         ("problem report", notifications::problem_report()),
         ("log search", notifications::log_search()),

@@ -10,7 +10,7 @@ use shoal_model::{
     BoxFuture, ContainerFault, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription,
     Task, TaskId,
 };
-use shoal_state::storage::{ReplicaStore, VolumeStore};
+use shoal_state::storage::{DrillRunner, ReplicaStore, VolumeStore};
 
 use super::EngineProbe;
 use super::standalone::StandaloneContainers;
@@ -180,6 +180,11 @@ pub trait Controller: Send + Sync + 'static {
 
     /// Returns access to the replicas of volumes, or `None` if the runtime has no volumes.
     fn replica_store(&self) -> Option<Arc<dyn ReplicaStore>> {
+        None
+    }
+
+    /// Returns the interface for testing backups, or `None` if the runtime has no volumes.
+    fn drill_runner(&self) -> Option<&dyn DrillRunner> {
         None
     }
 

@@ -51,6 +51,12 @@ pub enum Job {
         volumes: Volumes,
         destination: Timestamp,
     },
+    /// Tests the default backup. Without a node, it fails. A new request cancels it.
+    Drill {
+        volumes: Volumes,
+        node: Option<NodeId>,
+        requested_at: Option<Timestamp>,
+    },
     /// Uploads a backup of the cluster.
     Upload {
         destination: Timestamp,

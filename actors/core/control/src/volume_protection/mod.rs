@@ -10,6 +10,7 @@
 //! - [`Inventory::access`] decides which cluster may write to the destination.
 
 mod backup;
+mod drills;
 mod job;
 mod replicas;
 pub mod retention;
@@ -28,6 +29,7 @@ use shoal_state::protection::{Group, WorkStatus, groups};
 use shoal_state::store::{State, Write};
 
 pub use self::backup::{BackupPlan, StoredBackup, Upload, backup_standbys, plan_backup};
+pub use self::drills::{CheckError, plan_check};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::replicas::REPLACE_DELAY;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
@@ -68,6 +70,7 @@ pub fn plan(state: &State, circumstances: Circumstances) -> ProtectionPlan {
     }
     for group in groups(state).iter().filter(|group| !group.services.is_empty()) {
         planner.protect(group);
+        planner.drill(group);
     }
     if let Some(offsite) = &state.protection().offsite {
         planner.upload(offsite, cluster_backup_at);

@@ -59,6 +59,7 @@ pub enum Pool {
     Measurements(NodeId),
     ReplicaChecks(NodeId),
     Images(NodeId),
+    Drills(NodeId),
     /// Short reads of the repository.
     Listings,
     /// Uploads and verifications.
@@ -87,6 +88,8 @@ impl Pool {
             Self::RoundsWithCommands { .. } => Limits { each: 16, shared: 32, total: 64 },
             // Each slot is a restic process in the leader's memory.
             Self::Listings => Limits { each: 1, shared: 2, total: 2 },
+            // Each slot is another instance of a service, with all of its data.
+            Self::Drills(_) => Limits { each: 1, shared: 2, total: 4 },
             Self::Transfers => Limits { each: 2, shared: 4, total: 8 },
             Self::Deletion => Limits { each: 1, shared: 1, total: 1 },
         }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::retention::Retention;
 use super::{
     AT_MOST_ONE, LabelError, Labels, VOLUME_AFTER, VOLUME_BACKUP, VOLUME_BACKUP_KEEP, VOLUME_BEFORE,
-    VOLUME_COMMAND_TIMEOUT, VOLUME_DISPOSABLE, VOLUME_PAUSE, VOLUME_PROMOTE_MAX_AGE, VOLUME_REPLICAS,
-    VOLUME_REPLICAS_INTERVAL,
+    VOLUME_COMMAND_TIMEOUT, VOLUME_DISPOSABLE, VOLUME_DRILL, VOLUME_DRILL_COMMAND, VOLUME_DRILL_TIMEOUT,
+    VOLUME_PAUSE, VOLUME_PROMOTE_MAX_AGE, VOLUME_REPLICAS, VOLUME_REPLICAS_INTERVAL,
 };
 use crate::objects::ServiceSpec;
 
@@ -111,7 +111,16 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), LabelError> {
         reject_any(labels, &keys, format_args!("has no effect without {VOLUME_REPLICAS}"))?;
     }
     if !has_backup {
-        reject_any(labels, &[VOLUME_BACKUP_KEEP.key], format_args!("has no effect without {VOLUME_BACKUP}"))?;
+        let keys =
+            [VOLUME_BACKUP_KEEP.key, VOLUME_DRILL.key, VOLUME_DRILL_COMMAND.key, VOLUME_DRILL_TIMEOUT.key];
+        reject_any(labels, &keys, format_args!("has no effect without {VOLUME_BACKUP}"))?;
+    }
+    if !VOLUME_DRILL_COMMAND.is_set(labels) {
+        reject_any(
+            labels,
+            &[VOLUME_DRILL.key],
+            format_args!("needs a check command in {VOLUME_DRILL_COMMAND}"),
+        )?;
     }
     if !has_replicas && !has_backup {
         let keys = [VOLUME_PAUSE.key, VOLUME_BEFORE.key, VOLUME_AFTER.key, VOLUME_COMMAND_TIMEOUT.key];
@@ -188,6 +197,8 @@ mod tests {
             (MountKind::Volume, "volume.backup=1d volume.disposable=*", "all volumes are disposable"),
             (MountKind::Volume, "volume.before=sync", "no effect"),
             (MountKind::Volume, "volume.backup=1h volume.replicas.interval=10s", "no effect"),
+            (MountKind::Volume, "volume.replicas=1 volume.drill.command=true", "no effect"),
+            (MountKind::Volume, "volume.backup=1h volume.drill=weekly", "needs a check command"),
             (MountKind::Volume, "volume.backup=1h volume.backup.keep=daily=0", "invalid retention"),
             (MountKind::Volume, "volume.backup=1h volume.backup.keep=last=1,last=2", "invalid retention"),
             (MountKind::Volume, &format!("{promotes}=5m"), "at-most-one"),

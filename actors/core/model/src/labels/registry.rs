@@ -236,6 +236,15 @@ registry! {
         /// weeks, months and years that have one.
         VOLUME_BACKUP_KEEP: Retention = "shoal.volume.backup.keep",
             Service, values::RETENTION, default "last=3,hourly=24,daily=7,weekly=4,monthly=6";
+        /// The time between two drills, which start the service on its restored backup.
+        VOLUME_DRILL: Duration = "shoal.volume.drill",
+            Service, values::BACKUP_INTERVAL;
+        /// The command that `sh` repeats in the container of a drill until it succeeds.
+        VOLUME_DRILL_COMMAND: String = "shoal.volume.drill.command",
+            Service, values::COMMAND;
+        /// The time from the start of a drill's container within which the command must succeed.
+        VOLUME_DRILL_TIMEOUT: Duration = "shoal.volume.drill.timeout",
+            Service, values::DEADLINE, default "1m";
         /// How long the containers may be paused for a recovery point. With `off`, only files that
         /// do not change during the copy are consistent.
         VOLUME_PAUSE: Option<Duration> = "shoal.volume.pause",

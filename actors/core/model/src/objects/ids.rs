@@ -107,6 +107,8 @@ id! {
     ContainerId,
     /// Identifies a volume move.
     MoveId,
+    /// Identifies one test of a backup.
+    DrillId,
     /// Identifies the data of a local volume, whatever node has it.
     VolumeId,
 }

@@ -74,8 +74,8 @@ pub use http_route::{
     InvalidHost, PublishedHost, PublishedHostError, covers_host, is_in_zone, parse_host, wildcard_of,
 };
 pub use ids::{
-    AttachmentId, ClusterId, ContainerId, ContentId, ID_LEN, MoveId, NetworkId, NodeId, ParseIdError,
-    ServiceId, TaskId, VolumeId,
+    AttachmentId, ClusterId, ContainerId, ContentId, DrillId, ID_LEN, MoveId, NetworkId, NodeId,
+    ParseIdError, ServiceId, TaskId, VolumeId,
 };
 pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage, is_same_image, resolved_image};
 pub use implicit_mount::{ImplicitMount, ImplicitSource};

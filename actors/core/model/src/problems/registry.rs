@@ -513,6 +513,12 @@ kinds! {
         remedy: "Run `shoal volume replicas`, and fix the cause",
         released_key: Some("volume-{subject}-replica-{instance}"),
     }
+    DrillFailing = "drill-failing" {
+        check: "volumes",
+        severity: Warning,
+        condition: "The drill of a volume's backup cannot run or is overdue. Critical if its check has failed",
+        remedy: "Run `shoal volume inspect`, fix the cause, and run `shoal volume drill`",
+    }
     ReplicaImageMissing = "replica-image-missing" {
         check: "volumes",
         severity: Warning,

@@ -6,8 +6,8 @@ use shoal_model::{NodeId, ObjectId, Timestamp, VolumeClaim, VolumeStamp};
 
 use super::{ApplyError, Applying};
 use crate::protection::{
-    Lineage, Offsite, ProtectionChange, ProtectionWrite, RecoveryPoint, Takeover, VolumeProtection, Work,
-    WorkChange, WorkStatus,
+    Drills, Lineage, Offsite, ProtectionChange, ProtectionWrite, RecoveryPoint, Takeover, VolumeProtection,
+    Work, WorkChange, WorkStatus,
 };
 use crate::store::EventKind;
 
@@ -76,6 +76,7 @@ impl Applying<'_> {
         self.change_all_protection(|record| {
             record.backups = WorkStatus::default();
             record.last_snapshot = None;
+            record.drills = Drills::default();
         });
     }
 
@@ -132,6 +133,17 @@ impl Applying<'_> {
                 replica.point = point.filter(|_| is_found);
                 replica.missing_point = point.filter(|_| !is_found);
                 replica.updates.succeeded_at = replica.point.map(|point| point.at);
+            }),
+            ProtectionChange::DrillRequested(request) => self.change_protection(name, |record| {
+                record.drills.request = Some(request);
+                record.drills.status.copied_bytes = 0;
+                update(&mut record.drills.status, &WorkChange::Requested, at);
+            }),
+            ProtectionChange::Drilled(result) => self.change_protection(name, |record| {
+                let Drills { status, request, last } = &mut record.drills;
+                update(status, &WorkChange::Succeeded { at, request: result.requested_at }, at);
+                request.take_if(|_| status.requested_at.is_none());
+                *last = Some(result);
             }),
             ProtectionChange::Superseded(node) => {
                 self.change_protection(name, |record| _ = record.superseded.remove(&node));
@@ -210,6 +222,7 @@ impl Applying<'_> {
             Work::Verification => apply(offsite.map(|it| &mut Arc::make_mut(it).verification)),
             Work::Retention => apply(offsite.map(|it| &mut Arc::make_mut(it).retention)),
             Work::Backup(name) => self.change_protection(name, |it| apply(Some(&mut it.backups))),
+            Work::Drill(name) => self.change_protection(name, |it| apply(Some(&mut it.drills.status))),
             Work::Takeover(name) => {
                 self.change_protection(name, |it| apply(it.takeover.as_mut().map(|(_, status)| status)));
             }

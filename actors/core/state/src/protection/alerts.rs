@@ -35,6 +35,7 @@ pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
     let mut found = of_destination(state, now);
     for group in &groups {
         found.extend(of_group(state, group, now));
+        found.extend(super::drill::problem(state, group, now));
     }
     found.extend(failed_takeovers(state));
     found.extend(unsupported_volumes(state, &groups, now));

@@ -6,6 +6,7 @@
 
 mod alerts;
 mod commands;
+mod drill;
 mod group;
 mod mounts;
 mod read_only;
@@ -13,6 +14,10 @@ mod takeover;
 
 pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
 pub use commands::{CommandExit, command_timeout, without_output};
+pub use drill::{
+    DrillError, DrillOptions, ServiceCheck, drill_checks, drill_interval, drill_node, drills_of,
+    is_drilled_on, request_drill,
+};
 pub use group::{Group, groups};
 pub use mounts::{UnprotectedMount, mounts_lost_with, unprotected_mounts, unprotected_mounts_of};
 pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};

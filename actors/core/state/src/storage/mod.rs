@@ -12,6 +12,7 @@
 //! task.
 
 mod claims;
+mod drill;
 mod groups;
 mod implicit;
 mod location;
@@ -24,6 +25,7 @@ mod summary;
 
 pub use claims::{DataFault, data_fault, lost_writes, mounts};
 pub(crate) use claims::{chosen_claim, takeover};
+pub use drill::{DrillCheck, DrillRunner, ScratchVolume};
 pub use groups::{follows, group, scope_on, services_of};
 pub use implicit::{described, implicit_volumes, keeps_volumes, storage_of, storage_of_slot};
 pub use location::pin_change;

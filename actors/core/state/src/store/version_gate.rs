@@ -9,7 +9,7 @@ use shoal_model::{Node, NodeId, Role};
 
 use super::weight::needs_of;
 use super::{Command, State, Write};
-use crate::tables::protection::{ProtectionWrite, Work, WorkChange};
+use crate::tables::protection::{Drills, ProtectionWrite, Work, WorkChange};
 
 /// The nodes that must be able to read a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +98,9 @@ impl Write {
                     since: ShoalVersion::new(0, 4),
                     readers: Readers::Managers,
                 })
+            }
+            Self::Protection(write) if write.concerns_drills() => {
+                Some(Requirement { subject: "a drill", since: Drills::SINCE, readers: Readers::Managers })
             }
             Self::NodeCreate(..)
             | Self::NodeSpec(..)

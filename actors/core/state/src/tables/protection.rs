@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::InfoSince;
-use shoal_model::fields::ManagersSince;
-use shoal_model::{NodeId, Secret, Timestamp, VolumeId, VolumeStamp};
+use shoal_model::fields::{InfoSince, ManagersSince};
+use shoal_model::version::ShoalVersion;
+use shoal_model::{NodeId, Secret, ServiceId, Timestamp, VolumeId, VolumeStamp};
 
 use super::backup::BackupKey;
 use crate::difference::Difference;
@@ -131,6 +131,42 @@ pub struct LastSnapshot {
     pub content: u64,
 }
 
+/// A user's request for a drill. Fields that are not set have the values of a scheduled one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillRequest {
+    /// The service in whose container `command` runs.
+    pub service: ServiceId,
+    pub command: Option<String>,
+    pub timeout: Option<Duration>,
+    pub node: Option<NodeId>,
+}
+
+/// The result of a drill whose checks have run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillResult {
+    /// The time of the request, or `None` for a scheduled drill.
+    pub requested_at: Option<Timestamp>,
+    /// restic's ID of the tested snapshot.
+    pub backup: String,
+    pub backup_at: Timestamp,
+    /// `None` if all checks have passed.
+    pub failure: Option<Failure>,
+}
+
+/// The tests of a volume's backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drills {
+    /// An attempt succeeds if it has a result, even that of a failed check.
+    pub status: WorkStatus,
+    pub request: Option<DrillRequest>,
+    pub last: Option<DrillResult>,
+}
+
+impl Drills {
+    /// The first version that stores and runs drills.
+    pub const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
+}
+
 /// The copies of one volume that protect it from the loss of its node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeProtection {
@@ -144,6 +180,8 @@ pub struct VolumeProtection {
     pub takeover: Option<(Takeover, WorkStatus)>,
     /// The nodes whose copy a takeover has made obsolete, and the name that each copy will get.
     pub superseded: BTreeMap<NodeId, String>,
+    #[serde(with = "ManagersSince::<4>")]
+    pub drills: Drills,
 }
 
 impl VolumeProtection {
@@ -201,6 +239,7 @@ pub enum Work {
     Upload,
     Verification,
     Retention,
+    Drill(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,6 +286,10 @@ pub enum ProtectionChange {
         node: NodeId,
         is_found: bool,
     },
+    /// Replaces any earlier request.
+    DrillRequested(DrillRequest),
+    /// Ends the request that the result names. A later one stays.
+    Drilled(DrillResult),
 }
 
 /// A change to replicas and backups. New variants must be appended.
@@ -268,6 +311,16 @@ pub enum ProtectionWrite {
     ReadOnly(bool),
     /// Sets [`Protection::forked_at`].
     Forked,
+}
+
+impl ProtectionWrite {
+    pub(crate) const fn concerns_drills(&self) -> bool {
+        matches!(
+            self,
+            Self::Work(Work::Drill(_), _)
+                | Self::Volume(_, ProtectionChange::DrillRequested(_) | ProtectionChange::Drilled(_))
+        )
+    }
 }
 
 /// A part of [`Protection`] in a snapshot. New variants must be appended.
@@ -323,6 +376,7 @@ impl Protection {
             Work::Replica(volume, node) => &self.replica(volume, *node)?.updates,
             Work::Images(volume, node) => &self.replica(volume, *node)?.images,
             Work::Backup(volume) => &self.volumes.get(volume)?.backups,
+            Work::Drill(volume) => &self.volumes.get(volume)?.drills.status,
             Work::Takeover(volume) => &self.volumes.get(volume)?.takeover.as_ref()?.1,
             Work::Upload => &self.offsite.as_ref()?.uploads,
             Work::Verification => &self.offsite.as_ref()?.verification,

@@ -4,8 +4,8 @@ use super::{Failure, NOT_A_MANAGER, failure};
 use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
-    BACKUP_KEY_HEADER, BackupBytes, BackupDestination, DestinationRequest, Lines, PromoteRequest,
-    PromoteResponse, VolumeBackup, VolumeRestore, VolumeRestoreRequest,
+    BACKUP_KEY_HEADER, BackupBytes, BackupDestination, DestinationRequest, DrillRequest, DrillResponse,
+    Lines, PromoteRequest, PromoteResponse, VolumeBackup, VolumeRestore, VolumeRestoreRequest,
 };
 
 const UNUSABLE: Failure = failure(400, "The request is invalid, or the destination cannot be used.");
@@ -94,6 +94,18 @@ operations! {
             name,
         },
         response: Empty,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Request a drill, which tests a volume's backup.
+    DrillVolume: Post "/volumes/{name}/drill" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        request: DrillRequest,
+        response: DrillResponse,
         errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
     }
 

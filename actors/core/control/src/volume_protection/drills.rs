@@ -1,0 +1,218 @@
+//! Schedules drills, and isolates their containers from production.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_model::labels::SHM_SIZE;
+use shoal_model::template::{Expansion, NodeAttributes, TaskFile, TemplateError};
+use shoal_model::{
+    ContainerSpec, EngineNetwork, ImplicitMount, Mount, MountKind, Node, Service, Slot, Task, TaskId,
+    TaskSpec, is_same_path,
+};
+use shoal_state::protection::{Drills, Group, ServiceCheck, drill_interval, drill_node, drills_of};
+use shoal_state::storage::{DrillCheck, implicit_volumes, storage_of_slot};
+use shoal_state::store::State;
+
+use super::{Job, JobVersion, PlannedJob, Planner, spec_version};
+
+/// Time after a failed drill at which a newer backup is tested, if the interval is longer.
+const RETEST_DELAY: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CheckError {
+    #[error("the backup lacks volume {0}: run `shoal volume backup {0}`")]
+    NotInBackup(String),
+    #[error("service {0} no longer mounts the volumes")]
+    NotMounted(String),
+    #[error("secret or config {0} was removed")]
+    ContentRemoved(String),
+    #[error("failed to expand the template in {field}: {error}")]
+    Template { field: String, error: TemplateError },
+}
+
+impl Planner<'_> {
+    pub(super) fn drill(&mut self, group: &Group<'_>) {
+        let state = self.state;
+        // Recording a scheduled drill must not finalize an upgrade. A user's request has done so.
+        if state.protection().offsite.is_none() || state.needs() < Drills::SINCE {
+            return;
+        }
+
+        let Drills { status, request, last } = drills_of(state, group);
+        let backed_up_at =
+            group.volumes.iter().map(|it| state.protection().of(it).backups.succeeded_at).min().flatten();
+        let has_newer_backup =
+            last.is_some_and(|it| it.failure.is_some() && backed_up_at > status.succeeded_at);
+        let due_at = match drill_interval(group).filter(|_| backed_up_at.is_some()) {
+            _ if request.is_some() => self.now,
+            Some(interval) if has_newer_backup => self.due_at(&status, interval.min(RETEST_DELAY)),
+            Some(interval) => self.due_at(&status, interval),
+            None => return,
+        };
+
+        let requested_at = status.requested_at;
+        let node = drill_node(state, group, request.as_ref());
+        self.plan.jobs.push(PlannedJob {
+            job: Job::Drill { volumes: group.volumes.clone(), node, requested_at },
+            due_at: Some(due_at),
+            version: JobVersion { spec_version: spec_version(group), requested_at },
+        });
+    }
+}
+
+/// Returns what `node` needs to run a check. `scratch` has the name of the scratch volume for each
+/// volume in the backup.
+///
+/// # Errors
+/// Fails if the container would not get the group's data, or its secrets and configs.
+pub fn plan_check(
+    state: &State,
+    group: &Group<'_>,
+    node: &Node,
+    scratch: &BTreeMap<String, String>,
+    ServiceCheck { service, command, timeout }: ServiceCheck<'_>,
+) -> Result<DrillCheck, CheckError> {
+    if let Some(missing) = group.volumes.iter().find(|volume| !scratch.contains_key(*volume)) {
+        return Err(CheckError::NotInBackup(missing.clone()));
+    }
+    let task =
+        task_of(state, group, service).ok_or_else(|| CheckError::NotMounted(service.spec.name.clone()))?;
+
+    let mut contents = Vec::new();
+    for grant in &task.spec.container.grants {
+        let content =
+            state.content(grant.content).ok_or_else(|| CheckError::ContentRemoved(grant.name.clone()))?;
+        contents.push((
+            TaskFile { grant: grant.clone(), data: content.spec.data.clone() },
+            content.spec.is_template,
+        ));
+    }
+
+    let description = node.description.clone().unwrap_or_default();
+    let expansion = Expansion::new(&task, &NodeAttributes::of(node.id, &description), &service.spec.labels);
+    let invalid =
+        |(field, error): (String, TemplateError)| CheckError::Template { field, error: error.redacted() };
+    let mut container = expansion.container().map_err(invalid)?;
+    let files = expansion.files(&container.env, contents).map_err(invalid)?;
+
+    for (name, ImplicitMount { target, .. }) in implicit_volumes(state, service, &task) {
+        container.mounts.retain(|mount| !is_same_path(&mount.target, &target));
+        container.mounts.push(Mount { kind: MountKind::Volume, source: name, target, ..Mount::default() });
+    }
+
+    let spec = Arc::new(isolate(&task.spec, container, scratch));
+    Ok(DrillCheck {
+        task: Task { spec, ..task },
+        files: files.into_iter().map(|file| file.data).collect(),
+        command,
+        timeout,
+    })
+}
+
+/// Returns a task of the service's current revision, for the slot that mounts the group's volumes.
+fn task_of(state: &State, group: &Group<'_>, service: &Service) -> Option<Task> {
+    let spec = &service.spec;
+    let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
+
+    // A slot that was scaled away has no task, but keeps its pins.
+    let pins = state.volumes().filter(|(_, it)| it.pins.contains_key(&spec.name)).count() as u64;
+    let slot = live().map(|task| task.slot).chain((1..=pins).map(Slot::Replica)).find(|slot| {
+        storage_of_slot(state, service, *slot).volumes.iter().any(|it| group.volumes.contains(&it.name))
+    })?;
+
+    let id = live().find(|task| task.slot == slot).map_or_else(TaskId::default, |task| task.id);
+    Some(Task::new(id, service.id, &spec.name, slot, Arc::clone(&spec.task)))
+}
+
+/// Keeps the limits and restrictions of `spec`, and nothing that reaches production.
+fn isolate(spec: &TaskSpec, mut container: ContainerSpec, scratch: &BTreeMap<String, String>) -> TaskSpec {
+    // Other labels give access to the host, or make tools such as proxies use the container.
+    container.labels.retain(|key, _| key == SHM_SIZE.key);
+    container.mounts =
+        container.mounts.into_iter().filter_map(|mount| isolate_mount(mount, scratch)).collect();
+
+    let mut confinement = spec.confinement.clone();
+    if let Some(confinement) = &mut confinement {
+        Arc::make_mut(confinement).volumes = scratch.values().cloned().collect();
+    }
+
+    TaskSpec {
+        container,
+        resources: spec.resources.clone(),
+        engine_network: Some(EngineNetwork::None),
+        confinement,
+        ..TaskSpec::default()
+    }
+}
+
+fn isolate_mount(mount: Mount, scratch: &BTreeMap<String, String>) -> Option<Mount> {
+    let anonymous = Mount {
+        kind: MountKind::Volume,
+        target: mount.target.clone(),
+        read_only: mount.read_only,
+        no_copy: mount.no_copy,
+        ..Mount::default()
+    };
+
+    match (scratch.get(&mount.source), mount.kind) {
+        // The image's files must not make an empty backup pass.
+        (Some(name), _) => {
+            Some(Mount { source: name.clone(), subpath: mount.subpath, no_copy: true, ..anonymous })
+        }
+        (None, MountKind::Volume) => Some(anonymous),
+        (None, MountKind::Tmpfs) => Some(mount),
+        // Older engines leave the submounts of a read-only mount writable.
+        (None, MountKind::Bind) if mount.read_only => {
+            Some(Mount { kind: MountKind::Bind, source: mount.source, non_recursive: true, ..anonymous })
+        }
+        (None, MountKind::Bind) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use shoal_model::Confinement;
+    use shoal_model::labels::PRIVILEGED;
+
+    use super::*;
+
+    fn mount() -> impl Strategy<Value = Mount> {
+        let sources =
+            vec![(MountKind::Volume, "data"), (MountKind::Volume, "other"), (MountKind::Bind, "/srv")];
+        (prop::sample::select(sources), any::<bool>()).prop_map(|((kind, source), read_only)| Mount {
+            kind,
+            source: source.into(),
+            read_only,
+            volume_driver: Some(("nfs".into(), BTreeMap::new())),
+            ..Mount::default()
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn drill_container_keeps_its_limits_and_cannot_write_to_production(
+            mounts in prop::collection::vec(mount(), 0..6),
+        ) {
+            let restored = mounts.iter().filter(|it| it.source == "data").count();
+            let labels = [(PRIVILEGED.key.to_owned(), "true".to_owned())].into();
+            let container = ContainerSpec { mounts, labels, ..ContainerSpec::default() };
+            let confinement = Some(Arc::new(Confinement { pids: 7, ..Confinement::default() }));
+            let mut spec = TaskSpec { confinement, ..TaskSpec::default() };
+            spec.resources.limits.memory_bytes = 9;
+
+            let spec = isolate(&spec, container, &[("data".into(), "scratch".into())].into());
+
+            let mounts = &spec.container.mounts;
+            for mount in mounts {
+                let is_own = ["", "scratch"].contains(&&*mount.source) && mount.volume_driver.is_none();
+                prop_assert!(is_own || mount.kind == MountKind::Bind && mount.read_only);
+            }
+            prop_assert_eq!(mounts.iter().filter(|it| it.source == "scratch").count(), restored);
+            prop_assert!(spec.container.labels.is_empty());
+            prop_assert_eq!(spec.engine_network, Some(EngineNetwork::None));
+            prop_assert_eq!((spec.resources.limits.memory_bytes, spec.confinement.unwrap().pids), (9, 7));
+        }
+    }
+}
