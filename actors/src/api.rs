@@ -24,7 +24,7 @@ use shoal_net::pki::peer::PeerToken;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataWriter, VolumeError, VolumeStore};
+use shoal_state::storage::{DataWriter, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
@@ -284,6 +284,15 @@ pub trait EngineApi: Send + Sync {
         _is_live: bool,
         _writer: &'a mut dyn DataWriter,
     ) -> BoxFuture<'a, Result<(), VolumeError>> {
+        Box::pin(async move { Err(VolumeError::Unavailable(ApiError::NotManager.to_string())) })
+    }
+    /// Returns the disk space of a node's copy of a volume in bytes, if the node reports it in time.
+    fn measure_volume(&self, _node: NodeId, _volume: String) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async { None })
+    }
+    /// Deletes the data of a volume, and then its pins. Fails if it is in use, or has other copies
+    /// than the confirmed ones.
+    fn remove_volume<'a>(&'a self, _confirmed: &'a VolumeRemoval) -> BoxFuture<'a, Result<(), VolumeError>> {
         Box::pin(async move { Err(VolumeError::Unavailable(ApiError::NotManager.to_string())) })
     }
     /// Tells the leader that a user has removed this node's copy of a volume, so that its services

@@ -23,7 +23,7 @@ use shoal_net::transport::Window;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataWriter, VolumeError, VolumeStore};
+use shoal_state::storage::{DataWriter, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, State};
 
 use super::relocation::resolve_all;
@@ -258,6 +258,20 @@ impl EngineApi for Node {
         Box::pin(async move {
             let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
             caller.export(node, volume, is_live, writer).await
+        })
+    }
+
+    fn measure_volume(&self, node: NodeId, volume: String) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async move {
+            let caller = Arc::clone(&self.require_manager().ok()?.volumes);
+            caller.measure(node, volume).await
+        })
+    }
+
+    fn remove_volume<'a>(&'a self, confirmed: &'a VolumeRemoval) -> BoxFuture<'a, Result<(), VolumeError>> {
+        Box::pin(async move {
+            let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
+            Box::pin(caller.remove(confirmed, &self.0.clock)).await
         })
     }
 

@@ -5,10 +5,12 @@
 //!   between them.
 //! - `caller`: the managers' side of these calls.
 //! - `drills`: the calls that test backups, and their cleanup.
+//! - `removal`: a manager deletes a volume on all nodes.
 //! - `streams`: connects the stores to streams and channels.
 
 mod caller;
 mod drills;
+mod removal;
 mod streams;
 mod transfers;
 mod watch;

@@ -8,10 +8,12 @@ use futures_util::FutureExt as _;
 use futures_util::future::try_join;
 use parking_lot::Mutex;
 use shoal_agent::task::{Controller, ControllerError};
-use shoal_model::{ContainerSpec, MoveId, NodeId, StampChange, TaskId};
+use shoal_model::{ContainerSpec, FoundCopy, MoveId, NodeId, StampChange, TaskId, VolumeStamp};
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_state::protection::{RecoveryPoint, without_output};
-use shoal_state::storage::{CopyPass, DataReader as _, ReplicaStore, Round, VolumeError, VolumeStore};
+use shoal_state::storage::{
+    CopyPass, DataReader as _, RemovalError, ReplicaStore, Round, VolumeError, VolumeStore, copy_identity,
+};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply, VolumeTicket};
 use shoal_wire::{Kind, codec};
 use tokio::sync::mpsc;
@@ -206,6 +208,7 @@ impl VolumeTransfers {
                 }
                 self.volumes()?.retire(&volume, &new_name).await?;
             }
+            VolumeCall::Delete { volume, stamp } => self.delete(volume, stamp).await?,
             VolumeCall::FetchImage { task, container } => self.fetch_image(task, &container).await?,
             VolumeCall::Seed { id, volume } => self.replicas()?.seed(id, &volume).await?,
             VolumeCall::TakeOver { volume, takeover, labels } => {
@@ -249,6 +252,15 @@ impl VolumeTransfers {
             }
         }
         Ok(VolumeOutcome::Done)
+    }
+
+    async fn delete(&self, volume: String, confirmed: Option<VolumeStamp>) -> Result<(), VolumeError> {
+        let store = self.volumes()?;
+        match store.inspect(&volume).await? {
+            FoundCopy::Missing => Ok(()),
+            found if copy_identity(found.stamp()) == copy_identity(confirmed) => store.delete(&volume).await,
+            _ => Err(VolumeError::Conflict(RemovalError::Changed(volume).to_string())),
+        }
     }
 
     fn is_published(&self, id: MoveId, volume: &str) -> bool {

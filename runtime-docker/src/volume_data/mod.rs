@@ -277,6 +277,28 @@ impl VolumeData {
             .map_or(Ok(()), |it| Err(in_use(volume, it)))
     }
 
+    /// Removes the exited task containers that mount a volume. Fails if any other container does.
+    async fn remove_exited_users(&self, volume: &str) -> Result<(), VolumeError> {
+        self.require_unused(volume, false).await?;
+        let users = self.users(volume, true).await?;
+        if let Some(other) = users.iter().find(|container| !self.is_task(container)) {
+            return Err(in_use(volume, other));
+        }
+        for id in users.iter().filter_map(|container| container.id.as_deref()) {
+            // Its anonymous volumes stay, because they may have data that no backup has.
+            self.release(id).await?;
+            let options = RemoveContainerOptionsBuilder::default().v(false).build();
+            match within(CHANGE_TIMEOUT, self.docker.remove_container(id, Some(options))).await {
+                // A conflict means that the task runner is already removing the container.
+                Err(failure) if failure.status() != Some(404) => {
+                    return Err(VolumeError::Unavailable(failure.message()));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     async fn require_exportable(&self, volume: &str, is_live: bool) -> Result<(), VolumeError> {
         if !is_live && let Some(user) = self.users(volume, false).await?.first() {
             let problem = in_use(volume, user);
@@ -482,7 +504,7 @@ impl VolumeStore for VolumeData {
             let new_name = format!("{volume}.failed-{:.8}", id.to_string());
             self.retire(volume, &new_name).await?;
             Err(VolumeError::Conflict(format!(
-                "volume {volume} was renamed to {new_name}: remove it with `docker volume rm`"
+                "volume {volume} was renamed to {new_name}: remove it with `shoal volume rm`"
             )))
         })
     }
@@ -495,28 +517,23 @@ impl VolumeStore for VolumeData {
             self.require_unused(volume, false).await?;
             self.unlink(volume).await?;
             let Some(found) = self.find(volume).await? else { return Ok(()) };
-            let users = self.users(volume, true).await?;
-            if let Some(other) = users.iter().find(|container| !self.is_task(container)) {
-                return Err(in_use(volume, other));
-            }
-            for id in users.iter().filter_map(|container| container.id.as_deref()) {
-                // Its anonymous volumes stay, because they may have data that no backup has.
-                self.release(id).await?;
-                let options = RemoveContainerOptionsBuilder::default().v(false).build();
-                match within(CHANGE_TIMEOUT, self.docker.remove_container(id, Some(options))).await {
-                    // A conflict means that the task runner is already removing the container.
-                    Err(failure) if failure.status() != Some(404) => {
-                        return Err(VolumeError::Unavailable(failure.message()));
-                    }
-                    _ => {}
-                }
-            }
+            self.remove_exited_users(volume).await?;
             let data = directory(&found)?;
             // An earlier attempt may have been interrupted after it had renamed the directory.
             if matches!(data.try_exists(), Ok(false)) && self.find(new_name).await?.is_some() {
                 return self.remove(volume).await;
             }
             self.rename(Some(volume), data, new_name, Header::default(), ()).await
+        })
+    }
+
+    fn delete<'a>(&'a self, volume: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let Some(found) = self.find(volume).await? else { return Ok(()) };
+            // A plugin could delete data that other hosts use.
+            directory(&found)?;
+            self.remove_exited_users(volume).await?;
+            self.remove(volume).await
         })
     }
 

@@ -136,6 +136,18 @@ impl VolumeStore for Engine {
         })
     }
 
+    fn delete<'a>(&'a self, volume: &'a str) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+            let mut store = self.volumes.store.lock();
+            store.published.remove(volume);
+            store.contents.remove(volume);
+            store.by_name.remove(volume);
+            self.volumes.changed.notify_one();
+            Ok(())
+        })
+    }
+
     fn retire<'a>(&'a self, volume: &'a str, new_name: &'a str) -> VolumeFuture<'a> {
         Box::pin(async move {
             self.begin_change().await?;

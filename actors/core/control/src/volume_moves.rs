@@ -59,7 +59,7 @@ pub enum MoveError {
     NoCopy { volume: String, node: String },
     #[error(
         "volume {volume} already exists on node {node}: export that copy if you need its data, and remove it \
-         there with `docker volume rm`"
+         with `shoal volume rm {volume} --node {node}`"
     )]
     Exists { volume: String, node: String },
     #[error("volume {volume} is also used by {user}, which cannot move with it")]

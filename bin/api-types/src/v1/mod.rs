@@ -46,6 +46,7 @@ mod schedules;
 mod schemas;
 mod tokens;
 mod volume;
+mod volume_removal;
 mod wire;
 
 pub use access::{
@@ -93,6 +94,7 @@ pub use volume::{
     CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse, Volume,
     VolumeCopy, VolumeMove, VolumePin,
 };
+pub use volume_removal::{RemovedCopy, VolumeRemoval, VolumeRemovalPlan, VolumeRemovalRequest};
 pub use wire::{Bounds, Encoded, Integer, percent_encode};
 
 /// Adds the derives and Serde options that all response structs share.

@@ -45,4 +45,5 @@ pub(super) mod users;
 pub(super) mod volume_drills;
 pub(super) mod volume_moves;
 pub(super) mod volume_protection;
+pub(super) mod volume_removal;
 pub(super) mod volumes;

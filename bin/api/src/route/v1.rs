@@ -5,7 +5,7 @@ use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backups, certificates, container_list, doctor, engines, history, ingress, log_search,
     names, notifications, overview, peers, plans, ports, remote, schedules, swarm, tenants, tokens, users,
-    volume_drills, volume_moves, volume_protection, volumes,
+    volume_drills, volume_moves, volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -51,6 +51,8 @@ fn volumes_routes(routes: Routes) -> Routes {
         .operation(volumes::inspect)
         .operation(volumes::pin)
         .operation(volumes::unpin)
+        .operation(volume_removal::plan)
+        .operation(volume_removal::remove)
         .operation(volume_moves::list)
         .operation(volume_moves::start)
         .operation(volume_moves::cancel)

@@ -54,12 +54,19 @@ pub enum StackCommand {
         #[command(flatten)]
         options: LogOptions,
     },
-    /// Remove one or more stacks with their networks, secrets and configs. Volumes are kept.
+    /// Remove one or more stacks with their networks, secrets and configs. Volumes are kept by default.
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
         /// Stack names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::stacks))]
         stacks: Vec<String>,
+        /// Also delete the volumes of the stacks, except external ones and those that others use. It
+        /// lists the data, and asks first.
+        #[arg(long)]
+        volumes: bool,
+        /// Do not ask for confirmation.
+        #[arg(long, short, requires = "volumes")]
+        yes: bool,
         /// Wait options.
         #[command(flatten)]
         converge: ConvergeArgs,

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 
@@ -35,6 +36,21 @@ pub enum VolumeCommand {
         /// Volume names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::volumes))]
         volumes: Vec<String>,
+    },
+    /// Delete volumes and their replicas on all nodes. Backups are kept.
+    ///
+    /// It lists the data, and asks first. No service may mount the volumes.
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Volume names.
+        #[arg(required = true, add = ArgValueCandidates::new(completion::volumes))]
+        volumes: Vec<String>,
+        /// Delete only this node's copy, to which no service may be pinned.
+        #[arg(long, value_parser = NonEmptyStringValueParser::new(), add = ArgValueCandidates::new(completion::nodes))]
+        node: Option<String>,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Move a volume, its data and its tasks to another node.
     ///

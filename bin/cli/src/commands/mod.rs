@@ -43,3 +43,4 @@ mod volume_archive;
 mod volume_drill;
 mod volume_move;
 mod volume_protection;
+mod volume_removal;

@@ -11,7 +11,7 @@ use shoal_api_types::v1::{MoveRequest, PinRequest, PinResponse, Volume};
 use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep};
 
-use super::{volume_archive, volume_drill, volume_move, volume_protection};
+use super::{volume_archive, volume_drill, volume_move, volume_protection, volume_removal};
 use crate::args::{ListArgs, VolumeCommand, VolumePin};
 use crate::client::{Client, encode};
 use crate::error::{CliError, Outcome};
@@ -36,6 +36,7 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
             Ok(())
         }
         VolumeCommand::Pin(flags) => pin(client, &flags).await,
+        VolumeCommand::Rm { volumes, node, yes } => volume_removal::run(client, volumes, node, yes).await,
         VolumeCommand::Move { name, node, from, converge } => {
             volume_move::run(client, &MoveRequest { name: Some(name), from, node: Some(node) }, &converge)
                 .await

@@ -123,6 +123,11 @@ pub enum VolumeCall {
         id: DrillId,
         checks: Vec<DrillCheck>,
     },
+    /// Deletes a copy. Fails unless it has the identity and the generation of `stamp`.
+    Delete {
+        volume: String,
+        stamp: Option<VolumeStamp>,
+    },
 }
 
 /// The result of a [`VolumeCall`].

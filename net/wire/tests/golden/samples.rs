@@ -209,6 +209,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("volume protection", protection::protection()),
         ("read-only-destination", protection::read_only_destination()),
         ("volume drills", drills::drills()),
+        ("volume removal", bytes(&VolumeCall::Delete { volume: "data".into(), stamp: None })),
         ("notifications", notifications::notifications()),
         ("problem report", notifications::problem_report()),
         ("log search", notifications::log_search()),

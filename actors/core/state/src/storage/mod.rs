@@ -19,6 +19,7 @@ mod location;
 mod moves;
 mod naming;
 mod pin;
+mod removal;
 mod round;
 mod store;
 mod summary;
@@ -38,6 +39,9 @@ pub use naming::Uncovered;
 pub(crate) use naming::{Named, implicit_volume_at, name_mount};
 pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
+pub use removal::{
+    RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,
+};
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
 pub use store::{CopyPass, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture, VolumeStore};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};

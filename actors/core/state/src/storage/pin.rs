@@ -193,7 +193,7 @@ pub fn forget(state: &State, volume: &str, node: NodeId, removed: FoundCopy) -> 
     claimed.map(change).collect()
 }
 
-fn removal(volume: &str, service: &str, pin: &VolumePin) -> Write {
+pub(super) fn removal(volume: &str, service: &str, pin: &VolumePin) -> Write {
     let (volume, service) = (volume.to_owned(), service.to_owned());
     Write::VolumePin(Box::new(PinChange {
         volume,

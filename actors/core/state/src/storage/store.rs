@@ -71,7 +71,7 @@ pub type VolumeFuture<'a> = BoxFuture<'a, Result<(), VolumeError>>;
 
 /// The local volumes of a node. Dropping a future cancels its operation.
 ///
-/// Received data is staged under another name until it is complete. No method deletes or overwrites
+/// Received data is staged under another name until it is complete. Only [`Self::delete`] destroys
 /// the data of any other volume.
 pub trait VolumeStore: Send + Sync + 'static {
     /// Returns what this node has under a volume's name.
@@ -118,6 +118,10 @@ pub trait VolumeStore: Send + Sync + 'static {
     /// Renames a volume that has been moved, and removes its stamp and the exited task containers
     /// that mount it. Succeeds if that has already happened.
     fn retire<'a>(&'a self, volume: &'a str, new_name: &'a str) -> VolumeFuture<'a>;
+
+    /// Deletes a volume, and the exited task containers that mount it. Succeeds if it does not exist.
+    /// Fails if any other container mounts it.
+    fn delete<'a>(&'a self, volume: &'a str) -> VolumeFuture<'a>;
 
     /// Writes a volume as a tar archive. Unless `is_live` is set, fails if the volume is in use.
     fn export<'a>(

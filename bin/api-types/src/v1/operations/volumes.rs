@@ -1,13 +1,16 @@
 //! Volumes, their pins, and their moves.
 
 use super::{Failure, INVALID, NOT_A_MANAGER, failure};
+use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
     Archive, CancelMovesResponse, Created, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse,
-    Volume, VolumeMove,
+    Volume, VolumeMove, VolumeRemovalPlan, VolumeRemovalRequest,
 };
 
 const NO_VOLUME: Failure = failure(404, "The volume does not exist.");
+const NOT_REMOVABLE: Failure =
+    failure(409, "The volume is in use, has changed, or has data that cannot be deleted.");
 
 operations! {
     const VOLUMES;
@@ -17,6 +20,33 @@ operations! {
         access: View,
         response: Vec<Volume>,
         errors: [NOT_A_MANAGER],
+    }
+
+    /// List the data that the removal of a volume, or of a stack's volumes, would delete.
+    PlanVolumeRemoval: Get "/volume-removal" {
+        access: Administer,
+        query: {
+            /// The volume's name.
+            volume: Option<String>,
+            /// Selects only this node's copy of the volume.
+            node: Option<String>,
+            /// Selects the volumes of this stack instead, as if its services were removed.
+            stack: Option<String>,
+        },
+        response: VolumeRemovalPlan,
+        errors: [INVALID, NO_VOLUME, NOT_REMOVABLE, NOT_A_MANAGER],
+    }
+
+    /// Delete a volume and its replicas on all nodes. Its backups stay.
+    RemoveVolume: Post "/volumes/{name}/remove" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        request: VolumeRemovalRequest,
+        response: Empty,
+        errors: [INVALID, NO_VOLUME, NOT_REMOVABLE, NOT_A_MANAGER],
     }
 
     /// Inspect a volume.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_model::{ClusterVolume, MountKind, Node, NodeId, is_engine_id};
+use shoal_model::{ClusterVolume, Node, NodeId, is_engine_id};
 use shoal_state::storage;
 use shoal_state::store::Write;
 
@@ -90,14 +90,7 @@ pub(in crate::cluster) async fn remove(
         return Err(in_use(name, &user.public_id()));
     }
     for service in fleet.state.services().filter(|_| selected.is_none()) {
-        if service
-            .spec
-            .task
-            .container
-            .mounts
-            .iter()
-            .any(|it| it.kind == MountKind::Volume && it.source == name)
-        {
+        if storage::has_mount(&fleet.state, service, name) {
             return Err(in_use(name, &format!("service {}", service.spec.name)));
         }
     }

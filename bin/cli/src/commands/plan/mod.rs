@@ -114,7 +114,7 @@ async fn perform(client: &Client, subcommand: PlanCommand) -> Outcome {
             stack::run(client, StackCommand::Deploy(flags)).await
         }
         PlanCommand::Stack(PlanStackCommand::Rm { stacks }) => {
-            stack::run(client, StackCommand::Rm { stacks, converge }).await
+            stack::run(client, StackCommand::Rm { stacks, volumes: false, yes: false, converge }).await
         }
         PlanCommand::Node(subcommand) => {
             let (names, availability, drain_deadline) = match subcommand {

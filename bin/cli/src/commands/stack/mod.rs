@@ -11,6 +11,7 @@ use shoal_stack::objects::{Object, list_in_stack};
 use crate::args::{ConvergeArgs, ListArgs, ProjectArgs, StackCommand};
 use crate::client::{Client, filters};
 use crate::commands::up::volumes;
+use crate::commands::volume_removal::Removal;
 use crate::commands::{logs, service};
 use crate::compose::{self, LoadedProject, STACK_LABEL, Sources};
 use crate::error::{CliError, Outcome};
@@ -47,7 +48,10 @@ pub(crate) async fn run(client: &Client, subcommand: StackCommand) -> Outcome {
             let services = known(&stack, list_in_stack(client, "/services?", &stack).await?)?;
             logs::run_all(client, &services, &options).await
         }
-        StackCommand::Rm { stacks, converge } => rm(client, &stacks, &converge).await,
+        StackCommand::Rm { stacks, volumes: false, converge, .. } => rm(client, &stacks, &converge).await,
+        StackCommand::Rm { stacks, volumes: true, yes, converge } => {
+            rm_with_volumes(client, &stacks, yes, &converge).await
+        }
     }
 }
 
@@ -105,9 +109,35 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
 
 /// Removes all objects of the stacks.
 async fn rm(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome {
-    let (mut started, mut kept) = (Vec::new(), BTreeSet::new());
+    let mut kept = BTreeSet::new();
     for stack in stacks {
         kept.extend(volumes(&list_in_stack::<Value>(client, "/services?", stack).await?));
+    }
+
+    remove_objects(client, stacks, flags).await?;
+    if !kept.is_empty() {
+        let kept: Vec<String> = kept.into_iter().collect();
+        output::print(&format!("kept volumes and their data on their nodes: {}", kept.join(" ")));
+    }
+    Ok(())
+}
+
+/// Plans first, because only the services show which volumes belong to a stack.
+async fn rm_with_volumes(client: &Client, stacks: &[String], yes: bool, flags: &ConvergeArgs) -> Outcome {
+    let removal = Removal::of_stacks(client, stacks).await?;
+    for stack in stacks {
+        known(stack, Object::all(client, stack).await?)?;
+    }
+    removal.confirm(yes)?;
+
+    let removed = remove_objects(client, stacks, flags).await;
+    removed.inspect_err(|_| print_status!("No volume was deleted: use `shoal volume rm` for that."))?;
+    removal.delete().await
+}
+
+async fn remove_objects(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome {
+    let mut started = Vec::new();
+    for stack in stacks {
         for object in known(stack, Object::all(client, stack).await?)? {
             object.remove(client).await?;
             output::print(&format!("removed {} {}", object.kind, object.name));
@@ -116,10 +146,5 @@ async fn rm(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome
             }
         }
     }
-    watch_all(client, &started, flags, Goal::Gone).await?;
-    if !kept.is_empty() {
-        let kept: Vec<String> = kept.into_iter().collect();
-        output::print(&format!("kept volumes and their data on their nodes: {}", kept.join(" ")));
-    }
-    Ok(())
+    watch_all(client, &started, flags, Goal::Gone).await
 }
