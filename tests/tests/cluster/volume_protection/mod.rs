@@ -1,6 +1,7 @@
 //! Replicates, promotes, backs up and restores real databases.
 
 mod backups;
+mod drills;
 mod replicas;
 
 use anyhow::{Result, ensure};
@@ -11,6 +12,7 @@ use super::{ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("recovery_points_are_consistent_only_with_the_pause", replicas::consistency),
+    ours("backup_passes_a_drill_and_its_stack_is_deleted", drills::drill_and_removal).light(),
     ours("cluster_certificate_and_database_return_from_a_bucket", backups::total_loss),
     ours("database_is_promoted_after_its_host_is_destroyed", replicas::automatic_promotion).light().long(),
     ours("replica_can_be_promoted_after_a_crash_in_any_phase", replicas::crashes).long(),

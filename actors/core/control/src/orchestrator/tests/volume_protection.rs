@@ -1,5 +1,8 @@
 //! Tests the plan for replicas and backups together with the orchestrator and the scheduler.
 
+mod drills;
+mod removal;
+
 use shoal_model::{FoundCopy, MoveWrite, VolumeId};
 use shoal_state::protection::{
     Destination, Failure, Group, LastSnapshot, ProtectionChange, ProtectionWrite, RecoveryPoint,
