@@ -35,7 +35,8 @@
 //! # }
 //! ```
 
-#![forbid(unsafe_code)]
+// Only `volume_data::ioctl` is exempt.
+#![deny(unsafe_code)]
 
 mod bridges;
 mod call;

@@ -5,11 +5,12 @@ use std::path::Path;
 use cargo_metadata::{MetadataCommand, Target};
 
 /// The packages that make calls for which neither `rustix` nor `nix` has a safe function.
-const USE_UNSAFE: [&str; 7] = [
+const USE_UNSAFE: [&str; 8] = [
     "shoal",                 // malloc_trim
     "shoal-benchmarks",      // netlink addresses
     "shoal-cli",             // pre_exec, dl_iterate_phdr
     "shoal-net",             // ioctl, sched_setscheduler, descriptor registration
+    "shoal-runtime-docker",  // ioctl
     "shoal-runtime-process", // pre_exec, real-time signals
     "shoal-sim",             // replacements for the C library's clock and random numbers
     "shoal-tests",           // ioctl

@@ -8,6 +8,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::try_join;
 use parking_lot::Mutex;
 use shoal_agent::task::{Controller, ControllerError};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{ContainerSpec, FoundCopy, MoveId, NodeId, StampChange, TaskId, VolumeStamp};
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_state::protection::{RecoveryPoint, without_output};
@@ -320,7 +321,7 @@ impl VolumeTransfers {
         let (mut request_tx, mut request_rx) = channel(&ignored);
         let sending = async {
             // The target gets the error too.
-            let _ = store.send_round(&granted, &mut request_rx, &mut data_tx).await;
+            let _ = store.send_round(&granted, ShoalVersion::CURRENT, &mut request_rx, &mut data_tx).await;
             drop(data_tx);
             while let Ok(Some(_)) = request_rx.read().await {}
             std::future::pending().await
@@ -360,10 +361,13 @@ impl VolumeTransfers {
 
         let bytes = AtomicU64::new(0);
         let mut reader = Incoming::new(rx, &bytes);
+        let receiver = tx.version();
         let mut writer = Outgoing(tx.into_raw());
         let sent = match &granted {
             Granted::Pass(pass) => self.volumes().ok()?.send(pass, &mut reader, &mut writer).await,
-            Granted::Round(round) => self.replicas().ok()?.send_round(round, &mut reader, &mut writer).await,
+            Granted::Round(round) => {
+                self.replicas().ok()?.send_round(round, receiver, &mut reader, &mut writer).await
+            }
         };
         if let Err(error) = sent {
             tracing::warn!(target = %from, error = without_output(&error.to_string()), "failed to send a volume");

@@ -6,19 +6,27 @@
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::entry::{Entry, Kind, nanos};
+use super::extents::ExtentMap;
 use super::pipe::Pipe;
 use super::record::{SEGMENT_BYTES, Summary, put_entry, take};
 use super::walk::{Found, next_extent, read_at, walk};
 use crate::id_map::IdMap;
 
-/// Maximum size of an [`Index`]. Files that do not fit are sent again in the next pass.
-pub(super) const INDEX_BYTES_MAX: usize = 256 << 20;
-pub(super) const INDEX_ENTRY_BYTES: usize = 128;
+/// Maximum size of an [`Index`], which is enough for 1 TiB. Files that do not fit are sent again in
+/// the next pass.
+pub(super) const INDEX_BYTES_MAX: usize = 1536 << 20;
+const INDEX_ENTRIES_MAX: usize = 2 << 20;
+/// Maximum size of an index that is built from a target's listing.
+const LISTING_BYTES_MAX: usize = 256 << 20;
+const INDEX_ENTRY_BYTES: usize = 128;
 
 /// The first 128 bits of a BLAKE3 digest.
 #[derive(Default)]
@@ -34,6 +42,10 @@ impl Fingerprint {
     pub(super) fn add_stamp(&mut self, found: &Found<'_>) {
         let Stamp { inode, size, changed } = stamp(&found.status);
         self.0.update([inode.into(), size.into(), changed].map(i128::to_le_bytes).as_flattened());
+    }
+
+    pub(super) fn add_number(&mut self, number: u128) {
+        self.0.update(&number.to_le_bytes());
     }
 
     pub(super) fn finish(&self) -> u128 {
@@ -55,7 +67,7 @@ pub(super) fn segment_fingerprint(offset: u64, data: &[u8]) -> u128 {
 }
 
 /// Reads the segment at `offset` of an extent that ends at `end`, and returns its fingerprint.
-pub(super) fn read_segment(file: &File, offset: u64, end: u64, data: &mut Vec<u8>) -> io::Result<u128> {
+fn read_segment(file: &File, offset: u64, end: u64, data: &mut Vec<u8>) -> io::Result<u128> {
     let to_boundary = SEGMENT_BYTES as u64 - offset % SEGMENT_BYTES as u64;
     data.resize(to_boundary.min(end - offset) as usize, 0);
     read_at(file, data, offset)?;
@@ -75,25 +87,120 @@ pub(super) fn stamp(status: &Metadata) -> Stamp {
     Stamp { inode: status.ino(), size: status.len(), changed: nanos(status.ctime(), status.ctime_nsec()) }
 }
 
+/// A block of a file that is not a hole.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Block {
+    offset: u64,
+    /// A `u128` would need padding.
+    fingerprint: [u8; 16],
+}
+
+impl Block {
+    pub(super) fn new(offset: u64, fingerprint: u128) -> Self {
+        Self { offset, fingerprint: fingerprint.to_le_bytes() }
+    }
+
+    pub(super) fn fingerprint(self) -> u128 {
+        u128::from_le_bytes(self.fingerprint)
+    }
+}
+
+/// The data that the target has of a file.
+#[derive(Clone, Default)]
+pub(super) enum Known {
+    #[default]
+    Nothing,
+    /// The sorted fingerprints of the segments in the target's listing.
+    Segments(Arc<[u128]>),
+    /// The blocks of an earlier pass, in order.
+    Blocks(Arc<[Block]>),
+}
+
+impl Known {
+    /// Returns the blocks that start in `range`.
+    pub(super) fn blocks(&self, range: Range<u64>) -> &[Block] {
+        let Self::Blocks(blocks) = self else { return &[] };
+        let rest = &blocks[blocks.partition_point(|it| it.offset < range.start)..];
+        &rest[..rest.partition_point(|it| it.offset < range.end)]
+    }
+
+    /// Returns whether the target's listing has a segment.
+    pub(super) fn lists(&self, offset: u64, data: &[u8]) -> bool {
+        matches!(self, Self::Segments(all) if all.binary_search(&segment_fingerprint(offset, data)).is_ok())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes() == 0
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Nothing => 0,
+            Self::Segments(segments) => size_of_val(&**segments),
+            Self::Blocks(blocks) => size_of_val(&**blocks),
+        }
+    }
+}
+
 #[derive(Clone, Default)]
 pub(super) struct Indexed {
     /// `None` if an equal stamp would not prove that the entry is unchanged.
     pub(super) stamp: Option<Stamp>,
-    /// Sorted fingerprints of the segments that the target has.
-    pub(super) segments: Arc<[u128]>,
+    /// The position among all entries of the pass.
+    pub(super) position: u64,
+    pub(super) known: Known,
+    /// The fingerprint of a regular file's content.
+    pub(super) content: u128,
 }
 
 /// The target's files after a pass, by the fingerprint of each path.
 #[derive(Default)]
 pub(super) struct Index {
     pub(super) summary: Summary,
-    pub(super) entries: BTreeMap<u128, Indexed>,
+    entries: BTreeMap<u128, Indexed>,
+    /// These only save reading, and can be dropped at any time.
+    maps: Mutex<BTreeMap<u128, Arc<ExtentMap>>>,
+    bytes: usize,
 }
 
 impl Index {
+    pub(super) fn get(&self, key: u128) -> Option<&Indexed> {
+        self.entries.get(&key)
+    }
+
+    pub(super) fn map(&self, key: u128) -> Option<Arc<ExtentMap>> {
+        self.maps.lock().get(&key).cloned()
+    }
+
+    /// Adds an entry, if it fits.
+    pub(super) fn insert(&mut self, key: u128, entry: Indexed, map: Option<Arc<ExtentMap>>) {
+        let bytes =
+            self.bytes + INDEX_ENTRY_BYTES + entry.known.bytes() + map.as_ref().map_or(0, |it| it.bytes());
+        if bytes <= INDEX_BYTES_MAX && self.entries.len() < INDEX_ENTRIES_MAX {
+            self.bytes = bytes;
+            self.entries.insert(key, entry);
+            self.maps.get_mut().extend(map.map(|map| (key, map)));
+        }
+    }
+
     /// Returns the approximate size in memory.
     pub(super) fn bytes(&self) -> usize {
-        self.entries.values().map(|it| INDEX_ENTRY_BYTES + size_of_val(&*it.segments)).sum()
+        self.bytes
+    }
+
+    /// Returns the bytes that are left for the blocks and the map of one more file.
+    pub(super) fn room(&self) -> usize {
+        INDEX_BYTES_MAX.saturating_sub(self.bytes + INDEX_ENTRY_BYTES)
+    }
+
+    /// Returns whether the maps keep overwritten data from being freed. They are all of one kind.
+    pub(super) fn holds_space(&self) -> bool {
+        self.maps.lock().values().next().is_some_and(|map| map.holds_space())
+    }
+
+    /// Drops the maps that hold disk space. The next pass reads their files, if they have changed.
+    pub(super) fn release_space(&self) {
+        self.maps.lock().retain(|_, map| !map.holds_space());
     }
 }
 
@@ -106,7 +213,7 @@ pub(super) fn summarize(root: &Path, ids: &IdMap) -> io::Result<Summary> {
         bytes = bytes.saturating_add(found.bytes());
         Ok(())
     })?;
-    Ok(Summary { pass: 0, listing: listing.finish(), bytes })
+    Ok(Summary { pass: 0, listing: listing.finish(), bytes, digest: None })
 }
 
 /// An entry of the target's listing: the fingerprints of a path and of one segment. Zeros end the
@@ -147,16 +254,17 @@ pub(super) fn receive_listing(pipe: &mut Pipe) -> io::Result<Index> {
         if key == 0 {
             break;
         }
-        if bytes < INDEX_BYTES_MAX {
+        if bytes < LISTING_BYTES_MAX {
             let segments = files.entry(key).or_default();
             bytes += size_of::<u128>() + if segments.is_empty() { INDEX_ENTRY_BYTES } else { 0 };
             segments.push(segment);
         }
     }
 
-    let entry = |(key, mut segments): (u128, Vec<u128>)| {
+    let mut index = Index::default();
+    for (key, mut segments) in files {
         segments.sort_unstable();
-        (key, Indexed { stamp: None, segments: segments.into() })
-    };
-    Ok(Index { summary: Summary::default(), entries: files.into_iter().map(entry).collect() })
+        index.insert(key, Indexed { known: Known::Segments(segments.into()), ..Indexed::default() }, None);
+    }
+    Ok(index)
 }

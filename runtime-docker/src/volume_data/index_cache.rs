@@ -2,15 +2,23 @@
 //! listing from the target.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use shoal_model::NodeId;
 
+use super::entry::Handle;
 use super::index::{INDEX_BYTES_MAX, Index};
+use super::reserve::Reserve;
 
 /// Time after which the indexes of a replica that has had no round are freed.
 const LIFETIME: Duration = Duration::from_secs(8 * 24 * 3600);
+/// Time without a round after which indexes stop holding disk space. A source is not told when a
+/// volume's protection ends.
+const SPACE_LIFETIME: Duration = Duration::from_secs(2 * 3600);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum size of all indexes.
 const BYTES_MAX: usize = 2 * INDEX_BYTES_MAX;
 
@@ -25,7 +33,10 @@ struct ReplicaId {
     target: NodeId,
 }
 
+#[derive(Clone)]
 struct Cached {
+    /// The volume's directory.
+    root: PathBuf,
     indexes: Vec<Arc<Index>>,
     used_at: Instant,
 }
@@ -33,6 +44,12 @@ struct Cached {
 impl Cached {
     fn bytes(&self) -> usize {
         self.indexes.iter().map(|index| index.bytes()).sum()
+    }
+
+    /// Returns whether the volume is still copied, still exists, and has enough free space.
+    fn may_hold_space(&self) -> bool {
+        self.used_at.elapsed() < SPACE_LIFETIME
+            && Handle::root(&self.root).and_then(|root| Reserve::REPLICA.require(&root.0, 0)).is_ok()
     }
 }
 
@@ -43,8 +60,26 @@ impl IndexCache {
         self.entries.remove(&id).map(|cached| cached.indexes).unwrap_or_default()
     }
 
-    pub(super) fn insert(&mut self, volume: String, target: NodeId, indexes: Vec<Arc<Index>>) {
-        self.entries.insert(ReplicaId { volume, target }, Cached { indexes, used_at: Instant::now() });
+    pub(super) fn insert(&mut self, volume: String, target: NodeId, root: PathBuf, indexes: Vec<Arc<Index>>) {
+        self.entries.insert(ReplicaId { volume, target }, Cached { root, indexes, used_at: Instant::now() });
+    }
+
+    /// Calls [`Self::release_space`] regularly, for as long as the cache exists.
+    pub(super) async fn watch_space(cache: Weak<Mutex<Self>>) {
+        while let Some(cache) = cache.upgrade() {
+            let _ = tokio::task::spawn_blocking(move || Self::release_space(&cache)).await;
+            tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Frees the disk space that indexes may no longer hold. It blocks, but not the cache.
+    pub(super) fn release_space(cache: &Mutex<Self>) {
+        let mut holders: Vec<_> = cache.lock().entries.values().cloned().collect();
+        holders.retain(|it| it.indexes.iter().any(|index| index.holds_space()) && !it.may_hold_space());
+
+        for index in holders.iter().flat_map(|it| &it.indexes) {
+            index.release_space();
+        }
     }
 
     /// Frees old indexes, and then the largest until all fit into the limit.

@@ -5,16 +5,23 @@
 
 mod archive;
 mod capture;
+mod content;
+mod digest;
 mod entry;
+mod extents;
 mod host_directory;
 mod implicit;
 mod index;
 mod index_cache;
+mod ioctl;
 mod link;
+mod output;
 mod owners;
+mod pass;
 mod pipe;
 mod receive;
 mod record;
+mod reflink;
 #[cfg(test)]
 mod release_tests;
 mod replica;
@@ -25,6 +32,7 @@ mod round;
 mod round_tests;
 mod scratch;
 mod send;
+mod snapshot;
 mod spool;
 pub(crate) mod stamp;
 #[cfg(test)]
@@ -52,7 +60,6 @@ use self::receive::{Received, receive_for_move};
 use self::record::{Header, Record};
 pub(crate) use self::replicas::Replicas;
 use self::send::Source;
-use self::walk::Devices;
 use crate::call::{CHANGE_TIMEOUT, Failure, within};
 use crate::freezer::Freezer;
 use crate::id_map::IdMap;
@@ -370,8 +377,7 @@ impl VolumeData {
             sending.indexes.retain(|(other, _), _| *other == id);
             let previous = sending.indexes.remove(&key);
             let header = Header { labels, stamp: stamp::read(&root) };
-            let index = Source { root: &root, ids: &ids, devices: Devices::Reject }
-                .send_for_move(header, previous, is_final, pipe)?;
+            let index = Source::of_move(&root, &ids).send_for_move(header, previous, is_final, pipe)?;
             sending.indexes.insert(key, Arc::new(index));
             Ok(())
         });

@@ -11,7 +11,7 @@ use super::index::{segment_fingerprint, send_listing, summarize};
 use super::owners;
 use super::pipe::Pipe;
 use super::record::{Change, Header, Record, SEGMENT_BYTES, Summary};
-use super::tree::Tree;
+use super::tree::{Tree, split};
 use super::walk::{next_extent, read_at, walk};
 use crate::id_map::IdMap;
 
@@ -55,7 +55,8 @@ pub(super) fn offer_base(base: u64, pipe: &mut Pipe) -> io::Result<Option<u64>> 
 
 /// The steps of a pass, after their order and their bounds have been checked.
 pub(super) trait Sink {
-    /// Takes a [`Record::Entry`], or a [`Record::Data`] or [`Record::Hole`] within the last file.
+    /// Takes a [`Record::Entry`] or [`Record::Run`], or a [`Record::Data`] or [`Record::Hole`]
+    /// within the last file.
     fn put(&mut self, record: Record) -> io::Result<()>;
 }
 
@@ -76,6 +77,10 @@ pub(super) fn read_pass(input: &mut impl Read, sink: &mut impl Sink) -> io::Resu
                     (Change::Patched, _) => return Err(unexpected()),
                     _ => None,
                 };
+            }
+            Record::Run { first, .. } if !split(first)?.is_empty() => {
+                has_files = true;
+                size = None;
             }
             Record::Data { offset, data, .. } if fits(*offset, data.len() as u64) => {}
             Record::Hole { offset, length } if fits(*offset, *length) => {}
@@ -123,6 +128,10 @@ impl Sink for Writer<'_> {
             let opened = self.open(change, &mut entry).map_err(|error| at(&entry.path, &error))?;
             self.file = opened.map(|handle| (handle, entry));
             return Ok(());
+        }
+        if let Record::Run { first, last_name } = &record {
+            self.close_file()?;
+            return self.tree.keep_run(first, last_name).map_err(|error| at(first, &error));
         }
         let (file, entry) = self.file.as_ref().ok_or_else(unexpected)?;
         write(&mut self.tree, file, record).map_err(|error| at(&entry.path, &error))

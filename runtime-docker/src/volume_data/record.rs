@@ -7,14 +7,22 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Timestamp, VolumeStamp};
 use shoal_state::storage::VolumeError;
 
 use super::entry::{Attributes, Entry, Kind, PATH_BYTES_MAX, XATTR_BYTES_MAX, invalid};
 
-/// Maximum size of the data in one record, and the unit in which changes are detected.
+/// Maximum size of the data in one record, and the unit of a target's listing.
 pub(super) const SEGMENT_BYTES: usize = 64 << 10;
+/// The unit in which changes are detected. It is part of the digest's definition.
+pub(super) const BLOCK_BYTES: usize = 16 << 10;
 const TEXT_BYTES_MAX: usize = 64 << 10;
+/// The first version that reads [`Record::Run`].
+pub(super) const RUNS_SINCE: ShoalVersion = ShoalVersion::new(0, 4);
+
+/// A BLAKE3 digest.
+pub(super) type Digest = [u8; 32];
 
 /// How an entry relates to the target's copy from the previous pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +49,9 @@ pub(super) struct Summary {
     pub(super) listing: u128,
     /// The disk space that the files use.
     pub(super) bytes: u64,
+    /// The digest of the entries and their content. A source of 0.3 has none.
+    #[serde(default)]
+    pub(super) digest: Option<Digest>,
 }
 
 /// How the source has taken the recovery point of a round.
@@ -79,6 +90,12 @@ pub(super) enum Record {
     Volume(u64),
     /// Follows the last pass of a round.
     Captured(Capture),
+    /// Stands for the unchanged entries of one directory from the path `first` to `last_name`. None
+    /// of them is a directory.
+    Run {
+        first: Vec<u8>,
+        last_name: Vec<u8>,
+    },
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -192,6 +209,11 @@ impl Record {
             Self::Base(size) => put_json(&mut out, 9, size)?,
             Self::Volume(position) => put_json(&mut out, 10, position)?,
             Self::Captured(capture) => put_json(&mut out, 11, capture)?,
+            Self::Run { first, last_name } => {
+                out.push(12);
+                put_bytes(&mut out, first);
+                put_bytes(&mut out, last_name);
+            }
         }
         Ok(out)
     }
@@ -215,6 +237,10 @@ impl Record {
             9 => Self::Base(take_json(input)?),
             10 => Self::Volume(take_json(input)?),
             11 => Self::Captured(take_json(input)?),
+            12 => Self::Run {
+                first: take_bytes(input, PATH_BYTES_MAX)?,
+                last_name: take_bytes(input, PATH_BYTES_MAX)?,
+            },
             _ => return Err(invalid("unknown record type from the source")),
         })
     }

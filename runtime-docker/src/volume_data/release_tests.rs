@@ -38,7 +38,7 @@ fn records() -> Vec<Record> {
         Record::Data { offset: 8, fingerprint: segment_fingerprint(8, b"g"), data: b"g".to_vec() },
         Record::Hole { offset: 9, length: 11 },
         Record::KeepAlive,
-        Record::End(Summary { pass: 12, listing: listing.finish(), bytes: 13 }),
+        Record::End(Summary { pass: 12, listing: listing.finish(), bytes: 13, digest: None }),
         Record::Captured(Capture { at: Timestamp(14), pause: Duration::from_millis(15), is_unchanged: true }),
         Record::Result(Ok(())),
         Record::Result(Err(VolumeError::Disk("h".into()))),

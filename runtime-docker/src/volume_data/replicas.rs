@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use shoal_model::version::ShoalVersion;
 use shoal_model::{FoundCopy, MoveId, VolumeClaim, VolumeStamp};
 use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
 use shoal_state::storage::{
@@ -23,6 +24,7 @@ use super::receive::copy_tree;
 use super::record::{Header, Record};
 use super::replica::{Replica, StoredPoint};
 use super::round::{Receiving, receive_round};
+use super::snapshot::Subvolume;
 use super::writers::Containers;
 use super::{
     Labels, VolumeData, archive, blocking, check_name, directory, io_error, labels_of, pipe, staging_name,
@@ -47,6 +49,7 @@ pub(crate) struct Replicas {
     dir: OnceCell<PathBuf>,
     locks: parking_lot::Mutex<BTreeMap<String, Arc<Locks>>>,
     indexes: Arc<parking_lot::Mutex<IndexCache>>,
+    cleanup: OnceCell<()>,
 }
 
 /// A replica that is up to date with its point, and that does not change.
@@ -111,7 +114,13 @@ impl ReplicaArchive for Opened {
 
 impl Replicas {
     pub(crate) fn new(data: VolumeData) -> Self {
-        Self { data, dir: OnceCell::new(), locks: Default::default(), indexes: Arc::default() }
+        Self {
+            data,
+            dir: OnceCell::new(),
+            locks: Default::default(),
+            indexes: Arc::default(),
+            cleanup: OnceCell::new(),
+        }
     }
 
     /// Returns the directory of this node's replicas.
@@ -208,12 +217,29 @@ impl Replicas {
         blocking("read the replica of", volume, recovering).await
     }
 
+    /// Frees the disk space that earlier rounds hold, and keeps doing so. Only the first successful
+    /// call has an effect.
+    async fn start_cleanup(&self) -> Result<(), VolumeError> {
+        let starting = || async {
+            let dir = self.dir.get_or_try_init(|| self.find_dir()).await?;
+            let volumes = dir.parent().unwrap_or(dir).with_file_name("volumes");
+            let deleting = move || Subvolume::open(&volumes).inspect(Subvolume::delete_leftovers);
+            let _ = tokio::task::spawn_blocking(deleting).await;
+
+            tokio::spawn(IndexCache::watch_space(Arc::downgrade(&self.indexes)));
+            Ok(())
+        };
+        self.cleanup.get_or_try_init(starting).await.copied()
+    }
+
     async fn capture(
         &self,
         round: &Round,
+        receiver: ShoalVersion,
         reader: &mut dyn DataReader,
         writer: &mut dyn DataWriter,
     ) -> Result<(), VolumeError> {
+        self.start_cleanup().await?;
         let ids = self.data.ids().await?;
         let mut volumes = Vec::new();
         for volume in round.volumes.iter().cloned() {
@@ -238,11 +264,11 @@ impl Replicas {
                 captured.indexes = cache.lock().take(&captured.volume.name, target);
             }
 
-            let sent = send_round(&mut volumes, &ids, &mut containers, pipe);
+            let sent = send_round(&mut volumes, &ids, receiver, &mut containers, pipe);
 
             let mut cache = cache.lock();
             for captured in volumes {
-                cache.insert(captured.volume.name, target, captured.indexes);
+                cache.insert(captured.volume.name, target, captured.root, captured.indexes);
             }
             cache.evict();
             sent
@@ -309,6 +335,8 @@ fn is_same_mount(from: &Path, to: &Path) -> bool {
 impl ReplicaStore for Replicas {
     fn measure<'a>(&'a self, volume: &'a str) -> ReplicaFuture<'a, u64> {
         Box::pin(async move {
+            // Unlike rounds, this continues after the protection has ended.
+            let _ = self.start_cleanup().await;
             let root = directory(&self.data.require(volume).await?)?;
             blocking("measure", volume, move || Ok(summarize(&root, &IdMap::default())?.bytes)).await
         })
@@ -321,12 +349,13 @@ impl ReplicaStore for Replicas {
     fn send_round<'a>(
         &'a self,
         round: &'a Round,
+        receiver: ShoalVersion,
         reader: &'a mut dyn DataReader,
         writer: &'a mut dyn DataWriter,
     ) -> VolumeFuture<'a> {
         Box::pin(async move {
             // The leader takes a full disk for that of the target.
-            let result = self.capture(round, reader, writer).await.map_err(|error| match error {
+            let result = self.capture(round, receiver, reader, writer).await.map_err(|error| match error {
                 VolumeError::Disk(message) => VolumeError::Conflict(message),
                 other => other,
             });

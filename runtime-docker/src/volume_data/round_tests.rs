@@ -5,12 +5,14 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use proptest::prelude::*;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{VolumeId, VolumeStamp};
 use shoal_state::protection::{Lineage, RecoveryPoint};
 use shoal_state::storage::{RoundVolume, StreamError};
 use tempfile::{TempDir, tempdir};
 
 use super::capture::{Captured, Paused, Writers, send_round};
+use super::digest::BLOCK_BYTES;
 use super::pipe::Pipe;
 use super::record::SEGMENT_BYTES;
 use super::replica::Replica;
@@ -23,11 +25,13 @@ const STAMP: VolumeStamp = VolumeStamp { sequence: 5, ..VolumeStamp::new(VolumeI
 
 /// An application that writes just before the pause, and again just after it.
 #[derive(Default)]
-struct Application {
+pub(super) struct Application {
     /// The files that always have the same content when the application is paused.
-    files: Vec<PathBuf>,
-    exceeds_limit: bool,
-    pauses: Arc<AtomicUsize>,
+    pub(super) files: Vec<PathBuf>,
+    pub(super) exceeds_limit: bool,
+    pub(super) pauses: Arc<AtomicUsize>,
+    /// Runs just before the first pause.
+    pub(super) last_write: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl Application {
@@ -51,6 +55,9 @@ impl Writers for Application {
 
     fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Duration> {
         self.pauses.fetch_add(1, Ordering::Relaxed);
+        if let Some(write) = self.last_write.take() {
+            write();
+        }
         self.write("paused");
         let result = work(self.exceeds_limit.then(std::time::Instant::now));
         self.write("resumed");
@@ -59,13 +66,17 @@ impl Writers for Application {
 }
 
 /// Two volumes and their replicas.
-struct Nodes {
+pub(super) struct Nodes {
     dir: TempDir,
-    indexes: [Vec<Arc<Index>>; 2],
+    volumes: PathBuf,
+    pub(super) receiver: ShoalVersion,
+    pub(super) indexes: [Vec<Arc<Index>>; 2],
     bases: [u64; 2],
     files: Arc<[Mutex<()>; 2]>,
     /// The bytes that the source has sent in the last round.
-    sent: usize,
+    pub(super) sent: usize,
+    /// The bytes that it has read from files.
+    pub(super) read: usize,
 }
 
 /// Passes on only the first bytes of a stream.
@@ -84,6 +95,11 @@ impl<R: DataReader> DataReader for Cut<R> {
     }
 }
 
+fn read_by_thread() -> usize {
+    let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+}
+
 fn volume(name: &str) -> RoundVolume {
     let lineage = Lineage { id: STAMP.id, first: 0, last: 0 };
     RoundVolume {
@@ -96,9 +112,18 @@ fn volume(name: &str) -> RoundVolume {
 }
 
 impl Nodes {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
+        Self::with_volumes(Path::new("sources"))
+    }
+
+    /// A relative path is in a temporary directory.
+    pub(super) fn with_volumes(volumes: &Path) -> Self {
+        let dir = tempdir().unwrap();
         let nodes = Self {
-            dir: tempdir().unwrap(),
+            volumes: dir.path().join(volumes),
+            dir,
+            receiver: ShoalVersion::CURRENT,
+            read: 0,
             indexes: Default::default(),
             bases: [0; 2],
             files: Arc::default(),
@@ -112,28 +137,28 @@ impl Nodes {
         nodes
     }
 
-    fn source(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name).join("_data")
+    pub(super) fn source(&self, name: &str) -> PathBuf {
+        self.volumes.join(name).join("_data")
     }
 
-    fn replica(&self, name: &str) -> Replica {
+    pub(super) fn replica(&self, name: &str) -> Replica {
         Replica::new(&self.dir.path().join("replicas"), name)
     }
 
     /// Returns the content of the committed points, as a promotion would find it.
-    fn promotable(&self) -> [Vec<(entry::Entry, u128)>; 2] {
+    pub(super) fn promotable(&self) -> [Vec<(entry::Entry, u128)>; 2] {
         NAMES.map(|name| self.replica(name)).map(|replica| {
             replica.update(&replica.recover().unwrap().unwrap(), &IdMap::default()).unwrap();
             contents(&replica.data())
         })
     }
 
-    fn round(&mut self) -> io::Result<Vec<RecoveryPoint>> {
+    pub(super) fn round(&mut self) -> io::Result<Vec<RecoveryPoint>> {
         self.round_with(Application::default(), usize::MAX)
     }
 
     /// Runs a round of which the target receives at most `bytes_max`.
-    fn round_with(
+    pub(super) fn round_with(
         &mut self,
         mut application: Application,
         bytes_max: usize,
@@ -146,14 +171,18 @@ impl Nodes {
             indexes,
         };
         let mut volumes: Vec<_> = NAMES.into_iter().zip(self.indexes.clone()).map(captured).collect();
+        let receiver = self.receiver;
         let sending = async move {
             let work = move |pipe: &mut _| {
-                Ok((send_round(&mut volumes, &IdMap::default(), &mut application, pipe), volumes))
+                let before = read_by_thread();
+                let result = send_round(&mut volumes, &IdMap::default(), receiver, &mut application, pipe);
+                Ok((result, volumes, read_by_thread() - before))
             };
-            let (result, volumes) = pipe::run(Some(&mut request_rx), Some(&mut data_tx), work).await.ok()?;
+            let (result, volumes, read) =
+                pipe::run(Some(&mut request_rx), Some(&mut data_tx), work).await.ok()?;
             let record = Record::Result(result.map_err(|error| io_error("read", "data", error)));
             let _ = data_tx.write(record.encode().unwrap()).await;
-            Some((volumes, data_tx.1))
+            Some((volumes, data_tx.1, read))
         };
         let (replicas, mut bases, files) =
             (NAMES.map(|name| self.replica(name)), self.bases, Arc::clone(&self.files));
@@ -169,7 +198,8 @@ impl Nodes {
         let receiving =
             async move { pipe::run(Some(&mut Cut(data_rx, bytes_max)), Some(&mut request_tx), work).await };
         let (sent, received) = block_on(futures_util::future::join(sending, receiving));
-        if let Some((volumes, bytes)) = sent {
+        if let Some((volumes, bytes, read)) = sent {
+            self.read = read;
             (self.indexes, self.sent) = ([0, 1].map(|at| volumes[at].indexes.clone()), bytes);
         }
         let (points, bases) = received?;
@@ -190,7 +220,7 @@ impl Nodes {
         }
     }
 
-    fn sources(&self) -> [Vec<(entry::Entry, u128)>; 2] {
+    pub(super) fn sources(&self) -> [Vec<(entry::Entry, u128)>; 2] {
         NAMES.map(|name| contents(&self.source(name)))
     }
 }
@@ -240,7 +270,7 @@ fn round_that_exceeds_the_limit_changes_nothing_and_the_next_is_incremental() {
     assert!(error.to_string().contains("timed out"), "{error}");
     assert_eq!(nodes.promotable(), before);
     nodes.round().unwrap();
-    assert_eq!((nodes.promotable(), nodes.sent / SEGMENT_BYTES), (nodes.sources(), 2));
+    assert_eq!((nodes.promotable(), nodes.sent / BLOCK_BYTES), (nodes.sources(), 2));
 }
 
 #[test]
@@ -336,7 +366,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn interrupted_round_leaves_the_previous_point(bytes_max in 0..2 * SEGMENT_BYTES + 1500) {
+    fn interrupted_round_leaves_the_previous_point(bytes_max in 0..2 * BLOCK_BYTES + 5000) {
         let mut nodes = Nodes::new();
         nodes.round().unwrap();
         let before = nodes.sources();

@@ -3,42 +3,26 @@
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Instant;
 
-use rustix::fs::{Mode, OFlags};
-
 use super::index::Index;
+use super::output::Output;
+use super::pass::Pass;
 use super::pipe::Pipe;
 use super::record::Record;
+use super::reflink::unnamed_file;
 use super::reserve::Reserve;
-use super::send::{Deferred, OPEN_FILES_MAX, Output};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The records of one volume. Its files have no names, so a crash leaves nothing behind.
+/// The records of one volume. Its file has no name, so a crash leaves nothing behind.
 pub(super) struct Spool {
-    dir: PathBuf,
     file: BufWriter<File>,
     length: u64,
     reserve: Reserve,
-    reflinks: Vec<Reflink>,
-    pub(super) has_reflinks: bool,
     /// The time after which every operation fails with [`ErrorKind::TimedOut`].
     pub(super) deadline: Option<Instant>,
-}
-
-/// The content of a large file, as it was during the pass.
-struct Reflink {
-    /// The position in the spool at which the data belongs.
-    position: u64,
-    file: File,
-    deferred: Deferred,
-}
-
-fn unnamed_file(dir: &Path) -> io::Result<File> {
-    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?.into())
 }
 
 impl Spool {
@@ -46,18 +30,15 @@ impl Spool {
     pub(super) fn new(dir: &Path) -> io::Result<Self> {
         let file = unnamed_file(dir)?;
         Ok(Self {
-            has_reflinks: rustix::fs::ioctl_ficlone(&unnamed_file(dir)?, &file).is_ok(),
-            dir: dir.to_owned(),
             file: BufWriter::with_capacity(BUFFER_BYTES, file),
             length: 0,
             reserve: Reserve::COPY,
-            reflinks: Vec::new(),
             deadline: None,
         })
     }
 
-    /// Sends all records, and completes the index of the last pass.
-    pub(super) fn replay(self, index: &mut Index, pipe: &mut Pipe) -> io::Result<()> {
+    /// Sends all records, finishes the last pass, and returns its index.
+    pub(super) fn replay(self, mut pass: Pass, pipe: &mut Pipe) -> io::Result<Index> {
         let file = self.file.into_inner().map_err(io::IntoInnerError::into_error)?;
         let mut buffer = Vec::new();
         let mut position = 0;
@@ -71,11 +52,12 @@ impl Spool {
             io::Result::Ok(())
         };
 
-        for reflink in self.reflinks {
-            send_until(reflink.position, pipe)?;
-            reflink.deferred.send(&reflink.file, index, pipe)?;
+        for deferred in std::mem::take(&mut pass.deferred) {
+            send_until(deferred.position, pipe)?;
+            pass.send_deferred(deferred, pipe)?;
         }
-        send_until(self.length, pipe)
+        send_until(self.length, pipe)?;
+        Ok(pass.finish(pipe)?.index)
     }
 }
 
@@ -96,17 +78,7 @@ impl Output for Spool {
         }
     }
 
-    fn defer(&mut self, file: &File, deferred: Deferred) -> bool {
-        if !self.has_reflinks || self.reflinks.len() >= OPEN_FILES_MAX {
-            return false;
-        }
-
-        let Ok(clone) = unnamed_file(&self.dir) else { return false };
-        if rustix::fs::ioctl_ficlone(&clone, file).is_err() {
-            return false;
-        }
-
-        self.reflinks.push(Reflink { position: self.length, file: clone, deferred });
-        true
+    fn position(&self) -> Option<u64> {
+        Some(self.length)
     }
 }

@@ -66,17 +66,19 @@ impl Pair {
         let ((mut request_tx, mut request_rx), (mut data_tx, mut data_rx)) = (stream(), stream());
         let (source, target) = (self.source.path().to_owned(), self.target.path().to_owned());
         let (index, base) = (std::mem::take(&mut self.index), std::mem::take(&mut self.base));
-        let sending =
-            async move {
-                let work =
-                    move |pipe: &mut _| {
-                        Source { root: &source, ids: &IdMap::default(), devices: Devices::Reject }
-                            .send_for_move(Header::default(), index, is_final, pipe)
-                    };
-                let index = pipe::run(Some(&mut request_rx), Some(&mut data_tx), work).await?;
-                let _ = data_tx.write(Record::Result(Ok(())).encode()?).await;
-                io::Result::Ok((index, data_tx.1))
+        let sending = async move {
+            let work = move |pipe: &mut _| {
+                Source::of_move(&source, &IdMap::default()).send_for_move(
+                    Header::default(),
+                    index,
+                    is_final,
+                    pipe,
+                )
             };
+            let index = pipe::run(Some(&mut request_rx), Some(&mut data_tx), work).await?;
+            let _ = data_tx.write(Record::Result(Ok(())).encode()?).await;
+            io::Result::Ok((index, data_tx.1))
+        };
         let work = move |pipe: &mut _| receive_for_move(&target, &IdMap::default(), base, is_final, pipe);
         let receiving = pipe::run(Some(&mut data_rx), Some(&mut request_tx), work);
         let (sent, received) = block_on(futures_util::future::join(sending, receiving));
@@ -182,7 +184,7 @@ fn later_pass_sends_only_changed_segments_even_if_time_is_restored() {
 fn source_sends_keep_alives_while_it_reads_unchanged_data() {
     struct KeepAlives(usize);
 
-    impl send::Output for KeepAlives {
+    impl output::Output for KeepAlives {
         fn put(&mut self, _: &Record) -> io::Result<()> {
             Ok(())
         }
@@ -198,11 +200,12 @@ fn source_sends_keep_alives_while_it_reads_unchanged_data() {
     }
 
     let (dir, ids, mut output) = (tempdir().unwrap(), IdMap::default(), KeepAlives(0));
-    let source = Source { root: dir.path(), ids: &ids, devices: Devices::Reject };
+    let source = Source::of_move(dir.path(), &ids);
     let mut index = Index::default();
-    for expected in [0, 1] {
-        fs::write(dir.path().join("table"), vec![7; send::KEEP_ALIVE_SEGMENTS * SEGMENT_BYTES]).unwrap();
-        index = source.send_pass(Header::default(), &index, false, &mut output).unwrap().index;
+    for expected in [1, 2] {
+        fs::write(dir.path().join("table"), vec![7; content::KEEP_ALIVE_SEGMENTS * SEGMENT_BYTES]).unwrap();
+        let pass = source.start_pass(Header::default(), Arc::new(index), pass::Access::Paused, &mut output);
+        index = pass.unwrap().finish(&mut output).unwrap().index;
         assert_eq!(output.0, expected);
     }
 }
@@ -276,6 +279,7 @@ fn hostile_source_cannot_change_anything_outside() {
         entry(new, b"stolen", Kind::HardLink(b"to-directory/victim".to_vec())),
         entry(new, b"stolen", Kind::HardLink(absolute("victim"))),
         entry(new, b"", file()),
+        Record::Run { first: b"to-directory/new/a".to_vec(), last_name: Vec::new() }.encode().unwrap(),
         entry(new, "a/".repeat(300).trim_end_matches('/').as_bytes(), Kind::Directory),
         [entry(new, b"f", file()), Record::Hole { offset: u64::MAX, length: 2 }.encode().unwrap()].concat(),
         [&[1][..], &u64::MAX.to_le_bytes()].concat(),
@@ -381,7 +385,10 @@ fn nested_directories_with_large_attributes_are_rejected() {
 }
 
 /// Applies a change that an application could make. Changes that are not possible are ignored.
-fn mutate(root: &Path, (operation, first, second, offset): (u8, usize, usize, u64)) -> io::Result<()> {
+pub(super) fn mutate(
+    root: &Path,
+    (operation, first, second, offset): (u8, usize, usize, u64),
+) -> io::Result<()> {
     const PATHS: [&str; 6] = ["a", "b", "c", "a/a", "a/b", "b/a"];
     let (path, other) = (root.join(PATHS[first]), root.join(PATHS[second]));
     let open = || File::options().write(true).create(true).truncate(false).open(&path);

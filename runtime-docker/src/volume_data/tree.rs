@@ -97,6 +97,19 @@ impl Tree {
         self.enter_parent(path).map(drop)
     }
 
+    /// Leaves the entries from `first` to `last_name` of the same directory as they are.
+    pub(super) fn keep_run(&mut self, first: &[u8], last_name: &[u8]) -> io::Result<()> {
+        let first_name = self.enter_parent(first)?.to_vec();
+        let obsolete = &mut self.current().obsolete;
+
+        let kept: Vec<_> =
+            obsolete.range(first_name..).take_while(|it| it[..] <= *last_name).cloned().collect();
+        for name in kept {
+            obsolete.remove(&name);
+        }
+        Ok(())
+    }
+
     /// Opens an existing file to change parts of it.
     pub(super) fn reopen(&mut self, path: &[u8], size: u64) -> io::Result<Handle> {
         let name = self.enter_parent(path)?;
@@ -264,6 +277,11 @@ pub(super) fn split(path: &[u8]) -> io::Result<Vec<&[u8]>> {
         return Err(invalid("invalid path: expected a relative path without \"..\""));
     }
     Ok(names)
+}
+
+/// Splits a path before its last name.
+pub(super) fn split_last(path: &[u8]) -> (&[u8], &[u8]) {
+    path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1))
 }
 
 /// Removes an entry with everything in it, if it exists.

@@ -21,7 +21,7 @@ const LINK_OVERHEAD_BYTES: usize = 64;
 pub(super) struct Found<'a> {
     pub(super) entry: Entry,
     pub(super) status: Metadata,
-    handle: &'a Handle,
+    pub(super) handle: &'a Handle,
 }
 
 impl Found<'_> {
@@ -29,6 +29,11 @@ impl Found<'_> {
     pub(super) fn bytes(&self) -> u64 {
         let is_counted = matches!(self.entry.kind, Kind::File { .. });
         if is_counted { self.status.blocks().saturating_mul(512) } else { 0 }
+    }
+
+    /// Returns whether an index has the entry. The others are sent in every pass.
+    pub(super) fn is_indexed(&self) -> bool {
+        !matches!(self.entry.kind, Kind::Directory | Kind::HardLink(_))
     }
 
     /// Opens a regular file for reading, without changing its access time if that is permitted.

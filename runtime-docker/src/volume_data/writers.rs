@@ -14,8 +14,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{sleep, timeout};
 
 use super::capture::{Paused, Writers};
+use super::output::Output as _;
 use super::pipe::Pipe;
-use super::send::Output as _;
 use super::{VolumeData, engine_error};
 use crate::call::{INSPECT_TIMEOUT, within};
 use crate::exec::{CommandError, execute};

@@ -58,6 +58,7 @@ impl ReplicaStore for Engine {
     fn send_round<'a>(
         &'a self,
         round: &'a Round,
+        _receiver: ShoalVersion,
         _: &'a mut dyn DataReader,
         writer: &'a mut dyn DataWriter,
     ) -> VolumeFuture<'a> {

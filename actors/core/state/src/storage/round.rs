@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_model::labels::{Labels, PointCommands};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, TaskId, Timestamp, VolumeClaim, VolumeStamp};
 
 use super::store::{DataReader, DataWriter, VolumeError, VolumeFuture};
@@ -119,10 +120,12 @@ pub trait ReplicaStore: Send + Sync + 'static {
     /// Returns whether this node's replica of a volume has a recovery point.
     fn has_point<'a>(&'a self, volume: &'a str) -> ReplicaFuture<'a, bool>;
 
-    /// Takes a recovery point, and sends it to the node that calls [`Self::receive_round`].
+    /// Takes a recovery point, and sends it to the node that calls [`Self::receive_round`], in a
+    /// format that the version `receiver` reads.
     fn send_round<'a>(
         &'a self,
         round: &'a Round,
+        receiver: ShoalVersion,
         reader: &'a mut dyn DataReader,
         writer: &'a mut dyn DataWriter,
     ) -> VolumeFuture<'a>;
