@@ -6,6 +6,8 @@
 mod archive;
 mod capture;
 mod content;
+#[cfg(test)]
+mod cost_tests;
 mod digest;
 mod entry;
 mod extents;
