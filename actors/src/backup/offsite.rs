@@ -177,7 +177,7 @@ impl OffsiteBackups {
                 let point = archives.next.take().ok_or(OffsiteError::InvalidArchive)?;
                 let at = point.at.min(now).max(snapshot.at);
                 let id = repository
-                    .store(permit, &Snapshot { at, bytes: point.bytes, ..snapshot }, &mut archives)
+                    .store(permit, &Snapshot { at, ..snapshot.of_point(&point) }, &mut archives)
                     .await?;
                 stored.push(StoredBackup { snapshot: LastSnapshot { id, content: point.content }, at });
             }

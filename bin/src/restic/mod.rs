@@ -252,11 +252,14 @@ impl Repository for Restic {
         let Snapshot { volume, at, bytes, lineage, group, .. } = snapshot;
         let SnapshotGroup { first_volume, volume_count } = group;
         let Position { term, sequence } = permit.position();
-        let tags = format!(
+        let mut tags = format!(
             "{TAG},at={},bytes={bytes},group={first_volume},volumes={volume_count},sequence={sequence}",
             at.0
         );
         let host = host_name(lineage, term);
+        if let Some(is_consistent) = snapshot.consistency.is_consistent() {
+            tags += if is_consistent { ",consistent=true" } else { ",consistent=false" };
+        }
         let file = file_name(volume.as_deref());
         let time = time_argument(*at);
         let mut args = vec!["backup", "--json", "--quiet", "--stdin", "--stdin-filename", &file];

@@ -142,7 +142,17 @@ impl Listed {
         let bytes = self.tag("bytes")?.parse().ok()?;
         let (lineage, term) = self.lineage_and_term();
         let position = Position { term, sequence: self.tag("sequence").unwrap_or("0").parse().ok()? };
-        Some(Snapshot { lineage: lineage.to_owned(), id: self.id, volume, at, bytes, position, group })
+        let consistency = self.tag("consistent").map(|value| (value == "true").into()).unwrap_or_default();
+        Some(Snapshot {
+            lineage: lineage.to_owned(),
+            id: self.id,
+            volume,
+            at,
+            bytes,
+            consistency,
+            position,
+            group,
+        })
     }
 }
 

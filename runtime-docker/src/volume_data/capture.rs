@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use shoal_model::version::ShoalVersion;
 use shoal_model::{FoundCopy, Timestamp};
+use shoal_state::protection::Consistency;
 use shoal_state::storage::RoundVolume;
 
 use super::entry::Handle;
@@ -45,8 +46,9 @@ pub(super) trait Writers {
     fn has_commands(&self) -> bool;
     fn run_before(&mut self, pipe: &mut Pipe) -> io::Result<()>;
     fn run_after(&mut self, pipe: &mut Pipe) -> io::Result<()>;
-    /// Runs `work` while the containers are paused, and returns the length of the pause.
-    fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Duration>;
+    /// Runs `work` while the containers are paused, and returns the length of the pause. Returns
+    /// `None` if they kept running.
+    fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Option<Duration>>;
 }
 
 /// One volume of a round.
@@ -156,7 +158,12 @@ impl Sending<'_> {
 
     /// Sends a live pass of each volume. They are a recovery point if they find no change.
     fn send_live(&mut self, writers: &dyn Writers, pipe: &mut Pipe) -> io::Result<Option<Capture>> {
-        let capture = Capture { at: now(), pause: Duration::ZERO, is_unchanged: self.live_passes == 0 };
+        let capture = Capture {
+            at: now(),
+            pause: Duration::ZERO,
+            is_unchanged: self.live_passes == 0,
+            consistency: Consistency::Consistent,
+        };
         self.live_passes += 1;
         self.busy_files.clear();
 
@@ -317,5 +324,7 @@ fn pause(writers: &mut dyn Writers, work: &mut Paused<'_>) -> io::Result<Capture
         at = now();
         work(deadline)
     })?;
-    Ok(Capture { at, pause, is_unchanged: false })
+
+    let consistency = Consistency::from(pause.is_some());
+    Ok(Capture { at, pause: pause.unwrap_or_default(), is_unchanged: false, consistency })
 }

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{Timestamp, VolumeStamp};
+use shoal_state::protection::Consistency;
 use shoal_state::storage::VolumeError;
 
 use super::entry::{Attributes, Entry, Kind, PATH_BYTES_MAX, XATTR_BYTES_MAX, invalid};
@@ -61,6 +63,8 @@ pub(super) struct Capture {
     pub(super) pause: Duration,
     /// Whether the files are the same as before the round, so that its passes need not be applied.
     pub(super) is_unchanged: bool,
+    #[serde(default, with = "InfoSince::<4>")]
+    pub(super) consistency: Consistency,
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_model::{Timestamp, VolumeId, VolumeStamp};
+use shoal_state::protection::Consistency;
 use shoal_state::storage::{DataReader as _, VolumeError};
 
 use super::entry::{Attributes, Entry, Kind};
@@ -39,7 +40,12 @@ fn records() -> Vec<Record> {
         Record::Hole { offset: 9, length: 11 },
         Record::KeepAlive,
         Record::End(Summary { pass: 12, listing: listing.finish(), bytes: 13, digest: None }),
-        Record::Captured(Capture { at: Timestamp(14), pause: Duration::from_millis(15), is_unchanged: true }),
+        Record::Captured(Capture {
+            at: Timestamp(14),
+            pause: Duration::from_millis(15),
+            is_unchanged: true,
+            consistency: Consistency::Unknown,
+        }),
         Record::Result(Ok(())),
         Record::Result(Err(VolumeError::Disk("h".into()))),
     ]);

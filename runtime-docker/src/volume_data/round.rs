@@ -143,8 +143,8 @@ impl<'a> Receiving<'a> {
             }
         };
 
-        let Capture { at, pause, .. } = capture;
-        let point = RecoveryPoint { stamp, at, content, bytes: summary.bytes, has_files, pause };
+        let Capture { at, pause, consistency, .. } = capture;
+        let point = RecoveryPoint { stamp, at, content, bytes: summary.bytes, has_files, pause, consistency };
         Ok(StoredPoint { point, labels: header.labels, summary, journals_end, commit: commit.to_owned() })
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use proptest::prelude::*;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{VolumeId, VolumeStamp};
-use shoal_state::protection::{Lineage, RecoveryPoint};
+use shoal_state::protection::{Consistency, Lineage, RecoveryPoint};
 use shoal_state::storage::{RoundVolume, StreamError};
 use tempfile::{TempDir, tempdir};
 
@@ -29,6 +29,7 @@ pub(super) struct Application {
     /// The files that always have the same content when the application is paused.
     pub(super) files: Vec<PathBuf>,
     pub(super) exceeds_limit: bool,
+    pub(super) keeps_running: bool,
     pub(super) pauses: Arc<AtomicUsize>,
     /// Runs just before the first pause.
     pub(super) last_write: Option<Box<dyn FnOnce() + Send>>,
@@ -53,7 +54,7 @@ impl Writers for Application {
         Ok(())
     }
 
-    fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Duration> {
+    fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Option<Duration>> {
         self.pauses.fetch_add(1, Ordering::Relaxed);
         if let Some(write) = self.last_write.take() {
             write();
@@ -61,7 +62,7 @@ impl Writers for Application {
         self.write("paused");
         let result = work(self.exceeds_limit.then(std::time::Instant::now));
         self.write("resumed");
-        result.map(|()| Duration::ZERO)
+        result.map(|()| (!self.keeps_running).then_some(Duration::ZERO))
     }
 }
 
@@ -236,6 +237,18 @@ fn point_has_all_volumes_as_of_the_pause() {
         }
     }
     assert!(nodes.sent < SEGMENT_BYTES);
+}
+
+#[test]
+fn point_is_consistent_only_with_a_pause() {
+    let mut nodes = Nodes::new();
+    for (byte, keeps_running) in [(1, true), (2, false)] {
+        nodes.change(byte);
+        nodes.round_with(Application { keeps_running, ..Default::default() }, usize::MAX).unwrap();
+
+        let stored = nodes.replica("wal").recover().unwrap().unwrap();
+        assert_eq!(stored.point.consistency, Consistency::from(!keeps_running));
+    }
 }
 
 #[test]

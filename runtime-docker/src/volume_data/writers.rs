@@ -83,6 +83,12 @@ impl Containers {
         Ok(writers.map(|(id, container)| (id, is_running(&container))).collect())
     }
 
+    /// Returns whether a container has been created or started since `writers` were listed.
+    fn has_started_since(&self, writers: &BTreeMap<String, bool>) -> io::Result<bool> {
+        let later = self.runtime.block_on(self.writers()).map_err(io::Error::other)?;
+        Ok(later.iter().any(|(id, is_running)| writers.get(id).is_none_or(|was| *is_running && !was)))
+    }
+
     /// Returns the cgroups of running containers, once none is about to run a health check.
     async fn cgroups(&self, running: &[&String], limit: Duration) -> io::Result<Vec<Cgroup>> {
         let started_at = Instant::now();
@@ -183,11 +189,15 @@ impl Writers for Containers {
         self.run_commands(&VOLUME_AFTER, |commands| commands.after.as_ref(), pipe)
     }
 
-    fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Duration> {
-        let Some(limit) = self.round.pause else { return work(None).map(|()| Duration::ZERO) };
+    fn pause(&mut self, work: &mut Paused<'_>) -> io::Result<Option<Duration>> {
         let writers = self.runtime.block_on(self.writers()).map_err(io::Error::other)?;
         let running: Vec<_> =
             writers.iter().filter(|(_, is_running)| **is_running).map(|(id, _)| id).collect();
+
+        let Some(limit) = self.round.pause else {
+            work(None)?;
+            return Ok((running.is_empty() && !self.has_started_since(&writers)?).then_some(Duration::ZERO));
+        };
 
         let pause = if running.is_empty() {
             work(None).map(|()| Duration::ZERO)
@@ -205,9 +215,6 @@ impl Writers for Containers {
             _ => error,
         })?;
 
-        let later = self.runtime.block_on(self.writers()).map_err(io::Error::other)?;
-        let has_started =
-            later.iter().any(|(id, is_running)| writers.get(id).is_none_or(|was| *is_running && !was));
-        if has_started { Err(interrupted()) } else { Ok(pause) }
+        if self.has_started_since(&writers)? { Err(interrupted()) } else { Ok(Some(pause)) }
     }
 }

@@ -99,8 +99,15 @@ impl ReplicaStore for Engine {
                 let stamp = volume.check_source(FoundCopy::existing(stamp), stamp_of(&volume.name))?;
                 // The leader replaces an earlier time with the start of the round.
                 let (at, pause) = (Timestamp(0), Duration::ZERO);
-                let point =
-                    RecoveryPoint { stamp, at, content: last_row, has_files: last_row > 0, bytes: 0, pause };
+                let point = RecoveryPoint {
+                    stamp,
+                    at,
+                    content: last_row,
+                    has_files: last_row > 0,
+                    bytes: 0,
+                    pause,
+                    consistency: round.pause.is_some().into(),
+                };
                 replicas.push((volume.name.clone(), (last_row, point)));
             }
             let mut store = self.volumes.store.lock();

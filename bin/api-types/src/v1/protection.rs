@@ -33,7 +33,8 @@ object! {
     PromoteRequest {
         /// ID or name of the replica's node. If unset, the newest replica is chosen.
         node: String,
-        /// Whether to promote although the volume's own node has the current data.
+        /// Whether to promote although the volume's own node has the current data, or the replica
+        /// is not consistent.
         force: bool,
         /// Whether to only return the result, without changing anything.
         dry_run: bool,
@@ -55,6 +56,8 @@ object! {
         /// Whether to replace the volume and those that were backed up with it, and to restart
         /// their tasks. The earlier data is kept under other names.
         replace: bool,
+        /// Whether to replace a volume with a backup that is not consistent.
+        force: bool,
         /// Whether to only return the plan, without changing anything.
         dry_run: bool,
     }
@@ -90,6 +93,8 @@ responses! {
         pub status: WorkStatus,
         /// How long the containers were paused for the last update.
         pub pause_seconds: f64,
+        /// Whether all files are from one moment. Null if that was not recorded.
+        pub is_consistent: Option<bool>,
     }
 
     /// The result of promoting a replica.
@@ -105,6 +110,8 @@ responses! {
         pub replicated_at: String,
         /// The time of writes that the replica lacks.
         pub lost_seconds: f64,
+        /// Reasons not to rely on the data.
+        pub warnings: Vec<String>,
         /// The services that start on the node.
         pub services: Vec<String>,
     }
@@ -120,6 +127,8 @@ responses! {
         pub created_at: String,
         /// The size of the volume in bytes.
         pub size: u64,
+        /// Whether all files are from one moment. Null if that was not recorded.
+        pub is_consistent: Option<bool>,
     }
 
     /// One line of the response to a restore. The last one is finished or has an error.
@@ -132,6 +141,8 @@ responses! {
         pub node: String,
         /// Whether existing volumes are replaced.
         pub replaces: bool,
+        /// Reasons not to rely on the data.
+        pub warnings: Vec<String>,
         /// The services that restart with the data.
         pub services: Vec<String>,
         /// Bytes that the node has received.

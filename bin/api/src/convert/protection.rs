@@ -146,6 +146,7 @@ pub(crate) fn drill_json(result: &DrillResult, shows_output: bool) -> v1::DrillR
 
 pub(crate) fn backup_json(snapshot: &Snapshot) -> v1::VolumeBackup {
     v1::VolumeBackup {
+        is_consistent: snapshot.consistency.is_consistent(),
         id: snapshot.id.clone(),
         volume: snapshot.volume.clone().unwrap_or_default(),
         created_at: clock::text(snapshot.at),

@@ -12,7 +12,7 @@ use shoal_control::volume_protection::{Snapshot, Wanted, select_backup};
 use shoal_model::labels::VOLUME_BACKUP;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
-use shoal_state::protection::{self, Group, TakeoverError, Work, WorkChange};
+use shoal_state::protection::{self, Group, INCONSISTENT, TakeoverError, Work, WorkChange};
 use shoal_state::storage::dated_name;
 use shoal_state::store::State;
 use tokio::sync::mpsc;
@@ -86,7 +86,9 @@ pub(crate) async fn promote(
     let node = optional_node(context, &state, request.node.as_deref())?;
     let chosen = protection::promotion(&state, &name, node.as_deref(), force)?;
 
+    let is_inconsistent = protection::has_inconsistent_replica(&state, &chosen.group, chosen.node.id);
     let response = v1::PromoteResponse {
+        warnings: Vec::from_iter(is_inconsistent.then(|| format!("the replica {INCONSISTENT}"))),
         volumes: chosen.group.volumes.iter().cloned().collect(),
         node_id: chosen.node.id.to_string(),
         node: chosen.node.name().to_owned(),
@@ -162,6 +164,17 @@ struct Part {
     name: String,
 }
 
+fn is_inconsistent(state: &State, snapshot: &Snapshot) -> bool {
+    let volume = snapshot.volume.as_deref().unwrap_or_default();
+    protection::is_inconsistent(state, volume, snapshot.consistency)
+}
+
+/// Returns the reason not to rely on a backup, if there is one.
+fn warning_about(state: &State, snapshot: &Snapshot) -> Option<String> {
+    let id = &snapshot.id;
+    is_inconsistent(state, snapshot).then(|| format!("backup {id:.8} {INCONSISTENT}"))
+}
+
 fn is_pinned(state: &State, volume: &str) -> bool {
     state.volume(volume).is_some_and(|it| !it.pins.is_empty())
 }
@@ -220,6 +233,13 @@ impl Restore {
         let wanted = Wanted { volume, id: request.backup.as_deref(), whole_group: replaces };
         let selected = select_backup(&inventory(context, state).await?, state, wanted, clock::now())?;
 
+        if may_replace
+            && request.force != Some(true)
+            && let Some(snapshot) = selected.iter().find(|it| is_inconsistent(state, it))
+        {
+            return Err(TakeoverError::InconsistentBackup(snapshot.id.clone()).into());
+        }
+
         let is_free = |name: &str| state.volume(name).is_none();
         let new_name = match name {
             Some(name) => name,
@@ -261,6 +281,7 @@ impl Restore {
             volumes: self.parts.iter().map(|part| part.name.clone()).collect(),
             node: self.node.name().to_owned(),
             replaces: self.replaces,
+            warnings: self.parts.iter().filter_map(|part| warning_about(state, &part.snapshot)).collect(),
             services: service_names(replaced.filter_map(|part| Group::of(state, &part.name))),
             ..v1::VolumeRestore::default()
         }

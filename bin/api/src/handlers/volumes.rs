@@ -210,6 +210,7 @@ fn volume_json(
         is_local: summary.pins.values().any(|pin| pin.node == *id),
         status: status(&replica.updates),
         pause_seconds: replica.point.map_or(0.0, |point| point.pause.as_secs_f64()),
+        is_consistent: replica.point.and_then(|point| point.consistency.is_consistent()),
     });
     let policy = Group::of(state, name).map(|group| group.policy).unwrap_or_default();
     let has_backups = policy.backup.is_some() || record.backups.succeeded_at.is_some();

@@ -201,7 +201,7 @@ pub struct VolumePromote {
     /// ID or name of the replica's node [default: the one with the newest replica].
     #[arg(add = ArgValueCandidates::new(completion::nodes))]
     pub node: Option<String>,
-    /// Promote even if the volume's own node has the current data.
+    /// Promote even if the volume's own node has the current data, or the replica is not consistent.
     #[arg(long, short)]
     pub force: bool,
     /// Do not ask for confirmation.
@@ -230,6 +230,9 @@ pub struct VolumeRestore {
     /// present data is kept under other names.
     #[arg(long)]
     pub replace: bool,
+    /// Replace the volume even if the backup is not consistent.
+    #[arg(long, short)]
+    pub force: bool,
     /// Do not ask for confirmation.
     #[arg(long, short)]
     pub yes: bool,

@@ -50,7 +50,7 @@ pub(super) async fn replicas(client: &Client, volume: Option<&str>, list: ListAr
     } else if list.format == Format::Json {
         output::print(&output::json(&volumes));
     } else {
-        let headings = ["VOLUME", "NODE", "NODE STATE", "ROLE", "UPDATED", "PAUSE"];
+        let headings = ["VOLUME", "NODE", "NODE STATE", "ROLE", "UPDATED", "PAUSE", "CONSISTENT"];
         let rows: Vec<_> = all.map(|(volume, replica)| replica_row(volume, replica)).collect();
         output::print(&output::untruncated_table(&headings, &rows));
 
@@ -67,7 +67,20 @@ fn replica_row(volume: &Volume, replica: &VolumeReplica) -> Vec<String> {
     let role = if replica.is_local { "for backups" } else { "standby" };
     let updated = if replica.is_local && !is_complete { String::new() } else { work_text(&replica.status) };
     let pause = if is_complete { format!("{:.0} ms", replica.pause_seconds * 1e3) } else { String::new() };
-    vec![volume.name.clone(), replica.node.clone(), replica.node_state.clone(), role.into(), updated, pause]
+    let consistent = if is_complete { consistency_text(replica.is_consistent) } else { String::new() };
+    vec![
+        volume.name.clone(),
+        replica.node.clone(),
+        replica.node_state.clone(),
+        role.into(),
+        updated,
+        pause,
+        consistent,
+    ]
+}
+
+fn consistency_text(is_consistent: Option<bool>) -> String {
+    is_consistent.map_or("unknown", |is_consistent| if is_consistent { "yes" } else { "no" }).to_owned()
 }
 
 pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
@@ -82,6 +95,9 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
         plan.replicated_at,
         format_duration(Duration::try_from_secs_f64(plan.lost_seconds).unwrap_or_default())
     );
+    for warning in &plan.warnings {
+        print_status!("warning: {warning}");
+    }
     if !flags.yes {
         output::confirm(
             "Its services will continue from there. If the old node still runs, its later writes are lost too. \
@@ -179,7 +195,10 @@ pub(super) async fn backups(client: &Client, volume: Option<&str>, list: ListArg
         output::print(&output::json(&backups));
     } else {
         let rows: Vec<_> = backups.iter().map(backup_row).collect();
-        output::print(&output::untruncated_table(&["ID", "VOLUME", "TIME", "AGE", "SIZE"], &rows));
+        output::print(&output::untruncated_table(
+            &["ID", "VOLUME", "TIME", "AGE", "SIZE", "CONSISTENT"],
+            &rows,
+        ));
     }
     Ok(())
 }
@@ -191,6 +210,7 @@ fn backup_row(backup: &VolumeBackup) -> Vec<String> {
         backup.created_at.clone(),
         output::age(&backup.created_at, crate::clock::now()),
         format_size(backup.size as f64),
+        consistency_text(backup.is_consistent),
     ]
 }
 
@@ -201,6 +221,7 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         name: flags.name,
         node: flags.node,
         replace: Some(flags.replace),
+        force: flags.force.then_some(true),
         dry_run: Some(true),
     };
     let plan =
@@ -214,6 +235,9 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         backup.volume,
         backup.created_at
     );
+    for warning in &plan.warnings {
+        print_status!("warning: {warning}");
+    }
 
     if plan.replaces && !flags.yes {
         output::confirm(&format!(

@@ -30,7 +30,15 @@ pub(crate) fn protection() -> Vec<u8> {
         (VolumeStamp::new(VolumeId::from_u128(3)), Duration::from_millis(4), Timestamp(5));
     let (volume, id, ticket, key) =
         (|| "data".to_owned(), MoveId::from_u128(6), VolumeTicket(7), BackupKey([8; 32]));
-    let point = RecoveryPoint { stamp, at, content: 9, has_files: true, bytes: 10, pause: time };
+    let point = RecoveryPoint {
+        stamp,
+        at,
+        content: 9,
+        has_files: true,
+        bytes: 10,
+        pause: time,
+        consistency: Consistency::Unknown,
+    };
     let lineage = Lineage { id: stamp.id, first: 1, last: 2 };
     let takeover = |data| Takeover { node: node(2), data, stamp, replaced_name: "a".into() };
     let (promotion, restore) =

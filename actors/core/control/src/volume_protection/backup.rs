@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use shoal_model::{NodeId, Timestamp};
-use shoal_state::protection::{Group, LastSnapshot, Lineage, Protection};
+use shoal_state::protection::{Consistency, Group, LastSnapshot, Lineage, Protection};
 use shoal_state::store::State;
 
 use super::is_ready;
@@ -73,9 +73,13 @@ pub fn plan_backup(
     for volume in &group.volumes {
         let record = protection.of(volume);
         let point = record.replicas.get(&node)?.point?;
+        // Files that were copied without a pause are consistent once a round finds them unchanged.
+        let is_as_good = |snapshot: &Snapshot| {
+            snapshot.consistency != Consistency::Inconsistent || point.consistency != Consistency::Consistent
+        };
         if let Some(last) = &record.last_snapshot
             && last.content == point.content
-            && listed.iter().any(|snapshot| snapshot.id.starts_with(&last.id))
+            && listed.iter().any(|snapshot| snapshot.id.starts_with(&last.id) && is_as_good(snapshot))
         {
             unchanged.push(StoredBackup { snapshot: last.clone(), at });
         }

@@ -1,6 +1,7 @@
 //! The snapshots at the destination of backups.
 
 use shoal_model::Timestamp;
+use shoal_state::protection::{Consistency, RecoveryPoint};
 
 /// One backup of a volume, or of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -13,6 +14,7 @@ pub struct Snapshot {
     pub at: Timestamp,
     /// The size of the volume or of the cluster's backup.
     pub bytes: u64,
+    pub consistency: Consistency,
     /// Snapshots expire only in favor of those with the same lineage and [`Position::term`].
     pub lineage: String,
     /// Assigned when the snapshot is stored.
@@ -27,6 +29,14 @@ pub struct Position {
     pub term: u64,
     /// Higher than that of every backup that the repository had at the time.
     pub sequence: u64,
+}
+
+impl Snapshot {
+    /// Adds the properties of the recovery point that is stored.
+    #[must_use]
+    pub fn of_point(self, point: &RecoveryPoint) -> Self {
+        Self { bytes: point.bytes, consistency: point.consistency, ..self }
+    }
 }
 
 /// Identifies the volumes that are backed up together. A backup of the cluster has the default.

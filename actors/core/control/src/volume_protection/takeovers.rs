@@ -7,7 +7,8 @@ use shoal_model::units::format_duration;
 use shoal_model::{AuditRecord, Node, NodeId, ObjectId};
 use shoal_state::failure_policy::{COLD_START_GRACE, fence_time};
 use shoal_state::protection::{
-    Group, Promotion, ProtectionChange, TakeoverData, VolumeProtection, check_replaceable, lost_time, promote,
+    Group, Promotion, ProtectionChange, TakeoverData, VolumeProtection, check_replaceable,
+    has_inconsistent_replica, lost_time, promote,
 };
 use shoal_state::storage::mounts;
 use shoal_state::store::{Expect, Write};
@@ -74,12 +75,18 @@ impl Planner<'_> {
     pub(super) fn promote_if_lost(&mut self, group: &Group<'_>) {
         let state = self.state;
         let Some(max_age) = group.policy.promote_max_age else { return };
+        // Even if the recorded point is consistent, its node can have a later one that is not.
+        if group.policy.skips_pause() {
+            return;
+        }
         if !self.waits_for_lost_source(group) || !self.has_fenced_source(group) {
             return;
         }
 
         let can_run = |node: &Node| {
-            group.suits(node) && group.volumes.iter().all(|it| check_replaceable(state, it, node).is_ok())
+            group.suits(node)
+                && !has_inconsistent_replica(state, group, node.id)
+                && group.volumes.iter().all(|it| check_replaceable(state, it, node).is_ok())
         };
         let nodes = group.holders().into_iter().filter_map(|id| state.node(id)).filter(|it| can_run(it));
         let points = nodes.filter_map(|node| Some((group.current_point_on(node.id)?.at, node)));

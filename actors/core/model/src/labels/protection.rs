@@ -93,6 +93,12 @@ impl ProtectionPolicy {
         }
     }
 
+    /// Returns whether copies are made while the containers keep running.
+    #[must_use]
+    pub fn skips_pause(&self) -> bool {
+        self.copies() > 0 && self.pause.is_none()
+    }
+
     /// Returns the number of copies of each volume that nodes store. A backup is made from a
     /// replica, or else from a copy on the volume's own node.
     #[must_use]

@@ -537,8 +537,8 @@ kinds! {
         check: "volumes",
         severity: Warning,
         condition: "A replica cannot be promoted automatically, because a task may keep writing to the \
-                    volume",
-        remedy: "Make every service that writes to the volume run at most once",
+                    volume, or because it is copied without a pause",
+        remedy: "Make every service that writes to the volume run at most once, and allow a pause",
         released_key: Some("volume-{subject}-promotion"),
     }
     TakeoverFailed = "takeover-failed" {

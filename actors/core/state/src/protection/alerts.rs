@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_model::labels::{
-    AT_MOST_ONE, ProtectionPolicy, Storage, VOLUME_BACKUP, VOLUME_REPLICAS, has_one_writer, written_volumes,
+    AT_MOST_ONE, ProtectionPolicy, Storage, VOLUME_BACKUP, VOLUME_PAUSE, VOLUME_REPLICAS, has_one_writer,
+    written_volumes,
 };
 use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::units::format_duration;
@@ -14,7 +15,7 @@ use shoal_model::{NodeId, ServiceId, ServiceSpec, Slot, Task, Timestamp, VolumeS
 use super::commands::timeout_warning;
 use super::group::{Group, groups};
 use super::read_only::READ_ONLY;
-use super::takeover::lost_time;
+use super::takeover::{has_inconsistent_replica, lost_time};
 use crate::storage::{node_names, storage_of};
 use crate::store::State;
 use crate::tables::protection::{Failure, WorkStatus};
@@ -221,6 +222,12 @@ fn of_group(state: &State, group: &Group<'_>, now: Timestamp) -> Vec<Problem> {
             task.slot_name()
         );
         found.push(Problem::new(ProblemKind::PromotionBlocked, subject(), cause));
+    } else if policy.promote_max_age.is_some() && policy.skips_pause() {
+        let cause = format!(
+            "volume {name} is not promoted automatically, because {VOLUME_PAUSE}=off makes its replicas \
+             inconsistent"
+        );
+        found.push(Problem::new(ProblemKind::PromotionBlocked, subject(), cause));
     }
 
     found
@@ -262,9 +269,15 @@ pub fn loss_with_node(
     let time = |at| lost_time(state, source, at, now);
     Some(match (points.max(), record.backups.succeeded_at) {
         (Some((at, node)), backup) if backup <= Some(at) => {
-            let is_automatic =
-                group.and_then(|it| it.policy.promote_max_age).is_some_and(|max| time(at) <= max);
-            let action = if is_automatic { "is promoted automatically" } else { "can be promoted" };
+            let group = group?;
+            let is_recent = group.policy.promote_max_age.is_some_and(|max| time(at) <= max);
+            let action = if has_inconsistent_replica(state, &group, node) {
+                "is not consistent"
+            } else if is_recent && !group.policy.skips_pause() {
+                "is promoted automatically"
+            } else {
+                "can be promoted"
+            };
             let time = format_duration(time(at));
             let node = name_of(state, node);
             format!("loses the writes of the last {time}; the replica on {node} {action}")

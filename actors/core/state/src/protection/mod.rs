@@ -6,6 +6,7 @@
 
 mod alerts;
 mod commands;
+mod consistency;
 mod drill;
 mod group;
 mod mounts;
@@ -14,6 +15,7 @@ mod takeover;
 
 pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
 pub use commands::{CommandExit, command_timeout, without_output};
+pub use consistency::{INCONSISTENT, is_inconsistent};
 pub use drill::{
     DrillError, DrillOptions, ServiceCheck, drill_checks, drill_interval, drill_node, drills_of,
     is_drilled_on, request_drill,
@@ -22,7 +24,8 @@ pub use group::{Group, groups};
 pub use mounts::{UnprotectedMount, mounts_lost_with, unprotected_mounts, unprotected_mounts_of};
 pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};
 pub use takeover::{
-    Promotion, TakeoverError, check_replaceable, lost_time, promote, promotion, replace, volume_labels,
+    Promotion, TakeoverError, check_replaceable, has_inconsistent_replica, lost_time, promote, promotion,
+    replace, volume_labels,
 };
 
 use crate::store::Write;

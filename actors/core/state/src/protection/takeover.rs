@@ -8,6 +8,7 @@ use shoal_model::{
     FoundCopy, MovePhase, MoveWrite, Node, NodeId, NodeState, Timestamp, VolumeId, VolumeStamp,
 };
 
+use super::consistency::{INCONSISTENT, is_inconsistent};
 use super::group::Group;
 use crate::plan::Step;
 use crate::storage::{dated_name, mounts, node_names, stop_tasks, takeover, users};
@@ -39,6 +40,13 @@ pub enum TakeoverError {
          nothing, or pass --force"
     )]
     SourceWorks { volume: String, node: String },
+    #[error("the replica of volume {volume} on node {node} {INCONSISTENT}: pass --force to start on it")]
+    InconsistentReplica { volume: String, node: String },
+    #[error(
+        "backup {0:.8} {INCONSISTENT}: restore it without --replace and load the dump, or pass --force to \
+         start on it"
+    )]
+    InconsistentBackup(String),
 }
 
 /// A replica that can take over.
@@ -48,6 +56,15 @@ pub struct Promotion<'a> {
     pub node: &'a Node,
     /// The time of the replica's recovery point.
     pub at: Timestamp,
+}
+
+/// Returns whether the replica of any of a group's volumes on `node` is inconsistent.
+#[must_use]
+pub fn has_inconsistent_replica(state: &State, group: &Group<'_>, node: NodeId) -> bool {
+    group.volumes.iter().any(|volume| {
+        let point = state.protection().replica(volume, node).and_then(|replica| replica.point);
+        point.is_some_and(|point| is_inconsistent(state, volume, point.consistency))
+    })
 }
 
 /// Returns the time of writes that a copy from `at` lacks. Writes are assumed to have ended when
@@ -63,7 +80,8 @@ pub fn lost_time(state: &State, source: NodeId, at: Timestamp, now: Timestamp) -
 /// Selects the replica of a volume on `node`, or else the newest one that can run its services.
 ///
 /// # Errors
-/// Returns an error if there is none, or if the source works and `force` is not set.
+/// Returns an error if there is none. Without `force`, also if the source works or the replica is
+/// inconsistent.
 pub fn promotion<'a>(
     state: &'a State,
     volume: &str,
@@ -90,6 +108,12 @@ pub fn promotion<'a>(
     if !force && group.volumes.iter().all(|volume| group.stamp_of(volume).is_some()) {
         let node = node_names(state, &BTreeSet::from([group.source]));
         return Err(TakeoverError::SourceWorks { volume: group.name(), node });
+    }
+    if !force && has_inconsistent_replica(state, &group, node.id) {
+        return Err(TakeoverError::InconsistentReplica {
+            volume: group.name(),
+            node: node.name().to_owned(),
+        });
     }
     Ok(Promotion { group, node, at })
 }

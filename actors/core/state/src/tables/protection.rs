@@ -13,7 +13,37 @@ use shoal_model::{NodeId, Secret, ServiceId, Timestamp, VolumeId, VolumeStamp};
 use super::backup::BackupKey;
 use crate::difference::Difference;
 
-/// A consistent state of a volume. The volumes of one group have points with the same time.
+/// Whether all files of a recovery point are from one moment.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Consistency {
+    /// Version 0.3 does not record it.
+    #[default]
+    Unknown,
+    /// The containers were paused or stopped, or no file has changed.
+    Consistent,
+    /// Containers could write during the copy.
+    Inconsistent,
+}
+
+impl Consistency {
+    /// Returns `None` if it is unknown.
+    #[must_use]
+    pub const fn is_consistent(self) -> Option<bool> {
+        match self {
+            Self::Unknown => None,
+            Self::Consistent => Some(true),
+            Self::Inconsistent => Some(false),
+        }
+    }
+}
+
+impl From<bool> for Consistency {
+    fn from(is_consistent: bool) -> Self {
+        if is_consistent { Self::Consistent } else { Self::Inconsistent }
+    }
+}
+
+/// A state of a volume. The volumes of one group have points with the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPoint {
     pub stamp: VolumeStamp,
@@ -27,6 +57,8 @@ pub struct RecoveryPoint {
     pub has_files: bool,
     /// How long the containers were paused for this point.
     pub pause: Duration,
+    #[serde(default, with = "InfoSince::<4>")]
+    pub consistency: Consistency,
 }
 
 /// The generations of a volume in which each has continued the data of the one before.

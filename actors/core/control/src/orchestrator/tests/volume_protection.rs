@@ -5,7 +5,7 @@ mod removal;
 
 use shoal_model::{FoundCopy, MoveWrite, VolumeId};
 use shoal_state::protection::{
-    Destination, Failure, Group, LastSnapshot, ProtectionChange, ProtectionWrite, RecoveryPoint,
+    Consistency, Destination, Failure, Group, LastSnapshot, ProtectionChange, ProtectionWrite, RecoveryPoint,
     TakeoverError, Work, WorkChange, fork, loss_with_node, problems, promote, promotion, replace,
     resume_backups, unprotected_volumes,
 };
@@ -53,9 +53,22 @@ impl World {
     }
 
     fn replicated_write(&self, target: NodeId) -> Write {
+        self.point_write(target, |_| {})
+    }
+
+    fn point_write(&self, target: NodeId, change: impl FnOnce(&mut RecoveryPoint)) -> Write {
         let group = Group::of(&self.state, "data").unwrap();
         let (stamp, pause) = (group.stamp_of("data").unwrap(), Duration::ZERO);
-        let point = RecoveryPoint { stamp, at: self.now, content: 1, has_files: true, bytes: 1, pause };
+        let mut point = RecoveryPoint {
+            stamp,
+            at: self.now,
+            content: 1,
+            has_files: true,
+            bytes: 1,
+            pause,
+            consistency: Consistency::Unknown,
+        };
+        change(&mut point);
         ProtectionChange::Replicated { source: group.source, target, point }.of("data")
     }
 
@@ -139,6 +152,30 @@ fn old_replica_is_promoted_only_by_a_user() {
     world.commit_steps([step]);
     world.run_jobs();
     assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
+fn inconsistent_replica_is_promoted_only_by_force() {
+    for (consistency, pause, needs_force, is_automatic) in [
+        (Consistency::Inconsistent, "1s", true, false),
+        (Consistency::Unknown, "off", true, false),
+        (Consistency::Consistent, "off", false, false),
+        (Consistency::Unknown, "1s", false, true),
+    ] {
+        let mut world = protected(&AUTOMATIC);
+        world.set_label("shoal.volume.pause", pause);
+        let round = world.point_write(n(2), |point| point.consistency = consistency);
+        world.write(round);
+        assert_eq!(world.alert_texts().contains("not promoted automatically"), pause == "off");
+
+        world.node_state(n(1), NodeState::Down);
+        assert_eq!(promotion(&world.state, "data", None, false).is_err(), needs_force);
+        assert!(promotion(&world.state, "data", None, true).is_ok());
+
+        world.wait(seconds(40));
+        world.run_jobs();
+        assert_eq!(world.home() == 2, is_automatic, "{consistency:?} {pause}");
+    }
 }
 
 #[test]
