@@ -257,6 +257,9 @@ impl Repository for Restic {
             at.0
         );
         let host = host_name(lineage, term);
+        if snapshot.is_empty {
+            tags += ",empty=true";
+        }
         if let Some(is_consistent) = snapshot.consistency.is_consistent() {
             tags += if is_consistent { ",consistent=true" } else { ",consistent=false" };
         }

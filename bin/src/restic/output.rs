@@ -143,12 +143,14 @@ impl Listed {
         let (lineage, term) = self.lineage_and_term();
         let position = Position { term, sequence: self.tag("sequence").unwrap_or("0").parse().ok()? };
         let consistency = self.tag("consistent").map(|value| (value == "true").into()).unwrap_or_default();
+        let is_empty = self.tag("empty").is_some();
         Some(Snapshot {
             lineage: lineage.to_owned(),
             id: self.id,
             volume,
             at,
             bytes,
+            is_empty,
             consistency,
             position,
             group,

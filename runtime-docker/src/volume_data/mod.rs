@@ -9,6 +9,7 @@ mod content;
 #[cfg(test)]
 mod cost_tests;
 mod digest;
+mod emptied;
 mod entry;
 mod extents;
 mod host_directory;

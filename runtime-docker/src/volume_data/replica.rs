@@ -8,6 +8,7 @@
 //! - `journal-N`: one pass each. Those that `point` covers are applied in order and then deleted.
 //! - `next`: the point of a round that is being committed. It counts once the round's marker exists
 //!   in the directory of commits, which makes a round of several volumes atomic.
+//! - `emptying`: describes the last time that the volume has lost all its files.
 //! - `probe`: tests whether the file system accepts an entry, before its journal is committed.
 
 use std::fs::{self, File};
@@ -16,7 +17,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use shoal_state::protection::RecoveryPoint;
+use shoal_state::protection::{Emptying, RecoveryPoint};
 
 use super::entry::{Entry, Handle, Kind, NANOS_PER_SECOND, at, invalid};
 use super::receive::{Received, Sink, apply_pass, read_pass, verify};
@@ -210,6 +211,17 @@ impl Replica {
         }
 
         verify(&self.data(), ids, &stored.summary)
+    }
+
+    /// A damaged record counts as absent, so that the files are kept again.
+    pub(super) fn emptying(&self) -> Option<Emptying> {
+        serde_json::from_slice(&fs::read(self.dir.join("emptying")).ok()?).ok()
+    }
+
+    pub(super) fn set_emptying(&self, emptying: &Emptying) -> io::Result<()> {
+        let mut file = File::create(self.dir.join("emptying"))?;
+        file.write_all(&serde_json::to_vec(emptying)?)?;
+        file.sync_all()
     }
 
     /// Gives up the point. The files stay, so that the next round only sends the differences.

@@ -18,6 +18,7 @@ use shoal_state::storage::{
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 
 use super::capture::{Captured, send_round};
+use super::emptied::KeptVolumes;
 use super::index::summarize;
 use super::index_cache::IndexCache;
 use super::receive::copy_tree;
@@ -396,11 +397,12 @@ impl ReplicaStore for Replicas {
                 updating.push(Updating { volume, replica, point, locks });
             }
 
+            let keeper = KeptVolumes { data: self.data.clone(), runtime: tokio::runtime::Handle::current() };
             let received = pipe::run(Some(reader), Some(writer), move |pipe| {
                 let volumes = updating.iter_mut().map(|Updating { volume, replica, point, locks }| {
                     Receiving::new(volume, replica.clone(), point, &locks.files)
                 });
-                receive_round(&mut volumes.collect::<io::Result<Vec<_>>>()?, &ids, pipe)
+                receive_round(&mut volumes.collect::<io::Result<Vec<_>>>()?, &keeper, &ids, pipe)
             });
             received.await.map(Some).map_err(|error| io_error("copy", &name_of(round), error))
         })

@@ -2,12 +2,13 @@
 
 use std::io::{self, ErrorKind};
 
-use shoal_model::FoundCopy;
-use shoal_state::protection::RecoveryPoint;
+use shoal_model::{FoundCopy, Timestamp};
+use shoal_state::protection::{Emptying, LastFiles, RecoveryPoint, kept_name};
 use shoal_state::storage::{RoundVolume, VolumeError};
 use tokio::sync::Mutex;
 
 use super::capture::LIVE_PASSES_MAX;
+use super::emptied::Keeper;
 use super::index::{send_listing, summarize};
 use super::pipe::Pipe;
 use super::receive::{Received, apply_pass, next, offer_base, unexpected, verify};
@@ -117,16 +118,9 @@ impl<'a> Receiving<'a> {
     fn conclude(&mut self, capture: Capture, commit: &str, ids: &IdMap) -> io::Result<StoredPoint> {
         let Received { header, summary, has_files } = self.last.take().ok_or_else(unexpected)?;
         let old = self.stored.as_ref();
-        let name = &self.volume.name;
 
         let stamp = self.volume.check_source(FoundCopy::existing(header.stamp), old.map(|it| it.point.stamp));
         let stamp = stamp.map_err(io::Error::other)?;
-        if !has_files && (self.volume.has_files || old.is_some_and(|it| it.point.has_files)) {
-            return Err(conflict(format!(
-                "volume {name} has lost all its files, so its last copy is kept: run `shoal volume promote {name} \
-                 --force` to go back to it, or add a file to the volume"
-            )));
-        }
 
         let (content, journals_end) = match old {
             Some(old) if capture.is_unchanged && old.summary.listing == summary.listing => {
@@ -144,18 +138,80 @@ impl<'a> Receiving<'a> {
         };
 
         let Capture { at, pause, consistency, .. } = capture;
-        let point = RecoveryPoint { stamp, at, content, bytes: summary.bytes, has_files, pause, consistency };
+        let point = RecoveryPoint {
+            stamp,
+            at,
+            content,
+            bytes: summary.bytes,
+            has_files,
+            pause,
+            consistency,
+            kept_at: None,
+        };
         Ok(StoredPoint { point, labels: header.labels, summary, journals_end, commit: commit.to_owned() })
     }
+
+    /// Saves the replica's files if `new` has none, and returns its [`RecoveryPoint::kept_at`].
+    fn keep_last_files(&self, new: &RecoveryPoint, keeper: &dyn Keeper) -> io::Result<Option<Timestamp>> {
+        let last = self.replica.emptying();
+        let next = match self.stored.as_ref().map(|stored| stored.point) {
+            _ if new.has_files => last.map(|last| last.refilled(new.at)),
+            Some(RecoveryPoint { has_files: true, at, bytes, .. }) => {
+                Some(Emptying::after(last, LastFiles { at, bytes }, new.at))
+            }
+            _ => last,
+        };
+        let Some(next) = next else { return Ok(None) };
+
+        let volume = &self.volume.name;
+        let name = kept_name(volume, next.kept.at);
+        let earlier = last.map(|last| kept_name(volume, last.kept.at));
+        if earlier.as_ref() != Some(&name) {
+            tracing::warn!(volume, name, "keeping the last files of an emptied volume");
+            keeper.keep(&self.replica.data(), &name)?;
+            if let Some(earlier) = earlier {
+                keeper.release(&earlier);
+            }
+        }
+
+        if last != Some(next) {
+            self.replica.set_emptying(&next)?;
+        }
+        Ok(next.is_suspicious(new.at).then_some(next.kept.at))
+    }
+}
+
+/// Fails if all volumes are empty, and that may be an accident. There is nothing new to protect then,
+/// so the replica stays ready for a promotion.
+fn require_files(volumes: &[Receiving<'_>], points: &[StoredPoint]) -> io::Result<()> {
+    if points.iter().any(|new| new.point.has_files) {
+        return Ok(());
+    }
+
+    for (receiving, new) in volumes.iter().zip(points) {
+        let loses_files = match &receiving.stored {
+            Some(old) => old.point.has_files && new.point.kept_at.is_some(),
+            None => receiving.volume.has_files,
+        };
+        if loses_files {
+            let name = &receiving.volume.name;
+            return Err(conflict(format!(
+                "volume {name} has lost all its files, so its last copy is kept: run `shoal volume promote {name} \
+                 --force` to go back to it, or add a file to the volume"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the new point of each volume. After a failure, all of them have their previous one.
 pub(super) fn receive_round(
     volumes: &mut [Receiving<'_>],
+    keeper: &dyn Keeper,
     ids: &IdMap,
     pipe: &mut Pipe,
 ) -> io::Result<Vec<RecoveryPoint>> {
-    let committed = commit_round(volumes, ids, pipe);
+    let committed = commit_round(volumes, keeper, ids, pipe);
     if committed.is_err() {
         // Free the space of the journals at once, because the cause may be a full disk.
         for volume in volumes.iter() {
@@ -173,7 +229,12 @@ pub(super) fn receive_round(
     Ok(points.into_iter().map(|stored| stored.point).collect())
 }
 
-fn commit_round(volumes: &mut [Receiving<'_>], ids: &IdMap, pipe: &mut Pipe) -> io::Result<Vec<StoredPoint>> {
+fn commit_round(
+    volumes: &mut [Receiving<'_>],
+    keeper: &dyn Keeper,
+    ids: &IdMap,
+    pipe: &mut Pipe,
+) -> io::Result<Vec<StoredPoint>> {
     for volume in volumes.iter_mut() {
         volume.agree_on_base(ids, pipe)?;
     }
@@ -195,8 +256,11 @@ fn commit_round(volumes: &mut [Receiving<'_>], ids: &IdMap, pipe: &mut Pipe) -> 
     let commit = format!("{:032x}", random_number()?);
     let mut points = Vec::new();
     for volume in volumes.iter_mut() {
-        points.push(volume.conclude(capture, &commit, ids)?);
+        let mut new = volume.conclude(capture, &commit, ids)?;
+        new.point.kept_at = volume.keep_last_files(&new.point, keeper)?;
+        points.push(new);
     }
+    require_files(volumes, &points)?;
 
     let replicas = volumes.iter().map(|volume| &volume.replica);
     Replica::commit(&Vec::from_iter(replicas.zip(points.iter().cloned())))?;

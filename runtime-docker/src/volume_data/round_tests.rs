@@ -13,6 +13,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::capture::{Captured, Paused, Writers, send_round};
 use super::digest::BLOCK_BYTES;
+use super::emptied::Keeper;
 use super::pipe::Pipe;
 use super::record::SEGMENT_BYTES;
 use super::replica::Replica;
@@ -63,6 +64,20 @@ impl Writers for Application {
         let result = work(self.exceeds_limit.then(std::time::Instant::now));
         self.write("resumed");
         result.map(|()| (!self.keeps_running).then_some(Duration::ZERO))
+    }
+}
+
+/// Keeps the files of emptied volumes in a directory.
+struct KeptDirectories(PathBuf);
+
+impl Keeper for KeptDirectories {
+    fn keep(&self, data: &Path, name: &str) -> io::Result<()> {
+        fs::create_dir_all(self.0.join(name))?;
+        receive::copy_tree(data, &self.0.join(name), || Ok(()))
+    }
+
+    fn release(&self, name: &str) {
+        fs::remove_dir_all(self.0.join(name)).unwrap();
     }
 }
 
@@ -185,6 +200,7 @@ impl Nodes {
             let _ = data_tx.write(record.encode().unwrap()).await;
             Some((volumes, data_tx.1, read))
         };
+        let keeper = KeptDirectories(self.dir.path().join("kept"));
         let (replicas, mut bases, files) =
             (NAMES.map(|name| self.replica(name)), self.bases, Arc::clone(&self.files));
         let work = move |pipe: &mut _| {
@@ -192,8 +208,12 @@ impl Nodes {
             let parts = volumes.iter().zip(replicas).zip(bases.iter_mut().zip(files.iter()));
             let receiving =
                 parts.map(|((volume, replica), (base, files))| Receiving::new(volume, replica, base, files));
-            let points =
-                receive_round(&mut receiving.collect::<io::Result<Vec<_>>>()?, &IdMap::default(), pipe);
+            let points = receive_round(
+                &mut receiving.collect::<io::Result<Vec<_>>>()?,
+                &keeper,
+                &IdMap::default(),
+                pipe,
+            );
             Ok((points, bases))
         };
         let receiving =
@@ -287,10 +307,46 @@ fn round_that_exceeds_the_limit_changes_nothing_and_the_next_is_incremental() {
 }
 
 #[test]
-fn emptied_recreated_or_older_source_does_not_overwrite_the_replica() {
+fn emptied_volume_keeps_one_copy_and_does_not_stop_the_other() {
+    let mut nodes = Nodes::new();
+    nodes.round().unwrap();
+    let table = nodes.source("wal").join("table");
+    let before = fs::read(&table).unwrap();
+
+    for is_first in [true, false] {
+        fs::remove_file(&table).unwrap();
+        fs::write(nodes.source("data").join("table"), is_first.to_string()).unwrap();
+        assert_eq!(nodes.round().unwrap()[1].kept_at.is_some(), is_first);
+        assert_eq!(nodes.promotable(), nodes.sources());
+
+        fs::write(&table, "temporary").unwrap();
+        assert_eq!(nodes.round().unwrap()[1].kept_at, None);
+    }
+
+    let kept = fs::read_dir(nodes.dir.path().join("kept")).unwrap();
+    let kept: Vec<_> = kept.map(|it| fs::read(it.unwrap().path().join("table")).unwrap()).collect();
+    assert_eq!(kept, [before]);
+}
+
+#[test]
+fn group_without_any_file_keeps_its_point() {
+    let mut nodes = Nodes::new();
+    nodes.round().unwrap();
+    let before = nodes.sources();
+    for name in NAMES {
+        fs::remove_file(nodes.source(name).join("table")).unwrap();
+    }
+
+    for _ in 0..2 {
+        assert!(nodes.round().unwrap_err().to_string().contains("lost all its files"));
+    }
+    assert_eq!(nodes.promotable(), before);
+}
+
+#[test]
+fn recreated_or_older_source_does_not_overwrite_the_replica() {
     type Damage = fn(&Path);
-    let damages: [(Damage, &str); 3] = [
-        (|data| fs::remove_file(data.join("table")).unwrap(), "lost all its files"),
+    let damages: [(Damage, &str); 2] = [
         (|data| stamp::write(data, VolumeStamp::new(VolumeId::from_u128(2))).unwrap(), "replaced"),
         (|data| stamp::write(data, VolumeStamp { sequence: 4, ..STAMP }).unwrap(), "older than its replica"),
     ];

@@ -45,7 +45,7 @@ fn file_of(data: &Path) -> PathBuf {
     data.with_file_name(FILE)
 }
 
-fn has_entries(data: &Path) -> io::Result<bool> {
+pub(super) fn has_entries(data: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(data)?.next().is_some())
 }
 

@@ -107,6 +107,7 @@ impl ReplicaStore for Engine {
                     bytes: 0,
                     pause,
                     consistency: round.pause.is_some().into(),
+                    kept_at: None,
                 };
                 replicas.push((volume.name.clone(), (last_row, point)));
             }

@@ -172,6 +172,12 @@ fn is_inconsistent(state: &State, snapshot: &Snapshot) -> bool {
 /// Returns the reason not to rely on a backup, if there is one.
 fn warning_about(state: &State, snapshot: &Snapshot) -> Option<String> {
     let id = &snapshot.id;
+    if snapshot.is_empty {
+        let volume = snapshot.volume.as_deref()?;
+        return Some(format!(
+            "backup {id:.8} of volume {volume} has no files: `shoal volume backups` lists others"
+        ));
+    }
     is_inconsistent(state, snapshot).then(|| format!("backup {id:.8} {INCONSISTENT}"))
 }
 

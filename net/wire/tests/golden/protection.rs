@@ -38,6 +38,7 @@ pub(crate) fn protection() -> Vec<u8> {
         bytes: 10,
         pause: time,
         consistency: Consistency::Unknown,
+        kept_at: None,
     };
     let lineage = Lineage { id: stamp.id, first: 1, last: 2 };
     let takeover = |data| Takeover { node: node(2), data, stamp, replaced_name: "a".into() };

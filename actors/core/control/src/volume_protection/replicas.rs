@@ -137,7 +137,13 @@ impl Planner<'_> {
             let Some(replica) = record.replicas.get(&node) else { continue };
 
             let stamps = replica.point.map(|point| point.stamp).zip(group.stamp_of(volume));
-            let keeps_data = stamps.is_some_and(|(own, current)| !record.lineage_of(current).contains(own));
+            let is_other_data =
+                stamps.is_some_and(|(own, current)| !record.lineage_of(current).contains(own));
+            let newest = record.replicas.values().filter_map(|it| it.point).max_by_key(|point| point.at);
+            let has_last_files = replica.point.is_some_and(|point| point.has_files)
+                && newest.is_some_and(|point| !point.has_files && point.kept_at.is_none());
+
+            let keeps_data = is_other_data || has_last_files;
             if replica.point.is_some() && !keeps_data {
                 // No later plan may rely on files that are being deleted.
                 self.commit([ProtectionChange::ResetReplica(node).of(volume)]);

@@ -171,6 +171,11 @@ impl<'a> Listing<'a> {
         kept.extend(select(&ranked, retention));
         ranked.retain(|backup| self.is_complete(*backup));
         kept.extend(select(&ranked, retention));
+
+        // The volume may have been emptied by accident, so its last files never expire.
+        let filled: BTreeSet<_> =
+            self.snapshots_of(series).filter(|it| !it.is_empty).map(BackupId::of).collect();
+        kept.extend(ranked.into_iter().find(|backup| filled.contains(backup)));
         kept
     }
 }

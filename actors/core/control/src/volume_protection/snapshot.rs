@@ -15,6 +15,8 @@ pub struct Snapshot {
     /// The size of the volume or of the cluster's backup.
     pub bytes: u64,
     pub consistency: Consistency,
+    /// Whether the volume is known to have had no files.
+    pub is_empty: bool,
     /// Snapshots expire only in favor of those with the same lineage and [`Position::term`].
     pub lineage: String,
     /// Assigned when the snapshot is stored.
@@ -35,7 +37,7 @@ impl Snapshot {
     /// Adds the properties of the recovery point that is stored.
     #[must_use]
     pub fn of_point(self, point: &RecoveryPoint) -> Self {
-        Self { bytes: point.bytes, consistency: point.consistency, ..self }
+        Self { bytes: point.bytes, consistency: point.consistency, is_empty: !point.has_files, ..self }
     }
 }
 

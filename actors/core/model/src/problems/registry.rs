@@ -541,6 +541,12 @@ kinds! {
         remedy: "Make every service that writes to the volume run at most once, and allow a pause",
         released_key: Some("volume-{subject}-promotion"),
     }
+    VolumeEmptied = "volume-emptied" {
+        check: "volumes",
+        severity: Warning,
+        condition: "A volume that is not regularly emptied has lost all its files within the last day",
+        remedy: "If that was an accident, export the volume that keeps them, or restore an earlier backup",
+    }
     TakeoverFailed = "takeover-failed" {
         check: "volumes",
         severity: Critical,

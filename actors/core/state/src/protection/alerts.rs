@@ -13,6 +13,7 @@ use shoal_model::units::format_duration;
 use shoal_model::{NodeId, ServiceId, ServiceSpec, Slot, Task, Timestamp, VolumeScope};
 
 use super::commands::timeout_warning;
+use super::emptying::kept_name;
 use super::group::{Group, groups};
 use super::read_only::READ_ONLY;
 use super::takeover::{has_inconsistent_replica, lost_time};
@@ -39,6 +40,7 @@ pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
         found.extend(super::drill::problem(state, group, now));
     }
     found.extend(failed_takeovers(state));
+    found.extend(emptied_volumes(state));
     found.extend(unsupported_volumes(state, &groups, now));
     found.extend(super::mounts::problems(state));
 
@@ -124,12 +126,29 @@ fn failed_takeovers(state: &State) -> impl Iterator<Item = Problem> {
              pin {volume} NODE --force`",
             status.failure.as_ref()?.message
         );
-
-        let mut pinned = state.volume(volume).into_iter().flat_map(|it| it.pins.keys());
-        let service = pinned.find(|name| state.service_named(name).is_some()).cloned();
-        let subject = Subject::Volumes { names: [volume.clone()].into(), service };
-        Some(Problem::new(ProblemKind::TakeoverFailed, subject, cause))
+        Some(Problem::new(ProblemKind::TakeoverFailed, subject_of(state, volume), cause))
     })
+}
+
+fn emptied_volumes(state: &State) -> impl Iterator<Item = Problem> {
+    state.protection().volumes.iter().filter_map(|(volume, record)| {
+        let cause = record.replicas.iter().find_map(|(node, replica)| {
+            let kept = kept_name(volume, replica.point?.kept_at?);
+            // A user ends the alert by removing that volume.
+            let exists = state.volume(&kept)?.copies.contains_key(node);
+            let node = name_of(state, *node);
+            exists.then(|| {
+                format!("volume {volume} has lost all its files: node {node} keeps them as volume {kept}")
+            })
+        })?;
+        Some(Problem::new(ProblemKind::VolumeEmptied, subject_of(state, volume), cause))
+    })
+}
+
+fn subject_of(state: &State, volume: &str) -> Subject {
+    let mut pinned = state.volume(volume).into_iter().flat_map(|it| it.pins.keys());
+    let service = pinned.find(|name| state.service_named(name).is_some()).cloned();
+    Subject::Volumes { names: [volume.to_owned()].into(), service }
 }
 
 fn unsupported_volumes(state: &State, groups: &[Group<'_>], now: Timestamp) -> Vec<Problem> {

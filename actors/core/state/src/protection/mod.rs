@@ -8,6 +8,7 @@ mod alerts;
 mod commands;
 mod consistency;
 mod drill;
+mod emptying;
 mod group;
 mod mounts;
 mod read_only;
@@ -20,6 +21,7 @@ pub use drill::{
     DrillError, DrillOptions, ServiceCheck, drill_checks, drill_interval, drill_node, drills_of,
     is_drilled_on, request_drill,
 };
+pub use emptying::{Emptying, LastFiles, kept_name};
 pub use group::{Group, groups};
 pub use mounts::{UnprotectedMount, mounts_lost_with, unprotected_mounts, unprotected_mounts_of};
 pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};

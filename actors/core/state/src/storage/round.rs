@@ -42,8 +42,8 @@ pub struct RoundVolume {
     pub lineage: Lineage,
     /// Whether the managers count on a recovery point on the target.
     pub has_point: bool,
-    /// Whether any replica of the lineage has files. A source that has lost all of them is
-    /// rejected.
+    /// Whether any replica of the lineage has files. If so, no new replica starts from a group
+    /// that has none.
     pub has_files: bool,
 }
 

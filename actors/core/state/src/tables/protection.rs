@@ -59,6 +59,10 @@ pub struct RecoveryPoint {
     pub pause: Duration,
     #[serde(default, with = "InfoSince::<4>")]
     pub consistency: Consistency,
+    /// Set while the volume may have been emptied by accident. The replica's node keeps the files
+    /// from this time as another volume.
+    #[serde(default, with = "InfoSince::<4>")]
+    pub kept_at: Option<Timestamp>,
 }
 
 /// The generations of a volume in which each has continued the data of the one before.

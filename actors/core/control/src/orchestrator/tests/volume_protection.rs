@@ -67,6 +67,7 @@ impl World {
             bytes: 1,
             pause,
             consistency: Consistency::Unknown,
+            kept_at: None,
         };
         change(&mut point);
         ProtectionChange::Replicated { source: group.source, target, point }.of("data")
@@ -268,6 +269,32 @@ fn newest_replica_is_never_removed_in_favor_of_an_older_one() {
     world.availability(n(3), Availability::Active);
     world.run_jobs();
     assert_eq!(world.replicas(), [3]);
+}
+
+#[test]
+fn replica_with_the_last_files_is_kept_when_an_empty_one_replaces_it() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    world.availability(n(2), Availability::Drain);
+    world.due_jobs();
+    world.wait(seconds(1));
+    let round = world.point_write(n(3), |point| point.has_files = false);
+    world.write(round);
+
+    let removal = Job::RemoveReplica { volume: "data".into(), node: n(2), keeps_data: true };
+    assert!(world.due_jobs().contains(&removal));
+}
+
+#[test]
+fn emptied_volume_is_reported_until_its_kept_files_are_removed() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    let round = world.point_write(n(2), |point| point.kept_at = Some(Timestamp(0)));
+    world.write(round);
+
+    let kept = "data.emptied-19700101-000000";
+    world.report_copy(n(2), kept, FoundCopy::Unstamped);
+    assert!(world.alert_texts().contains(&format!("node h2 keeps them as volume {kept}")));
+    world.report_copy(n(2), kept, FoundCopy::Missing);
+    assert_eq!(world.alert_texts(), "");
 }
 
 #[test]

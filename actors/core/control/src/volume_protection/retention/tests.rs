@@ -96,6 +96,26 @@ fn rules_keep_the_newest_backup_of_each_period() {
 }
 
 #[test]
+fn empty_backups_do_not_expire_the_last_one_with_files() {
+    let volumes = ["data", "inbox"];
+    let retention = keep(&[(Period::Last, 1)]);
+    let series = series_of(&volumes, None);
+    let mut destination = Destination::default();
+
+    for (at, is_empty, kept) in
+        [(1, false, &[1][..]), (2, true, &[1, 2]), (3, true, &[1, 3]), (4, false, &[4])]
+    {
+        let id = destination.store(&volumes, at);
+        destination.snapshots.last_mut().unwrap().is_empty = is_empty;
+        let new = NewBackup { id: &id, series: &series, retention: &retention };
+        destination.forget(&expired(&destination.snapshots, new));
+
+        assert_eq!(destination.times("inbox"), kept);
+        assert_eq!(destination.times("data"), kept);
+    }
+}
+
+#[test]
 fn oldest_backup_stays_until_a_rule_reaches_its_count() {
     let retention = keep(&[(Period::Daily, 2)]);
     let mut destination = Destination::default();
