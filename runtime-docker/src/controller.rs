@@ -195,6 +195,18 @@ impl DockerController {
         Some(exit)
     }
 
+    /// Returns whether a container that the engine lists as unhealthy is so only because of pauses.
+    pub(crate) async fn is_unhealthy_from_pause(&self, id: &str) -> bool {
+        let Some(freezer) = self.freezer.as_ref().filter(|it| it.health.knows(id)) else { return false };
+        let Ok(docker) = self.docker() else { return false };
+
+        let inspecting = docker.inspect_container(id, None::<InspectContainerOptions>);
+        within(INSPECT_TIMEOUT, inspecting).await.is_ok_and(|mut container| {
+            freezer.health.correct(&mut container);
+            state::unhealthy_exit(&container).is_none()
+        })
+    }
+
     pub(crate) fn docker(&self) -> Result<&Docker, ControllerError> {
         if let Some(docker) = self.docker.get() {
             return Ok(docker);
@@ -257,7 +269,8 @@ impl DockerController {
         let id = self.find(task).await?;
         let call = self.docker()?.inspect_container(&id, None::<InspectContainerOptions>);
         let result = within(INSPECT_TIMEOUT, call).await.map_err(|failure| failure.into_inspect_error(task));
-        let container = self.forget_absent(task, result)?;
+        let mut container = self.forget_absent(task, result)?;
+        self.freezer.iter().for_each(|freezer| freezer.health.correct(&mut container));
         let (run, status) = state::from_inspect(&container);
         if let Some(pid) = status.pid {
             self.processes.observe(&id, pid);

@@ -4,15 +4,18 @@
 //! the caller dies. Here, a marker file lists the frozen cgroups, and three parties thaw them: the
 //! daemon, a watchdog process at the deadline or when the daemon dies, and the next daemon.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
+
+use crate::pause_health::PauseHealth;
 
 /// The internal subcommand of the daemon's program that calls [`watch_pause`]. It takes the marker
 /// file and the limit in milliseconds.
@@ -99,6 +102,7 @@ pub struct Freezer {
     marker: PathBuf,
     program: PathBuf,
     pausing: Mutex<()>,
+    pub(crate) health: PauseHealth,
 }
 
 /// Ends a pause when it is dropped.
@@ -124,19 +128,32 @@ impl Freezer {
     #[must_use]
     pub fn new(marker: PathBuf, program: PathBuf) -> Self {
         thaw(&marker);
-        Self { marker, program, pausing: Mutex::default() }
+        Self { marker, program, pausing: Mutex::default(), health: PauseHealth::new(SystemTime::now()) }
     }
 
-    /// Runs `work` with its deadline while the cgroups are frozen, and returns the length of the
+    /// Runs `work` with its deadline while the containers are frozen, and returns the length of the
     /// pause. Those that a user has frozen stay frozen. Fails with [`ErrorKind::TimedOut`] after
     /// `limit`.
     pub(crate) fn pause(
+        &self,
+        containers: &BTreeMap<String, Cgroup>,
+        limit: Duration,
+        work: impl FnOnce(Instant) -> io::Result<()>,
+    ) -> io::Result<Duration> {
+        let _pausing = self.pausing.lock();
+
+        containers.keys().for_each(|id| self.health.begin_pause(id, SystemTime::now()));
+        let result = self.freeze(&Vec::from_iter(containers.values().cloned()), limit, work);
+        containers.keys().for_each(|id| self.health.end_pause(id, SystemTime::now()));
+        result
+    }
+
+    fn freeze(
         &self,
         cgroups: &[Cgroup],
         limit: Duration,
         work: impl FnOnce(Instant) -> io::Result<()>,
     ) -> io::Result<Duration> {
-        let _pausing = self.pausing.lock();
         let running: Vec<_> = cgroups.iter().filter(|it| !it.is_frozen().unwrap_or(false)).collect();
         let (pause, started_at) = (self.start_watchdog(&running, limit)?, Instant::now());
         let deadline = started_at + limit;

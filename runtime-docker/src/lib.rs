@@ -59,6 +59,7 @@ mod logs;
 mod mounts;
 mod networks;
 mod other_writers;
+mod pause_health;
 mod probe;
 mod processes;
 pub mod raw;

@@ -248,7 +248,17 @@ impl StandaloneContainers for DockerController {
         Box::pin(async move {
             let options = ListContainersOptionsBuilder::default().all(true).build();
             let listed = within(INSPECT_TIMEOUT, self.docker()?.list_containers(Some(options))).await;
-            Ok(listed.map_err(Failure::unavailable)?.into_iter().filter_map(from_summary).collect())
+            let mut containers: Vec<_> =
+                listed.map_err(Failure::unavailable)?.into_iter().filter_map(from_summary).collect();
+
+            for container in &mut containers {
+                if container.health == ContainerHealth::Unhealthy
+                    && self.is_unhealthy_from_pause(&container.id).await
+                {
+                    container.health = ContainerHealth::Healthy;
+                }
+            }
+            Ok(containers)
         })
     }
 

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::Duration;
 
-use bollard::models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum as Status};
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as Status};
 use bollard::query_parameters::InspectContainerOptions;
 use shoal_model::labels::{Label, PointCommands, VOLUME_AFTER, VOLUME_BEFORE, VOLUME_PAUSE};
 use shoal_state::storage::{Round, VolumeError};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::capture::{Paused, Writers};
 use super::output::Output as _;
@@ -23,12 +23,6 @@ use crate::freezer::{Cgroup, interrupted};
 use crate::labels::TASK_ID;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The engine's default interval between health checks.
-const PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum wait for a time without health checks, and the interval at which it is looked for.
-const PROBE_WAIT_MAX: Duration = Duration::from_secs(5);
-const PROBE_POLL: Duration = Duration::from_millis(50);
-const PROBE_MARGIN: Duration = Duration::from_millis(200);
 
 /// The containers of a round. Its methods block, and must run outside the runtime.
 pub(super) struct Containers {
@@ -42,22 +36,6 @@ pub(super) struct Containers {
 
 fn is_running(container: &ContainerSummary) -> bool {
     matches!(container.state, Some(Status::RUNNING | Status::PAUSED))
-}
-
-/// Returns whether a health check could start within `limit`. It would fail, because the engine
-/// cannot start a process in a frozen container.
-fn expects_probe(container: &ContainerInspectResponse, limit: Duration) -> bool {
-    let since_last = || {
-        let end = container.state.as_ref()?.health.as_ref()?.log.as_ref()?.last()?.end.as_ref()?;
-        let end = u128::try_from(end.parse::<jiff::Timestamp>().ok()?.as_nanosecond()).ok()?;
-        Some(UNIX_EPOCH.elapsed().ok()?.saturating_sub(Duration::from_nanos(end as u64)))
-    };
-
-    let nanos = container.config.as_ref().and_then(|config| config.healthcheck.as_ref()?.interval);
-    let interval =
-        nanos.filter(|it| *it > 0).map_or(PROBE_INTERVAL, |it| Duration::from_nanos(it.unsigned_abs()));
-    // If the interval is shorter than the limit, the best time is just after a check.
-    since_last().is_some_and(|since| since > PROBE_MARGIN && since + limit + PROBE_MARGIN > interval)
 }
 
 impl Containers {
@@ -89,31 +67,18 @@ impl Containers {
         Ok(later.iter().any(|(id, is_running)| writers.get(id).is_none_or(|was| *is_running && !was)))
     }
 
-    /// Returns the cgroups of running containers, once none is about to run a health check.
-    async fn cgroups(&self, running: &[&String], limit: Duration) -> io::Result<Vec<Cgroup>> {
-        let started_at = Instant::now();
-        let mut containers = self.inspect(running).await?;
-        while started_at.elapsed() <= PROBE_WAIT_MAX && containers.iter().any(|it| expects_probe(it, limit)) {
-            sleep(PROBE_POLL).await;
-            containers = self.inspect(running).await?;
-        }
-
-        let mut cgroups = Vec::new();
-        for (id, container) in running.iter().zip(containers) {
-            let pid = container.state.and_then(|state| state.pid).filter(|pid| *pid > 0);
-            cgroups.push(Cgroup::of(id, pid.ok_or_else(interrupted)?)?);
-        }
-        Ok(cgroups)
-    }
-
-    async fn inspect(&self, ids: &[&String]) -> io::Result<Vec<ContainerInspectResponse>> {
-        let mut containers = Vec::new();
-        for id in ids {
+    /// Returns the cgroups of running containers, by ID.
+    async fn cgroups(&self, running: &[&String]) -> io::Result<BTreeMap<String, Cgroup>> {
+        let mut cgroups = BTreeMap::new();
+        for &id in running {
             let inspecting = self.data.docker.inspect_container(id, None::<InspectContainerOptions>);
             let inspected = within(INSPECT_TIMEOUT, inspecting).await;
-            containers.push(inspected.map_err(|failure| io::Error::other(engine_error(&failure)))?);
+            let container = inspected.map_err(|failure| io::Error::other(engine_error(&failure)))?;
+
+            let pid = container.state.and_then(|state| state.pid).filter(|pid| *pid > 0);
+            cgroups.insert(id.clone(), Cgroup::of(id, pid.ok_or_else(interrupted)?)?);
         }
-        Ok(containers)
+        Ok(cgroups)
     }
 
     /// Runs one of the two commands in every container that has it, even after one has failed.
@@ -204,7 +169,7 @@ impl Writers for Containers {
         } else {
             let freezer = self.data.freezer.as_ref();
             let freezer = freezer.ok_or_else(|| io::Error::other("this node cannot pause containers"))?;
-            let cgroups = self.runtime.block_on(self.cgroups(&running, limit))?;
+            let cgroups = self.runtime.block_on(self.cgroups(&running))?;
             freezer.pause(&cgroups, limit, |deadline| work(Some(deadline)))
         };
         let pause = pause.map_err(|error| match error.kind() {
