@@ -3,20 +3,21 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::future::try_join;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use rand_chacha::ChaCha12Rng;
-use shoal_model::NodeId;
 use shoal_model::version::ShoalVersion;
+use shoal_model::{Backoff, NodeId};
 use shoal_net::{Endpoint, FrameReceiver, Peer};
 use shoal_raft::RaftHandle;
 use shoal_state::storage::{DataWriter, VolumeError};
 use shoal_state::store::{Readers, Requirement};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply};
 use shoal_wire::{Kind, codec};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::streams::{ArchivePart, CallData, PART_BYTES_MAX};
 use super::transfers::VolumeTransfers;
@@ -24,6 +25,9 @@ use super::{OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, unavailable};
 use crate::peer_addresses::PeerAddresses;
 
 const REPLY_BYTES_MAX: usize = 16 << 10;
+/// The repetitions of a call whose node or engine does not respond. They take about 15 s.
+const RETRIES_MAX: usize = 5;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 
 pub(crate) struct VolumeCaller {
     pub(crate) node: NodeId,
@@ -76,6 +80,18 @@ impl VolumeCaller {
             error.add_context(&format!("on node {name}"));
         }
         result
+    }
+
+    /// Sends an idempotent call without data, and repeats it during a short outage.
+    pub(crate) async fn call_with_retries(&self, node: NodeId, call: VolumeCall) -> Result<(), VolumeError> {
+        let mut backoff = RETRY;
+        for _ in 0..RETRIES_MAX {
+            match self.call(node, call.clone(), CallData::default()).await {
+                Err(VolumeError::Unavailable(_)) => sleep(backoff.next_delay()).await,
+                result => return result.map(drop),
+            }
+        }
+        self.call(node, call, CallData::default()).await.map(drop)
     }
 
     /// Writes a node's copy of a volume as a tar archive.

@@ -56,7 +56,7 @@ use bollard::query_parameters::{RemoveContainerOptionsBuilder, RemoveVolumeOptio
 use shoal_model::labels::VOLUME_MOVE;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, StampChange, Task};
 use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, RwLock};
 
 use self::index::{Index, fingerprint};
 use self::receive::{Received, receive_for_move};
@@ -97,6 +97,8 @@ pub(crate) struct VolumeData {
     sending: Arc<Mutex<Sending>>,
     /// Locked by the thread that writes to a staging volume, even after it has been cancelled.
     staged: Arc<Mutex<Staged>>,
+    /// Shared by the renamings in progress.
+    renaming: Arc<RwLock<()>>,
     /// Notified when a stamp has changed, for which the engine has no event.
     restamped: Arc<Notify>,
     freezer: Option<Arc<Freezer>>,
@@ -202,6 +204,7 @@ impl VolumeData {
             node,
             sending: Arc::default(),
             staged: Arc::default(),
+            renaming: Arc::default(),
             restamped,
             freezer,
             engine_dir: Arc::default(),
@@ -331,8 +334,9 @@ impl VolumeData {
         lock: impl Send + 'static,
     ) -> Result<(), VolumeError> {
         let (this, from, to) = (self.clone(), from.map(str::to_owned), to.to_owned());
+        let shared = Arc::clone(&self.renaming).read_owned().await;
         let renaming = tokio::spawn(async move {
-            let _lock = lock;
+            let _locks = (lock, shared);
             let target = this.create(&to, header.labels).await?;
             let renaming = move || {
                 let Some(new) = header.stamp else {
@@ -352,12 +356,12 @@ impl VolumeData {
         renaming.await.map_err(|error| VolumeError::Unavailable(error.to_string()))?
     }
 
-    /// Frees the name of a volume. It gets `new_name`, unless it is empty.
+    /// Frees the name of a volume. It gets `new_name`, unless it is empty and has never been used.
     async fn make_room(&self, volume: &str, new_name: &str) -> Result<(), VolumeError> {
         let Some(found) = self.find(volume).await? else { return Ok(()) };
         let is_empty =
             std::fs::read_dir(directory(&found)?).is_ok_and(|mut entries| entries.next().is_none());
-        if is_empty && self.remove(volume).await.is_ok() {
+        if is_empty && self.inspect(volume).await?.stamp().is_none() && self.remove(volume).await.is_ok() {
             return Ok(());
         }
         self.retire(volume, new_name).await

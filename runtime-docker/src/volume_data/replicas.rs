@@ -43,6 +43,8 @@ struct Locks {
     point: Arc<Mutex<u64>>,
     /// Held on the source, from the first command of a round to the last.
     commands: Arc<Mutex<()>>,
+    /// Held during a takeover, before the others.
+    takeover: Mutex<()>,
 }
 
 pub(crate) struct Replicas {
@@ -437,6 +439,15 @@ impl ReplicaStore for Replicas {
 
     fn take_over<'a>(&'a self, volume: &'a str, takeover: &'a Takeover, labels: Labels) -> VolumeFuture<'a> {
         Box::pin(async move {
+            let locks = self.locks_of(volume);
+            let _takeover = locks.takeover.lock().await;
+            if let Some(change) = takeover.reclaim() {
+                // A cancelled attempt may still be moving the data.
+                let _point = locks.point.lock().await;
+                drop(self.data.renaming.write().await);
+                self.data.restamp(volume, change).await?;
+            }
+
             let found = self.data.inspect(volume).await?;
             if VolumeClaim::to(FoundCopy::Stamped(takeover.stamp)).current(found).is_some() {
                 return Ok(());

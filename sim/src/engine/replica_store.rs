@@ -147,11 +147,15 @@ impl ReplicaStore for Engine {
     fn take_over<'a>(&'a self, volume: &'a str, takeover: &'a Takeover, _: Labels) -> VolumeFuture<'a> {
         Box::pin(async move {
             self.begin_change().await?;
+            self.volumes.restamp(volume, takeover.reclaim());
             if VolumeClaim::to(FoundCopy::Stamped(takeover.stamp))
                 .current(self.inspect(volume).await?)
                 .is_some()
             {
                 return Ok(());
+            }
+            if self.volumes.store.lock().is_full {
+                return Err(VolumeError::Disk("the disk is full".into()));
             }
             let TakeoverData::Replica(expected) = takeover.data else { return unsupported().await };
             let replica = self.volumes.store.lock().replicas.get(volume).copied();

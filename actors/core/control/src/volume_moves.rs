@@ -189,23 +189,47 @@ pub fn cancel_moves(
                 step.writes.push(advance(moving, MovePhase::Aborting, "cancelled by a user"));
             }
             MovePhase::Starting => {
-                let down = || MoveError::NodeDown(name_of(state, moving.source));
-                let node = state.node(moving.source).ok_or_else(down)?;
-                for volume in &moving.volumes {
-                    for service in pinned_services(state, volume, moving.target) {
-                        let request =
-                            PinRequest { volume, node, service: Some(service), allow_empty: false, force };
-                        let back = pin(state, request, now)?;
-                        step.expects.extend(back.expects);
-                        step.writes.extend(back.writes);
-                    }
-                }
+                let back = pin_to_source(state, moving, force, now)?;
+                step.expects.extend(back.expects);
+                step.writes.extend(back.writes);
             }
             _ => continue,
         }
         count += 1;
     }
     if count == 0 { Err(MoveError::NotMoving(name.to_owned())) } else { Ok((step, count)) }
+}
+
+fn pin_to_source(state: &State, moving: &VolumeMove, force: bool, now: Timestamp) -> Result<Step, MoveError> {
+    let node = state.node(moving.source).ok_or_else(|| MoveError::NodeDown(name_of(state, moving.source)))?;
+
+    let mut step = Step::default();
+    for volume in &moving.volumes {
+        for service in pinned_services(state, volume, moving.target) {
+            let request = PinRequest { volume, node, service: Some(service), allow_empty: false, force };
+            let back = pin(state, request, now)?;
+            step.expects.extend(back.expects);
+            step.writes.extend(back.writes);
+        }
+    }
+    Ok(step)
+}
+
+/// Returns the writes that take a move back because the target has rejected a task. `State::apply`
+/// refuses them if any task may have used the target's copy.
+fn revert_if_rejected(state: &State, moving: &VolumeMove, now: Timestamp) -> Option<Vec<Write>> {
+    state.node(moving.source).filter(|source| source.accepts_tied_tasks())?;
+    let rejected = state.tasks_of_node(moving.target).find(|task| {
+        task.status.state == TaskState::Rejected
+            && task.meta.created_at >= moving.created_at
+            && moving.volumes.iter().any(|volume| mounts(state, task, volume))
+    })?;
+
+    let message =
+        format!("task {} cannot start on the target: {}", rejected.slot_name(), rejected.status.error);
+    let mut writes = pin_to_source(state, moving, false, now).ok()?.writes;
+    writes.push(advance(moving, MovePhase::Aborting, &message));
+    Some(writes)
 }
 
 /// Returns the next action of a move.
@@ -262,7 +286,10 @@ pub fn next_action(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAc
         MovePhase::Retiring => on_node(moving.source, MoveJob::Retire, MovePhase::Completed),
         MovePhase::Aborting if is_stopping_on_target(state, moving) => MoveAction::Wait,
         MovePhase::Aborting => on_node(moving.target, MoveJob::Discard, MovePhase::Failed),
-        MovePhase::Starting | MovePhase::Completed | MovePhase::Failed => MoveAction::Wait,
+        MovePhase::Starting => {
+            revert_if_rejected(state, moving, now).map_or(MoveAction::Wait, MoveAction::Commit)
+        }
+        MovePhase::Completed | MovePhase::Failed => MoveAction::Wait,
     }
 }
 

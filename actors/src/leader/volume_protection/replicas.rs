@@ -65,7 +65,9 @@ impl Attempt<'_> {
         let takeover = state.protection().takeover(volume).ok_or_else(changed)?.clone();
         let labels = volume_labels(&state, volume);
 
-        self.call(node, VolumeCall::TakeOver { volume: volume.to_owned(), takeover, labels }).await?;
+        // A failure of this job reverts the takeover.
+        let call = VolumeCall::TakeOver { volume: volume.to_owned(), takeover, labels };
+        self.protector.caller.call_with_retries(node, call).await?;
         Ok(Vec::new())
     }
 

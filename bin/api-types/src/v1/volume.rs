@@ -129,6 +129,8 @@ responses! {
         pub last_drill: Option<DrillResult>,
         /// The promotion or restore that the volume's node has yet to carry out, if any.
         pub takeover: Option<WorkStatus>,
+        /// Why the last promotion or restore went back to the previous data. Otherwise empty.
+        pub takeover_error: String,
         /// Describes the replicas and backups that fail or are too old.
         pub alerts: Vec<String>,
     }

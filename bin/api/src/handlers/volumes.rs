@@ -226,6 +226,7 @@ fn volume_json(
         drills: (record.drills != Drills::default()).then(|| status(&record.drills.status)),
         last_drill: record.drills.last.as_ref().map(|it| drill_json(it, shows_output(context, state, name))),
         takeover: record.takeover.as_ref().map(|(_, status)| status_json(status)),
+        takeover_error: record.reverted.clone().unwrap_or_default(),
         alerts: alerts.iter().filter(is_affected).map(|it| it.cause.clone()).collect(),
         name: name.to_owned(),
         scope: scope_name(summary.scope).to_owned(),

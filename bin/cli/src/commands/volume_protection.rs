@@ -126,6 +126,13 @@ async fn await_takeover(
     for name in volumes {
         let status = async || {
             let volume = client.call(InspectVolume { name: name.to_owned() }).await?;
+            if volume.takeover.is_none() && !volume.takeover_error.is_empty() {
+                return Err(CliError::failed(format!(
+                    "failed to replace volume {name}: {}\nIts services restart on their previous data.",
+                    volume.takeover_error
+                )));
+            }
+
             let is_there = volume.pins.iter().all(|pin| pin.node == node) && volume.message.is_empty();
             if volume.takeover.is_none() && !is_there {
                 return Err(CliError::failed(format!(

@@ -41,7 +41,14 @@ pub(crate) fn protection() -> Vec<u8> {
         kept_at: None,
     };
     let lineage = Lineage { id: stamp.id, first: 1, last: 2 };
-    let takeover = |data| Takeover { node: node(2), data, stamp, replaced_name: "a".into() };
+    let takeover = |data| Takeover {
+        node: node(2),
+        data,
+        stamp,
+        replaced_name: "a".into(),
+        previous: None,
+        reverts: None,
+    };
     let (promotion, restore) =
         (takeover(TakeoverData::Replica(stamp)), takeover(TakeoverData::Restored("b".into())));
     let (failure, snapshot) =

@@ -101,6 +101,24 @@ fn replica_takes_over_from_a_source_that_is_cut_off() {
 }
 
 #[test]
+fn failed_promotion_restarts_the_task_on_its_previous_data() {
+    let promotions = simulate(&LABELS[..2], async |world| {
+        let state = state_of(&world.nodes);
+        let step = promote(&state, &promotion(&state, VOLUME, None, true).unwrap(), clock()());
+        assert!(propose(world, step.writes).await);
+        world.hosts.iter().for_each(|host| host.engine.volumes.set_full(true));
+
+        let is_reverted = |state: &State| state.protection().of(VOLUME).reverted.is_some();
+        until("the promotion should be reverted", &world.nodes, is_reverted).await;
+        world.hosts.iter().for_each(|host| host.engine.volumes.set_full(false));
+
+        until("the revert should end", &world.nodes, |it| it.protection().takeover(VOLUME).is_none()).await;
+        until("the task should restart", &world.nodes, |_| writer(world) == Some(SOURCE)).await;
+    });
+    assert_eq!(promotions, 0);
+}
+
+#[test]
 #[ignore = "long simulation"]
 fn replica_is_promoted_only_on_request_by_default() {
     let promotions = simulate(&LABELS[..3], async |world| {

@@ -1,5 +1,6 @@
-//! Promotes replicas automatically, and completes promotions and restores.
+//! Promotes replicas automatically, and completes or reverts promotions and restores.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_model::labels::written_volumes;
@@ -7,8 +8,8 @@ use shoal_model::units::format_duration;
 use shoal_model::{AuditRecord, Node, NodeId, ObjectId};
 use shoal_state::failure_policy::{COLD_START_GRACE, fence_time};
 use shoal_state::protection::{
-    Group, Promotion, ProtectionChange, TakeoverData, VolumeProtection, check_replaceable,
-    has_inconsistent_replica, lost_time, promote,
+    Group, Promotion, ProtectionChange, Takeover, TakeoverData, VolumeProtection, Work, check_replaceable,
+    has_inconsistent_replica, joint_takeovers, lost_time, promote, revert,
 };
 use shoal_state::storage::mounts;
 use shoal_state::store::{Expect, Write};
@@ -17,6 +18,8 @@ use super::{Job, Planner};
 
 /// Time for which a source must be unreachable before a promotion, even if no task runs on it.
 const PROMOTE_DELAY_MIN: Duration = Duration::from_secs(15);
+/// Time for which the node of a takeover may be unavailable before the takeover is reverted.
+const REVERT_DELAY: Duration = Duration::from_secs(30);
 
 impl Planner<'_> {
     /// Plans the work that follows a change of a volume's pins.
@@ -32,18 +35,10 @@ impl Planner<'_> {
             return;
         };
 
-        if let Some((takeover, _)) = &record.takeover {
-            let node = takeover.node;
-            if known.fault_on(node).is_none() {
-                let mut writes = Vec::new();
-                if matches!(takeover.data, TakeoverData::Replica(_)) {
-                    writes.push(ProtectionChange::RemoveReplica(node).of(name));
-                }
-                writes.push(ProtectionChange::TakenOver(takeover.stamp).of(name));
-                self.commit(writes);
-            } else if self.is_ready(node) && !self.has_stopping_user(node, name) {
-                let generation = takeover.stamp.generation;
-                self.run_now(Job::TakeOver { volume: name.to_owned(), node, generation });
+        if record.takeover.is_some() {
+            let takeovers = joint_takeovers(state, name);
+            if takeovers.keys().next().is_some_and(|first| first == name) {
+                self.take_over(&takeovers);
             }
             return;
         }
@@ -63,6 +58,68 @@ impl Planner<'_> {
                 self.run_now(Job::Supersede { volume: name.to_owned(), node });
             }
         }
+    }
+
+    /// Carries out the takeovers of one group. They end together, or are reverted together.
+    fn take_over(&mut self, takeovers: &BTreeMap<String, &Takeover>) {
+        let state = self.state;
+        let mut unfinished = takeovers.clone();
+        unfinished
+            .retain(|name, it| state.volume(name).is_none_or(|known| known.fault_on(it.node).is_some()));
+        if unfinished.is_empty() {
+            self.end_takeovers(takeovers);
+            return;
+        }
+
+        if let Some(cause) = unfinished.iter().find_map(|(name, it)| self.failure_of(name, it.node)) {
+            self.revert_takeovers(takeovers, &cause);
+        }
+        for (volume, &Takeover { node, stamp, .. }) in unfinished {
+            if self.is_ready(node) && !self.has_stopping_user(node, &volume) {
+                self.run_now(Job::TakeOver { volume, node, generation: stamp.generation });
+            }
+        }
+    }
+
+    fn end_takeovers(&mut self, takeovers: &BTreeMap<String, &Takeover>) {
+        let mut writes = Vec::new();
+        for (name, takeover) in takeovers {
+            if matches!(takeover.data, TakeoverData::Replica(_)) {
+                writes.push(ProtectionChange::RemoveReplica(takeover.node).of(name));
+            }
+            writes.push(ProtectionChange::TakenOver(takeover.stamp).of(name));
+        }
+        self.commit(writes);
+    }
+
+    /// Returns why `node` cannot complete the takeover of a volume.
+    fn failure_of(&mut self, volume: &str, node: NodeId) -> Option<String> {
+        let state = self.state;
+        let status = state.protection().status(&Work::Takeover(volume.to_owned()))?;
+        if self.is_ready(node) {
+            return Some(status.failure.as_ref()?.message.clone());
+        }
+
+        // A state from a backup can show a takeover that has long ended.
+        let is_outdated = state.recovery().is_some() && status.requested_at < Some(self.leading_since);
+        let node = state.node(node).filter(|_| !is_outdated)?;
+        self.has_waited(node.status.since, REVERT_DELAY).then(|| format!("node {} is not ready", node.name()))
+    }
+
+    fn revert_takeovers(&mut self, takeovers: &BTreeMap<String, &Takeover>, cause: &str) {
+        let state = self.state;
+        if !takeovers.values().all(|it| it.previous.is_some_and(|previous| self.is_ready(previous.node))) {
+            return;
+        }
+        let writes = takeovers.keys().map(|name| revert(state, name, cause, self.now));
+        let Some(mut writes) = writes.collect::<Option<Vec<_>>>() else { return };
+
+        if let Some(group) = takeovers.keys().find_map(|name| Group::of(state, name)) {
+            let text = format!("returned volume {} to its previous data: {cause}", group.name());
+            let audit = |id| Write::audit(ObjectId::Service(id), AuditRecord::by_cluster(text.clone()));
+            writes.extend(group.services.iter().map(|service| audit(service.id)));
+        }
+        self.commit(writes);
     }
 
     /// Only tasks that are stopping are awaited. The node reports any other user as a failure.

@@ -190,6 +190,14 @@ impl Applying<'_> {
             return Err(CONFLICT);
         }
 
+        // Once a takeover has ended, tasks may have written to its data.
+        let returns_to = takeover.reverts.as_ref().and(takeover.previous);
+        if returns_to.is_some()
+            && self.state.protection.takeover(name).and_then(|it| it.previous) != returns_to
+        {
+            return Err(CONFLICT);
+        }
+
         let claim = VolumeClaim { stamp: Some(stamp), origin: None };
         for service in pins.keys() {
             self.set_pin(name, service, Some((node, claim)), false)?;
@@ -200,6 +208,8 @@ impl Applying<'_> {
         let status = WorkStatus { requested_at: Some(self.at), ..WorkStatus::default() };
         self.change_protection(name, |record| {
             let first = record.lineage.filter(|_| continues).map_or(stamp.generation, |it| it.first);
+            let first = returns_to.map_or(first, |previous| previous.first_generation);
+            record.reverted.clone_from(&takeover.reverts);
             record.lineage = Some(Lineage { id: stamp.id, first, last: stamp.generation });
             record.superseded.extend(superseded);
             record.superseded.remove(&node);

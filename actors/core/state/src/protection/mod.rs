@@ -12,6 +12,7 @@ mod emptying;
 mod group;
 mod mounts;
 mod read_only;
+mod revert;
 mod takeover;
 
 pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
@@ -25,6 +26,7 @@ pub use emptying::{Emptying, LastFiles, kept_name};
 pub use group::{Group, groups};
 pub use mounts::{UnprotectedMount, mounts_lost_with, unprotected_mounts, unprotected_mounts_of};
 pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};
+pub use revert::{joint_takeovers, revert};
 pub use takeover::{
     Promotion, TakeoverError, check_replaceable, has_inconsistent_replica, lost_time, promote, promotion,
     replace, volume_labels,

@@ -10,6 +10,7 @@ use shoal_model::{
 
 use super::consistency::{INCONSISTENT, is_inconsistent};
 use super::group::Group;
+use super::revert::previous_data;
 use crate::plan::Step;
 use crate::storage::{dated_name, mounts, node_names, stop_tasks, takeover, users};
 use crate::store::{State, Write};
@@ -247,8 +248,14 @@ fn take_over(
             takeover(volume, volume.pins.keys().next()?, FoundCopy::Stamped(*stamp)).stamp
         });
         let stamp = VolumeStamp { used_at: stamp.used_at, ..claim.unwrap_or(*stamp) };
-        let takeover =
-            Takeover { node, data: data.clone(), stamp, replaced_name: dated_name(name, "replaced", now) };
+        let takeover = Takeover {
+            node,
+            data: data.clone(),
+            stamp,
+            replaced_name: dated_name(name, "replaced", now),
+            previous: previous_data(state, name),
+            reverts: None,
+        };
         step.writes.push(ProtectionChange::TakeOver { takeover, continues }.of(name));
 
         // The last backup has the replaced data, and must not remain the default.

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::{InfoSince, ManagersSince};
+use shoal_model::fields::{InfoSince, ManagersSince, Since};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{NodeId, Secret, ServiceId, Timestamp, VolumeId, VolumeStamp};
+use shoal_model::{
+    FoundCopy, NodeId, Secret, ServiceId, StampChange, Timestamp, VolumeClaim, VolumeId, VolumeStamp,
+};
 
 use super::backup::BackupKey;
 use crate::difference::Difference;
@@ -156,6 +158,32 @@ pub struct Takeover {
     pub stamp: VolumeStamp,
     /// The name under which nodes keep the volume's earlier data.
     pub replaced_name: String,
+    /// The data to go back to after a failure. `None` if the volume had lost it.
+    #[serde(with = "InfoSince::<4>")]
+    pub previous: Option<PreviousData>,
+    /// Set if this takeover goes back to `previous`: the failure of the one that it reverts.
+    #[serde(with = "Since::<4>")]
+    pub reverts: Option<String>,
+}
+
+impl Takeover {
+    /// Returns the change that completes a revert if the previous data is still in place. It leaves
+    /// any other data as it is.
+    #[must_use]
+    pub fn reclaim(&self) -> Option<StampChange> {
+        let previous = self.reverts.as_ref().and(self.previous)?.stamp;
+        let claim = VolumeClaim { stamp: Some(self.stamp), origin: Some(FoundCopy::Stamped(previous)) };
+        Some(StampChange::Use(claim, previous.used_at))
+    }
+}
+
+/// The data that a volume had before a takeover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviousData {
+    pub node: NodeId,
+    pub stamp: VolumeStamp,
+    /// The first generation of its lineage.
+    pub first_generation: u64,
 }
 
 /// The newest backup of a volume.
@@ -218,6 +246,9 @@ pub struct VolumeProtection {
     pub superseded: BTreeMap<NodeId, String>,
     #[serde(with = "ManagersSince::<4>")]
     pub drills: Drills,
+    /// The failure of the last promotion or restore, if it was reverted.
+    #[serde(with = "InfoSince::<4>")]
+    pub reverted: Option<String>,
 }
 
 impl VolumeProtection {

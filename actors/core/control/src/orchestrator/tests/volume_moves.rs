@@ -233,6 +233,23 @@ fn move_whose_task_fails_on_target_waits_and_fails_if_pinned_back() {
 }
 
 #[test]
+fn move_whose_task_is_rejected_on_target_returns_to_source() {
+    let (mut world, id) = copied();
+    world.cut_off.insert(n(1));
+    world.end_job(id, MoveJob::Sync, Ok(()));
+    assert_eq!(world.next_job(id), None);
+    world.cluster.report(world.live_in(1).id, TaskState::Rejected);
+
+    let MoveAction::Commit(writes) = next_action(&world.state, &world.moving(id), world.now) else {
+        panic!("the move was not taken back");
+    };
+    world.try_commit(Vec::new(), writes).unwrap();
+    world.wait(seconds(60));
+    world.end_job(id, MoveJob::Discard, Ok(()));
+    assert_eq!((world.placement(S), world.moving(id).phase), (vec![3], MovePhase::Failed));
+}
+
+#[test]
 fn cancelled_move_needs_force_once_a_task_may_have_used_the_target() {
     for has_started in [false, true] {
         let (mut world, id) = copied();

@@ -3,11 +3,11 @@
 mod drills;
 mod removal;
 
-use shoal_model::{FoundCopy, MoveWrite, VolumeId};
+use shoal_model::{FoundCopy, Mount, MountKind, MoveWrite, VolumeId, VolumeStamp};
 use shoal_state::protection::{
     Consistency, Destination, Failure, Group, LastSnapshot, ProtectionChange, ProtectionWrite, RecoveryPoint,
-    TakeoverError, Work, WorkChange, fork, loss_with_node, problems, promote, promotion, replace,
-    resume_backups, unprotected_volumes,
+    TakeoverData, TakeoverError, Work, WorkChange, fork, loss_with_node, problems, promote, promotion,
+    replace, resume_backups, revert, unprotected_volumes,
 };
 use shoal_state::storage::{PinRequest, ReplicaUse, pin};
 
@@ -95,6 +95,17 @@ impl World {
             }
             self.act();
         }
+    }
+
+    fn force_promotion(&mut self) {
+        let step = promote(&self.state, &promotion(&self.state, "data", None, true).unwrap(), self.now);
+        self.commit_steps([step]);
+    }
+
+    fn fail_takeover(&mut self, volume: &str) {
+        let failure = Failure { message: "in use".into(), is_disk_fault: false };
+        self.write(Work::Takeover(volume.into()).write(WorkChange::Failed(failure)));
+        self.due_jobs();
     }
 
     fn replicas(&self) -> Vec<u128> {
@@ -322,6 +333,70 @@ fn restore_waits_for_the_task_to_stop_and_restarts_it() {
     assert!(world.placement(S).is_empty());
     world.run_jobs();
     assert!(world.placement(S) == [1] && world.live_ids() != old);
+}
+
+#[test]
+fn restore_that_fails_for_one_volume_is_reverted_for_all() {
+    let mut task = with_volume("data");
+    task.container.mounts.push(Mount { target: "/log".into(), ..data_mount(MountKind::Volume, "log") });
+    let mut world = World::scheduled(1);
+    world.replicated(1, task);
+    world.settle();
+    let log = world.found(n(1), "log");
+
+    let restored = ["data", "log"].map(|name| (name.to_owned(), format!("{name}.restored"))).into();
+    let step = replace(&world.state, restored, n(1), VolumeId::from_u128(9), world.now);
+    world.commit_steps([step]);
+    let first = world.state.protection().takeover("data").unwrap().clone();
+    world.report_copy(n(1), "data", FoundCopy::Stamped(first.stamp));
+    world.due_jobs();
+    world.fail_takeover("log");
+
+    // The replaced volume is renamed back, and the other only gets a new stamp.
+    let back = |name| world.state.protection().takeover(name).unwrap();
+    let is_in_place = |name, found| back(name).reclaim().unwrap().apply(found, first.stamp.id).is_some();
+    assert_eq!(back("data").data, TakeoverData::Restored(first.replaced_name.clone()));
+    assert!(is_in_place("log", log) && !is_in_place("data", FoundCopy::Stamped(first.stamp)));
+    assert_eq!(revert(&world.state, "data", "again", world.now), None);
+
+    world.run_jobs();
+    assert_eq!(world.placement(S), [1]);
+    assert_eq!(world.state.protection().of("data").reverted.as_deref(), Some("in use"));
+}
+
+#[test]
+fn failed_promotion_returns_to_the_source_and_keeps_the_lineage() {
+    let faults: [fn(&mut World); 2] =
+        [|world| world.fail_takeover("data"), |world| world.node_state(n(2), NodeState::Down)];
+    for fault in faults {
+        let mut world = protected(&[("volume.replicas", "1")]);
+        world.force_promotion();
+        fault(&mut world);
+        world.wait(seconds(31));
+        world.run_jobs();
+
+        assert_eq!(world.placement(S), [1]);
+        assert_eq!(world.use_of_replica(2), ReplicaUse::Update);
+    }
+}
+
+#[test]
+fn failed_takeover_does_not_return_to_a_volume_without_its_data() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    let stamp = world.found(n(1), "data").stamp().unwrap();
+    world.report_copy(n(1), "data", FoundCopy::Stamped(VolumeStamp { sequence: 0, ..stamp }));
+    world.force_promotion();
+    world.fail_takeover("data");
+    assert_eq!(world.home(), 2);
+}
+
+#[test]
+fn ended_takeover_cannot_be_reverted() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    world.force_promotion();
+    let late = revert(&world.state, "data", "late", world.now).unwrap();
+    world.run_jobs();
+    assert!(world.try_write(late).is_err());
 }
 
 #[test]
