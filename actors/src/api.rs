@@ -11,7 +11,7 @@ use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::problems::problems;
-use shoal_control::volume_protection::Snapshot;
+use shoal_control::volume_protection::{PreflightPlan, Snapshot};
 use shoal_model::grants::Grants;
 use shoal_model::problems::Problem;
 use shoal_model::{
@@ -379,6 +379,10 @@ pub trait BackupApi: Send + Sync {
         _name: String,
         _bytes: &'a Arc<AtomicU64>,
     ) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
+    }
+    /// Has a node check that it can take over volumes and run their tasks.
+    fn preflight(&self, _plan: PreflightPlan) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Returns why nodes have not reported to a restored cluster. Only the leader knows this.

@@ -8,9 +8,10 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use shoal_control::volume_moves::{MoveAction, MoveJob, finish_job, next_action};
+use shoal_control::volume_protection::PreflightPlan;
 use shoal_model::{Backoff, ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
 use shoal_raft::RaftHandle;
-use shoal_state::storage::{CopyPass, VolumeError, images_of_move};
+use shoal_state::storage::{CopyPass, Preflight, VolumeError, images_of_move, tasks_on};
 use shoal_state::store::{Command, Write};
 use shoal_wire::v1::{VolumeCall, VolumeTicket};
 use tokio::time::{Instant, sleep, timeout};
@@ -230,6 +231,7 @@ impl Driver<'_> {
         while passes < LIVE_PASSES_MAX {
             let started_at = Instant::now();
             let pass = async {
+                self.preflight(moving).await?;
                 self.fetch_images(moving, &mut fetched).await?;
                 self.copy(moving, false).await
             };
@@ -244,6 +246,15 @@ impl Driver<'_> {
             }
         }
         Ok(())
+    }
+
+    async fn preflight(&self, moving: &VolumeMove) -> Result<(), VolumeError> {
+        let state = self.raft.state();
+        let checks =
+            Preflight::new(&state, &moving.volumes, tasks_on(&state, moving, moving.source).map(Arc::as_ref));
+        drop(state);
+
+        self.mover.caller.preflight(PreflightPlan { node: moving.target, checks, images: Vec::new() }).await
     }
 
     /// Has the target fetch the images that are not in `fetched`, so that the tasks are stopped only

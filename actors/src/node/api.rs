@@ -11,7 +11,7 @@ use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
-use shoal_control::volume_protection::Snapshot;
+use shoal_control::volume_protection::{PreflightPlan, Snapshot};
 use shoal_model::grants::Grants;
 use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ClusterVolume, CreateRequest, EngineImage,
@@ -370,6 +370,14 @@ impl BackupApi for Node {
             let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
             let restored = Box::pin(offsite.restore_volume(snapshot, node, name, bytes)).await;
             restored.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
+        })
+    }
+
+    fn preflight(&self, plan: PreflightPlan) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let caller = Arc::clone(&self.require_manager()?.volumes);
+            let checked = caller.preflight(plan).await;
+            checked.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
         })
     }
 

@@ -9,11 +9,12 @@ use futures_util::future::try_join;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use rand_chacha::ChaCha12Rng;
+use shoal_control::volume_protection::PreflightPlan;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{Backoff, NodeId};
 use shoal_net::{Endpoint, FrameReceiver, Peer};
 use shoal_raft::RaftHandle;
-use shoal_state::storage::{DataWriter, VolumeError};
+use shoal_state::storage::{DataWriter, Preflight, VolumeError};
 use shoal_state::store::{Readers, Requirement};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply};
 use shoal_wire::{Kind, codec};
@@ -28,6 +29,8 @@ const REPLY_BYTES_MAX: usize = 16 << 10;
 /// The repetitions of a call whose node or engine does not respond. They take about 15 s.
 const RETRIES_MAX: usize = 5;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
+/// The limit for a preflight, which can wait for a round and fetch images.
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) struct VolumeCaller {
     pub(crate) node: NodeId,
@@ -94,6 +97,26 @@ impl VolumeCaller {
         self.call(node, call, CallData::default()).await.map(drop)
     }
 
+    /// Has a node check that it can take over volumes, and fetch the images of their tasks.
+    pub(crate) async fn preflight(
+        &self,
+        PreflightPlan { node, checks, images }: PreflightPlan,
+    ) -> Result<(), VolumeError> {
+        let checking = async {
+            if checks != Preflight::default() {
+                self.call_with_retries(node, VolumeCall::Preflight(checks)).await?;
+            }
+            for (task, image) in images {
+                self.call_with_retries(node, VolumeCall::FetchImage { task, container: Box::new(image) })
+                    .await?;
+            }
+            Ok(())
+        };
+        timeout(PREFLIGHT_TIMEOUT, Box::pin(checking))
+            .await
+            .map_err(|_| unavailable("timed out checking the node"))?
+    }
+
     /// Writes a node's copy of a volume as a tar archive.
     pub(crate) async fn export(
         &self,
@@ -123,6 +146,10 @@ impl VolumeCaller {
         let opened = self.endpoint.open(&peer, Kind::VolumeCall, &(), OPEN_TIMEOUT).await;
         // Dropping the sender cancels the call.
         let (mut tx, rx) = opened.map_err(unavailable)?;
+        // Version 0.3 has no such checks, which must not keep its nodes from taking over.
+        if matches!(call, VolumeCall::Preflight(_)) && tx.version() == ShoalVersion::BASE {
+            return Ok(VolumeOutcome::Done);
+        }
         let body = codec::encode(call, tx.version()).map_err(unavailable)?;
 
         let input = data.input.take();

@@ -211,6 +211,7 @@ impl VolumeTransfers {
             }
             VolumeCall::Delete { volume, stamp } => self.delete(volume, stamp).await?,
             VolumeCall::FetchImage { task, container } => self.fetch_image(task, &container).await?,
+            VolumeCall::Preflight(checks) => self.replicas()?.preflight(&checks).await?,
             VolumeCall::Seed { id, volume } => self.replicas()?.seed(id, &volume).await?,
             VolumeCall::TakeOver { volume, takeover, labels } => {
                 self.replicas()?.take_over(&volume, &takeover, labels).await?;

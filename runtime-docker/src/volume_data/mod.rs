@@ -22,6 +22,7 @@ mod output;
 mod owners;
 mod pass;
 mod pipe;
+mod preflight;
 mod receive;
 mod record;
 mod reflink;

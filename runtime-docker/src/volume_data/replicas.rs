@@ -4,6 +4,7 @@
 //! know them, so they cannot be pruned or mounted.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use shoal_model::version::ShoalVersion;
 use shoal_model::{FoundCopy, MoveId, VolumeClaim, VolumeStamp};
 use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
 use shoal_state::storage::{
-    DataReader, DataWriter, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume,
-    VolumeError, VolumeFuture, VolumeStore as _, dated_name,
+    DataReader, DataWriter, Preflight, Replacement, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse,
+    Round, RoundVolume, VolumeError, VolumeFuture, VolumeStore as _, dated_name,
 };
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 
@@ -21,9 +22,11 @@ use super::capture::{Captured, send_round};
 use super::emptied::KeptVolumes;
 use super::index::summarize;
 use super::index_cache::IndexCache;
+use super::preflight::require_host_path;
 use super::receive::copy_tree;
 use super::record::{Header, Record};
 use super::replica::{Replica, StoredPoint};
+use super::reserve::Reserve;
 use super::round::{Receiving, receive_round};
 use super::snapshot::Subvolume;
 use super::writers::Containers;
@@ -210,12 +213,16 @@ impl Replicas {
 
     /// Returns the stamp of a replica's point, after any round in progress.
     async fn stored_stamp(&self, volume: &str) -> Result<Option<VolumeStamp>, VolumeError> {
+        Ok(self.stored_point(volume).await?.map(|point| point.stamp))
+    }
+
+    async fn stored_point(&self, volume: &str) -> Result<Option<RecoveryPoint>, VolumeError> {
         let replica = self.replica(volume).await?;
         let point = self.lock_point(volume).await;
 
         let recovering = move || {
             let _point = point;
-            Ok(replica.recover()?.map(|stored| stored.point.stamp))
+            Ok(replica.recover()?.map(|stored| stored.point))
         };
         blocking("read the replica of", volume, recovering).await
     }
@@ -277,6 +284,36 @@ impl Replicas {
             sent
         });
         sent.await.map_err(|error| io_error("read", &name_of(round), error))
+    }
+
+    /// Requires that the replicas among `replacements` are intact, and have room to become volumes.
+    async fn require_promotable(&self, replacements: &[Replacement]) -> Result<(), VolumeError> {
+        let mut bytes = 0u64;
+        for replacement in replacements.iter().filter(|it| it.replica.is_some()) {
+            let volume = &replacement.volume;
+            let point = self.stored_point(volume).await?;
+            replacement.check_replica(point)?;
+
+            // Opening checks the files. A backup that is reading them has already done so.
+            let is_idle = self.locks_of(volume).files.try_lock().is_ok();
+            if is_idle {
+                self.open_one(volume).await?;
+            }
+
+            bytes = bytes.saturating_add(point.map_or(0, |point| point.bytes));
+            let from = self.replica(volume).await?.data();
+            let staging = staging_name(MoveId::default(), &format!("{volume}/preflight"));
+            let to = self.data.create(&staging, Labels::new()).await?;
+            let fits = blocking("promote", volume, move || {
+                if is_same_mount(&from, &to) {
+                    Ok(())
+                } else {
+                    Reserve::COPY.require(&File::open(to)?, bytes)
+                }
+            });
+            fits.await.and(self.data.remove(&staging).await)?;
+        }
+        Ok(())
     }
 
     /// Makes the replica the volume, if it has at least the version `expected`.
@@ -437,6 +474,23 @@ impl ReplicaStore for Replicas {
         })
     }
 
+    fn preflight<'a>(&'a self, preflight: &'a Preflight) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            for path in &preflight.host_paths {
+                require_host_path(path).await?;
+            }
+            for (volume, path) in &preflight.directories {
+                self.data.require_refillable(volume, Path::new(path)).await?;
+            }
+            for Replacement { volume, .. } in &preflight.replacements {
+                if !preflight.directories.contains_key(volume) {
+                    self.data.require_replaceable(volume).await?;
+                }
+            }
+            self.require_promotable(&preflight.replacements).await
+        })
+    }
+
     fn take_over<'a>(&'a self, volume: &'a str, takeover: &'a Takeover, labels: Labels) -> VolumeFuture<'a> {
         Box::pin(async move {
             let locks = self.locks_of(volume);
@@ -444,6 +498,7 @@ impl ReplicaStore for Replicas {
             if let Some(change) = takeover.reclaim() {
                 // A cancelled attempt may still be moving the data.
                 let _point = locks.point.lock().await;
+                drop(self.data.refilling.lock().await);
                 drop(self.data.renaming.write().await);
                 self.data.restamp(volume, change).await?;
             }

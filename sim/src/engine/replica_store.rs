@@ -8,8 +8,8 @@ use shoal_model::version::ShoalVersion;
 use shoal_model::{FoundCopy, MoveId, Timestamp, VolumeClaim};
 use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
 use shoal_state::storage::{
-    DataReader, DataWriter, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, VolumeError,
-    VolumeFuture, VolumeStore as _, dated_name,
+    DataReader, DataWriter, Preflight, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round,
+    VolumeError, VolumeFuture, VolumeStore as _, dated_name,
 };
 use shoal_wire::codec;
 use tokio::time::sleep;
@@ -142,6 +142,16 @@ impl ReplicaStore for Engine {
     /// Every simulated pass has the whole content.
     fn seed<'a>(&'a self, _: MoveId, _: &'a str) -> VolumeFuture<'a> {
         Box::pin(self.begin_change())
+    }
+
+    fn preflight<'a>(&'a self, preflight: &'a Preflight) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.respond().await.map_err(unavailable)?;
+
+            let store = self.volumes.store.lock();
+            let point = |volume: &str| store.replicas.get(volume).map(|(_, point)| *point);
+            preflight.replacements.iter().try_for_each(|it| it.check_replica(point(&it.volume)))
+        })
     }
 
     fn take_over<'a>(&'a self, volume: &'a str, takeover: &'a Takeover, _: Labels) -> VolumeFuture<'a> {

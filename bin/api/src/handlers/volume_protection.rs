@@ -8,12 +8,12 @@ use std::time::Duration;
 use shoal_api_types::Empty;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteReplica, RestoreVolume};
-use shoal_control::volume_protection::{Snapshot, Wanted, select_backup};
+use shoal_control::volume_protection::{Snapshot, Wanted, plan_preflight, select_backup};
 use shoal_model::labels::VOLUME_BACKUP;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
 use shoal_state::protection::{self, Group, INCONSISTENT, TakeoverError, Work, WorkChange};
-use shoal_state::storage::dated_name;
+use shoal_state::storage::{Replacement, dated_name};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -52,6 +52,12 @@ fn optional_node(
 fn service_names<'a>(groups: impl IntoIterator<Item = Group<'a>>) -> Vec<String> {
     let services = groups.into_iter().flat_map(|group| group.services);
     services.map(|service| service.spec.name.clone()).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Checks everything that can be checked while the tasks still run.
+async fn preflight(context: &Context, node: &Node, replacements: Vec<Replacement>) -> Result<(), HttpError> {
+    let plan = plan_preflight(&context.read().await?.state, node, replacements, clock::now())?;
+    Ok(context.api.preflight(plan).await?)
 }
 
 /// Commits the step that `plan` makes for the current state. It is recorded in the history of a
@@ -99,6 +105,14 @@ pub(crate) async fn promote(
     };
 
     if request.dry_run != Some(true) {
+        let replacement = |volume: &String| Replacement {
+            volume: volume.clone(),
+            replica: state.protection().replica(volume, chosen.node.id).and_then(|it| Some(it.point?.stamp)),
+            accepts_inconsistent: force,
+        };
+        let replacements = chosen.group.volumes.iter().map(replacement).collect();
+        preflight(context, chosen.node, replacements).await?;
+
         let description =
             format!("promoted the replica of volume {} on {}", chosen.group.name(), response.node);
         let plan = |state: &State| {
@@ -293,8 +307,23 @@ impl Restore {
         }
     }
 
+    async fn preflight(&self, context: &Context) -> Result<(), HttpError> {
+        if !self.replaces {
+            return Ok(());
+        }
+        let replacement = |part: &Part| Replacement {
+            volume: part.name.clone(),
+            replica: None,
+            accepts_inconsistent: false,
+        };
+        let replacements = self.parts.iter().map(replacement).collect();
+        preflight(context, &self.node, replacements).await
+    }
+
     /// Copies the data to new volumes while the tasks run. Only then changes the pins.
     async fn run(&self, context: &Context, bytes: &Arc<AtomicU64>) -> Result<(), HttpError> {
+        self.preflight(context).await?;
+
         let node = self.node.id;
         let mut restored = BTreeMap::new();
         for Part { snapshot, name } in &self.parts {
@@ -303,6 +332,8 @@ impl Restore {
             context.api.restore_volume(snapshot, node, new_name.clone(), bytes).await?;
             restored.insert(name.clone(), new_name);
         }
+        // The download can have taken hours.
+        self.preflight(context).await?;
 
         let Some(Part { snapshot, name }) = self.parts.first() else { return Ok(()) };
         let Some(volume) = &snapshot.volume else { return Ok(()) };

@@ -23,6 +23,8 @@ use crate::progress::{Goal, ProgressOutput, Watch, follow_work, work_text};
 /// How long a restore may send no line, and the maximum size of one.
 const LINE_TIMEOUT: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: usize = 1 << 20;
+/// The node first checks its replica and fetches the images, for up to ten minutes.
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(660);
 
 /// Returns the number of complete replicas on other nodes, and the age of the newest.
 pub(super) fn replicas_text(volume: &Volume) -> String {
@@ -105,9 +107,10 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
         )?;
     }
 
+    let slow = client.clone().with_timeout(PROMOTE_TIMEOUT);
     let request = PromoteRequest { node: Some(plan.node_id), dry_run: None, ..request };
     let PromoteResponse { volumes, node, services, .. } =
-        client.call(PromoteReplica { name: flags.volume, request }).await?;
+        slow.call(PromoteReplica { name: flags.volume, request }).await?;
     if !flags.converge.detach {
         await_takeover(client, &volumes, &node, &services, &flags.converge).await?;
         output::print(&format!("Volume {name} is now on node {node}."));

@@ -5,7 +5,7 @@ use shoal_model::labels::Labels;
 use shoal_model::{ContainerSpec, DrillId, MoveId, NodeId, TaskId, VolumeStamp};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
-use shoal_state::storage::{CopyPass, DrillCheck, Round, ScratchVolume, VolumeError};
+use shoal_state::storage::{CopyPass, DrillCheck, Preflight, Round, ScratchVolume, VolumeError};
 
 /// A random value that the leader gives to the source and the target for one pass or round. The
 /// target presents it when it connects.
@@ -128,6 +128,8 @@ pub enum VolumeCall {
         volume: String,
         stamp: Option<VolumeStamp>,
     },
+    /// Checks that the node can take over volumes. Since version 0.4.
+    Preflight(Preflight),
 }
 
 /// The result of a [`VolumeCall`].

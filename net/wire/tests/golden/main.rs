@@ -20,6 +20,7 @@ mod protection;
 mod released;
 mod round_trips;
 mod samples;
+mod takeovers;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -206,6 +206,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("waits and retention", protection::waits_and_retention()),
         ("implicit volumes", mounts::implicit()),
         ("writable mounts", mounts::reported()),
+        ("takeovers of 0.4", takeovers::takeovers()),
         ("volume protection", protection::protection()),
         ("read-only-destination", protection::read_only_destination()),
         ("volume drills", drills::drills()),

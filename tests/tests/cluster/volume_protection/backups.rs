@@ -128,6 +128,9 @@ pub(super) fn sftp(lab: &mut Lab, peer: Peer) -> Result<()> {
     let host = cluster.lab.host(3);
     fs::write(host.volume_dir("two").join("later"), "")?;
     ensure_fails(&cluster, "volume restore one --replace", "--yes")?;
+    cluster.lab.docker(3, &["create", "--name", "other", "-v", "two:/two", "busybox:latest", "true"])?;
+    ensure_fails(&cluster, "volume restore one --replace --yes", "container other: remove that container")?;
+    cluster.lab.docker(3, &["rm", "other"])?;
     shoal(&cluster, "volume restore one --replace --yes")?;
     cluster.await_running("ledger", 1, &[], START_MAX)?;
     let found =

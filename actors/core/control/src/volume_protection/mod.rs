@@ -5,6 +5,7 @@
 //!   `takeovers`.
 //! - [`plan_backup`] selects the content of one backup.
 //! - [`Slots`] decides which jobs run at the same time.
+//! - [`plan_preflight`] selects the checks before a promotion or a restore.
 //! - [`retention`] selects the snapshots to delete from the destination.
 //! - [`select_backup`] selects the snapshots to restore.
 //! - [`Inventory::access`] decides which cluster may write to the destination.
@@ -12,6 +13,7 @@
 mod backup;
 mod drills;
 mod job;
+mod preflight;
 mod replicas;
 pub mod retention;
 mod schedule;
@@ -31,6 +33,7 @@ use shoal_state::store::{State, Write};
 pub use self::backup::{BackupPlan, StoredBackup, Upload, backup_standbys, plan_backup};
 pub use self::drills::{CheckError, plan_check};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
+pub use self::preflight::{PreflightPlan, plan_preflight};
 pub use self::replicas::REPLACE_DELAY;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
 pub use self::slots::{Owner, Pool, SlotId, Slots};

@@ -104,7 +104,8 @@ impl VolumeMove {
     /// Returns the name that the source's copy of `volume` gets after the move.
     #[must_use]
     pub fn retired_name(&self, volume: &str) -> String {
-        format!("{volume}.moved-{:.8}", self.id.to_string())
+        // The name must stay within 255 characters.
+        format!("{volume:.240}.moved-{:.8}", self.id.to_string())
     }
 }
 

@@ -32,6 +32,8 @@ pub enum TakeoverError {
         "node {node} does not satisfy the constraints of service {service}: change them, or choose another node"
     )]
     Constrained { node: String, service: String },
+    #[error("node {node} cannot run service {service} ({why}): choose another node")]
+    Unschedulable { node: String, service: String, why: String },
     #[error("service {service} also mounts volume {volume} on node {node}: stop it, or choose another node")]
     InUse { service: String, volume: String, node: String },
     #[error("volume {0} is being moved: wait for the move, or run `shoal volume cancel {0}`")]

@@ -19,6 +19,7 @@ mod location;
 mod moves;
 mod naming;
 mod pin;
+mod preflight;
 mod removal;
 mod round;
 mod store;
@@ -39,6 +40,7 @@ pub use naming::Uncovered;
 pub(crate) use naming::{Named, implicit_volume_at, name_mount};
 pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
+pub use preflight::{Preflight, Replacement};
 pub use removal::{
     RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,
 };

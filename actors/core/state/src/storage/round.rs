@@ -8,6 +8,7 @@ use shoal_model::labels::{Labels, PointCommands};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, TaskId, Timestamp, VolumeClaim, VolumeStamp};
 
+use super::preflight::Preflight;
 use super::store::{DataReader, DataWriter, VolumeError, VolumeFuture};
 use crate::tables::protection::{Lineage, RecoveryPoint, Takeover};
 
@@ -145,6 +146,9 @@ pub trait ReplicaStore: Send + Sync + 'static {
     /// Starts the staged copy of a move from the replica, so that the source only sends the
     /// changes.
     fn seed<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a>;
+
+    /// Fails if a takeover or the start of its tasks is bound to fail. Changes no volume.
+    fn preflight<'a>(&'a self, preflight: &'a Preflight) -> VolumeFuture<'a>;
 
     /// Turns a replica or a restored volume into `volume`, with these labels. An existing volume is
     /// renamed. Succeeds if that has already happened.

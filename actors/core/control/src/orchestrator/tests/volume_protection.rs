@@ -9,13 +9,14 @@ use shoal_state::protection::{
     TakeoverData, TakeoverError, Work, WorkChange, fork, loss_with_node, problems, promote, promotion,
     replace, resume_backups, revert, unprotected_volumes,
 };
-use shoal_state::storage::{PinRequest, ReplicaUse, pin};
+use shoal_state::storage::{PinRequest, Replacement, ReplicaUse, pin};
 
 use super::with_scheduler::*;
 use super::*;
 use crate::volume_moves::{MoveRequest, plan_moves};
 use crate::volume_protection::{
     BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, Writer, backup_standbys, plan, plan_backup,
+    plan_preflight,
 };
 
 const AUTOMATIC: [(&str, &str); 3] =
@@ -388,6 +389,31 @@ fn failed_takeover_does_not_return_to_a_volume_without_its_data() {
     world.force_promotion();
     world.fail_takeover("data");
     assert_eq!(world.home(), 2);
+}
+
+#[test]
+fn preflight_checks_the_start_of_a_task_only_if_it_would_be_stopped() {
+    let mut task = with_volume("data");
+    let config = Mount { target: "/conf".into(), read_only: true, ..data_mount(MountKind::Bind, "/etc/app") };
+    task.container.mounts.push(config);
+    task.placement.constraints.push("node.hostname!=h3".parse().unwrap());
+    let mut world = World::scheduled(3);
+    world.availability(n(2), Availability::Pause);
+    world.replicated(1, task);
+    world.settle();
+
+    let planned = |world: &World, node| {
+        let replacement = Replacement { volume: "data".into(), replica: None, accepts_inconsistent: false };
+        let plan =
+            plan_preflight(&world.state, world.state.node(n(node)).unwrap(), vec![replacement], world.now);
+        plan.map(|plan| (plan.checks.host_paths.len(), plan.images.len()))
+    };
+    assert_eq!(planned(&world, 1), Ok((0, 0)));
+    assert_eq!(planned(&world, 2), Ok((1, 1)));
+    assert!(matches!(planned(&world, 3), Err(TakeoverError::Unschedulable { .. })));
+
+    world.node_state(n(1), NodeState::Down);
+    assert_eq!(planned(&world, 2), Ok((0, 0)));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! What the removal of a volume or a stack deletes.
 
+use shoal_model::VolumeScope;
 use shoal_model::labels::STACK_LABEL;
-use shoal_model::{VolumeScope, VolumeStamp};
 use shoal_state::storage::{RemovalError, plan_removal, plan_stack_removal};
 
 use super::*;

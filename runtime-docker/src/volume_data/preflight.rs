@@ -1,0 +1,71 @@
+//! Finds the obstacles to a takeover while its tasks still run.
+
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use shoal_state::storage::VolumeError;
+
+use super::{VolumeData, blocking, directory, in_use};
+
+/// Returns why a volume's directory cannot be renamed. The text follows its name.
+fn obstacle(data: &Path) -> Option<&'static str> {
+    data.ancestors().take(2).find_map(|path| {
+        let attributes = statx(CWD, path, AtFlags::empty(), StatxFlags::empty()).ok()?.stx_attributes;
+        if attributes.contains(StatxAttributes::MOUNT_ROOT) {
+            return Some("is a mount point");
+        }
+        attributes.intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND).then_some("is immutable")
+    })
+}
+
+/// Requires that the source of a bind mount exists.
+pub(super) async fn require_host_path(path: &str) -> Result<(), VolumeError> {
+    let owned = path.to_owned();
+    match tokio::task::spawn_blocking(move || std::fs::exists(owned)).await {
+        Ok(Ok(false)) => Err(VolumeError::Conflict(format!("bind source path does not exist: {path}"))),
+        _ => Ok(()),
+    }
+}
+
+impl VolumeData {
+    /// Requires that a host directory can get the data of a volume once its tasks have stopped.
+    pub(super) async fn require_refillable(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
+        self.check_directory(volume, path).await?;
+
+        let writers = self.directory_writers(volume, path, false).await?;
+        writers.iter().find(|it| !self.is_task(it)).map_or(Ok(()), |other| Err(in_use(volume, other)))
+    }
+
+    /// Requires that a volume, if it exists, can give up its name once its tasks have stopped.
+    pub(super) async fn require_replaceable(&self, volume: &str) -> Result<(), VolumeError> {
+        let Some(found) = self.find(volume).await? else { return Ok(()) };
+        let data = directory(&found)?;
+
+        // The engine does not remove a volume that a stopped container mounts.
+        if let Some(other) = self.users(volume, true).await?.iter().find(|user| !self.is_task(user)) {
+            return Err(VolumeError::Conflict(format!("{}: remove that container", in_use(volume, other))));
+        }
+
+        match blocking("check", volume, move || Ok(obstacle(&data))).await? {
+            Some(obstacle) => Err(VolumeError::Conflict(format!(
+                "the directory of volume {volume} {obstacle}, and cannot be replaced: restore under another name"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_point_cannot_be_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("_data");
+        std::fs::create_dir(&data).unwrap();
+
+        assert_eq!(obstacle(&data), None);
+        assert_eq!(obstacle(Path::new("/proc")), Some("is a mount point"));
+    }
+}
