@@ -518,7 +518,7 @@ impl VolumeStore for VolumeData {
             let new_name = format!("{volume}.failed-{:.8}", id.to_string());
             self.retire(volume, &new_name).await?;
             Err(VolumeError::Conflict(format!(
-                "volume {volume} was renamed to {new_name}: remove it with `shoal volume rm`"
+                "volume {volume} was renamed to {new_name}: remove it once the service runs with all its data"
             )))
         })
     }

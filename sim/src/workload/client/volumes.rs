@@ -39,12 +39,12 @@ fn advice(state: &State, task: &Task) -> Option<String> {
     }
 }
 
-/// Returns the volume name from the `shoal volume pin` or `shoal volume restore` hint in a message.
-/// Simulated engines cannot import a backup, so the operator pins the volume in both cases.
+/// Returns the volume name from the command that a message suggests.
+/// Simulated engines cannot import a backup, so the operator pins the volume in all cases.
 fn suggested_volume(message: &str) -> Option<&str> {
-    let hints = ["`shoal volume pin ", "`shoal volume restore "];
+    let hints = ["`shoal volume pin ", "`shoal volume restore ", "`shoal volume promote "];
     let (_, arguments) = hints.into_iter().find_map(|hint| message.split_once(hint))?;
-    arguments.split(' ').next()
+    arguments.split([' ', '`']).next()
 }
 
 impl Client {

@@ -120,12 +120,17 @@ fn of_destination(state: &State, now: Timestamp) -> Vec<Problem> {
 
 fn failed_takeovers(state: &State) -> impl Iterator<Item = Problem> {
     state.protection().volumes.iter().filter_map(|(volume, record)| {
-        let (_, status) = record.takeover.as_ref()?;
-        let cause = format!(
-            "failed to replace the data of volume {volume}: {}. To keep the present data, run `shoal volume \
-             pin {volume} NODE --force`",
-            status.failure.as_ref()?.message
-        );
+        let (takeover, status) = record.takeover.as_ref()?;
+        let failure = &status.failure.as_ref()?.message;
+
+        let copies = state.volume(volume)?.copies.iter().filter_map(|(node, copy)| Some((*node, copy.stamp?)));
+        let earlier = copies.filter(|(_, stamp)| stamp.id == takeover.stamp.id && takeover.reverts.is_none());
+        let remedy = earlier.max_by_key(|(_, stamp)| stamp.version()).map(|(node, _)| {
+            let node = name_of(state, node);
+            format!(". Node {node} has the previous data: to keep it, run `shoal volume pin {volume} {node} --force`")
+        });
+
+        let cause = format!("failed to replace the data of volume {volume}: {failure}{}", remedy.unwrap_or_default());
         Some(Problem::new(ProblemKind::TakeoverFailed, subject_of(state, volume), cause))
     })
 }
@@ -225,8 +230,9 @@ fn of_group(state: &State, group: &Group<'_>, now: Timestamp) -> Vec<Problem> {
 
     if suitable < policy.replicas && group.round(group.source).is_some() {
         let cause = format!(
-            "volume {name} has {suitable} of {} replicas: each needs an active node that can run its services \
-             and has no volume of that name",
+            "volume {name} on node {} has {suitable} of {} replicas: each needs another active node that can \
+             run its services and has no volume of that name",
+            name_of(state, group.source),
             policy.replicas
         );
         found.push(Problem::new(ProblemKind::ReplicasMissing, subject(), cause).critical_if(suitable == 0));

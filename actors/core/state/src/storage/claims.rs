@@ -11,6 +11,7 @@ use shoal_model::{
 };
 
 use super::implicit::storage_of;
+use super::remedy::recovery_remedy;
 use crate::store::State;
 
 /// A volume whose node does not have the data that its tasks need. Displayed with the remedies.
@@ -21,21 +22,23 @@ pub struct DataFault {
     pub fault: CopyFault,
     /// The node that has a later generation of the data.
     pub successor: Option<String>,
+    /// Names the other copies, if there are any.
+    pub remedy: Option<Box<str>>,
 }
 
 impl fmt::Display for DataFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { volume, node, fault, successor } = self;
+        let Self { volume, node, fault, successor, remedy } = self;
         let pin = format!("shoal volume pin {volume}");
         write!(f, "volume {volume} on node {node} {fault}")?;
         if let Some(other) = successor {
             return write!(f, ", and node {other} has newer data: run `{pin} {other}`");
         }
-        write!(
-            f,
-            ": bring back its data, promote a replica, restore a backup, or run `{pin} NODE` for the node \
-             that has it. "
-        )?;
+        if let Some(remedy) = remedy {
+            return write!(f, ". {remedy}. If a disk is only unmounted, bring back its data instead");
+        }
+
+        write!(f, ": bring back its data, or run `{pin} NODE` for the node that has it. ")?;
         match fault {
             CopyFault::Missing => {
                 write!(f, "To start with an empty volume, run `{pin} {node} --allow-empty`")
@@ -59,8 +62,9 @@ pub fn data_fault(state: &State, name: &str, node: NodeId) -> Option<DataFault> 
     let volume = state.volume(name).filter(|_| is_known)?;
     let fault = volume.fault_on(node)?;
     let successor = volume.claim_on(node).stamp.and_then(|stamp| volume.successor_of(stamp));
+    let remedy = recovery_remedy(state, name, node).map(Box::from);
     let (node, successor) = (name_of(state, node), successor.map(|it| name_of(state, it)));
-    Some(DataFault { volume: name.to_owned(), node, fault, successor })
+    Some(DataFault { volume: name.to_owned(), node, fault, successor, remedy })
 }
 
 fn name_of(state: &State, node: NodeId) -> String {

@@ -13,6 +13,7 @@ use shoal_model::{
 
 use super::claims::{DataFault, data_fault, mounts};
 use super::implicit::{described, implicit_volumes, storage_of};
+use super::remedy::recovery_remedy;
 use crate::store::State;
 
 type Nodes = BTreeSet<NodeId>;
@@ -184,25 +185,10 @@ pub fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &
     } else {
         recovery_remedy(state, volume, node)
     };
-    let remedy =
-        remedy.unwrap_or_else(|| format!("To use another node, run `shoal volume pin {volume} NODE`"));
+    let remedy = remedy.unwrap_or_else(|| {
+        format!("Bring the node back. If another node has the data, run `shoal volume pin {volume} NODE`")
+    });
     format!("volume {} is on node {name}, which {problem}. {remedy}", described(state, volume))
-}
-
-/// Names the command that brings back a volume whose node is `lost`, if it has a replica or a
-/// backup.
-#[must_use]
-pub fn recovery_remedy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
-    let record = state.protection().volumes.get(volume)?;
-    let has_replica = record.replicas.iter().any(|(node, replica)| *node != lost && replica.point.is_some());
-    let (source, command) = if has_replica {
-        ("replica", format!("promote {volume}"))
-    } else if record.last_snapshot.is_some() {
-        ("backup", format!("restore {volume} --replace"))
-    } else {
-        return None;
-    };
-    Some(format!("To continue from a {source}, without the later writes, run `shoal volume {command}`"))
 }
 
 /// Returns the node whose copy of a volume is exported, or `None` for the copy on `own`. Pinned copies

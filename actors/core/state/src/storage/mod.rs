@@ -20,6 +20,7 @@ mod moves;
 mod naming;
 mod pin;
 mod preflight;
+mod remedy;
 mod removal;
 mod round;
 mod store;
@@ -33,7 +34,7 @@ pub use implicit::{described, implicit_volumes, keeps_volumes, storage_of, stora
 pub use location::pin_change;
 pub(crate) use location::set_claims;
 pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
-pub use location::{export_source, node_names, recovery_remedy, unavailable_message};
+pub use location::{export_source, node_names, unavailable_message};
 pub use moves::{MOVES_MAX, awaited_node, image_of, images_of_move, is_moving_to, is_queued};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
 pub use naming::Uncovered;
@@ -41,6 +42,7 @@ pub(crate) use naming::{Named, implicit_volume_at, name_mount};
 pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
 pub use preflight::{Preflight, Replacement};
+pub use remedy::recovery_remedy;
 pub use removal::{
     RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,
 };

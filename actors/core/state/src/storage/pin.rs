@@ -54,8 +54,8 @@ pub enum PinError {
     #[error("{0}: pass --force to accept the loss")]
     LosesWrites(String),
     #[error(
-        "volume {volume} would continue from a copy that may be older ({nodes}): remove it, or choose \
-         it with `shoal volume pin {volume} NODE`"
+        "volume {volume} would continue from a copy that may be older ({nodes}): choose it with \
+         `shoal volume pin {volume} NODE`, or export it before you remove it"
     )]
     OtherCopies { volume: String, nodes: String },
 }

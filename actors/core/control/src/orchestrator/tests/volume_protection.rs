@@ -9,7 +9,7 @@ use shoal_state::protection::{
     TakeoverData, TakeoverError, Work, WorkChange, fork, loss_with_node, problems, promote, promotion,
     replace, resume_backups, revert, unprotected_volumes,
 };
-use shoal_state::storage::{PinRequest, Replacement, ReplicaUse, pin};
+use shoal_state::storage::{PinRequest, Replacement, ReplicaUse, data_fault, pin};
 
 use super::with_scheduler::*;
 use super::*;
@@ -240,6 +240,21 @@ fn replica_survives_a_missing_source_and_an_empty_start() {
         node: n(2),
         keeps_data: true
     }));
+}
+
+#[test]
+fn missing_volume_names_the_nodes_with_its_data_instead_of_an_empty_start() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    let data = world.found(n(1), "data");
+    world.report_copy(n(1), "data", FoundCopy::Missing);
+
+    let unrelated = FoundCopy::Stamped(VolumeStamp::new(VolumeId::from_u128(77)));
+    for (found, first) in [(unrelated, "Node h2 has a replica"), (data, "Node h3 has the data")] {
+        world.report_copy(n(3), "data", found);
+        let text = data_fault(&world.state, "data", n(1)).unwrap().to_string();
+        assert!(text.starts_with(&format!("volume data on node h1 is missing. {first}")), "{text}");
+        assert!(!text.contains("--allow-empty"), "{text}");
+    }
 }
 
 #[test]

@@ -1,0 +1,48 @@
+//! Finds the best remaining data of a volume, so that messages name it before any remedy that loses
+//! more.
+
+use shoal_model::NodeId;
+
+use crate::store::State;
+use crate::tables::protection::Consistency;
+
+/// Names the data that remains of a volume without its copy on `lost`, and the command that continues
+/// from it. No command has `--force`, so each one still reports a loss before it accepts it.
+#[must_use]
+pub fn recovery_remedy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
+    let sentences = [other_copy(state, volume, lost), protected_copy(state, volume, lost)];
+    sentences.into_iter().flatten().reduce(|first, second| format!("{first}. {second}"))
+}
+
+/// Describes the newest other volume with the same identity, which no unrelated node can claim.
+fn other_copy(state: &State, name: &str, lost: NodeId) -> Option<String> {
+    let volume = state.volume(name)?;
+    let used = volume.claim_on(lost).last_used()?;
+    let copies = volume.unpinned_copies().filter(|(node, stamp)| *node != lost && stamp.id == used.id);
+    let (node, stamp) = copies.max_by_key(|(_, stamp)| stamp.version())?;
+
+    let node = state.node(node)?.name();
+    let data = if stamp.version() >= used.version() { "the data" } else { "an earlier copy" };
+    Some(format!("Node {node} has {data}: to use it, run `shoal volume pin {name} {node}`"))
+}
+
+/// Describes the newest replica, or the last backup if that is better.
+fn protected_copy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
+    let record = state.protection().volumes.get(volume)?;
+    let replicas = record.replicas.iter().filter_map(|(id, it)| Some((state.node(*id)?, it.point?)));
+    let replicas = replicas.filter(|(node, _)| node.id != lost || node.status.is_connected());
+    let backup_at = record.last_snapshot.as_ref().map(|_| record.backups.succeeded_at.unwrap_or_default());
+
+    let Some((node, point)) = replicas.max_by_key(|(_, it)| it.at).filter(|(_, it)| Some(it.at) >= backup_at)
+    else {
+        let command = format!("shoal volume restore {volume} --replace");
+        return backup_at
+            .map(|_| format!("To continue from a backup, without the later writes, run `{command}`"));
+    };
+
+    let replica = if point.consistency == Consistency::Inconsistent { "an inconsistent" } else { "a" };
+    Some(format!(
+        "Node {} has {replica} replica: to continue without the later writes, run `shoal volume promote {volume}`",
+        node.name()
+    ))
+}
