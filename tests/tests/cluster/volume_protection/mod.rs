@@ -2,6 +2,7 @@
 
 mod backups;
 mod drills;
+mod mounts;
 mod replicas;
 
 use anyhow::{Result, ensure};
@@ -14,6 +15,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("recovery_points_are_consistent_only_with_the_pause", replicas::consistency),
     ours("backup_passes_a_drill_and_its_stack_is_deleted", drills::drill_and_removal).light(),
     ours("cluster_certificate_and_database_return_from_a_bucket", backups::total_loss),
+    ours("directory_and_anonymous_volume_are_restored_and_moved", mounts::restore_and_move).light(),
     ours("database_is_promoted_after_its_host_is_destroyed", replicas::automatic_promotion).light().long(),
     ours("replica_can_be_promoted_after_a_crash_in_any_phase", replicas::crashes).long(),
     ours("pause_ends_without_the_daemon_and_spares_health_checks", replicas::pauses).light().long(),
