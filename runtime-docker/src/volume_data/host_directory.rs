@@ -59,6 +59,18 @@ impl VolumeData {
         blocking("check the directory of", volume, move || check_path(&link, &path, &engine)).await
     }
 
+    /// Records that `path` may receive the data of a volume, if that has arrived on this node.
+    pub(super) async fn reserve_directory(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
+        let link = self.require_link(volume).await?;
+        if link.last_directory().is_some() || find(&self.docker, volume).await?.is_none() {
+            return Ok(());
+        }
+
+        self.check_directory(volume, path).await?;
+        let path = path.to_owned();
+        blocking("link", volume, move || link.set_retired(&path)).await
+    }
+
     /// Moves the claimed data to `path`, if it has arrived as a volume of the engine.
     pub(super) async fn install(
         &self,

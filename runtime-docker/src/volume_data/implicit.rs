@@ -150,6 +150,7 @@ impl VolumeData {
     /// its spec must be expanded.
     pub(crate) async fn provide(&self, task: &Task) -> Result<(), VolumeError> {
         let spec = &task.spec.container;
+        let mut directories = Vec::new();
         for (name, mount) in &task.implicit_volumes {
             let Some(&claim) = task.volumes.get(name) else { continue };
             if let ImplicitSource::Anonymous(anonymous) = &mount.source {
@@ -157,9 +158,15 @@ impl VolumeData {
                 self.settle(name).await?;
             } else if let Some(bind) = spec.mount_at(&mount.target).filter(|it| it.kind == MountKind::Bind) {
                 let path = Path::new(&bind.source);
-                self.install(name, self.require_link(name).await?, path, claim).await?;
-                self.link_directory(name, path, claim).await?;
+                self.reserve_directory(name, path).await?;
+                directories.push((name, path, claim));
             }
+        }
+
+        // One directory can be in another, and is no longer empty once that one has its data.
+        for (name, path, claim) in directories {
+            self.install(name, self.require_link(name).await?, path, claim).await?;
+            self.link_directory(name, path, claim).await?;
         }
 
         // A spec can also mount an implicit volume by its name.
@@ -241,7 +248,7 @@ impl VolumeData {
         for (name, link) in self.links().await? {
             let Some(anonymous) = link.anonymous() else { continue };
             let users = self.containers("volume", anonymous, true).await?;
-            if users.iter().all(|user| user.id.as_deref() == Some(container)) {
+            if users.iter().any(|user| user.id.as_deref() == Some(container)) {
                 self.settle(&name).await?;
                 blocking("unlink", &name, move || link.remove()).await?;
             }

@@ -330,6 +330,13 @@ impl Replicas {
             return Err(VolumeError::Conflict(format!("the replica of volume {volume} has other data")));
         }
 
+        // A host directory cannot give up its name, but a revert needs its data under the other one.
+        if self.data.link_of(volume).await?.is_some_and(|link| link.directory().is_some()) {
+            let name = dated_name(volume, "replica", point.at);
+            self.publish(locked, &name, Header::default()).await?;
+            return self.data.replace_directory(volume, &name, takeover).await.map(drop);
+        }
+
         let labels = without_own_labels(own.clone()).into_iter().chain(labels).collect();
         self.data.make_room(volume, &takeover.replaced_name).await?;
         self.publish(locked, volume, Header { labels, stamp: Some(takeover.stamp) }).await

@@ -14,6 +14,11 @@ pub(crate) fn move_json(state: &State, moving: &VolumeMove) -> v1::VolumeMove {
         None if storage::is_queued(state, moving) => ("queued", moving.message.clone()),
         None => (moving.phase.as_str(), moving.message.clone()),
     };
+    // A host directory keeps its path.
+    let retired = |volume: &String| match state.volume(volume).and_then(|it| it.directory()) {
+        Some(path) => path.to_owned(),
+        None => moving.retired_name(volume),
+    };
     v1::VolumeMove {
         id: moving.id.to_string(),
         volumes: moving.volumes.iter().cloned().collect(),
@@ -22,7 +27,7 @@ pub(crate) fn move_json(state: &State, moving: &VolumeMove) -> v1::VolumeMove {
         state: phase.to_owned(),
         message,
         copied_bytes: moving.copied_bytes,
-        retired_volumes: moving.volumes.iter().map(|volume| moving.retired_name(volume)).collect(),
+        retired_volumes: moving.volumes.iter().map(retired).collect(),
         created_at: clock::text(moving.created_at),
     }
 }

@@ -139,7 +139,13 @@ pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(),
     }
 
     // Only the tasks of pinned services are stopped.
-    let mut live = group.tasks_on(node.id).filter(|task| task.is_live() && mounts(state, task, volume));
+    let directory = state.volume(volume).and_then(|it| it.directory()).map(|path| format!("{path}/"));
+    let is_inside = |source: &str| directory.as_ref().is_some_and(|it| format!("{source}/").starts_with(it));
+    let mut live = state.tasks_of_node(node.id).filter(|task| {
+        task.is_live()
+            && task.occupies_node()
+            && (mounts(state, task, volume) || task.status.mounts().iter().any(|it| is_inside(&it.source)))
+    });
     if let Some(task) = live.find(|task| state.volume_pin(volume, &task.service_name).is_none()) {
         return Err(TakeoverError::InUse {
             service: task.service_name.to_string(),

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE};
 use shoal_model::{Backing, ContainerStatus, MountKind, WritableKind, WritableMount};
-use shoal_state::protection::{Group, unprotected_mounts, warnings};
+use shoal_state::protection::{Group, TakeoverError, check_replaceable, unprotected_mounts, warnings};
 use shoal_state::storage::{PinError, PinRequest, Uncovered, pin};
 
 use super::with_scheduler::*;
@@ -114,6 +114,25 @@ fn directory_of_another_node_is_used_only_with_force() {
     world.commit_steps([step]);
     world.settle();
     assert_eq!((world.placement(S), implicit(&world)), (vec![2], vec![volume]));
+}
+
+#[test]
+fn directory_is_not_replaced_while_an_unpinned_task_writes_into_it() {
+    let mut world = running(1, with_bind());
+    report(&mut world, &[bind(Backing::Local)]);
+    let volume = implicit(&world).remove(0);
+    world.create(OTHER, ServiceMode::Global, spec("a"));
+    world.settle();
+    let other = world.state.tasks_of_node(n(3)).find(|task| task.service_id == OTHER).cloned().unwrap();
+
+    for (source, is_in_use) in [("/srv/db2", false), ("/srv/db/logs", true)] {
+        let mounts = vec![WritableMount { source: source.into(), ..bind(Backing::Local) }];
+        let container = Some(ContainerStatus { mounts, ..ContainerStatus::default() });
+        world.write(Write::TaskStatus(other.id, TaskStatus { container, ..other.status.clone() }));
+
+        let result = check_replaceable(&world.state, &volume, world.state.node(n(3)).unwrap());
+        assert_eq!(matches!(result, Err(TakeoverError::InUse { .. })), is_in_use, "{source}");
+    }
 }
 
 #[test]
