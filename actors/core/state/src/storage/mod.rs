@@ -11,6 +11,7 @@
 //! compare it with the nodes' reports, and a node compares it with its disk before it starts a
 //! task.
 
+mod backup_files;
 mod claims;
 mod drill;
 mod groups;
@@ -26,6 +27,9 @@ mod round;
 mod store;
 mod summary;
 
+pub use backup_files::{
+    FileKind, FileListing, InvalidPath, ListedFile, PathMove, PathOutcome, PointDigest, VolumePath,
+};
 pub use claims::{DataFault, data_fault, lost_writes, mounts};
 pub(crate) use claims::{chosen_claim, takeover};
 pub use drill::{DrillCheck, DrillRunner, ScratchVolume};

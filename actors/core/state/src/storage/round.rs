@@ -8,6 +8,7 @@ use shoal_model::labels::{Labels, PointCommands};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, TaskId, Timestamp, VolumeClaim, VolumeStamp};
 
+use super::backup_files::{PathMove, PathOutcome, PointDigest};
 use super::preflight::Preflight;
 use super::store::{DataReader, DataWriter, VolumeError, VolumeFuture};
 use crate::tables::protection::{Lineage, RecoveryPoint, Takeover};
@@ -108,6 +109,19 @@ pub trait ReplicaArchive: Send {
 
     /// Writes the replica as a tar archive.
     fn export<'a>(self: Box<Self>, writer: &'a mut dyn DataWriter) -> VolumeFuture<'a>;
+
+    /// Sends the list of its files, and then the data that the leader requests.
+    fn serve<'a>(
+        self: Box<Self>,
+        _reader: &'a mut dyn DataReader,
+        _writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        has_no_files()
+    }
+}
+
+fn has_no_files<'a, T>() -> ReplicaFuture<'a, T> {
+    Box::pin(async { Err(VolumeError::Conflict("the node's volumes have no single files".into())) })
 }
 
 pub type ReplicaFuture<'a, T> = BoxFuture<'a, Result<T, VolumeError>>;
@@ -157,6 +171,19 @@ pub trait ReplicaStore: Send + Sync + 'static {
     /// Removes a replica, if there is one. With `keeps_data`, it becomes a volume with another
     /// name.
     fn remove<'a>(&'a self, volume: &'a str, keeps_data: bool) -> VolumeFuture<'a>;
+
+    /// Returns the digests of the last points of a volume that this node has sent to `target`.
+    fn sent_digests(&self, _volume: &str, _target: NodeId) -> Vec<PointDigest> {
+        Vec::new()
+    }
+
+    /// Forgets those digests, and makes the next round compare all data with that on `target`.
+    fn distrust(&self, _volume: &str, _target: NodeId) {}
+
+    /// Moves restored data into a volume. It runs to completion even if the future is dropped.
+    fn move_path(&self, _request: PathMove) -> ReplicaFuture<'_, PathOutcome> {
+        has_no_files()
+    }
 }
 
 #[cfg(test)]
