@@ -83,3 +83,4 @@ pub use standalone::{
     BRIDGE_LABEL, aliases, attach_on_create, enter, hostname, is_named, is_task, static_addresses, wanted,
     wanted_addresses,
 };
+pub use volume_data::backup;

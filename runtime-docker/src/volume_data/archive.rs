@@ -13,7 +13,7 @@ use std::path::Path;
 use percent_encoding::percent_decode;
 use tar::{EntryType, Header};
 
-use super::entry::{Attributes, Entry, Handle, Kind, NANOS_PER_SECOND, at, invalid};
+use super::entry::{Attributes, Entry, Kind, NANOS_PER_SECOND, at, invalid};
 use super::owners;
 use super::pipe::Pipe;
 use super::record::{SEGMENT_BYTES, take};
@@ -22,27 +22,78 @@ use super::tree::Tree;
 use super::walk::{Devices, Found, next_extent, read_at, walk_with};
 use crate::id_map::IdMap;
 
-const BLOCK: usize = 512;
+pub(super) const BLOCK: usize = 512;
+pub(super) const END_OF_ARCHIVE: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
 /// Maximum size of the extended headers of one entry.
 const EXTENDED_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of extents in a sparse file. Further holes are exported as zeros.
-const EXTENTS_MAX: usize = 1 << 20;
+pub(super) const EXTENTS_MAX: usize = 1 << 20;
 const XATTR: &[u8] = b"SCHILY.xattr.";
 
 /// The records of an extended header.
 type Extended = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn padding(size: u64) -> usize {
+/// An entry of an archive. The bytes of its extents and their padding follow it.
+pub(super) struct Member {
+    pub(super) entry: Entry,
+    pub(super) extents: Vec<Range<u64>>,
+}
+
+pub(super) fn data_bytes(extents: &[Range<u64>]) -> u64 {
+    extents.iter().map(|it| it.end - it.start).fold(0, u64::saturating_add)
+}
+
+/// Splits an extent into the parts that are copied at once.
+pub(super) fn segments(extent: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+    let end = extent.end;
+    extent
+        .clone()
+        .step_by(SEGMENT_BYTES)
+        .map(move |start| start..end.min(start.saturating_add(SEGMENT_BYTES as u64)))
+}
+
+pub(super) fn padding(size: u64) -> usize {
     (size.wrapping_neg() % BLOCK as u64) as usize
 }
 
 pub(super) fn export(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
     walk_with(root, ids, Devices::Reject, |found| export_entry(found, pipe))?;
-    pipe.send(&[0; 2 * BLOCK])
+    pipe.send(&END_OF_ARCHIVE)
 }
 
 fn export_entry(found: &Found<'_>, pipe: &mut Pipe) -> io::Result<()> {
-    let Entry { path, kind, attributes } = &found.entry;
+    match found.entry.kind {
+        Kind::File { size } => {
+            let file = found.open()?;
+            write_entry(&found.entry, &extents_of(&file, size)?, pipe, |_, offset, data| {
+                read_at(&file, data, offset)
+            })
+        }
+        // A hard link to a socket would have no target.
+        _ if found.status.file_type().is_socket() => Ok(()),
+        _ => write_entry(&found.entry, &[], pipe, |_, _, _| Ok(())),
+    }
+}
+
+/// Writes one entry. `read` fills a buffer from an offset of the file, in the order of `extents`.
+pub(super) fn write_entry(
+    entry: &Entry,
+    extents: &[Range<u64>],
+    pipe: &mut Pipe,
+    mut read: impl FnMut(&mut Pipe, u64, &mut [u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    write_headers(entry, extents, pipe)?;
+
+    for segment in extents.iter().flat_map(segments) {
+        let mut data = vec![0; (segment.end - segment.start) as usize];
+        read(pipe, segment.start, &mut data)?;
+        pipe.send(&data)?;
+    }
+    pipe.send(&[0; BLOCK][..padding(data_bytes(extents))])
+}
+
+fn write_headers(entry: &Entry, extents: &[Range<u64>], pipe: &mut Pipe) -> io::Result<()> {
+    let Entry { path, kind, attributes } = entry;
     let relative = |path: &[u8]| [&b"./"[..], path].concat();
     let (entry_type, link) = match kind {
         Kind::Directory => (EntryType::Directory, Vec::new()),
@@ -54,28 +105,24 @@ fn export_entry(found: &Found<'_>, pipe: &mut Pipe) -> io::Result<()> {
         // The format has no type for sockets.
         Kind::Socket => return Ok(()),
     };
-    // A hard link to a socket would have no target.
-    if found.status.file_type().is_socket() {
-        return Ok(());
-    }
     let (mut name, mut extended) = (relative(path), Vec::new());
-    let (mut extents, mut map, mut file) = (Vec::new(), Vec::new(), None);
-    if let Kind::File { size } = *kind {
-        extents = extents_of(file.insert(found.open()?), size)?;
-        if extents.iter().map(|it| it.end - it.start).sum::<u64>() < size {
-            extents.push(size..size);
-            map = format!("{}\n", extents.len()).into_bytes();
-            map.extend(
-                extents.iter().flat_map(|it| format!("{}\n{}\n", it.start, it.end - it.start).into_bytes()),
-            );
-            map.resize(map.len().next_multiple_of(BLOCK), 0);
-            put_record(&mut extended, b"GNU.sparse.major", b"1");
-            put_record(&mut extended, b"GNU.sparse.minor", b"0");
-            put_record(&mut extended, b"GNU.sparse.name", &name);
-            put_record(&mut extended, b"GNU.sparse.realsize", size.to_string().as_bytes());
-            // A reader without support for sparse files must not mistake the encoded data for the file.
-            name = [&b"./GNUSparseFile.0/"[..], path].concat();
-        }
+    let mut map = Vec::new();
+    if let Kind::File { size } = *kind
+        && data_bytes(extents) < size
+    {
+        let mut extents = Vec::from_iter(extents.iter().filter(|it| !it.is_empty()).cloned());
+        extents.push(size..size);
+        map = format!("{}\n", extents.len()).into_bytes();
+        map.extend(
+            extents.iter().flat_map(|it| format!("{}\n{}\n", it.start, it.end - it.start).into_bytes()),
+        );
+        map.resize(map.len().next_multiple_of(BLOCK), 0);
+        put_record(&mut extended, b"GNU.sparse.major", b"1");
+        put_record(&mut extended, b"GNU.sparse.minor", b"0");
+        put_record(&mut extended, b"GNU.sparse.name", &name);
+        put_record(&mut extended, b"GNU.sparse.realsize", size.to_string().as_bytes());
+        // A reader without support for sparse files must not mistake the encoded data for the file.
+        name = [&b"./GNUSparseFile.0/"[..], path].concat();
     }
     if map.is_empty() {
         put_record(&mut extended, b"path", &name);
@@ -94,26 +141,17 @@ fn export_entry(found: &Found<'_>, pipe: &mut Pipe) -> io::Result<()> {
             value,
         );
     }
-    let size = map.len() as u64 + extents.iter().map(|it| it.end - it.start).sum::<u64>();
+    let size = map.len() as u64 + data_bytes(extents);
     pipe.send(
         header(EntryType::XHeader, b"./PaxHeader", &[], extended.len() as u64, attributes)?.as_bytes(),
     )?;
     extended.resize(extended.len().next_multiple_of(BLOCK), 0);
     pipe.send(&extended)?;
     pipe.send(header(entry_type, &name, &link, size, attributes)?.as_bytes())?;
-    pipe.send(&map)?;
-    let Some(file) = file else { return Ok(()) };
-    for extent in extents {
-        for offset in extent.clone().step_by(SEGMENT_BYTES) {
-            let mut data = vec![0; (extent.end - offset).min(SEGMENT_BYTES as u64) as usize];
-            read_at(&file, &mut data, offset)?;
-            pipe.send(&data)?;
-        }
-    }
-    pipe.send(&[0; BLOCK][..padding(size)])
+    pipe.send(&map)
 }
 
-fn extents_of(file: &std::fs::File, size: u64) -> io::Result<Vec<Range<u64>>> {
+pub(super) fn extents_of(file: &std::fs::File, size: u64) -> io::Result<Vec<Range<u64>>> {
     let mut extents: Vec<Range<u64>> = Vec::new();
     while let Some(extent) = next_extent(file, extents.last().map_or(0, |last| last.end), size)? {
         // GNU tar expects every extent but the last to consist of whole blocks.
@@ -200,12 +238,8 @@ pub(super) fn import_within(
 ) -> io::Result<()> {
     let mut tree = Tree::new(root, false)?.with_reserve(reserve);
     let mut unpack = || {
-        while let Some((header, extended)) = next_header(input)? {
-            let name = header.path_bytes();
-            let keys = [&b"GNU.sparse.name"[..], b"path"];
-            let name = keys.into_iter().find_map(|key| extended.get(key)).map_or(&*name, Vec::as_slice);
-            import_entry(&mut tree, ids, name, &header, &extended, input)
-                .map_err(|error| at(name, &error))?;
+        while let Some(member) = next_member(input)? {
+            import_member(&mut tree, ids, &member, input).map_err(|error| at(&member.entry.path, &error))?;
         }
         io::Result::Ok(())
     };
@@ -213,6 +247,27 @@ pub(super) fn import_within(
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(invalid("the archive is truncated")),
         result => result.and_then(|()| tree.finish()),
     }
+}
+
+/// Reads the next entry up to its data, or returns `None` at the end of the archive.
+pub(super) fn next_member(input: &mut impl Read) -> io::Result<Option<Member>> {
+    let Some((header, extended)) = next_header(input)? else { return Ok(None) };
+    let name = header.path_bytes();
+    let keys = [&b"GNU.sparse.name"[..], b"path"];
+    let name = keys.into_iter().find_map(|key| extended.get(key)).map_or(&*name, Vec::as_slice);
+    read_member(name, &header, &extended, input).map(Some).map_err(|error| at(name, &error))
+}
+
+/// Reads up to the data of the next file that has any, whatever its metadata is. Returns its size.
+pub(super) fn next_file_size(input: &mut impl Read) -> io::Result<Option<u64>> {
+    while let Some((header, extended)) = next_header(input)? {
+        let size = extended.get(&b"size"[..]);
+        let size = size.map_or_else(|| field(header.entry_size()), |text| parse_number(text))?;
+        if header.entry_type() == EntryType::Regular && size > 0 {
+            return Ok(Some(size));
+        }
+    }
+    Ok(None)
 }
 
 /// Reads the headers of the next entry, or returns `None` at the end of the archive.
@@ -277,14 +332,12 @@ fn has_text_acl(extended: &Extended) -> bool {
     })
 }
 
-fn import_entry(
-    tree: &mut Tree,
-    ids: &IdMap,
+fn read_member(
     name: &[u8],
     header: &Header,
     extended: &Extended,
     input: &mut impl Read,
-) -> io::Result<()> {
+) -> io::Result<Member> {
     let get = |key: &str| extended.get(key.as_bytes());
     let number = |key, stored| get(key).map_or_else(|| field(stored), |text| parse_number(text));
     let id = |key, stored| u32::try_from(number(key, stored)?).map_err(|_| invalid("invalid owner"));
@@ -329,30 +382,31 @@ fn import_entry(
         accessed: time("atime")?.unwrap_or(modified),
         xattrs: xattrs.collect(),
     };
-    let entry = Entry { path: normalize(name), kind, attributes: owners::to_host(attributes, ids)? };
-    let Some(file) = tree.create(&entry)? else { return Ok(()) };
+
     let mut data = input.take(stored_size);
-    let extents = if is_sparse { read_map(&mut data, size)? } else { Vec::from_iter(Some(0..size)) };
-    extents.into_iter().try_for_each(|extent| import_extent(tree, &file, extent, &mut data))?;
-    if data.limit() > 0 {
+    let extents = match kind {
+        Kind::File { .. } if is_sparse => read_map(&mut data, size)?,
+        Kind::File { .. } => Vec::from_iter(Some(0..size)),
+        _ => Vec::new(),
+    };
+    if data.limit() != data_bytes(&extents) {
         return Err(invalid("the sparse map does not match the size of the entry"));
     }
-    input.read_exact(&mut [0; BLOCK][..padding(stored_size)])?;
-    file.set_attributes(&entry.attributes)
+    Ok(Member { entry: Entry { path: normalize(name), kind, attributes }, extents })
 }
 
-fn import_extent(
-    tree: &mut Tree,
-    file: &Handle,
-    extent: Range<u64>,
-    input: &mut impl Read,
-) -> io::Result<()> {
-    for offset in extent.clone().step_by(SEGMENT_BYTES) {
-        let mut data = vec![0; (extent.end - offset).min(SEGMENT_BYTES as u64) as usize];
+fn import_member(tree: &mut Tree, ids: &IdMap, member: &Member, input: &mut impl Read) -> io::Result<()> {
+    let mut entry = member.entry.clone();
+    entry.attributes = owners::to_host(entry.attributes, ids)?;
+    let Some(file) = tree.create(&entry)? else { return Ok(()) };
+
+    for segment in member.extents.iter().flat_map(segments) {
+        let mut data = vec![0; (segment.end - segment.start) as usize];
         input.read_exact(&mut data)?;
-        tree.write(file, &data, offset)?;
+        tree.write(&file, &data, segment.start)?;
     }
-    Ok(())
+    input.read_exact(&mut [0; BLOCK][..padding(data_bytes(&member.extents))])?;
+    file.set_attributes(&entry.attributes)
 }
 
 /// Reads the list of extents that precedes the data of a sparse file.

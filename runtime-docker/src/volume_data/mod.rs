@@ -4,6 +4,7 @@
 //! volume, whose directory is renamed into the real volume once it is complete.
 
 mod archive;
+pub mod backup;
 mod capture;
 mod content;
 #[cfg(test)]
@@ -21,6 +22,7 @@ mod link;
 mod output;
 mod owners;
 mod pass;
+mod path_move;
 mod pipe;
 mod preflight;
 mod receive;
@@ -36,6 +38,7 @@ mod round;
 mod round_tests;
 mod scratch;
 mod send;
+mod sent_points;
 mod snapshot;
 mod spool;
 pub(crate) mod stamp;

@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use shoal_model::version::ShoalVersion;
-use shoal_model::{FoundCopy, MoveId, VolumeClaim, VolumeStamp};
+use shoal_model::{FoundCopy, MoveId, NodeId, VolumeClaim, VolumeStamp};
 use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
 use shoal_state::storage::{
-    DataReader, DataWriter, Preflight, Replacement, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse,
-    Round, RoundVolume, VolumeError, VolumeFuture, VolumeStore as _, dated_name,
+    DataReader, DataWriter, PathMove, PathOutcome, PointDigest, Preflight, Replacement, ReplicaArchive,
+    ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, VolumeError, VolumeFuture, VolumeStore as _,
+    dated_name,
 };
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 
@@ -28,11 +29,12 @@ use super::record::{Header, Record};
 use super::replica::{Replica, StoredPoint};
 use super::reserve::Reserve;
 use super::round::{Receiving, receive_round};
+use super::sent_points::SentPoints;
 use super::snapshot::Subvolume;
 use super::writers::Containers;
 use super::{
-    Labels, VolumeData, archive, blocking, check_name, directory, io_error, labels_of, pipe, staging_name,
-    without_own_labels,
+    Labels, VolumeData, archive, backup, blocking, check_name, directory, io_error, labels_of, path_move,
+    pipe, staging_name, without_own_labels,
 };
 use crate::id_map::IdMap;
 
@@ -55,6 +57,7 @@ pub(crate) struct Replicas {
     dir: OnceCell<PathBuf>,
     locks: parking_lot::Mutex<BTreeMap<String, Arc<Locks>>>,
     indexes: Arc<parking_lot::Mutex<IndexCache>>,
+    sent: Arc<parking_lot::Mutex<SentPoints>>,
     cleanup: OnceCell<()>,
 }
 
@@ -116,6 +119,18 @@ impl ReplicaArchive for Opened {
             exported.await.map_err(|error| io_error("read the replica of", &volume, error))
         })
     }
+
+    fn serve<'a>(
+        self: Box<Self>,
+        reader: &'a mut dyn DataReader,
+        writer: &'a mut dyn DataWriter,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let volume = self.volume.clone();
+            let served = backup::serve(self.replica.data(), self.ids.clone(), self, reader, writer).await;
+            served.map_err(|error| io_error("read the replica of", &volume, error))
+        })
+    }
 }
 
 impl Replicas {
@@ -125,6 +140,7 @@ impl Replicas {
             dir: OnceCell::new(),
             locks: Default::default(),
             indexes: Arc::default(),
+            sent: Arc::default(),
             cleanup: OnceCell::new(),
         }
     }
@@ -268,16 +284,24 @@ impl Replicas {
         };
 
         let cache = Arc::clone(&self.indexes);
+        let points = Arc::clone(&self.sent);
         let target = round.target;
         let sent = pipe::run(Some(reader), Some(writer), move |pipe| {
             for captured in &mut volumes {
                 captured.indexes = cache.lock().take(&captured.volume.name, target);
+                if points.lock().take_damage(&captured.volume.name, target) {
+                    captured.indexes.clear();
+                }
             }
 
             let sent = send_round(&mut volumes, &ids, receiver, &mut containers, pipe);
 
             let mut cache = cache.lock();
             for captured in volumes {
+                if sent.is_ok() {
+                    let digests = captured.indexes.iter().filter_map(|index| index.summary.digest);
+                    points.lock().record(&captured.volume.name, target, digests.collect());
+                }
                 cache.insert(captured.volume.name, target, captured.root, captured.indexes);
             }
             cache.evict();
@@ -545,6 +569,21 @@ impl ReplicaStore for Replicas {
                 replica.remove()
             };
             blocking("remove the replica of", volume, removing).await
+        })
+    }
+
+    fn sent_digests(&self, volume: &str, target: NodeId) -> Vec<PointDigest> {
+        self.sent.lock().digests(volume, target)
+    }
+
+    fn distrust(&self, volume: &str, target: NodeId) {
+        self.sent.lock().report_damage(volume, target);
+    }
+
+    fn move_path(&self, request: PathMove) -> ReplicaFuture<'_, PathOutcome> {
+        Box::pin(async move {
+            let moving = tokio::spawn(path_move::run(self.data.clone(), request));
+            moving.await.map_err(|error| VolumeError::Unavailable(error.to_string()))?
         })
     }
 }
