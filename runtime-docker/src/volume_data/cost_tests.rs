@@ -74,7 +74,7 @@ impl Drop for Disk {
 }
 
 /// Computes a digest by reading everything, including the holes.
-fn digest_of(root: &Path) -> Digest {
+pub(super) fn digest_of(root: &Path) -> Digest {
     let mut digest = VolumeHasher::default();
     let visit = |found: &Found<'_>| {
         digest.add_entry(&found.entry);

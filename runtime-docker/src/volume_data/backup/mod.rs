@@ -17,6 +17,8 @@ mod remote;
 mod restore;
 mod serve;
 mod tar_backup;
+#[cfg(test)]
+mod tests;
 mod view;
 
 use std::io;
