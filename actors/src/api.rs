@@ -24,7 +24,7 @@ use shoal_net::pki::peer::PeerToken;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataWriter, VolumeError, VolumeRemoval, VolumeStore};
+use shoal_state::storage::{DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
@@ -34,7 +34,7 @@ use crate::engine::EngineConnection;
 pub use crate::error::ApiError;
 use crate::logs::LogResults;
 use crate::peering::PeerStatus;
-use crate::repository::Repository;
+use crate::repository::{PathRestore, Repository};
 pub use crate::socket_mounts::ApiSockets;
 
 /// This node's cluster membership state, using Docker's terms.
@@ -369,6 +369,14 @@ pub trait BackupApi: Send + Sync {
         _destination: Destination,
         _key: BackupKey,
     ) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
+    }
+    /// Restores one file or directory, and counts the bytes that have arrived.
+    fn restore_path<'a>(
+        &'a self,
+        _restore: &'a PathRestore,
+        _bytes: &'a Arc<AtomicU64>,
+    ) -> BoxFuture<'a, Result<PathOutcome, ApiError>> {
         Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Creates the volume `name` on `node` from a snapshot, and counts the bytes that have arrived.

@@ -7,9 +7,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use shoal_control::volume_protection::{Access, Claim, Inventory, Position, Snapshot, Writer};
+use shoal_model::NodeId;
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, READ_ONLY};
-use shoal_state::storage::{DataReader, DataWriter, StreamError, VolumeError};
+use shoal_state::storage::{
+    DataReader, DataWriter, FileListing, PointDigest, StreamError, VolumeError, VolumePath,
+};
 
 /// Returns the repository at a destination, without accessing it.
 pub type OpenRepository = Arc<dyn Fn(&Destination, &BackupKey) -> Box<dyn Repository> + Send + Sync>;
@@ -34,6 +37,12 @@ pub enum RepositoryError {
     TooManyLocks,
     #[error("restic did not report a snapshot")]
     NoSnapshot,
+    #[error("the replica's data differs from the volume's: check the disk of the replica's node")]
+    ReplicaDiffers,
+    #[error("the backup has no such file or directory: see `shoal volume files`")]
+    NoSuchPath,
+    #[error("the repository stores only whole archives")]
+    OnlyArchives,
     #[error("{}", READ_ONLY)]
     ReadOnly,
     #[error("another cluster is taking over the destination at the same time: stop it, and try again")]
@@ -159,7 +168,7 @@ pub trait Repository: Send + Sync {
         content: &mut dyn DataReader,
     ) -> Result<String, RepositoryError>;
 
-    /// Writes the content of a snapshot.
+    /// Writes the content of a snapshot. That of a volume is a tar archive.
     async fn load(&self, snapshot: &Snapshot, content: &mut dyn DataWriter) -> Result<(), RepositoryError>;
 
     /// Removes the snapshots with these IDs. After an error, any of them may remain.
@@ -176,4 +185,67 @@ pub trait Repository: Send + Sync {
     /// Checks the structure, and reads a subset of the data. Snapshots may be stored meanwhile, but
     /// nothing may be deleted.
     async fn verify(&self, permit: &WritePermit, subset: DataSubset) -> Result<(), RepositoryError>;
+
+    /// Returns the operations on the files in volumes.
+    ///
+    /// # Errors
+    /// [`RepositoryError::OnlyArchives`] if it does not interpret the content of snapshots.
+    fn files(&self) -> Result<&dyn FileRepository, RepositoryError> {
+        Err(RepositoryError::OnlyArchives)
+    }
+}
+
+/// The connection to a node that serves one replica.
+pub struct ServedReplica<'a> {
+    pub reader: &'a mut dyn DataReader,
+    pub writer: &'a mut dyn DataWriter,
+    /// The content must have one of these. `None` if the volume's node is too old to have any.
+    pub digests: Option<Vec<PointDigest>>,
+    /// Whether all managers can restore a backup that is not one archive.
+    pub allows_files: bool,
+}
+
+/// The restore of one file or directory.
+pub struct PathRestore {
+    pub snapshot: Snapshot,
+    pub path: VolumePath,
+    pub node: NodeId,
+    /// The new volume that receives the data.
+    pub name: String,
+    /// The existing volume into which the data is then moved.
+    pub target: Option<PathTarget>,
+}
+
+pub struct PathTarget {
+    pub volume: String,
+    /// The name of a new volume for the data that is replaced. `None` replaces nothing.
+    pub replaced_name: Option<String>,
+}
+
+/// Stores and reads the single files of volumes. Dropping a future cancels its operation.
+#[async_trait]
+pub trait FileRepository: Send + Sync {
+    /// Stores a snapshot and returns the start of its ID. It is listed only if all of its content
+    /// has passed the verification.
+    async fn store_replica(
+        &self,
+        permit: &WritePermit,
+        snapshot: &Snapshot,
+        replica: ServedReplica<'_>,
+    ) -> Result<String, RepositoryError>;
+
+    /// Writes a tar archive with one file or directory of a snapshot, and its parents.
+    async fn load_path(
+        &self,
+        snapshot: &Snapshot,
+        path: &VolumePath,
+        content: &mut dyn DataWriter,
+    ) -> Result<(), RepositoryError>;
+
+    /// Offers all entries of a snapshot to `listing`.
+    async fn list_files(
+        &self,
+        snapshot: &Snapshot,
+        listing: FileListing,
+    ) -> Result<FileListing, RepositoryError>;
 }

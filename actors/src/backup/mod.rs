@@ -5,6 +5,7 @@ pub(crate) mod fence;
 pub(crate) mod offsite;
 pub(crate) mod report;
 pub(crate) mod schedule;
+pub(crate) mod verification;
 
 use std::io;
 use std::path::{Path, PathBuf};

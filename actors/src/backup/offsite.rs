@@ -7,24 +7,32 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use shoal_control::volume_protection::retention::Series;
-use shoal_control::volume_protection::{Snapshot, StoredBackup, is_in_future};
+use shoal_control::volume_protection::{Snapshot, StoredBackup, Volumes, is_in_future};
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
-use shoal_state::storage::{DataReader, StreamError, VolumeError};
-use shoal_wire::v1::VolumeCall;
+use shoal_state::storage::{
+    DataReader, PathMove, PathOutcome, PointDigest, StreamError, VolumeError, VolumePath,
+};
+use shoal_state::store::Readers;
+use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::FileStream;
 use super::schedule::ManagerBackups;
+use super::verification::{FILES_SINCE, Origin, knows_files};
 use crate::error::ApiError;
-use crate::repository::{OpenRepository, Repository, RepositoryError, WritePermit};
+use crate::repository::{
+    OpenRepository, PathRestore, PathTarget, Repository, RepositoryError, ServedReplica, WritePermit,
+};
 use crate::volumes::{ArchivePart, CallData, ChannelWriter, DATA_TIMEOUT, VolumeCaller};
 
 /// Slowest rate at which a node may send archives, after [`DATA_TIMEOUT`]. It occupies a slot for
 /// that long.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+/// Slowest rate at which a node may read its replica.
+const READ_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OffsiteError {
@@ -42,6 +50,8 @@ pub(crate) enum OffsiteError {
     TooFewArchives,
     #[error("the node sent an invalid archive")]
     InvalidArchive,
+    #[error("the volume's node has no digest of the replica")]
+    NoDigest,
     #[error(transparent)]
     LocalBackup(#[from] ApiError),
     #[error("backup {0} has been removed")]
@@ -74,6 +84,19 @@ struct Archives<'a> {
 }
 
 impl Archives<'_> {
+    /// Waits for the start of the next archive.
+    async fn begin(&mut self) -> Result<RecoveryPoint, OffsiteError> {
+        if self.next.is_none() {
+            self.next_bytes().await?;
+        }
+        let point = self.next.take().ok_or(OffsiteError::InvalidArchive)?;
+
+        // The node also reads the data that it does not have to send.
+        let reading = Duration::from_secs(point.bytes / READ_BYTES_PER_SECOND_MIN);
+        self.time_left = self.time_left.saturating_add(reading);
+        Ok(point)
+    }
+
     /// Returns the next bytes of the current archive, or `None` at its end.
     async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, OffsiteError> {
         let started_at = Instant::now();
@@ -146,48 +169,132 @@ impl OffsiteBackups {
         try_join_all(checks).await.map(drop).map_err(OffsiteError::OtherManager)
     }
 
-    /// Stores the replicas on `node` as `snapshots`, whose times are the earliest that it may
-    /// claim. Returns the backup of each volume.
+    /// Returns whether the replicas need a round before a backup of them can be verified.
+    pub(crate) async fn lacks_digests(&self, origin: Origin, volumes: &Volumes) -> Result<bool, VolumeError> {
+        if self.repository()?.files().is_ok() {
+            for volume in volumes {
+                if origin.digests(&self.caller, volume).await?.is_some_and(|digests| digests.is_empty()) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Stores replicas as `snapshots`, whose times are the earliest that their node may claim.
+    /// Returns the backup of each volume.
     pub(crate) async fn store_volumes(
         &self,
         permit: &WritePermit,
-        node: NodeId,
+        origin: Origin,
         snapshots: Vec<Snapshot>,
         now: Timestamp,
         bytes: &AtomicU64,
     ) -> Result<Vec<StoredBackup>, OffsiteError> {
         let repository = self.repository()?;
-        let (data, parts) = CallData::default().with_output();
-        let (end, ended) = mpsc::channel(1);
+        let files = repository.files().ok().filter(|_| knows_files(&self.caller, Readers::Node(origin.node)));
+        let volumes: Vec<_> = snapshots.iter().filter_map(|snapshot| snapshot.volume.clone()).collect();
+        let call = match files {
+            Some(_) => VolumeCall::ServeReplicas { volumes: volumes.clone() },
+            None => VolumeCall::ExportReplicas { volumes: volumes.clone() },
+        };
 
-        let volumes = snapshots.iter().filter_map(|snapshot| snapshot.volume.clone()).collect();
+        let (data, parts) = CallData::default().with_output();
+        let (data, requests) = data.with_input();
+        let (end, ended) = mpsc::channel(1);
         let exporting = async {
-            let result = self.caller.call(node, VolumeCall::ExportReplicas { volumes }, data).await;
-            let _ = end.try_send(result.map(drop));
+            let _ = end.try_send(self.caller.call(origin.node, call, data).await.map(drop));
             drop(end);
             std::future::pending().await
         };
 
         let storing = async {
             let mut archives = Archives { parts, next: None, ended, bytes, time_left: DATA_TIMEOUT };
-            archives.next_bytes().await?;
+            let mut requests = ChannelWriter { sender: requests, wrap: std::convert::identity };
+            let opened = archives.next_bytes().await.map(drop);
+            let digests = match files {
+                Some(_) => self.digests(origin, &volumes, opened).await?,
+                None => opened.map(|()| vec![None; volumes.len()])?,
+            };
 
             let mut stored = Vec::new();
-            for snapshot in snapshots {
-                let point = archives.next.take().ok_or(OffsiteError::InvalidArchive)?;
+            for (snapshot, digests) in snapshots.into_iter().zip(digests) {
+                let point = archives.begin().await?;
                 let at = point.at.min(now).max(snapshot.at);
-                let id = repository
-                    .store(permit, &Snapshot { at, ..snapshot.of_point(&point) }, &mut archives)
-                    .await?;
-                stored.push(StoredBackup { snapshot: LastSnapshot { id, content: point.content }, at });
+                let snapshot = Snapshot { at, ..snapshot.of_point(&point) };
+                let id = if let Some(files) = files {
+                    let allows_files = knows_files(&self.caller, Readers::Managers);
+                    let replica =
+                        ServedReplica { reader: &mut archives, writer: &mut requests, digests, allows_files };
+                    files.store_replica(permit, &snapshot, replica).await
+                } else {
+                    repository.store(permit, &snapshot, &mut archives).await
+                };
+
+                if matches!(id, Err(RepositoryError::ReplicaDiffers)) {
+                    origin.report_damage(&self.caller, &volumes).await;
+                }
+                stored.push(StoredBackup { snapshot: LastSnapshot { id: id?, content: point.content }, at });
             }
             Ok(stored)
         };
 
         tokio::select! {
             biased;
-            stored = storing => stored,
+            stored = Box::pin(storing) => stored,
             never = exporting => never,
+        }
+    }
+
+    /// Returns the digests of each volume. `opened` is the result of opening the replicas, which
+    /// must just have happened, because later rounds replace the digests.
+    async fn digests(
+        &self,
+        origin: Origin,
+        volumes: &[String],
+        opened: Result<(), OffsiteError>,
+    ) -> Result<Vec<Option<Vec<PointDigest>>>, OffsiteError> {
+        // The node itself notices damaged metadata.
+        if matches!(opened, Err(OffsiteError::Export(VolumeError::Invalid(_)))) {
+            origin.report_damage(&self.caller, volumes).await;
+        }
+        opened?;
+
+        let mut all = Vec::new();
+        for volume in volumes {
+            all.push(origin.digests(&self.caller, volume).await.map_err(OffsiteError::Export)?);
+        }
+        if all.iter().flatten().any(Vec::is_empty) { Err(OffsiteError::NoDigest) } else { Ok(all) }
+    }
+
+    /// Creates a volume with one path of a snapshot, and moves that into its target, if any.
+    pub(crate) async fn restore_path(
+        &self,
+        restore: &PathRestore,
+        bytes: &Arc<AtomicU64>,
+    ) -> Result<PathOutcome, VolumeError> {
+        let PathRestore { snapshot, path, node, name, target } = restore;
+        if target.is_some() {
+            self.caller.require_version(*node, "a restore of a path without --name", FILES_SINCE)?;
+        }
+
+        let call = VolumeCall::Import { id: MoveId::from_u128(self.caller.random()), volume: name.clone() };
+        self.load_into(snapshot, Some(path), *node, call, bytes).await?;
+        let Some(PathTarget { volume, replaced_name }) = target else { return Ok(PathOutcome::Created) };
+
+        let request = PathMove {
+            from: name.clone(),
+            to: volume.clone(),
+            path: path.clone(),
+            replaced_name: replaced_name.clone(),
+        };
+        match self.caller.call(*node, VolumeCall::MovePath(request), CallData::default()).await {
+            Ok(VolumeOutcome::Moved(outcome)) => Ok(outcome),
+            Ok(_) => Err(VolumeError::Invalid("the node sent an invalid result of a restore".into())),
+            Err(mut error) => {
+                error.add_context(&format!("failed to move the restored data out of volume {name}"));
+                Err(error)
+            }
         }
     }
 
@@ -200,13 +307,14 @@ impl OffsiteBackups {
         bytes: &Arc<AtomicU64>,
     ) -> Result<(), VolumeError> {
         let call = VolumeCall::Import { id: MoveId::from_u128(self.caller.random()), volume: name };
-        self.load_into(snapshot, node, call, bytes).await
+        self.load_into(snapshot, None, node, call, bytes).await
     }
 
-    /// Makes a call whose input is the archive of a snapshot.
+    /// Makes a call whose input is the archive of a snapshot, or of one path in it.
     pub(crate) async fn load_into(
         &self,
         snapshot: &Snapshot,
+        path: Option<&VolumePath>,
         node: NodeId,
         call: VolumeCall,
         bytes: &Arc<AtomicU64>,
@@ -216,7 +324,13 @@ impl OffsiteBackups {
 
         let loading = async {
             let mut writer = ChannelWriter { sender: input, wrap: std::convert::identity };
-            match repository.load(snapshot, &mut writer).await {
+            let loaded = match path {
+                Some(path) => {
+                    async { repository.files()?.load_path(snapshot, path, &mut writer).await }.await
+                }
+                None => repository.load(snapshot, &mut writer).await,
+            };
+            match loaded {
                 // If the node has stopped reading, its result has the cause.
                 Err(error) if !writer.sender.is_closed() => return VolumeError::from(error),
                 _ => drop(writer),

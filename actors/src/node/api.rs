@@ -23,7 +23,7 @@ use shoal_net::transport::Window;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataWriter, VolumeError, VolumeRemoval, VolumeStore};
+use shoal_state::storage::{DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, State};
 
 use super::relocation::resolve_all;
@@ -38,7 +38,7 @@ use crate::engine::EngineConnection;
 use crate::leader::autoscaler::{self, Destinations};
 use crate::logs::LogResults;
 use crate::peering::PeerStatus;
-use crate::repository::Repository;
+use crate::repository::{PathRestore, Repository};
 
 const READ_FRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -356,6 +356,18 @@ impl BackupApi for Node {
         Box::pin(async move {
             let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
             offsite.check(&destination, &key).await.map_err(|error| ApiError::Invalid(error.to_string()))
+        })
+    }
+
+    fn restore_path<'a>(
+        &'a self,
+        restore: &'a PathRestore,
+        bytes: &'a Arc<AtomicU64>,
+    ) -> BoxFuture<'a, Result<PathOutcome, ApiError>> {
+        Box::pin(async move {
+            let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
+            let restored = Box::pin(offsite.restore_path(restore, bytes)).await;
+            restored.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
         })
     }
 

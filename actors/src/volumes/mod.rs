@@ -29,7 +29,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between a node's replies to a call in progress.
 const REPLY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a reply after which the other node counts as unreachable.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which the other side may be silent or not read data. It can spend minutes on flushing
 /// its disk.
 pub(crate) const DATA_TIMEOUT: Duration = Duration::from_secs(600);

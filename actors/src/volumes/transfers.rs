@@ -234,6 +234,23 @@ impl VolumeTransfers {
                     replica.export(&mut writer).await?;
                 }
             }
+            VolumeCall::ServeReplicas { volumes } => {
+                let requested = AtomicU64::new(0);
+                let mut reader =
+                    ChannelReader { receiver: input.ok_or_else(unsupported)?, bytes: &requested };
+                let mut writer = archive_writer(output)?;
+                for replica in self.replicas()?.open(&volumes).await? {
+                    writer.sender.send(ArchivePart::Begin(replica.point())).await.map_err(unavailable)?;
+                    replica.serve(&mut reader, &mut writer).await?;
+                }
+            }
+            VolumeCall::SentDigests { volume, target } => {
+                return Ok(VolumeOutcome::Digests(self.replicas()?.sent_digests(&volume, target)));
+            }
+            VolumeCall::DistrustReplica { volume, target } => self.replicas()?.distrust(&volume, target),
+            VolumeCall::MovePath(request) => {
+                return self.replicas()?.move_path(request).await.map(VolumeOutcome::Moved);
+            }
             VolumeCall::Export { volume, is_live } => {
                 let mut writer = archive_writer(output)?;
                 self.volumes()?.export(&volume, is_live, &mut writer).await?;

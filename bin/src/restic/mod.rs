@@ -1,10 +1,14 @@
 //! Accesses the destination of backups through the `restic` program, version 0.14 or later.
 //!
-//! Each snapshot has one file: `VOLUME.tar` or `cluster.backup`. Its tags hold the rest of
+//! Each backup has a snapshot with one file: `VOLUME.tar`, `cluster.backup`, or the manifest of a
+//! second snapshot that has the volume's [`files`]. Its tags hold the rest of
 //! [`Snapshot`], and its host name is the lineage. The repository's password is the backup key.
 //! A [`Claim`] is a snapshot too, with a tag of its own.
 
+mod channel;
+mod files;
 mod output;
+mod priority;
 mod process;
 
 use std::collections::BTreeSet;
@@ -17,17 +21,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use shoal_actors::repository::{
-    DataSubset, OpenRepository, Removal, Repository, RepositoryError, WritePermit,
+    DataSubset, FileRepository, OpenRepository, Removal, Repository, RepositoryError, WritePermit,
 };
 use shoal_api::{SftpUrl, backup_key_text};
 use shoal_control::volume_protection::{Claim, Inventory, Position, Snapshot, SnapshotGroup};
 use shoal_model::Timestamp;
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataReader, DataWriter};
+use shoal_state::storage::{DataReader, DataWriter, VolumePath};
 use tokio::process::Command;
 
-use self::output::{CLAIM_TAG, Listed, Lock, file_name, host_name, stored_id};
+use self::output::{CLAIM_TAG, FILES_TAG, Listed, Lock, file_name, host_name, stored_id};
 use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
 
 const TAG: &str = "shoal";
@@ -36,6 +40,8 @@ const CLAIM_TEXT: &str = "The tags of this snapshot name the Shoal cluster that 
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(25);
 /// The limit for each step of a verification.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+/// The limit for uploading files that restic keeps reading.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
 const LOCKS_MAX: usize = 100;
 /// Maximum number of snapshots on one command line.
 const IDS_PER_COMMAND_MAX: usize = 1000;
@@ -79,14 +85,18 @@ fn time_argument(at: Timestamp) -> String {
 }
 
 impl Restic {
-    fn command(&self, files: &mut SecretFiles) -> io::Result<Command> {
+    fn command(&self, launcher: &[&str], files: &mut SecretFiles) -> io::Result<Command> {
         let Destination { url, access_key_id, secret_access_key, region, ca, ssh_key, known_hosts } =
             &self.destination;
 
-        let mut command = Command::new("restic");
-        command.env_clear();
+        let line = [launcher, &["restic"]].concat();
+        let mut command = Command::new(line[0]);
+        command.args(&line[1..]).env_clear();
         command.envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        command.env("TZ", "UTC").env("RESTIC_CACHE_DIR", &self.cache).env("RESTIC_REPOSITORY", url);
+        command
+            .env("TZ", "UTC")
+            .env("RESTIC_CACHE_DIR", std::path::absolute(&self.cache)?)
+            .env("RESTIC_REPOSITORY", url);
         command.env("RESTIC_PASSWORD", backup_key_text(&self.key));
 
         let secret = String::from_utf8_lossy(&secret_access_key.0);
@@ -112,10 +122,27 @@ impl Restic {
         Ok(command)
     }
 
-    fn start(&self, args: &[&str], stdin: Stdio, mut files: SecretFiles) -> Result<Process, RepositoryError> {
-        let mut command = self.command(&mut files).map_err(RepositoryError::NotStarted)?;
-        command.args(args);
-        Process::start(command, stdin, files)
+    fn start(&self, args: &[&str], stdin: Stdio, files: SecretFiles) -> Result<Process, RepositoryError> {
+        self.start_with(&[], args, stdin, files)
+    }
+
+    /// `launcher` precedes the command line, and has to replace itself with restic.
+    fn start_with(
+        &self,
+        launcher: &[&str],
+        args: &[&str],
+        stdin: Stdio,
+        mut files: SecretFiles,
+    ) -> Result<Process, RepositoryError> {
+        let subcommand = args.first().copied().unwrap_or_default();
+        let mut command = self.command(launcher, &mut files).map_err(RepositoryError::NotStarted)?;
+        priority::lower(command.args(args), subcommand);
+
+        let process = Process::start(command, stdin, files)?;
+        if let Some(pid) = process.id() {
+            priority::leave_unit(pid, subcommand);
+        }
+        Ok(process)
     }
 
     async fn run(&self, action: &str, args: &[&str], limit: Duration) -> Result<Vec<u8>, RepositoryError> {
@@ -159,7 +186,7 @@ impl Restic {
         let output = self
             .run(
                 action,
-                &["snapshots", "--json", "--no-lock", "--tag", TAG, "--tag", CLAIM_TAG],
+                &["snapshots", "--json", "--no-lock", "--tag", TAG, "--tag", CLAIM_TAG, "--tag", FILES_TAG],
                 IDLE_TIMEOUT,
             )
             .await?;
@@ -170,6 +197,47 @@ impl Restic {
                 cause: format!("invalid output of restic: {error}"),
             })?;
         Ok(listed.unwrap_or_default())
+    }
+
+    /// Stores a snapshot with one file, and optionally a further tag. Returns the start of its ID.
+    async fn store_stream(
+        &self,
+        permit: &WritePermit,
+        snapshot: &Snapshot,
+        file: &str,
+        tag: Option<&str>,
+        content: &mut dyn DataReader,
+    ) -> Result<String, RepositoryError> {
+        let Snapshot { at, bytes, lineage, group, .. } = snapshot;
+        let SnapshotGroup { first_volume, volume_count } = group;
+        let Position { term, sequence } = permit.position();
+        let mut tags = format!(
+            "{TAG},at={},bytes={bytes},group={first_volume},volumes={volume_count},sequence={sequence}",
+            at.0
+        );
+        let host = host_name(lineage, term);
+        if snapshot.is_empty {
+            tags += ",empty=true";
+        }
+        if let Some(is_consistent) = snapshot.consistency.is_consistent() {
+            tags += if is_consistent { ",consistent=true" } else { ",consistent=false" };
+        }
+        let time = time_argument(*at);
+        let mut args = vec!["backup", "--json", "--quiet", "--stdin", "--stdin-filename", file];
+        args.extend(["--host", &host, "--tag", &tags, "--time", &time]);
+        args.extend(tag.into_iter().flat_map(|tag| ["--tag", tag]));
+
+        let (input, stdin) = input_pair().map_err(RepositoryError::NotStarted)?;
+        let process = self.start(&args, stdin.into(), SecretFiles::default())?;
+        let output = process.upload("upload the backup", input, content).await?;
+        stored_id(&output).ok_or(RepositoryError::NoSnapshot)
+    }
+
+    /// Writes a file of a snapshot as it is, or a directory as a tar archive.
+    async fn dump(&self, id: &str, path: &str, content: &mut dyn DataWriter) -> Result<(), RepositoryError> {
+        let args = ["dump", "--no-lock", "--quiet", id, &format!("/{path}")];
+        let process = self.start(&args, Stdio::null(), SecretFiles::default())?;
+        process.download("download the backup", content).await
     }
 
     fn open_action(&self) -> String {
@@ -221,7 +289,7 @@ impl Repository for Restic {
 
         let listed = self.list().await?;
         let claims = listed.iter().filter_map(Listed::claim).collect();
-        let mut snapshots: Vec<_> = listed.into_iter().filter_map(Listed::parse).collect();
+        let mut snapshots = Listed::parse_all(listed);
         snapshots.sort_by(|a, b| b.at.cmp(&a.at).then_with(|| a.volume.cmp(&b.volume)));
         Ok(Inventory { snapshots, claims })
     }
@@ -249,36 +317,15 @@ impl Repository for Restic {
     ) -> Result<String, RepositoryError> {
         self.check_access().await?;
 
-        let Snapshot { volume, at, bytes, lineage, group, .. } = snapshot;
-        let SnapshotGroup { first_volume, volume_count } = group;
-        let Position { term, sequence } = permit.position();
-        let mut tags = format!(
-            "{TAG},at={},bytes={bytes},group={first_volume},volumes={volume_count},sequence={sequence}",
-            at.0
-        );
-        let host = host_name(lineage, term);
-        if snapshot.is_empty {
-            tags += ",empty=true";
-        }
-        if let Some(is_consistent) = snapshot.consistency.is_consistent() {
-            tags += if is_consistent { ",consistent=true" } else { ",consistent=false" };
-        }
-        let file = file_name(volume.as_deref());
-        let time = time_argument(*at);
-        let mut args = vec!["backup", "--json", "--quiet", "--stdin", "--stdin-filename", &file];
-        args.extend(["--host", &host, "--tag", &tags, "--time", &time]);
-
-        let (input, stdin) = input_pair().map_err(RepositoryError::NotStarted)?;
-        let process = self.start(&args, stdin.into(), SecretFiles::default())?;
-        let output = process.upload("upload the backup", input, content).await?;
-        stored_id(&output).ok_or(RepositoryError::NoSnapshot)
+        self.store_stream(permit, snapshot, &file_name(snapshot.volume.as_deref()), None, content).await
     }
 
     async fn load(&self, snapshot: &Snapshot, content: &mut dyn DataWriter) -> Result<(), RepositoryError> {
-        let path = format!("/{}", file_name(snapshot.volume.as_deref()));
-        let args = ["dump", "--no-lock", "--quiet", &snapshot.id, &path];
-        let process = self.start(&args, Stdio::null(), SecretFiles::default())?;
-        process.download("download the backup", content).await
+        self.load_path(snapshot, &VolumePath::default(), content).await
+    }
+
+    fn files(&self) -> Result<&dyn FileRepository, RepositoryError> {
+        Ok(self)
     }
 
     async fn forget(
@@ -287,7 +334,13 @@ impl Repository for Restic {
         ids: BTreeSet<String>,
         removal: Removal,
     ) -> Result<(), RepositoryError> {
-        let ids = Vec::from_iter(ids.iter().map(String::as_str));
+        if ids.is_empty() {
+            return Ok(());
+        }
+
+        let all = Listed::parse_all(self.list().await?);
+        let manifests = all.iter().filter(|it| ids.contains(&it.id)).filter_map(|it| it.manifest.as_ref());
+        let ids = Vec::from_iter(ids.iter().chain(manifests).map(String::as_str));
         for ids in ids.chunks(IDS_PER_COMMAND_MAX) {
             let mut args = vec!["forget", "--"];
             args.extend(ids);
@@ -312,9 +365,13 @@ impl Repository for Restic {
     }
 
     async fn prune(&self, permit: &WritePermit) -> Result<(), RepositoryError> {
-        // Empty snapshots are not listed, so no retention selects them.
-        let empty = self.list().await?.into_iter().filter(Listed::is_empty).map(|it| it.id).collect();
-        self.forget(permit, empty, Removal::Incomplete).await?;
+        // These are not listed, so no retention selects them.
+        let mut unusable = Listed::unusable(&self.list().await?);
+        // restic omits a snapshot that it fails to load, whose other half then seems to be alone.
+        if !unusable.is_empty() {
+            unusable = &unusable & &Listed::unusable(&self.list().await?);
+        }
+        self.forget(permit, unusable, Removal::Incomplete).await?;
         self.run_locked("delete unused data", &["prune", "--quiet"], VERIFY_TIMEOUT).await
     }
 }

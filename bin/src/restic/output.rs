@@ -1,5 +1,6 @@
 //! Parses the output and the errors of restic.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
@@ -7,6 +8,8 @@ use shoal_control::volume_protection::{Claim, Position, Snapshot, SnapshotGroup}
 use shoal_model::Timestamp;
 
 pub(super) const CLAIM_TAG: &str = "shoal-writer";
+pub(super) const FILES_TAG: &str = "shoal-files";
+const MANIFEST_SUFFIX: &str = ".manifest";
 const CLUSTER_FILE: &str = "cluster.backup";
 /// The age at which restic removes a lock without testing its process, and a margin.
 const LOCK_LIFETIME: Duration = Duration::from_secs(31 * 60);
@@ -24,6 +27,10 @@ pub(super) fn file_name(volume: Option<&str>) -> String {
 /// for the retention of version 0.3.
 pub(super) fn host_name(lineage: &str, term: u64) -> String {
     if term == 0 { lineage.to_owned() } else { format!("{lineage}.{term}") }
+}
+
+pub(super) fn manifest_name(volume: &str) -> String {
+    format!("{volume}{MANIFEST_SUFFIX}")
 }
 
 /// Returns the last lines of restic's errors as one line, without its hints and stack traces.
@@ -86,7 +93,7 @@ impl Lock {
 /// An entry of `restic snapshots --json`.
 #[derive(Deserialize)]
 pub(super) struct Listed {
-    pub(super) id: String,
+    id: String,
     #[serde(default)]
     hostname: String,
     paths: Vec<String>,
@@ -104,7 +111,7 @@ struct Summary {
 
 impl Listed {
     /// Some versions of restic store a snapshot without its file when the daemon is killed.
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.summary.as_ref().is_some_and(|summary| summary.total_bytes_processed == 0)
     }
 
@@ -124,15 +131,47 @@ impl Listed {
         Some(Claim { term, writer: writer.to_owned() })
     }
 
+    fn has_files(&self) -> bool {
+        self.tags.iter().any(|tag| tag == FILES_TAG)
+    }
+
+    /// Returns the complete backups. One that is a pair of snapshots has the ID of its files.
+    pub(super) fn parse_all(all: Vec<Self>) -> Vec<Snapshot> {
+        let (files, others): (Vec<_>, Vec<_>) = all.into_iter().partition(Self::has_files);
+        let files: BTreeMap<_, _> = files.iter().filter_map(|it| Some((it.tag("pair")?, &it.id))).collect();
+
+        let parse = |listed: Self| {
+            let Some(pair) = listed.tag("pair") else { return listed.parse() };
+            let id = (*files.get(pair)?).clone();
+            let manifest = Some(listed.id.clone());
+            Some(Snapshot { manifest, ..Self { id, ..listed }.parse()? })
+        };
+        others.into_iter().filter_map(parse).collect()
+    }
+
+    /// Returns the IDs of the snapshots that lack their file, or the other half of their pair.
+    pub(super) fn unusable(all: &[Self]) -> BTreeSet<String> {
+        let is_intact = |it: &Self| it.has_files() || !it.is_empty();
+        let intact = all.iter().filter(|it| is_intact(it));
+        let halves: BTreeSet<_> = intact.filter_map(|it| Some((it.tag("pair")?, it.has_files()))).collect();
+
+        let is_alone =
+            |it: &Self| it.tag("pair").is_some_and(|pair| !halves.contains(&(pair, !it.has_files())));
+        all.iter().filter(|it| !is_intact(it) || is_alone(it)).map(|it| it.id.clone()).collect()
+    }
+
     /// Returns `None` for a snapshot that is empty, or that Shoal has not stored.
-    pub(super) fn parse(self) -> Option<Snapshot> {
+    fn parse(self) -> Option<Snapshot> {
         if self.is_empty() || !self.id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
 
         let volume = match self.paths.first()?.strip_prefix('/')? {
             CLUSTER_FILE => None,
-            file => Some(file.strip_suffix(".tar")?.to_owned()),
+            file => Some(
+                file.strip_suffix(if self.tag("pair").is_some() { MANIFEST_SUFFIX } else { ".tar" })?
+                    .to_owned(),
+            ),
         };
         let group = SnapshotGroup {
             first_volume: self.tag("group").unwrap_or_default().to_owned(),
@@ -145,6 +184,7 @@ impl Listed {
         let consistency = self.tag("consistent").map(|value| (value == "true").into()).unwrap_or_default();
         let is_empty = self.tag("empty").is_some();
         Some(Snapshot {
+            manifest: None,
             lineage: lineage.to_owned(),
             id: self.id,
             volume,
@@ -206,6 +246,33 @@ mod tests {
             assert_eq!(snapshot.position, Position { term, sequence: 3 });
             assert_eq!(listed(CLAIM_TAG, &["writer=w"]).claim(), Some(Claim { term, writer: "w".into() }));
         }
+    }
+
+    #[test]
+    fn files_count_only_together_with_their_manifest() {
+        let listed = |id: &str, path: &str, tags: &[&str], bytes: u64| {
+            let summary = serde_json::json!({"total_bytes_processed": bytes});
+            let json = serde_json::json!({"id": id, "paths": [path], "tags": tags, "summary": summary});
+            serde_json::from_value::<Listed>(json).unwrap()
+        };
+        let files = |id, pair| listed(id, "/proc/self/cwd/v", &[FILES_TAG, pair], 0);
+        let manifest =
+            |id, pair, bytes| listed(id, "/v.manifest", &["at=5", "bytes=7", "volumes=1", pair], bytes);
+        let all = vec![
+            files("f1", "pair=1"),
+            manifest("a1", "pair=1", 9),
+            files("f2", "pair=2"),
+            manifest("a3", "pair=3", 9),
+            files("f4", "pair=4"),
+            manifest("a4", "pair=4", 0),
+        ];
+
+        assert_eq!(Vec::from_iter(Listed::unusable(&all)), ["a3", "a4", "f2", "f4"]);
+        let [only] = &Listed::parse_all(all)[..] else { panic!("expected one backup") };
+        assert_eq!(
+            (&*only.id, only.manifest.as_deref(), only.volume.as_deref()),
+            ("f1", Some("a1"), Some("v"))
+        );
     }
 
     #[test]

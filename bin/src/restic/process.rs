@@ -93,6 +93,10 @@ impl Process {
         Ok(Self { child: Some(child), input: None, _files: files })
     }
 
+    pub(super) fn id(&self) -> Option<u32> {
+        self.child.as_ref()?.id()
+    }
+
     /// Waits for the end of the process, and returns its output.
     pub(super) async fn output(mut self, action: &str, limit: Duration) -> Result<Vec<u8>, RepositoryError> {
         let stdout = self.take_stdout();

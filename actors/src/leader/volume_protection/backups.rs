@@ -14,6 +14,7 @@ use super::fallback::BackupError;
 use super::jobs::{Attempt, JobResult, changed, first_of, group_of};
 use super::retention::Uploaded;
 use crate::backup::offsite::OffsiteBackups;
+use crate::backup::verification::Origin;
 use crate::repository::{DataSubset, Repository, RepositoryError, WritePermit};
 use crate::volumes::unavailable;
 
@@ -65,11 +66,19 @@ impl Attempt<'_> {
         Ok(writes)
     }
 
+    /// Returns whether the replicas on `node` are damaged, or cannot be verified without a round.
+    pub(super) async fn lacks_digests(&self, volumes: &Volumes, node: NodeId) -> Result<bool, VolumeError> {
+        let source = group_of(&self.state(), volumes)?.source;
+        self.offsite()?.lacks_digests(Origin { source, node }, volumes).await
+    }
+
     /// Updates the replica on `node` for a backup, unless its own schedule has just done so.
     pub(super) async fn refresh(&self, volumes: &Volumes, node: NodeId) -> Result<(), VolumeError> {
         // The first round may only find that the earlier point is lost.
         for _ in 0..2 {
-            if group_of(&self.state(), volumes)?.is_fresh_for_backup(node, self.now()) {
+            if group_of(&self.state(), volumes)?.is_fresh_for_backup(node, self.now())
+                && !self.lacks_digests(volumes, node).await?
+            {
                 return Ok(());
             }
 
@@ -98,6 +107,7 @@ impl Attempt<'_> {
 
         let state = self.state();
         let group = group_of(&state, volumes)?;
+        let origin = Origin { source: group.source, node };
         let plan = plan_backup(state.protection(), &group, node, permit.snapshots(), is_requested);
         drop(state);
         let Upload { snapshots, series } = match plan.ok_or_else(changed)? {
@@ -107,7 +117,7 @@ impl Attempt<'_> {
 
         self.bytes.store(0, Ordering::Relaxed);
         self.term.retention.lock().begin(volumes);
-        let stored = self.offsite()?.store_volumes(&permit, node, snapshots, self.now(), &self.bytes).await;
+        let stored = self.offsite()?.store_volumes(&permit, origin, snapshots, self.now(), &self.bytes).await;
 
         let id = stored.iter().flatten().next().map(|first| first.snapshot.id.clone());
         self.term.retention.lock().end(volumes, Uploaded { id, series });

@@ -36,7 +36,7 @@ impl Attempt<'_> {
         let checks = self.plan_checks(volumes, node, drill, &drills, &snapshots)?;
         for (number, snapshot) in snapshots.iter().enumerate() {
             let call = VolumeCall::ImportScratch(ScratchVolume { drill, number });
-            self.offsite()?.load_into(snapshot, node, call, &self.bytes).await?;
+            self.offsite()?.load_into(snapshot, None, node, call, &self.bytes).await?;
         }
         let failure = self.run_checks(node, drill, checks).await?;
 

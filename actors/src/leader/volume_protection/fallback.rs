@@ -27,7 +27,9 @@ pub(super) enum BackupError {
 impl From<OffsiteError> for BackupError {
     fn from(error: OffsiteError) -> Self {
         match error {
-            OffsiteError::Repository(RepositoryError::Content(_)) => Self::Copy(error.into()),
+            OffsiteError::Repository(RepositoryError::Content(_) | RepositoryError::ReplicaDiffers) => {
+                Self::Copy(error.into())
+            }
             OffsiteError::Repository(_) | OffsiteError::NoDestination => Self::Common(error.into()),
             _ => Self::Copy(error.into()),
         }
@@ -45,7 +47,7 @@ impl Attempt<'_> {
         drop(state);
 
         for node in standbys {
-            match Box::pin(self.store_standby(volumes, node, is_requested)).await {
+            match self.with_repair(volumes, node, || self.store_standby(volumes, node, is_requested)).await {
                 Ok(stored) => return Ok(stored),
                 Err(BackupError::Common(error)) => return Err(error),
                 Err(BackupError::Copy(error)) => {
@@ -56,9 +58,28 @@ impl Attempt<'_> {
         }
 
         let source = self.add_local_copy(volumes).await?;
-        self.refresh(volumes, source).await?;
-        let stored = Box::pin(self.store(volumes, source, is_requested)).await;
+        let store = || async {
+            self.refresh(volumes, source).await?;
+            self.store(volumes, source, is_requested).await
+        };
+        let stored = self.with_repair(volumes, source, store).await;
         stored.map_err(|(BackupError::Copy(error) | BackupError::Common(error))| error)
+    }
+
+    /// Runs `store` a second time if it has found the replicas on `node` damaged. The round with
+    /// which it starts then repairs them.
+    async fn with_repair<F: Future<Output = Result<Vec<StoredBackup>, BackupError>>>(
+        &self,
+        volumes: &Volumes,
+        node: NodeId,
+        store: impl Fn() -> F,
+    ) -> F::Output {
+        match Box::pin(store()).await {
+            Err(BackupError::Copy(_)) if self.lacks_digests(volumes, node).await == Ok(true) => {
+                Box::pin(store()).await
+            }
+            result => result,
+        }
     }
 
     async fn store_standby(

@@ -5,7 +5,9 @@ use shoal_model::labels::Labels;
 use shoal_model::{ContainerSpec, DrillId, MoveId, NodeId, TaskId, VolumeStamp};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
-use shoal_state::storage::{CopyPass, DrillCheck, Preflight, Round, ScratchVolume, VolumeError};
+use shoal_state::storage::{
+    CopyPass, DrillCheck, PathMove, PathOutcome, PointDigest, Preflight, Round, ScratchVolume, VolumeError,
+};
 
 /// A random value that the leader gives to the source and the target for one pass or round. The
 /// target presents it when it connects.
@@ -130,6 +132,23 @@ pub enum VolumeCall {
     },
     /// Checks that the node can take over volumes. Since version 0.4.
     Preflight(Preflight),
+    /// Like `ExportReplicas`, but responds with the list of each replica's files, and then with the
+    /// data that the caller requests in `VolumeData` frames. Since 0.4.
+    ServeReplicas {
+        volumes: Vec<String>,
+    },
+    /// Asks a volume's node for the `Digests` of what it has last sent to `target`. Since 0.4.
+    SentDigests {
+        volume: String,
+        target: NodeId,
+    },
+    /// Tells a volume's node that the replica on `target` is damaged. Since 0.4.
+    DistrustReplica {
+        volume: String,
+        target: NodeId,
+    },
+    /// Responds with `Moved`. Since 0.4.
+    MovePath(PathMove),
 }
 
 /// The result of a [`VolumeCall`].
@@ -144,6 +163,8 @@ pub enum VolumeOutcome {
     PointLost,
     /// Why a backup has not passed its drill.
     CheckFailed(String),
+    Digests(Vec<PointDigest>),
+    Moved(PathOutcome),
 }
 
 /// A node's response to a [`VolumeCall`].

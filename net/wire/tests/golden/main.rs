@@ -5,6 +5,7 @@
 //! --test golden`. That does not change the lines that a release has recorded.
 #![allow(clippy::unwrap_used)]
 
+mod backup_files;
 mod containers;
 mod discovery;
 mod drills;

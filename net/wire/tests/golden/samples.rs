@@ -208,6 +208,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("writable mounts", mounts::reported()),
         ("takeovers of 0.4", takeovers::takeovers()),
         ("volume protection", protection::protection()),
+        ("backup files", backup_files::backup_files()),
         ("read-only-destination", protection::read_only_destination()),
         ("volume drills", drills::drills()),
         ("volume removal", bytes(&VolumeCall::Delete { volume: "data".into(), stamp: None })),

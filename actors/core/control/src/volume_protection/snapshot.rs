@@ -22,6 +22,8 @@ pub struct Snapshot {
     /// Assigned when the snapshot is stored.
     pub position: Position,
     pub group: SnapshotGroup,
+    /// The ID of restic's snapshot with the list of the files. `None` if the content is one archive.
+    pub manifest: Option<String>,
 }
 
 /// Orders the backups in a repository without a clock. Those of version 0.3 have the default.

@@ -1,0 +1,23 @@
+//! The messages that verify backups, and that restore single files.
+
+use shoal_state::storage::{PathMove, PathOutcome, VolumePath};
+use shoal_wire::v1::{VolumeCall, VolumeOutcome};
+
+use super::*;
+
+pub(crate) fn backup_files() -> Vec<u8> {
+    let path = VolumePath::parse("f/g").unwrap();
+    let calls = [
+        VolumeCall::ServeReplicas { volumes: vec!["a".into()] },
+        VolumeCall::SentDigests { volume: "b".into(), target: node(1) },
+        VolumeCall::DistrustReplica { volume: "c".into(), target: node(2) },
+        VolumeCall::MovePath(PathMove {
+            from: "d".into(),
+            to: "e".into(),
+            path,
+            replaced_name: Some("h".into()),
+        }),
+    ];
+    let moved = [PathOutcome::Created, PathOutcome::Replaced, PathOutcome::Exists].map(VolumeOutcome::Moved);
+    codec::encode(&(calls, VolumeOutcome::Digests(vec![[3; 32]]), moved), ShoalVersion::new(0, 4)).unwrap()
+}
