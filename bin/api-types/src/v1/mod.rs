@@ -18,6 +18,7 @@
 //! ```
 
 mod access;
+mod backup_files;
 mod backups;
 mod bodies;
 mod containers;
@@ -53,6 +54,7 @@ pub use access::{
     AuditRecord, CreateUserRequest, CreateUserResponse, EXPIRY_HEADER, EnableRemoteRequest, Quota,
     RemoteAccess, RenewUserRequest, Tenant, TenantRequest, TenantResponse, UpdateUserRequest, User,
 };
+pub use backup_files::{PathRestore, PathRestoreRequest, VolumeFile, VolumeFiles};
 pub use backups::{
     BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, BackupObject,
     RestoreStatus, ResumeRequest, Unrecovered,

@@ -1,6 +1,7 @@
 //! Endpoint handlers, grouped by resource.
 
 pub(super) mod backup_destination;
+pub(crate) mod backup_files;
 pub(super) mod backups;
 pub(super) mod certificates;
 pub(super) mod container_list;

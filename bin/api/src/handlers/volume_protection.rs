@@ -41,7 +41,7 @@ impl From<TakeoverError> for HttpError {
     }
 }
 
-fn optional_node(
+pub(super) fn optional_node(
     context: &Context,
     state: &State,
     name: Option<&str>,
@@ -366,33 +366,45 @@ pub(crate) async fn restore(
 ) -> Handled<v1::Lines<v1::VolumeRestore>> {
     let state = context.read().await?.state;
     let restore = Restore::plan(context, &state, &name, &request).await?;
-    let mut progress = restore.json(&state);
+    let progress = restore.json(&state);
     if request.dry_run == Some(true) {
         return Ok(Reply::single_line(&progress));
     }
 
-    let (lines, queue) = mpsc::channel(1);
     let context = context.clone();
-    tokio::spawn(async move {
-        let bytes = Arc::default();
-        let mut running = Box::pin(restore.run(&context, &bytes));
-        while !progress.is_finished && progress.error.is_empty() && !lines.is_closed() {
-            let result = timeout(PROGRESS_INTERVAL, &mut running).await.ok();
-            progress.copied_bytes = bytes.load(Ordering::Relaxed);
-            match &result {
-                Some(Ok(())) => progress.is_finished = true,
-                Some(Err(error)) => progress.error.clone_from(&error.message),
-                None => {}
-            }
+    let bytes = Arc::default();
+    let counter = Arc::clone(&bytes);
+    let running = async move { restore.run(&context, &counter).await };
+    Ok(Reply::stream(stream_progress(running, bytes, move |copied_bytes, result| v1::VolumeRestore {
+        copied_bytes,
+        is_finished: matches!(result, Some(Ok(()))),
+        error: result.and_then(Result::err).map(|error| error.message).unwrap_or_default(),
+        ..progress.clone()
+    })))
+}
 
-            let line = format!("{}\n", serde_json::json!(progress)).into();
+/// Runs `work` until it ends or the client disconnects. `line` describes the copied bytes each
+/// second, and finally the result.
+pub(super) fn stream_progress<T: Send, L: serde::Serialize>(
+    work: impl Future<Output = T> + Send + 'static,
+    bytes: Arc<AtomicU64>,
+    line: impl Fn(u64, Option<T>) -> L + Send + 'static,
+) -> HttpResponse {
+    let (lines, queue) = mpsc::channel(1);
+    let mut work = Box::pin(work);
+    tokio::spawn(async move {
+        while !lines.is_closed() {
+            let result = timeout(PROGRESS_INTERVAL, &mut work).await.ok();
+            let is_last = result.is_some();
+            let text = format!("{}\n", serde_json::json!(line(bytes.load(Ordering::Relaxed), result))).into();
+
             // Only the last line must arrive.
-            if result.is_some() {
-                let _ = lines.send_timeout(line, IDLE_TIMEOUT).await;
-            } else {
-                let _ = lines.try_send(line);
+            if is_last {
+                let _ = lines.send_timeout(text, IDLE_TIMEOUT).await;
+                return;
             }
+            let _ = lines.try_send(text);
         }
     });
-    Ok(Reply::stream(HttpResponse::new(body::queued(queue))))
+    HttpResponse::new(body::queued(queue))
 }

@@ -3,9 +3,9 @@
 
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
-    backup_destination, backups, certificates, container_list, doctor, engines, history, ingress, log_search,
-    names, notifications, overview, peers, plans, ports, remote, schedules, swarm, tenants, tokens, users,
-    volume_drills, volume_moves, volume_protection, volume_removal, volumes,
+    backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
+    ingress, log_search, names, notifications, overview, peers, plans, ports, remote, schedules, swarm,
+    tenants, tokens, users, volume_drills, volume_moves, volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -132,6 +132,8 @@ fn protection_routes(routes: Routes) -> Routes {
         .operation(volume_drills::request)
         .operation(volume_protection::promote)
         .operation(volume_protection::restore)
+        .operation(backup_files::list)
+        .operation(backup_files::restore)
 }
 
 fn monitoring_routes(routes: Routes) -> Routes {

@@ -57,7 +57,7 @@ pub use settings::SettingsArgs;
 pub use shared::{EndpointMode, FailureAction, RestartCondition, SharedArgs, UpdateOrder};
 pub use stack::{ProjectArgs, StackCommand, StackDeploy};
 pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
-pub use volume::{VolumeCommand, VolumeDrill, VolumePin, VolumePromote, VolumeRestore};
+pub use volume::{VolumeCommand, VolumeDrill, VolumeFiles, VolumePin, VolumePromote, VolumeRestore};
 
 use crate::connection::ConnectionArgs;
 use crate::output::Format;

@@ -122,7 +122,9 @@ pub enum VolumeCommand {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Restore a backup into a new volume, or replace a volume with it.
+    /// List the files in a backup of a volume.
+    Files(VolumeFiles),
+    /// Restore a backup into a new volume, replace a volume with it, or restore one of its files.
     Restore(VolumeRestore),
     /// Write a volume as a tar archive.
     Export {
@@ -212,6 +214,25 @@ pub struct VolumePromote {
     pub converge: ConvergeArgs,
 }
 
+/// Flags of `volume files`.
+#[derive(Debug, Args)]
+pub struct VolumeFiles {
+    /// Name of the volume that was backed up.
+    #[arg(add = ArgValueCandidates::new(completion::volumes))]
+    pub volume: String,
+    /// ID from `shoal volume backups` [default: the newest backup].
+    pub backup: Option<String>,
+    /// List this file or directory, which is relative to the volume [default: its root].
+    #[arg(long)]
+    pub path: Option<String>,
+    /// Also list the entries of subdirectories.
+    #[arg(long, short)]
+    pub recursive: bool,
+    /// Output options.
+    #[command(flatten)]
+    pub list: ListArgs,
+}
+
 /// Flags of `volume restore`.
 #[derive(Debug, Args)]
 pub struct VolumeRestore {
@@ -220,6 +241,10 @@ pub struct VolumeRestore {
     pub volume: String,
     /// ID from `shoal volume backups` [default: the newest backup].
     pub backup: Option<String>,
+    /// Restore only this file or directory, which is relative to the volume, while the tasks run.
+    /// It returns to its place if that is free or with --replace, and otherwise to a new volume.
+    #[arg(long)]
+    pub path: Option<String>,
     /// Name of the new volume [default: VOLUME.restored-TIME, or VOLUME if that does not exist].
     #[arg(long, conflicts_with = "replace")]
     pub name: Option<String>,

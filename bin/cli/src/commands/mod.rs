@@ -41,6 +41,7 @@ pub(crate) mod user;
 pub(crate) mod volume;
 mod volume_archive;
 mod volume_drill;
+mod volume_files;
 mod volume_move;
 mod volume_protection;
 mod volume_removal;

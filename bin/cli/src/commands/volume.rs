@@ -11,7 +11,7 @@ use shoal_api_types::v1::{MoveRequest, PinRequest, PinResponse, Volume};
 use shoal_model::units::format_size;
 use tokio::time::{Instant, sleep};
 
-use super::{volume_archive, volume_drill, volume_move, volume_protection, volume_removal};
+use super::{volume_archive, volume_drill, volume_files, volume_move, volume_protection, volume_removal};
 use crate::args::{ListArgs, VolumeCommand, VolumePin};
 use crate::client::{Client, encode};
 use crate::error::{CliError, Outcome};
@@ -54,7 +54,11 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
         VolumeCommand::Backups { volume, list } => {
             volume_protection::backups(client, volume.as_deref(), list).await
         }
-        VolumeCommand::Restore(flags) => volume_protection::restore(client, flags).await,
+        VolumeCommand::Files(flags) => volume_files::ls(client, flags).await,
+        VolumeCommand::Restore(mut flags) => match flags.path.take() {
+            Some(path) => volume_files::restore(client, &path, flags).await,
+            None => volume_protection::restore(client, flags).await,
+        },
         VolumeCommand::Export { volume, output, live, node } => {
             volume_archive::export(client, &volume, node.as_deref(), output.as_deref(), live).await
         }

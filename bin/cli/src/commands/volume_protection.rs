@@ -224,6 +224,16 @@ fn backup_row(backup: &VolumeBackup) -> Vec<String> {
     ]
 }
 
+pub(super) fn print_backup(backup: &VolumeBackup) {
+    let age = output::age(&backup.created_at, crate::clock::now());
+    print_status!(
+        "Backup {:.8} of volume {} was taken {age} ({}).",
+        backup.id,
+        backup.volume,
+        backup.created_at
+    );
+}
+
 pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outcome {
     let slow = client.clone().with_timeout(RESTIC_TIMEOUT);
     let request = VolumeRestoreRequest {
@@ -238,13 +248,7 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         slow.call_for_line(RestoreVolume { name: flags.volume.clone(), request: request.clone() }).await?;
 
     let backup = plan.backups.first().ok_or_else(|| CliError::failed("the node has selected no backup"))?;
-    let age = output::age(&backup.created_at, crate::clock::now());
-    print_status!(
-        "Backup {:.8} of volume {} was taken {age} ({}).",
-        backup.id,
-        backup.volume,
-        backup.created_at
-    );
+    print_backup(backup);
     for warning in &plan.warnings {
         print_status!("warning: {warning}");
     }
@@ -266,7 +270,7 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
     };
     let lines = slow.call_for_stream(RestoreVolume { name: flags.volume.clone(), request }).await?;
     let VolumeRestore { volumes, node, services, replaces, .. } =
-        follow_restore(lines, flags.converge.quiet).await?;
+        follow_restore(RestoreLines::new(lines), flags.converge.quiet).await?;
 
     let name = volumes.join(", ");
     if !replaces {
@@ -278,23 +282,38 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
     Ok(())
 }
 
+/// The response to a restore.
+pub(super) struct RestoreLines {
+    body: hyper::body::Incoming,
+    buffer: Vec<u8>,
+}
+
+impl RestoreLines {
+    pub(super) fn new(body: hyper::body::Incoming) -> Self {
+        Self { body, buffer: Vec::new() }
+    }
+
+    pub(super) async fn next<T: serde::de::DeserializeOwned>(&mut self) -> Outcome<T> {
+        let interrupted =
+            || CliError::failed("the restore was interrupted: check `shoal volume ls`, and run it again");
+        loop {
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                return serde_json::from_slice(self.buffer.drain(..=end).as_slice())
+                    .map_err(|_| interrupted());
+            }
+
+            let frame = timeout(LINE_TIMEOUT, self.body.frame()).await.ok().flatten().and_then(Result::ok);
+            let frame = frame.filter(|_| self.buffer.len() < LINE_BYTES_MAX).ok_or_else(interrupted)?;
+            self.buffer.extend(frame.into_data().unwrap_or_default());
+        }
+    }
+}
+
 /// Shows the progress of a restore, and returns its last line.
-async fn follow_restore(mut body: hyper::body::Incoming, is_quiet: bool) -> Outcome<VolumeRestore> {
-    let interrupted =
-        || CliError::failed("the restore was interrupted: check `shoal volume ls`, and run it again");
+async fn follow_restore(mut lines: RestoreLines, is_quiet: bool) -> Outcome<VolumeRestore> {
     let mut draw = ProgressOutput::new(is_quiet);
-    let mut buffer = Vec::new();
-
     loop {
-        let Some(end) = buffer.iter().position(|byte| *byte == b'\n') else {
-            let frame = timeout(LINE_TIMEOUT, body.frame()).await.ok().flatten().and_then(Result::ok);
-            let frame = frame.filter(|_| buffer.len() < LINE_BYTES_MAX).ok_or_else(interrupted)?;
-            buffer.extend(frame.into_data().unwrap_or_default());
-            continue;
-        };
-
-        let line: Vec<u8> = buffer.drain(..=end).collect();
-        let progress: VolumeRestore = serde_json::from_slice(&line).map_err(|_| interrupted())?;
+        let progress: VolumeRestore = lines.next().await?;
         if !progress.error.is_empty() {
             return Err(CliError::failed(progress.error));
         }

@@ -76,13 +76,31 @@ pub(super) fn total_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (plain, copy) = (cluster.lab.dir().join("plain"), cluster.lab.host(3).volume_dir("copy"));
     let script = format!(
         "set -o pipefail; mkdir {0}; cd {0}
-        {1} restic --no-cache -r {2} -p {key} dump {id} /pg.tar | tar -x --xattrs --numeric-owner; diff -r . {3}",
+        {1} restic --no-cache -r {2} -p {key} restore {id} --target .; diff -r pg {3}",
         plain.display(),
         s3.variables,
         s3.url,
         copy.display()
     );
     cluster.lab.host(3).inside().run(&["bash", "-ec", &script]).map(drop)
+}
+
+/// Gets a deleted file back from a backup that was taken while its replica was damaged.
+fn restore_one_file(cluster: &Cluster<'_>) -> Result<()> {
+    let host = cluster.lab.host(3);
+    let note = host.volume_dir("two").join("note");
+    fs::write(&note, "original")?;
+    shoal(cluster, "volume backup one")?;
+
+    let damage = "f=$(echo shoal-replicas/*/volumes/two/data/note); printf X | dd of=$f conv=notrunc
+        touch -r volumes/two/_data/note $f";
+    bash(&host.dir().join("engine"), damage)?;
+    shoal(cluster, "volume backup one")?;
+
+    fs::remove_file(&note)?;
+    ensure_contains(&shoal(cluster, "volume files two")?, "note")?;
+    shoal(cluster, "volume restore two --path note")?;
+    ensure_contains(&fs::read_to_string(&note)?, "original")
 }
 
 pub(super) fn sftp(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -126,6 +144,7 @@ pub(super) fn sftp(lab: &mut Lab, peer: Peer) -> Result<()> {
     bash(dir.path(), &format!("restic --no-cache --no-lock -r repository -p {key} snapshots"))?;
 
     let host = cluster.lab.host(3);
+    restore_one_file(&cluster)?;
     fs::write(host.volume_dir("two").join("later"), "")?;
     ensure_fails(&cluster, "volume restore one --replace", "--yes")?;
     cluster.lab.docker(3, &["create", "--name", "other", "-v", "two:/two", "busybox:latest", "true"])?;

@@ -5,7 +5,8 @@ use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
     BACKUP_KEY_HEADER, BackupBytes, BackupDestination, DestinationRequest, DrillRequest, DrillResponse,
-    Lines, PromoteRequest, PromoteResponse, VolumeBackup, VolumeRestore, VolumeRestoreRequest,
+    Lines, PathRestore, PathRestoreRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeFiles,
+    VolumeRestore, VolumeRestoreRequest,
 };
 
 const UNUSABLE: Failure = failure(400, "The request is invalid, or the destination cannot be used.");
@@ -130,6 +131,37 @@ operations! {
         },
         request: VolumeRestoreRequest,
         response: Lines<VolumeRestore>,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// List the files in a backup of a volume.
+    ListVolumeFiles: Get "/volumes/{name}/backup-files" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        query: {
+            /// The backup's ID, or a unique prefix. The default is the newest backup.
+            backup: Option<String>,
+            /// A file or directory within the volume. The default is its root.
+            path: Option<String>,
+            /// Also lists the entries of subdirectories.
+            recursive: bool,
+        },
+        response: VolumeFiles,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Restore one file or directory of a volume, with one line of JSON each second.
+    RestoreVolumePath: Post "/volumes/{name}/restore-path" {
+        access: Administer,
+        path: {
+            /// The volume's name.
+            name,
+        },
+        request: PathRestoreRequest,
+        response: Lines<PathRestore>,
         errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
     }
 }

@@ -1,0 +1,118 @@
+//! `shoal volume files` and `shoal volume restore --path`.
+
+use std::time::Duration;
+
+use shoal_api_types::v1::operations::{ListVolumeFiles, RestoreVolumePath};
+use shoal_api_types::v1::{PathRestore, PathRestoreRequest, VolumeFile};
+use shoal_model::units::format_size;
+
+use super::backup_destination::RESTIC_TIMEOUT;
+use super::volume_protection::{RestoreLines, print_backup};
+use crate::args::{VolumeFiles, VolumeRestore};
+use crate::client::Client;
+use crate::error::{CliError, Outcome};
+use crate::output::{self, Format};
+use crate::progress::ProgressOutput;
+
+/// A backup that is one archive has to be downloaded to be listed.
+const LIST_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+
+pub(super) async fn ls(client: &Client, flags: VolumeFiles) -> Outcome {
+    let VolumeFiles { volume, backup, path, recursive, list } = flags;
+    let slow = client.clone().with_timeout(LIST_TIMEOUT);
+    let listed = slow.call(ListVolumeFiles { name: volume, backup, path, recursive }).await?;
+
+    if list.quiet {
+        for file in &listed.files {
+            output::print(&output::sanitize(&file.path));
+        }
+    } else if list.format == Format::Json {
+        output::print(&output::json(&listed.files));
+    } else {
+        print_backup(&listed.backup);
+        let rows: Vec<_> = listed.files.iter().map(row).collect();
+        output::print(&output::untruncated_table(&["MODE", "OWNER", "SIZE", "MODIFIED", "PATH"], &rows));
+    }
+
+    if listed.is_truncated {
+        return Err(CliError::failed(format!(
+            "only the first {} entries are listed: pass --path, or run `restic ls {:.8}`",
+            listed.files.len(),
+            listed.backup.id
+        )));
+    }
+    Ok(())
+}
+
+fn row(file: &VolumeFile) -> Vec<String> {
+    let VolumeFile { path, target, mode, user, group, .. } = file;
+    let name = match file.kind.as_str() {
+        "directory" => format!("{path}/"),
+        "symlink" => format!("{path} -> {target}"),
+        "hardlink" => format!("{path} (hard link to {target})"),
+        _ => path.clone(),
+    };
+    let size = if file.kind == "file" { format_size(file.size as f64) } else { String::new() };
+    vec![format!("{mode:04o}"), format!("{user}:{group}"), size, file.modified_at.clone(), name]
+}
+
+pub(super) async fn restore(client: &Client, path: &str, flags: VolumeRestore) -> Outcome {
+    let slow = client.clone().with_timeout(RESTIC_TIMEOUT);
+    let request = PathRestoreRequest {
+        path: Some(path.to_owned()),
+        backup: flags.backup,
+        name: flags.name,
+        node: flags.node,
+        replace: Some(flags.replace),
+        force: Some(flags.force),
+        dry_run: Some(true),
+    };
+    let plan = slow
+        .call_for_line(RestoreVolumePath { name: flags.volume.clone(), request: request.clone() })
+        .await?;
+
+    print_backup(&plan.backup);
+    if flags.replace && !flags.yes {
+        output::confirm(&format!(
+            "It will replace {path} in volume {} on node {}, while its tasks run. The present data is kept in a new volume.",
+            plan.volume, plan.node
+        ))?;
+    }
+
+    // The confirmation does not cover a newer backup.
+    let request = PathRestoreRequest { backup: Some(plan.backup.id), dry_run: None, ..request };
+    let body = slow.call_for_stream(RestoreVolumePath { name: flags.volume, request }).await?;
+    let PathRestore { volume, node, replaced_volume, .. } =
+        follow(RestoreLines::new(body), flags.converge.quiet).await?;
+
+    output::print(&format!("Restored {path} into volume {volume} on node {node}."));
+    if volume != plan.volume {
+        output::print(&format!(
+            "Volume {} has that path, and is unchanged. To replace it, pass --replace.",
+            plan.volume
+        ));
+    }
+    if !replaced_volume.is_empty() {
+        output::print(&format!("The replaced data is in volume {replaced_volume}."));
+    }
+    Ok(())
+}
+
+/// Shows the progress of a restore, and returns its last line.
+async fn follow(mut lines: RestoreLines, is_quiet: bool) -> Outcome<PathRestore> {
+    let mut draw = ProgressOutput::new(is_quiet);
+    loop {
+        let progress: PathRestore = lines.next().await?;
+        if !progress.error.is_empty() {
+            return Err(CliError::failed(progress.error));
+        }
+        if progress.is_finished {
+            return Ok(progress);
+        }
+        draw.print_status(&format!(
+            "copying to {} ({})",
+            progress.node,
+            format_size(progress.copied_bytes as f64)
+        ));
+    }
+}
