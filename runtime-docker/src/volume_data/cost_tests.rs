@@ -315,8 +315,8 @@ fn repeated_write_to_a_mapped_page_is_copied() {
 fn snapshot_has_all_volumes_as_of_the_pause_and_leaves_nothing_behind() {
     let disk = Disk::with_snapshots();
     let mut nodes = disk.nodes();
-    let subvolume = Subvolume::of(&[&nodes.source("data")]).unwrap();
-    std::mem::forget(subvolume.snapshot().unwrap());
+    let subvolume = Subvolume::of(&nodes.source("data")).unwrap();
+    std::mem::forget(subvolume.snapshot(None).unwrap());
     subvolume.delete_leftovers();
 
     let files = ["data", "wal"].map(|name| nodes.source(name).join("row")).to_vec();
@@ -326,7 +326,9 @@ fn snapshot_has_all_volumes_as_of_the_pause_and_leaves_nothing_behind() {
     }
 
     let late = Application { exceeds_limit: true, ..Application::default() };
+    let attempts = Arc::clone(&late.pauses);
     nodes.round_with(late, usize::MAX).unwrap_err();
+    assert_eq!(attempts.load(Ordering::Relaxed), 2, "expected a snapshot, and then reflinks");
     assert_eq!(fs::read_dir(&disk.mount).unwrap().count(), 2);
 
     settle();
@@ -344,7 +346,15 @@ fn nested_subvolumes_and_mounts_are_copied() {
         let disk = Disk::with_snapshots();
         let mut nodes = disk.nodes();
         sh(&nodes.source("data"), &format!("{nest}; seq 250000 >inner/rows"));
+        settle();
         copy(&mut nodes);
+
+        // Only the other volume is read from a snapshot.
+        for name in ["data", "wal"] {
+            sh(&nodes.source(name), "echo >>table");
+            settle();
+            copy(&mut nodes);
+        }
     }
 }
 

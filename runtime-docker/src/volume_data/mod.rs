@@ -38,6 +38,7 @@ mod round;
 mod round_tests;
 mod scratch;
 mod send;
+mod sender;
 mod sent_points;
 mod snapshot;
 mod spool;

@@ -4,7 +4,7 @@
 //! until they are closed, and the kernel frees it even after a crash.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -46,17 +46,16 @@ impl Subvolume {
         is_usable.then(|| Self { path: path.to_owned(), dir })
     }
 
-    /// Returns the subvolume in which all of `roots` are `volumes/NAME/_data`. One further up could
-    /// be the host's root, whose other data a snapshot would flush and hold.
-    pub(super) fn of(roots: &[&Path]) -> Option<Self> {
-        let path = roots.first()?.parent()?.parent().filter(|it| it.ends_with("volumes"))?;
+    /// Returns the subvolume `volumes` of the directory `volumes/NAME/_data`. One further up could be
+    /// the host's root, whose other data a snapshot would flush and hold.
+    pub(super) fn of(root: &Path) -> Option<Self> {
+        Self::open(root.parent()?.parent().filter(|it| it.ends_with("volumes"))?)
+    }
+
+    /// Returns whether a snapshot has the directory of a volume.
+    pub(super) fn contains(&self, root: &Path) -> bool {
         let is_plain = |dir: &Path| !dir.is_symlink() && Handle::root(dir).is_ok_and(|it| is_included(&it));
-        let is_inside = |root: &&Path| {
-            root.ends_with("_data")
-                && root.ancestors().nth(2) == Some(path)
-                && root.ancestors().take(2).all(is_plain)
-        };
-        Self::open(path).filter(|_| roots.iter().all(is_inside))
+        root.ancestors().nth(2) == Some(self.path.as_path()) && root.ancestors().take(2).all(is_plain)
     }
 
     /// Writes out dirty pages, which the snapshot would otherwise do during the pause.
@@ -71,10 +70,17 @@ impl Subvolume {
         Ok(())
     }
 
-    pub(super) fn snapshot(&self) -> io::Result<Snapshot<'_>> {
+    /// Fails with [`ErrorKind::TimedOut`] if the snapshot was completed after the deadline.
+    pub(super) fn snapshot(&self, deadline: Option<Instant>) -> io::Result<Snapshot<'_>> {
         let name = format!("{}{:032x}", name_prefix(), random_number()?);
         create_snapshot(&self.dir, &name)?;
-        Ok(Snapshot { subvolume: self, name })
+
+        let snapshot = Snapshot { subvolume: self, name };
+        if deadline.is_some_and(|it| Instant::now() >= it) {
+            Err(ErrorKind::TimedOut.into())
+        } else {
+            Ok(snapshot)
+        }
     }
 
     /// Deletes the snapshots of a daemon that has died before it could open them.
