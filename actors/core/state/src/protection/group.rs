@@ -19,6 +19,8 @@ pub struct Group<'a> {
     state: &'a State,
     pub source: NodeId,
     pub volumes: BTreeSet<String>,
+    /// The other volumes of these tasks, which cannot be copied.
+    pub unsupported: BTreeSet<String>,
     /// The existing services that are pinned by the volumes.
     pub services: Vec<&'a Service>,
     pub policy: ProtectionPolicy,
@@ -53,8 +55,18 @@ fn home(state: &State, volume: &str) -> Option<NodeId> {
     nodes.all(|node| node == first).then_some(first)
 }
 
+/// Returns whether a volume was created with driver options, so that its node cannot read it. The
+/// engine ignores them for a volume that already exists, which then has a stamp.
+fn has_driver_options(state: &State, services: &[&Service], node: NodeId, volume: &str) -> bool {
+    let all = services.iter().flat_map(|service| &service.spec.task.container.mounts);
+    let mut drivers = all.filter(|it| it.source == volume).filter_map(|it| it.volume_driver.as_ref());
+    drivers.any(|(_, options)| !options.is_empty())
+        && state.volume(volume).is_some_and(|it| it.claim_on(node).stamp.is_none())
+}
+
 impl<'a> Group<'a> {
-    /// Returns the group of a volume, or `None` unless all of it is pinned to exactly one node.
+    /// Returns the group of a volume, or `None` unless all of it is pinned to exactly one node. A
+    /// volume that cannot be copied has no group.
     #[must_use]
     pub fn of(state: &'a State, volume: &str) -> Option<Self> {
         let source = home(state, volume)?;
@@ -66,7 +78,17 @@ impl<'a> Group<'a> {
         let services: Vec<_> = services_of(state, &volumes, source).into_values().collect();
         let policies = services.iter().filter_map(|service| ProtectionPolicy::of(&service.spec.labels));
         let policy = policies.reduce(ProtectionPolicy::merge).unwrap_or_default();
-        Some(Self { state, source, volumes, services, policy })
+
+        let (unsupported, volumes): (BTreeSet<String>, BTreeSet<String>) =
+            volumes.into_iter().partition(|name| has_driver_options(state, &services, source, name));
+        (!unsupported.contains(volume)).then_some(Self {
+            state,
+            source,
+            volumes,
+            unsupported,
+            services,
+            policy,
+        })
     }
 
     /// Returns the names of the volumes, for messages.

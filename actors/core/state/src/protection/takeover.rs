@@ -34,6 +34,8 @@ pub enum TakeoverError {
     Constrained { node: String, service: String },
     #[error("node {node} cannot run service {service} ({why}): choose another node")]
     Unschedulable { node: String, service: String, why: String },
+    #[error("volume {volume} cannot be copied, and would stay behind: first pin it to node {node}")]
+    LeavesVolume { volume: String, node: String },
     #[error("service {service} also mounts volume {volume} on node {node}: stop it, or choose another node")]
     InUse { service: String, volume: String, node: String },
     #[error("volume {0} is being moved: wait for the move, or run `shoal volume cancel {0}`")]
@@ -136,6 +138,10 @@ pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(),
     }
     if !node.accepts_tied_tasks() {
         return Err(TakeoverError::NotReady(node.name().to_owned()));
+    }
+
+    if let Some(other) = group.unsupported.first().filter(|_| node.id != group.source) {
+        return Err(TakeoverError::LeavesVolume { volume: other.clone(), node: node.name().to_owned() });
     }
 
     // Only the tasks of pinned services are stopped.

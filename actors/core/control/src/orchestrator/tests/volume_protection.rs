@@ -432,6 +432,30 @@ fn preflight_checks_the_start_of_a_task_only_if_it_would_be_stopped() {
 }
 
 #[test]
+fn volume_with_driver_options_does_not_stop_the_copies_of_the_others() {
+    let options = [("device".to_owned(), "/dev/sdb".to_owned())].into();
+    let volume_driver = Some(("local".to_owned(), options));
+    let mut task = with_volume("data");
+    task.container.mounts.push(Mount {
+        target: "/disk".into(),
+        volume_driver,
+        ..data_mount(MountKind::Volume, "disk")
+    });
+
+    let mut world = World::scheduled(2);
+    world.cut_off.insert(n(1));
+    world.report_copy(n(1), "data", FoundCopy::Stamped(VolumeStamp::new(VolumeId::from_u128(5))));
+    world.report_copy(n(1), "disk", FoundCopy::Unstamped);
+    world.replicated(1, task);
+    world.set_label("shoal.volume.replicas", "1");
+    world.settle();
+    world.run_jobs();
+
+    assert_eq!(world.replicas(), [2]);
+    assert!(matches!(promotion(&world.state, "data", None, true), Err(TakeoverError::LeavesVolume { .. })));
+}
+
+#[test]
 fn ended_takeover_cannot_be_reverted() {
     let mut world = protected(&[("volume.replicas", "1")]);
     world.force_promotion();
