@@ -30,7 +30,7 @@ struct Refill {
     replaced_name: String,
 }
 
-fn is_empty(path: &Path) -> io::Result<bool> {
+pub(super) fn is_empty(path: &Path) -> io::Result<bool> {
     match fs::read_dir(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
         entries => Ok(entries?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))),

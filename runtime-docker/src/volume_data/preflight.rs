@@ -1,10 +1,14 @@
 //! Finds the obstacles to a takeover while its tasks still run.
 
+use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-use shoal_state::storage::VolumeError;
+use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, access, statx};
+use shoal_state::storage::{TargetDirectory, VolumeError};
 
+use super::host_directory::is_empty;
+use super::reserve::Reserve;
 use super::{VolumeData, blocking, directory, in_use};
 
 /// Returns why a volume's directory cannot be renamed. The text follows its name.
@@ -18,6 +22,13 @@ fn obstacle(data: &Path) -> Option<&'static str> {
     })
 }
 
+/// Requires that a directory can be created and written to. An empty one also needs room for `bytes`.
+fn require_room(path: &Path, bytes: u64) -> io::Result<()> {
+    let existing = path.ancestors().find(|it| it.is_dir()).ok_or(ErrorKind::NotFound)?;
+    access(existing, Access::WRITE_OK)?;
+    if is_empty(path)? { Reserve::COPY.require(&File::open(existing)?, bytes) } else { Ok(()) }
+}
+
 /// Requires that the source of a bind mount exists.
 pub(super) async fn require_host_path(path: &str) -> Result<(), VolumeError> {
     let owned = path.to_owned();
@@ -29,8 +40,16 @@ pub(super) async fn require_host_path(path: &str) -> Result<(), VolumeError> {
 
 impl VolumeData {
     /// Requires that a host directory can get the data of a volume once its tasks have stopped.
-    pub(super) async fn require_refillable(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
+    pub(super) async fn require_refillable(
+        &self,
+        volume: &str,
+        target: &TargetDirectory,
+    ) -> Result<(), VolumeError> {
+        let path = Path::new(&target.path);
         self.check_directory(volume, path).await?;
+
+        let (owned, bytes) = (path.to_owned(), target.bytes);
+        blocking("prepare the directory of", volume, move || require_room(&owned, bytes)).await?;
 
         let writers = self.directory_writers(volume, path, false).await?;
         writers.iter().find(|it| !self.is_task(it)).map_or(Ok(()), |other| Err(in_use(volume, other)))
@@ -58,6 +77,15 @@ impl VolumeData {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_directory_needs_room_for_the_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/data");
+
+        require_room(&path, 1).unwrap();
+        assert_eq!(require_room(&path, u64::MAX).unwrap_err().kind(), ErrorKind::StorageFull);
+    }
 
     #[test]
     fn mount_point_cannot_be_replaced() {

@@ -510,8 +510,8 @@ impl ReplicaStore for Replicas {
             for path in &preflight.host_paths {
                 require_host_path(path).await?;
             }
-            for (volume, path) in &preflight.directories {
-                self.data.require_refillable(volume, Path::new(path)).await?;
+            for (volume, target) in &preflight.directories {
+                self.data.require_refillable(volume, target).await?;
             }
             for Replacement { volume, .. } in &preflight.replacements {
                 if !preflight.directories.contains_key(volume) {

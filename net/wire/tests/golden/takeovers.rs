@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_model::{VolumeId, VolumeStamp};
 use shoal_state::protection::*;
-use shoal_state::storage::{Preflight, Replacement};
+use shoal_state::storage::{Preflight, Replacement, TargetDirectory};
 use shoal_wire::v1::VolumeCall;
 
 use super::*;
@@ -36,7 +36,7 @@ pub(crate) fn takeovers() -> Vec<u8> {
             replica: Some(stamp),
             accepts_inconsistent: true,
         }],
-        directories: [("g".to_owned(), "/h".to_owned())].into(),
+        directories: [("g".to_owned(), TargetDirectory { path: "/h".into(), bytes: 7 })].into(),
         host_paths: ["/f".to_owned()].into(),
     });
     codec::encode(&(points, revert, record, call), ShoalVersion::new(0, 4)).unwrap()

@@ -45,7 +45,7 @@ pub use naming::Uncovered;
 pub(crate) use naming::{Named, implicit_volume_at, name_mount};
 pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
-pub use preflight::{Preflight, Replacement};
+pub use preflight::{Preflight, Replacement, TargetDirectory};
 pub use remedy::recovery_remedy;
 pub use removal::{
     RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,

@@ -15,9 +15,17 @@ use crate::tables::protection::{Consistency, RecoveryPoint};
 pub struct Preflight {
     pub replacements: Vec<Replacement>,
     /// The host directories that must accept data, by volume.
-    pub directories: BTreeMap<String, String>,
+    pub directories: BTreeMap<String, TargetDirectory>,
     /// The sources of other bind mounts that must exist.
     pub host_paths: BTreeSet<String>,
+}
+
+/// A host directory that is about to get the data of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetDirectory {
+    pub path: String,
+    /// The space that it needs, if it is empty.
+    pub bytes: u64,
 }
 
 /// A volume that is about to get other data.
@@ -33,14 +41,20 @@ impl Preflight {
     /// Returns the checks for a node that gets `volumes`, and has yet to run `tasks`.
     #[must_use]
     pub fn new<'a>(state: &State, volumes: &BTreeSet<String>, tasks: impl Iterator<Item = &'a Task>) -> Self {
-        let directory = |name: &String| Some((name.clone(), state.volume(name)?.directory()?.to_owned()));
-        let directories: BTreeMap<String, String> = volumes.iter().filter_map(directory).collect();
+        let tasks: Vec<_> = tasks.filter(|task| task.is_live()).collect();
+        let directory = |name: &String| {
+            let path = state.volume(name)?.directory()?.to_owned();
+            // The size that a lost node has reported must not prevent a recovery.
+            let bytes = if tasks.is_empty() { 0 } else { state.protection().of(name).bytes };
+            Some((name.clone(), TargetDirectory { path, bytes }))
+        };
+        let directories: BTreeMap<String, TargetDirectory> = volumes.iter().filter_map(directory).collect();
 
-        let mounts = tasks.filter(|task| task.is_live()).flat_map(|task| &task.spec.container.mounts);
+        let mounts = tasks.iter().flat_map(|task| &task.spec.container.mounts);
         let required = mounts.filter(|mount| mount.kind == MountKind::Bind && !mount.create_source);
         // A template can have another value on the new node.
         let paths = required.map(|mount| mount.source.clone()).filter(|path| !path.contains("{{"));
-        let arrives = |path: &str| directories.values().any(|it| Path::new(path).starts_with(it));
+        let arrives = |path: &str| directories.values().any(|it| Path::new(path).starts_with(&it.path));
         let host_paths = paths.filter(|path| !arrives(path)).collect();
 
         Self { replacements: Vec::new(), directories, host_paths }
