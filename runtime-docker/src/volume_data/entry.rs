@@ -23,9 +23,19 @@ pub(super) const XATTR_BYTES_MAX: usize = 256 << 10;
 pub(super) const NANOS_PER_SECOND: i128 = 1_000_000_000;
 /// The kernel's limit for one attribute value, and for the list of names.
 const XATTR_BUFFER_BYTES: usize = 64 << 10;
-/// Extended attributes that the host's security modules maintain. They are not copied.
-const HOST_XATTRS: [&[u8]; 4] =
-    [b"security.selinux", b"security.ima", b"security.evm", super::stamp::XATTR.as_bytes()];
+/// Extended attributes that belong to the host's security modules or file system. They are not
+/// copied.
+const HOST_XATTRS: [&[u8]; 5] = [
+    b"security.selinux",
+    b"security.ima",
+    b"security.evm",
+    b"btrfs.compression",
+    super::stamp::XATTR.as_bytes(),
+];
+/// The earliest time that ext4 stores, in 1901.
+const TIME_SECONDS_MIN: i64 = -2_147_483_648;
+/// The latest time that ext4 stores, in 2446.
+const TIME_SECONDS_MAX: i64 = 15_032_385_535;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -75,6 +85,12 @@ pub(super) fn at(path: &[u8], error: &io::Error) -> io::Error {
 
 pub(super) fn nanos(seconds: i64, nanos: i64) -> i128 {
     i128::from(seconds) * NANOS_PER_SECOND + i128::from(nanos)
+}
+
+/// Limits a time as ext4 does. btrfs stores any time, so its copies would otherwise never match.
+fn portable_time(seconds: i64, fraction: i64) -> i128 {
+    let is_within = TIME_SECONDS_MIN < seconds && seconds < TIME_SECONDS_MAX;
+    nanos(seconds.clamp(TIME_SECONDS_MIN, TIME_SECONDS_MAX), if is_within { fraction } else { 0 })
 }
 
 /// An open entry of any type.
@@ -138,7 +154,7 @@ impl Handle {
             mode: status.mode() & 0o7777,
             uid: status.uid(),
             gid: status.gid(),
-            modified: nanos(status.mtime(), status.mtime_nsec()),
+            modified: portable_time(status.mtime(), status.mtime_nsec()),
             accessed: nanos(status.atime(), status.atime_nsec()),
             xattrs,
         })
@@ -182,4 +198,36 @@ fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     let length = rustix::fs::listxattr(path, &mut list[..])?;
     let names = list[..length].split(|byte| *byte == 0);
     Ok(names.filter(|name| !name.is_empty() && !HOST_XATTRS.contains(name)).map(<[u8]>::to_vec).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stores attributes on a tmpfs, which keeps any time, and reads them again.
+    fn stored(attributes: Attributes) -> Attributes {
+        let file = Handle(tempfile::tempfile_in("/dev/shm").unwrap());
+        let status = file.0.metadata().unwrap();
+
+        file.set_attributes(&Attributes { uid: status.uid(), gid: status.gid(), ..attributes }).unwrap();
+        file.attributes(&file.0.metadata().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn times_are_limited_to_those_of_ext4() {
+        for (modified, expected) in [
+            (nanos(910_692_730_085, 7), nanos(TIME_SECONDS_MAX, 0)),
+            (nanos(-11_644_473_600, 7), nanos(TIME_SECONDS_MIN, 0)),
+            (nanos(TIME_SECONDS_MIN, 7), nanos(TIME_SECONDS_MIN, 0)),
+            (nanos(-1, 7), nanos(-1, 7)),
+        ] {
+            assert_eq!(stored(Attributes { modified, ..Attributes::default() }).modified, expected);
+        }
+    }
+
+    #[test]
+    fn compression_property_of_btrfs_is_not_copied() {
+        let xattrs = BTreeMap::from([(b"btrfs.compression".to_vec(), b"zstd".to_vec())]);
+        assert_eq!(stored(Attributes { xattrs, ..Attributes::default() }).xattrs, BTreeMap::new());
+    }
 }
