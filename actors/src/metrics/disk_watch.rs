@@ -60,8 +60,12 @@ impl DiskWatch {
             // Use a detached thread, because the async runtime waits for its own threads at
             // shutdown, and a measurement may hang.
             let asking = std::thread::Builder::new().name("disks".to_owned()).spawn(move || {
-                let directories = directories(&data, engine);
+                let volumes = engine.as_ref().map(|engine| engine.join("volumes"));
+                let mut directories = directories(&data, engine);
                 is_full.store(any_full(&directories, is_full.load(Ordering::Relaxed)), Ordering::Relaxed);
+
+                // The volumes can have their own file system. The engine still works if it is full.
+                directories.extend(volumes);
                 let used = disk_usage(&directories);
                 *newest.lock() = used.map(|used| (Instant::now(), used));
                 is_measuring.store(false, Ordering::Release);
