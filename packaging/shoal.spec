@@ -17,7 +17,7 @@ Summary: Container orchestrator for many hosts
 License: Apache-2.0
 AutoReqProv: no
 Requires: glibc >= %{shoal_glibc}, libgcc, iptables, nftables
-Recommends: ca-certificates, restic
+Recommends: btrfs-progs, ca-certificates, restic
 
 %description
 Shoal is a container orchestrator that implements the Docker Swarm API.

@@ -210,6 +210,7 @@ async fn run_subcommand<'a>(
         CliCommand::Audit(args) => audit::run(client().await?, &args).await,
         CliCommand::DialStdio { socket } => dial_stdio::run(socket),
         CliCommand::Peer(subcommand) => peer::run(client().await?, subcommand).await,
+        CliCommand::Volume(VolumeCommand::Store(flags)) => commands::volume_store::run(&flags),
         CliCommand::Volume(subcommand) => volume::run(client().await?, subcommand).await,
         CliCommand::Secret(subcommand) => content::run(client().await?, "secrets", subcommand).await,
         CliCommand::Config(subcommand) => content::run(client().await?, "configs", subcommand).await,

@@ -57,7 +57,9 @@ pub use settings::SettingsArgs;
 pub use shared::{EndpointMode, FailureAction, RestartCondition, SharedArgs, UpdateOrder};
 pub use stack::{ProjectArgs, StackCommand, StackDeploy};
 pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
-pub use volume::{VolumeCommand, VolumeDrill, VolumeFiles, VolumePin, VolumePromote, VolumeRestore};
+pub use volume::{
+    VolumeCommand, VolumeDrill, VolumeFiles, VolumePin, VolumePromote, VolumeRestore, VolumeStore,
+};
 
 use crate::connection::ConnectionArgs;
 use crate::output::Format;

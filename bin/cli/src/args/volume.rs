@@ -152,6 +152,34 @@ pub enum VolumeCommand {
         #[arg(long, short)]
         force: bool,
     },
+    /// Move the volumes of this host to btrfs, whose snapshots keep pauses short at any size.
+    ///
+    /// Run it as root on the host. It stops the engine while it copies the volumes, and keeps the
+    /// originals. To enlarge the store later, run it again with --size.
+    Store(VolumeStore),
+}
+
+/// Flags of `volume store`.
+#[derive(Debug, Args)]
+pub struct VolumeStore {
+    /// Size of the file that holds the store, such as 100G [default: half of the free space].
+    #[arg(long, value_parser = parse_store_size)]
+    pub size: Option<i64>,
+    /// Use this empty disk or partition, which is faster than a file.
+    #[arg(long, value_name = "PATH", conflicts_with = "size")]
+    pub device: Option<PathBuf>,
+    /// The engine's data directory [default: that of the running engine, or /var/lib/docker].
+    #[arg(long, value_name = "DIR")]
+    pub data_root: Option<PathBuf>,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+/// The shell computes with signed numbers.
+fn parse_store_size(text: &str) -> Result<i64, &'static str> {
+    let bytes = shoal_model::units::parse_size(text).and_then(|bytes| bytes.try_into().ok());
+    bytes.ok_or("expected a size such as 100G")
 }
 
 /// Flags of `volume pin`.

@@ -45,3 +45,4 @@ mod volume_files;
 mod volume_move;
 mod volume_protection;
 mod volume_removal;
+pub(crate) mod volume_store;

@@ -41,6 +41,7 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
             volume_move::run(client, &MoveRequest { name: Some(name), from, node: Some(node) }, &converge)
                 .await
         }
+        VolumeCommand::Store(flags) => super::volume_store::run(&flags),
         VolumeCommand::Moves { list } => volume_move::ls(client, list).await,
         VolumeCommand::Cancel { name, force } => volume_move::cancel(client, &name, force).await,
         VolumeCommand::Replicas { volume, list } => {

@@ -4,6 +4,7 @@ mod backups;
 mod drills;
 mod mounts;
 mod replicas;
+mod store;
 
 use anyhow::{Result, ensure};
 use shoal_tests::cluster::Cluster;
@@ -17,6 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("cluster_certificate_and_database_return_from_a_bucket", backups::total_loss),
     ours("directory_and_anonymous_volume_are_restored_and_moved", mounts::restore_and_move).light(),
     ours("database_is_promoted_after_its_host_is_destroyed", replicas::automatic_promotion).light().long(),
+    ours("engine_moves_to_a_store_and_does_not_start_without_it", store::under_systemd).light().long(),
     ours("replica_can_be_promoted_after_a_crash_in_any_phase", replicas::crashes).long(),
     ours("pause_ends_without_the_daemon_and_spares_health_checks", replicas::pauses).light().long(),
     ours("replica_survives_pruning_and_a_full_disk_and_speeds_up_a_drain", replicas::storage).light().long(),
