@@ -174,8 +174,8 @@ impl Writers for Containers {
         };
         let pause = pause.map_err(|error| match error.kind() {
             ErrorKind::TimedOut => io::Error::other(VolumeError::Conflict(format!(
-                "copying the last changes needs a pause of more than {limit:?}: raise {VOLUME_PAUSE}, keep the \
-                 volume on XFS or btrfs, or write a dump with {VOLUME_BEFORE} and set {VOLUME_PAUSE}=off"
+                "copying the last changes needs a pause of more than {limit:?}: run `shoal volume store` on the \
+                 volume's host, or raise {VOLUME_PAUSE}"
             ))),
             _ => error,
         })?;

@@ -212,7 +212,7 @@ pub(super) fn pauses(lab: &mut Lab, peer: Peer) -> Result<()> {
     eventually("the output", || ensure_contains(&shoal(&cluster, "volume inspect one")?, "7: no space"))?;
     update(&cluster, "--label-rm=shoal.volume.before")?;
     update(&cluster, "--label-add=shoal.volume.pause=2ms")?;
-    await_alert(&cluster, "more than 2ms: raise")?;
+    await_alert(&cluster, "more than 2ms: run")?;
     update(&cluster, "--label-add=shoal.volume.pause=1s")?;
 
     for signal in ["KILL", "STOP"] {

@@ -519,6 +519,13 @@ kinds! {
         condition: "The drill of a volume's backup cannot run or is overdue. Critical if its check has failed",
         remedy: "Run `shoal volume inspect`, fix the cause, and run `shoal volume drill`",
     }
+    VolumePauseLong = "volume-pause-long" {
+        check: "volumes",
+        severity: Warning,
+        condition: "The last pause for a replica or a backup took half of its limit",
+        remedy: "Run `shoal volume store` on the volume's host, or raise `shoal.volume.pause`",
+        delay: Duration::from_secs(300),
+    }
     ReplicaImageMissing = "replica-image-missing" {
         check: "volumes",
         severity: Warning,

@@ -15,6 +15,7 @@ use shoal_model::{NodeId, ServiceId, ServiceSpec, Slot, Task, Timestamp, VolumeS
 use super::commands::timeout_warning;
 use super::emptying::kept_name;
 use super::group::{Group, groups};
+use super::pause::long_pause;
 use super::read_only::READ_ONLY;
 use super::takeover::{has_inconsistent_replica, lost_time};
 use crate::storage::{node_names, storage_of};
@@ -208,6 +209,7 @@ fn of_group(state: &State, group: &Group<'_>, now: Timestamp) -> Vec<Problem> {
         }
         (None, _) => {}
     }
+    found.extend(long_pause(state, group, subject()));
     if policy.replicas == 0 {
         return found;
     }

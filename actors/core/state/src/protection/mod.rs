@@ -11,6 +11,7 @@ mod drill;
 mod emptying;
 mod group;
 mod mounts;
+mod pause;
 mod read_only;
 mod revert;
 mod takeover;

@@ -152,6 +152,21 @@ fn replica_is_promoted_after_the_lease_and_the_old_source_becomes_a_replica() {
 }
 
 #[test]
+fn pause_is_a_problem_from_half_of_its_limit() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    let last = Group::of(&world.state, "data").unwrap().point_on(n(2)).unwrap();
+
+    for (millis, is_reported) in [(499, false), (500, true)] {
+        let point = RecoveryPoint { pause: Duration::from_millis(millis), ..last };
+        world.write(ProtectionChange::Replicated { source: n(1), target: n(2), point }.of("data"));
+        assert_eq!(world.alert_texts().contains("needed a pause"), is_reported);
+    }
+
+    world.set_label("shoal.volume.pause", "5s");
+    assert_eq!(world.alert_texts(), "");
+}
+
+#[test]
 fn old_replica_is_promoted_only_by_a_user() {
     let mut world = protected(&AUTOMATIC);
     assert!(matches!(promotion(&world.state, "data", None, false), Err(TakeoverError::SourceWorks { .. })));
