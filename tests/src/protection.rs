@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::ingress::{self, PYTHON, shoal};
-use crate::lab::{Host, Lab, Process};
+use crate::lab::{Host, Lab, Process, binary};
 use crate::{postgres, requirements, sh, wait};
 
 /// The application with SQLite and memory mappings. See its documentation.
@@ -155,6 +155,21 @@ pub fn mount_xfs(host: &Host, dir: &Path, size: &str) -> Result<String> {
         "truncate -s {size} {image}; mkfs.xfs -q {image}; mkdir -p {dir}; mount -o loop {image} {dir}"
     ))?;
     Ok(image)
+}
+
+/// Runs `shoal volume store` on a host, without changing the machine's `/etc/fstab`.
+pub fn create_store(lab: &mut Lab, number: usize, size: &str) -> Result<()> {
+    requirements::command("mkfs.btrfs", "btrfs-progs")?;
+    lab.discard_after_use();
+    lab.host_mut(number).stop_engine()?;
+
+    let host = lab.host(number);
+    host.inside().script(&format!(
+        "cd {}; touch fstab; mount --bind fstab /etc/fstab; {} volume store --data-root engine --size {size} --yes",
+        host.dir().display(),
+        binary("shoal")?.display()
+    ))?;
+    lab.start_engine(number)
 }
 
 /// An S3 server, which runs until its host's processes are killed.

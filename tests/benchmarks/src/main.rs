@@ -11,6 +11,7 @@ mod containers;
 mod dashboard;
 mod ingress;
 mod jobs;
+mod large_volumes;
 mod logs;
 mod mesh;
 mod migrate;
@@ -78,6 +79,8 @@ enum Benchmark {
     Recovery,
     /// Pauses, memory use and failover of a replicated database
     Replicas(replicas::Options),
+    /// Pauses, rounds and backups of a large database and of many files
+    LargeVolumes(large_volumes::Options),
     /// Broken connections while the daemons are upgraded and killed
     Restarts(restarts::Options),
     /// Requests lost during rolling updates
@@ -117,6 +120,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Propagation(options) => propagation::run(&options),
         Benchmark::Recovery => recovery::run(),
         Benchmark::Replicas(options) => replicas::run(&options),
+        Benchmark::LargeVolumes(options) => large_volumes::run(&options),
         Benchmark::Restarts(options) => restarts::run(&options),
         Benchmark::Rollouts(options) => rollouts::run(&options),
         Benchmark::Volumes(options) => volumes::run(&options),

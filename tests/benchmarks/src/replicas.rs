@@ -119,19 +119,14 @@ fn idle() -> Result<()> {
     let (mut replica, _) =
         wait::until("the first copy", TIMEOUT, POLL, || await_replica(&cluster, "data", &Value::Null))?;
     replica = await_replica(&cluster, "data", &replica)?;
-    let read = || {
-        let pid = source.dir().join("node.pid");
-        let line = source.inside().script(&format!("grep rchar /proc/$(cat {})/io", pid.display()))?;
-        Ok::<u64, anyhow::Error>(line.trim_start_matches("rchar:").trim().parse()?)
-    };
-    let (before, mut pause) = (read()?, 0.0);
+    let (before, mut pause) = (source.node_read_bytes()?, 0.0);
     for _ in 0..3 {
         replica = await_replica(&cluster, "data", &replica)?;
         pause += replica["PauseSeconds"].as_f64().context("no pause")?;
     }
     println!(
         "idle volume of 10 GiB, 3 rounds\n  pause: {pause} s; the daemon read {} kB in total",
-        (read()? - before) / 1000
+        (source.node_read_bytes()? - before) / 1000
     );
     Ok(())
 }

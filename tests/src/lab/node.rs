@@ -251,6 +251,13 @@ impl Host {
         })
     }
 
+    /// Returns the bytes that the node has read with system calls, including from the page cache.
+    pub fn node_read_bytes(&self) -> Result<u64> {
+        let pid = self.dir().join("node.pid");
+        let line = self.inside().script(&format!("grep rchar /proc/$(cat {})/io", pid.display()))?;
+        Ok(line.trim_start_matches("rchar:").trim().parse()?)
+    }
+
     /// Returns the number of bytes that the host has sent on the lab network.
     pub fn sent_bytes(&self) -> Result<u64> {
         let table = std::fs::read_to_string(format!("/proc/{}/net/dev", self.inside().pid()))?;
