@@ -59,6 +59,9 @@ check_creation() {
   if [ -L "$volumes" ] || mountpoint --quiet "$volumes"; then
     fail "$volumes is a link or a mount point: move its content to a btrfs file system, and mount that there"
   fi
+  if [ -e /etc/fstab ] && [ ! -w /etc/fstab ]; then
+    fail "/etc/fstab is read-only: move the content of $volumes to a btrfs file system, and mount that there"
+  fi
   if engine_runs && ! systemd_runs_engine; then
     fail "the engine runs without the systemd unit docker.service: stop it, and run this command again"
   fi
@@ -110,16 +113,20 @@ stop_engine() {
 
 # With live-restore, containers outlive the engine. Their later writes would not reach the store.
 require_unused() {
-  identities=$(find "$volumes" -mindepth 2 -maxdepth 2 -name _data -printf '%D:%i\n')
-  users=$(grep -sHE '^([^ ]+ ){3}[^ ]*/volumes/[^/ ]+/_data[ /]' /proc/[0-9]*/mountinfo |
+  identities=$(find "$volumes" -maxdepth 2 -type d -printf '%D:%i\n')
+  # The kernel writes a space as \040. Unless that becomes \0040, printf takes a next digit too.
+  users=$(grep -sHE '^([^ ]+ ){3}[^ ]*/volumes[ /]' /proc/[0-9]*/mountinfo | sed 's/\\/\\0/g' |
     while read -r file _ _ path target _; do
       mounted=$(stat --format %d:%i "${file%/*}/root$(printf %b "$target")" 2>/dev/null) || continue
-      own=$(stat --format %d:%i "$volumes/${path#*/volumes/}" 2>/dev/null) || true
+      own=$(stat --format %d:%i "$volumes/$(printf %b "${path#*/volumes/}")" 2>/dev/null) || true
       if printf '%s\n' "$identities" "$own" | grep -qx "$mounted"; then
         echo "$path"
       fi
     done | head -n 1)
   [ -z "$users" ] || fail "a container still uses $users: stop it, and run this command again"
+
+  written=$(find /proc/[0-9]*/fd -lname "$volumes/*/_data/*" -perm -u+w -printf '%l\n' 2>/dev/null | head -n 1)
+  [ -z "$written" ] || fail "a program still writes to $written: stop it, and run this command again"
 
   nested=$(findmnt --list --noheadings --output TARGET | awk -v dir="$volumes/" 'index($0, dir) == 1 { print; exit }')
   [ -z "$nested" ] || fail "$nested is a mount point: unmount it, and run this command again"

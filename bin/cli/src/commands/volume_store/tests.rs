@@ -59,9 +59,17 @@ fn failed_store_changes_nothing() {
         fails 'expected a block device' 600 /dev/null
         (flock 7; fails 'the engine runs') 7<"$root/volumes/metadata.db"
 
-        mkdir container; mount --bind "$data" container
-        fails 'a container still uses'
-        umount container
+        mkdir 'container 1' "$data/part 1"
+        for source in "$data" "$data/part 1" "$root/volumes"; do
+            mount --bind "$source" 'container 1'
+            fails 'a container still uses'
+            umount 'container 1'
+        done
+        fails 'a program still writes' 7>>"$data/table"
+
+        mount -o remount,bind,ro /etc/fstab
+        fails '/etc/fstab is read-only'
+        mount -o remount,bind,rw /etc/fstab
 
         breaks cp 'echo disk error >&2; exit 1'
         fails 'disk error'
