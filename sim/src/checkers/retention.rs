@@ -33,6 +33,7 @@ fn is_restorable(snapshot: &Snapshot, all: &[StoredSnapshot]) -> bool {
 fn relatives<'a>(snapshot: &Snapshot, all: &'a [StoredSnapshot]) -> Vec<&'a StoredSnapshot> {
     all.iter()
         .filter(|it| it.snapshot.volume == snapshot.volume && it.snapshot.lineage == snapshot.lineage)
+        .filter(|it| it.snapshot.position.term == snapshot.position.term)
         .collect()
 }
 

@@ -7,8 +7,7 @@ use shoal_state::storage::{DataReader, DrillCheck, DrillRunner, ScratchVolume, V
 use tokio::time::sleep;
 
 use super::containers::Engine;
-use super::replica_store::archived_row;
-use super::volume_store::{PASS_TIME, unavailable};
+use super::volume_store::{PASS_TIME, read_archive};
 
 impl DrillRunner for Engine {
     fn import_scratch<'a>(
@@ -20,12 +19,7 @@ impl DrillRunner for Engine {
             self.begin_change().await?;
             self.volumes.store.lock().scratch.insert(volume, 0);
 
-            let mut archive = Vec::new();
-            while let Some(bytes) = reader.read().await.map_err(unavailable)? {
-                archive.extend(bytes);
-            }
-            let row = archived_row(&archive)
-                .ok_or_else(|| VolumeError::Invalid("the archive is truncated".into()))?;
+            let row = read_archive(reader).await?;
 
             let mut store = self.volumes.store.lock();
             if store.is_full {

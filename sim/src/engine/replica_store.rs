@@ -15,7 +15,7 @@ use shoal_wire::codec;
 use tokio::time::sleep;
 
 use super::containers::Engine;
-use super::volume_store::{PASS_TIME, read_message, unavailable, unsupported};
+use super::volume_store::{PASS_TIME, read_message, unavailable};
 use super::volumes::Content;
 
 /// An open replica. Its archive is the number of its last row.
@@ -44,6 +44,19 @@ pub fn archived_row(archive: &[u8]) -> Option<u64> {
 }
 
 impl Engine {
+    async fn replace_with(&self, volume: &str, from: &str, takeover: &Takeover) -> Result<(), VolumeError> {
+        if !self.volumes.contains(from) {
+            return Err(VolumeError::NotFound(format!("volume {from} not found")));
+        }
+        self.retire(volume, &takeover.replaced_name).await?;
+        self.retire(from, volume).await?;
+        self.create_with(
+            volume,
+            Content { last_row: self.volumes.last_row(volume), stamp: Some(takeover.stamp) },
+        );
+        Ok(())
+    }
+
     fn create_with(&self, volume: &str, content: Content) {
         self.volumes.create(volume);
         self.volumes.store.lock().contents.insert(volume.to_owned(), content);
@@ -167,7 +180,10 @@ impl ReplicaStore for Engine {
             if self.volumes.store.lock().is_full {
                 return Err(VolumeError::Disk("the disk is full".into()));
             }
-            let TakeoverData::Replica(expected) = takeover.data else { return unsupported().await };
+            let expected = match &takeover.data {
+                TakeoverData::Replica(expected) => expected,
+                TakeoverData::Restored(from) => return self.replace_with(volume, from, takeover).await,
+            };
             let replica = self.volumes.store.lock().replicas.get(volume).copied();
             let replica = replica
                 .filter(|(_, it)| it.stamp.id == expected.id && it.stamp.version() >= expected.version());

@@ -23,7 +23,7 @@ pub(super) fn unavailable(error: impl ToString) -> VolumeError {
     VolumeError::Unavailable(error.to_string())
 }
 
-pub(super) fn unsupported<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, VolumeError>> {
+fn unsupported<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, VolumeError>> {
     Box::pin(std::future::ready(Err(VolumeError::Conflict("simulated volumes have no files".into()))))
 }
 
@@ -36,6 +36,16 @@ pub(super) async fn read_message<T: DeserializeOwned>(reader: &mut dyn DataReade
             return Ok(message);
         }
     }
+}
+
+/// Returns the number of the last row in the archive of a replica.
+pub(super) async fn read_archive(reader: &mut dyn DataReader) -> Result<u64, VolumeError> {
+    let mut archive = Vec::new();
+    while let Some(bytes) = reader.read().await.map_err(unavailable)? {
+        archive.extend(bytes);
+    }
+    let row = archive.try_into().map(u64::from_le_bytes);
+    row.map_err(|_| VolumeError::Invalid("the archive is truncated".into()))
 }
 
 impl Engine {
@@ -167,7 +177,15 @@ impl VolumeStore for Engine {
         unsupported()
     }
 
-    fn import<'a>(&'a self, _: MoveId, _: &'a str, _: &'a mut dyn DataReader) -> VolumeFuture<'a> {
-        unsupported()
+    fn import<'a>(&'a self, _: MoveId, volume: &'a str, reader: &'a mut dyn DataReader) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+            let last_row = read_archive(reader).await?;
+
+            self.require_absent(volume)?;
+            self.volumes.create(volume);
+            self.volumes.append(volume, last_row);
+            Ok(())
+        })
     }
 }

@@ -103,6 +103,14 @@ impl Volumes {
         self.store.lock().replicas.get(name).map(|(row, _)| *row)
     }
 
+    /// Returns the number of the last row in each volume and replica.
+    #[must_use]
+    pub fn last_rows(&self) -> Vec<u64> {
+        let store = self.store.lock();
+        let replicated = store.replicas.values().map(|(row, _)| *row);
+        store.contents.values().map(|content| content.last_row).chain(replicated).collect()
+    }
+
     #[must_use]
     pub fn disk(&self) -> VolumeDisk {
         VolumeDisk(self.store.lock().clone())

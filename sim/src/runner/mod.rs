@@ -1,5 +1,6 @@
 //! Plans and executes simulation runs.
 
+pub mod backups;
 pub mod loads;
 pub mod overload;
 pub mod plan;

@@ -56,6 +56,15 @@ pub struct Deletion {
     pub remaining: Vec<StoredSnapshot>,
 }
 
+/// A request that has changed the snapshots, the keys or the data.
+#[derive(Debug, Clone, Default)]
+pub struct Change {
+    pub host: usize,
+    pub stored: Option<StoredSnapshot>,
+    /// The IDs of snapshots.
+    pub removed: BTreeSet<String>,
+}
+
 /// The numbers of snapshots of volumes that the cluster has stored and removed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Totals {
@@ -75,6 +84,7 @@ struct Contents {
     snapshots: Vec<StoredSnapshot>,
     claims: Vec<Claim>,
     deletions: Vec<Deletion>,
+    changes: Vec<Change>,
     totals: Totals,
     faults: Vec<ActiveFault>,
 }
@@ -113,6 +123,7 @@ impl SimRepository {
             snapshots: Vec::new(),
             claims: Vec::new(),
             deletions: Vec::new(),
+            changes: Vec::new(),
             totals: Totals::default(),
             faults: Vec::new(),
         };
@@ -164,6 +175,12 @@ impl SimRepository {
         std::mem::take(&mut self.contents.lock().deletions)
     }
 
+    /// Returns the changes since the last call.
+    #[must_use]
+    pub fn take_changes(&self) -> Vec<Change> {
+        std::mem::take(&mut self.contents.lock().changes)
+    }
+
     #[must_use]
     pub fn totals(&self) -> Totals {
         self.contents.lock().totals
@@ -205,6 +222,10 @@ impl Opened {
         Ok(())
     }
 
+    fn record(&self, change: Change) {
+        self.repository.contents.lock().changes.push(Change { host: self.host, ..change });
+    }
+
     fn note(&self, verb: &str, Snapshot { volume, at, lineage, .. }: &Snapshot) {
         let subject = volume.as_deref().unwrap_or("the cluster");
         self.repository
@@ -233,6 +254,7 @@ impl Repository for Opened {
         let action = "add the new backup key to the destination";
         self.request(action).await?;
         self.repository.contents.lock().keys.push(key.clone());
+        self.record(Change::default());
         self.respond(action)
     }
 
@@ -276,6 +298,7 @@ impl Repository for Opened {
         }
 
         let id = self.repository.insert(Snapshot { position: permit.position(), ..snapshot.clone() }, bytes);
+        self.record(Change { stored: self.repository.stored().pop(), ..Change::default() });
         self.note("stores", snapshot);
         self.respond(action).map(|()| id)
     }
@@ -299,6 +322,7 @@ impl Repository for Opened {
             return Ok(());
         }
         self.request(removal.action()).await?;
+        self.record(Change { removed: ids.clone(), ..Change::default() });
 
         let mut contents = self.repository.contents.lock();
         let mut result = Ok(());
@@ -321,7 +345,9 @@ impl Repository for Opened {
     }
 
     async fn prune(&self, _: &WritePermit) -> Result<(), RepositoryError> {
-        self.request("delete unused data").await
+        self.request("delete unused data").await?;
+        self.record(Change::default());
+        Ok(())
     }
 
     async fn verify(&self, _: &WritePermit, _: DataSubset) -> Result<(), RepositoryError> {

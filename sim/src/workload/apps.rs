@@ -155,7 +155,7 @@ impl App {
     }
 
     /// Adds the application's mounts, labels and environment variables.
-    pub(super) fn configure(self, container: &mut ContainerSpec, labels: &mut BTreeMap<String, String>) {
+    pub(crate) fn configure(self, container: &mut ContainerSpec, labels: &mut BTreeMap<String, String>) {
         let volume = |name: &str, target: &str| mount(MountKind::Volume, name, target);
         container.mounts.extend(match self {
             Self::Db | Self::Sidecar | Self::Backup => Some(volume(DB_VOLUME, DATA_PATH)),

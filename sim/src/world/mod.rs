@@ -135,7 +135,7 @@ impl World {
         host
     }
 
-    async fn start(&mut self, number: usize) -> anyhow::Result<()> {
+    pub(crate) async fn start(&mut self, number: usize) -> anyhow::Result<()> {
         self.turning.borrow_mut().insert(number);
         let started = self.start_node(number).await;
         self.turning.borrow_mut().remove(&number);
@@ -180,7 +180,7 @@ impl World {
         stopped
     }
 
-    async fn kill(&mut self, number: usize) {
+    pub(crate) async fn kill(&mut self, number: usize) {
         self.nodes.borrow_mut().remove(&number);
         self.hosts[number - 1].kill().await;
     }

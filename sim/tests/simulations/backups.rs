@@ -1,4 +1,5 @@
-//! Runs that take backups, under the checker of their retention.
+//! Runs that take backups, under the checker of their retention, and two clusters on one
+//! repository. Run more seeds of the latter with `sim backups --seeds N`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +10,8 @@ use shoal_sim::report::trace::Trace;
 use shoal_sim::runner::plan::Plan;
 use shoal_sim::runner::run::{Verdict, run};
 use shoal_sim::transport::fabric::Depth;
+
+use crate::{sim, text};
 
 /// Requires that the plan passes, and returns the number of snapshots that the cluster has deleted.
 fn deleted_backups(plan: Plan) -> u64 {
@@ -40,4 +43,23 @@ fn ordinary_seeds_take_and_delete_backups() {
         let deleted: u64 = with_backups(profile).take(2).map(Plan::generated).map(deleted_backups).sum();
         assert!(deleted > 0, "no seed of the profile {} has deleted a backup", profile.name());
     }
+}
+
+#[test]
+fn two_clusters_on_one_repository_keep_every_acknowledged_row() {
+    let output = sim(&["backups"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn two_clusters_keep_every_acknowledged_row_with_all_labels_and_several_managers() {
+    let output = sim(&["backups", "--seed", "2", "--seeds", "11"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
+fn checker_fails_without_the_ownership_check() {
+    let output = text(&sim(&["backups", "--bug", "repository-writer-ignored"]));
+    assert!(output.contains("its cluster is not the writer"), "{output}");
 }

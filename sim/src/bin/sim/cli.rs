@@ -46,7 +46,9 @@ pub(crate) enum CliCommand {
     Overload(Overload),
     /// Simulate the loss of volumes and of the cluster's state, and an operator who recovers from
     /// it.
-    Recovery(Recovery),
+    Recovery(Seeds),
+    /// Simulate backups, drills, restores and removals in two clusters that share a repository.
+    Backups(Seeds),
     /// Inject known bugs one at a time and report how many seeds it takes to detect each.
     Bugs(Bugs),
 }
@@ -227,7 +229,7 @@ pub(crate) struct Overload {
 }
 
 #[derive(Args)]
-pub(crate) struct Recovery {
+pub(crate) struct Seeds {
     /// First seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,

@@ -10,12 +10,13 @@ mod many;
 mod one;
 mod outcome;
 mod overload;
-mod recovery;
+mod seeds;
 mod shrink;
 
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use shoal_sim::runner::{backups, recovery};
 
 use cli::{Cli, CliCommand};
 
@@ -44,7 +45,8 @@ fn main() -> anyhow::Result<ExitCode> {
         CliCommand::Bench(args) => bench::run(&args),
         CliCommand::Loads(args) => loads::run(&args),
         CliCommand::Overload(args) => overload::run(&args),
-        CliCommand::Recovery(args) => recovery::run(&args),
+        CliCommand::Recovery(args) => seeds::run("recovery", recovery::run, &args),
+        CliCommand::Backups(args) => seeds::run("backups", backups::run, &args),
         CliCommand::Bugs(args) => bugs::run(&args),
     }
 }

@@ -40,7 +40,7 @@ fn advice(state: &State, task: &Task) -> Option<String> {
 }
 
 /// Returns the volume name from the command that a message suggests.
-/// Simulated engines cannot import a backup, so the operator pins the volume in all cases.
+/// This operator pins the volume in all cases. The one of `runner::backups` restores and promotes.
 fn suggested_volume(message: &str) -> Option<&str> {
     let hints = ["`shoal volume pin ", "`shoal volume restore ", "`shoal volume promote "];
     let (_, arguments) = hints.into_iter().find_map(|hint| message.split_once(hint))?;

@@ -1,24 +1,26 @@
-//! `sim recovery`: simulates the loss of volumes and of the cluster's state.
+//! `sim recovery` and `sim backups`: run a simulation that needs only a seed.
 
 use std::process::ExitCode;
 
 use shoal_sim::hooks;
-use shoal_sim::runner::recovery;
 
-use super::cli::Recovery;
+use super::cli::Seeds;
 use super::one::log;
 
 /// Exit code for an invariant violation, the same as for other runs.
 const EXIT_VIOLATION: u8 = 3;
 
-pub(crate) fn run(args: &Recovery) -> anyhow::Result<ExitCode> {
+pub(crate) fn run<F>(command: &str, simulate: fn(u64) -> F, args: &Seeds) -> anyhow::Result<ExitCode>
+where
+    F: Future<Output = anyhow::Result<()>> + 'static,
+{
     log()?;
     shoal_faults::set(args.bug)?;
     let mut failures = 0;
     for seed in args.seed..args.seed.saturating_add(args.seeds) {
-        let result = hooks::pinned(seed, move || hooks::in_virtual_time(recovery::run(seed)));
+        let result = hooks::pinned(seed, move || hooks::in_virtual_time(simulate(seed)));
         if let Err(error) = result.unwrap_or_else(|_| Err(anyhow::anyhow!("crashed"))) {
-            println!("seed {seed}: {error}\nto reproduce: sim recovery --seed {seed}");
+            println!("seed {seed}: {error}\nto reproduce: sim {command} --seed {seed}");
             failures += 1;
         }
     }
