@@ -50,6 +50,12 @@ fn check_path(link: &Link, path: &Path, engine: &Path) -> io::Result<()> {
     Err(io::Error::other(VolumeError::Conflict(format!("{} {problem}", path.display()))))
 }
 
+/// Data that has arrived as a volume of the engine stays there until a task starts. A directory from
+/// an earlier stay on this node is outdated meanwhile, and must not be kept in its place.
+fn directory_to_replace(link: &Link, has_arrived: bool) -> Option<PathBuf> {
+    if has_arrived { link.directory() } else { link.last_directory() }
+}
+
 impl VolumeData {
     /// Requires that the host directory `path` may receive the data of a volume.
     pub(super) async fn check_directory(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
@@ -93,7 +99,7 @@ impl VolumeData {
     }
 
     /// Gives a host directory the content of the volume `from`. Returns `false` if this node knows
-    /// no directory for `volume`.
+    /// no directory with the data of `volume`.
     pub(super) async fn replace_directory(
         &self,
         volume: &str,
@@ -101,7 +107,8 @@ impl VolumeData {
         takeover: &Takeover,
     ) -> Result<bool, VolumeError> {
         let Some(link) = self.link_of(volume).await? else { return Ok(false) };
-        let Some(path) = link.last_directory() else { return Ok(false) };
+        let has_arrived = find(&self.docker, volume).await?.is_some();
+        let Some(path) = directory_to_replace(&link, has_arrived) else { return Ok(false) };
 
         let refill = Refill {
             volume: volume.to_owned(),
@@ -213,6 +220,20 @@ impl Refill {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn outdated_directory_does_not_stand_for_data_that_has_returned() {
+        let engine = tempfile::tempdir().unwrap();
+        let link = Link::new(engine.path(), "bind-data");
+        let path = Path::new("/srv/data");
+
+        link.set_retired(path).unwrap();
+        assert_eq!(directory_to_replace(&link, true), None);
+        assert_eq!(directory_to_replace(&link, false).as_deref(), Some(path));
+
+        link.activate().unwrap();
+        assert_eq!(directory_to_replace(&link, true).as_deref(), Some(path));
+    }
 
     #[test]
     fn data_replaces_only_an_empty_directory_or_its_own_earlier_copy() {
