@@ -2,14 +2,18 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, access, statx};
 use shoal_state::storage::{TargetDirectory, VolumeError};
 
 use super::host_directory::is_empty;
+use super::index::summarize;
+use super::reflink;
 use super::reserve::Reserve;
 use super::{VolumeData, blocking, directory, in_use};
+use crate::id_map::IdMap;
 
 /// Returns why a volume's directory cannot be renamed. The text follows its name.
 fn obstacle(data: &Path) -> Option<&'static str> {
@@ -27,6 +31,16 @@ fn require_room(path: &Path, bytes: u64) -> io::Result<()> {
     let existing = path.ancestors().find(|it| it.is_dir()).ok_or(ErrorKind::NotFound)?;
     access(existing, Access::WRITE_OK)?;
     if is_empty(path)? { Reserve::COPY.require(&File::open(existing)?, bytes) } else { Ok(()) }
+}
+
+/// Returns the bytes that a copy of the directory `path` needs in the directory `volumes`.
+fn bytes_to_keep(path: &Path, volumes: &Path) -> io::Result<u64> {
+    if is_empty(path)? {
+        return Ok(0);
+    }
+
+    let is_free = path.metadata()?.dev() == volumes.metadata()?.dev() && reflink::directory(path).is_some();
+    if is_free { Ok(0) } else { Ok(summarize(path, &IdMap::default())?.bytes) }
 }
 
 /// Requires that the source of a bind mount exists.
@@ -50,6 +64,13 @@ impl VolumeData {
 
         let (owned, bytes) = (path.to_owned(), target.bytes);
         blocking("prepare the directory of", volume, move || require_room(&owned, bytes)).await?;
+
+        if let Some(engine) = self.engine_directory().await? {
+            let (owned, volumes) = (path.to_owned(), engine.join("volumes"));
+            let checking =
+                move || Reserve::COPY.require(&File::open(&volumes)?, bytes_to_keep(&owned, &volumes)?);
+            blocking("keep the present data of", volume, checking).await?;
+        }
 
         let writers = self.directory_writers(volume, path, false).await?;
         writers.iter().find(|it| !self.is_task(it)).map_or(Ok(()), |other| Err(in_use(volume, other)))
@@ -77,6 +98,16 @@ impl VolumeData {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn present_files_need_room_on_another_file_system() {
+        let dir = tempfile::tempdir().unwrap();
+        let other = Path::new("/proc");
+        assert_eq!(bytes_to_keep(&dir.path().join("absent"), other).unwrap(), 0);
+
+        std::fs::write(dir.path().join("rows"), "1".repeat(1 << 16)).unwrap();
+        assert!(bytes_to_keep(dir.path(), other).unwrap() > 0);
+    }
 
     #[test]
     fn new_directory_needs_room_for_the_data() {
