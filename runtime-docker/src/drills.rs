@@ -21,7 +21,7 @@ use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
 use crate::controller::DockerController;
 use crate::exec::{CommandError, execute, output_tail};
 use crate::volume_data::{VolumeData, engine_error};
-use crate::{config, confinement, labels, log_limit, state};
+use crate::{config, confinement, images, labels, log_limit, mounts, state};
 
 /// Time between two runs of a command, and between two looks at the free disk space.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,6 +79,13 @@ impl<'a> DrillContainer<'a> {
         let docker = controller.docker()?;
         let progress: Progress = Arc::new(drop);
         let mut image = Box::pin(controller.images.get(docker, task, &progress)).await?;
+
+        // The spec already mounts these volumes, so this only checks their paths.
+        if !task.implicit_volumes.is_empty() {
+            let inspected = images::inspect(docker, &image.reference).await?;
+            let declared = inspected.map(|image| image.volumes).unwrap_or_default();
+            mounts::add_kept(&mut ContainerCreateBody::default(), task, &declared)?;
+        }
 
         if !check.files.is_empty() {
             let granted = task.spec.container.grants.iter().cloned().zip(check.files.iter().cloned());

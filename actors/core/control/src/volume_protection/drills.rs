@@ -96,14 +96,17 @@ pub fn plan_check(
     let mut container = expansion.container().map_err(invalid)?;
     let files = expansion.files(&container.env, contents).map_err(invalid)?;
 
-    for (name, ImplicitMount { target, .. }) in implicit_volumes(state, service, &task) {
+    let mut implicit = implicit_volumes(state, service, &task);
+    for (name, ImplicitMount { target, .. }) in implicit.clone() {
         container.mounts.retain(|mount| !is_same_path(&mount.target, &target));
         container.mounts.push(Mount { kind: MountKind::Volume, source: name, target, ..Mount::default() });
     }
+    // Only a worker vouches for the other paths, so the node compares them with the image.
+    implicit.retain(|_, mount| task.spec.container.mount_at(&mount.target).is_none());
 
     let spec = Arc::new(isolate(&task.spec, container, scratch));
     Ok(DrillCheck {
-        task: Task { spec, ..task },
+        task: Task { spec, implicit_volumes: implicit, ..task },
         files: files.into_iter().map(|file| file.data).collect(),
         command,
         timeout,

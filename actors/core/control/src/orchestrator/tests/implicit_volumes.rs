@@ -3,11 +3,14 @@
 use proptest::prelude::*;
 use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE};
 use shoal_model::{Backing, ContainerStatus, MountKind, WritableKind, WritableMount};
-use shoal_state::protection::{Group, TakeoverError, check_replaceable, unprotected_mounts, warnings};
+use shoal_state::protection::{
+    Group, ServiceCheck, TakeoverError, check_replaceable, unprotected_mounts, warnings,
+};
 use shoal_state::storage::{PinError, PinRequest, Uncovered, pin};
 
 use super::with_scheduler::*;
 use super::*;
+use crate::volume_protection::plan_check;
 
 const KEPT_PATH: &str = "/var/lib/db";
 
@@ -195,6 +198,22 @@ fn cluster_that_is_not_finalized_names_a_bind_mount_as_unprotected() {
     assert_eq!(reasons(&world), [Uncovered::Unknown]);
     let warnings = warnings(&world.state, &world.state.service(S).unwrap().spec);
     assert!(warnings.iter().any(|it| it.contains("the bind mount of /srv/db")), "{warnings:?}");
+}
+
+#[test]
+fn drill_lets_its_node_check_the_paths_that_only_a_worker_has_reported() {
+    let mut world = running(1, with_bind());
+    world.set_label(VOLUME_BACKUP.key, "daily");
+    report(&mut world, &[bind(Backing::Local), anonymous("/bin")]);
+
+    let state = &world.state;
+    let group = Group::of(state, &implicit(&world)[0]).unwrap();
+    let scratch = group.volumes.iter().map(|name| (name.clone(), format!("scratch-{name}"))).collect();
+    let check = ServiceCheck { service: group.services[0], command: "true".into(), timeout: seconds(1) };
+    let task = plan_check(state, &group, state.node(n(1)).unwrap(), &scratch, check).unwrap().task;
+
+    assert_eq!(task.spec.container.mounts.len(), 2);
+    assert_eq!(Vec::from_iter(task.implicit_volumes.values().map(|it| it.target.as_str())), ["/bin"]);
 }
 
 proptest! {
