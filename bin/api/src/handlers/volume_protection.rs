@@ -8,7 +8,7 @@ use std::time::Duration;
 use shoal_api_types::Empty;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteReplica, RestoreVolume};
-use shoal_control::volume_protection::{Snapshot, Wanted, plan_preflight, select_backup};
+use shoal_control::volume_protection::{Snapshot, Wanted, plan_preflight, select_backup, takeover_warnings};
 use shoal_model::labels::VOLUME_BACKUP;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
@@ -93,8 +93,11 @@ pub(crate) async fn promote(
     let chosen = protection::promotion(&state, &name, node.as_deref(), force)?;
 
     let is_inconsistent = protection::has_inconsistent_replica(&state, &chosen.group, chosen.node.id);
+    let mut warnings = Vec::from_iter(is_inconsistent.then(|| format!("the replica {INCONSISTENT}")));
+    warnings.extend(takeover_warnings(&state, &chosen.group, &chosen.group.volumes));
+
     let response = v1::PromoteResponse {
-        warnings: Vec::from_iter(is_inconsistent.then(|| format!("the replica {INCONSISTENT}"))),
+        warnings,
         volumes: chosen.group.volumes.iter().cloned().collect(),
         node_id: chosen.node.id.to_string(),
         node: chosen.node.name().to_owned(),
@@ -294,6 +297,18 @@ impl Restore {
         Ok(Self { node, parts, replaces })
     }
 
+    fn warnings(&self, state: &State) -> Vec<String> {
+        let mut warnings: Vec<_> =
+            self.parts.iter().filter_map(|part| warning_about(state, &part.snapshot)).collect();
+
+        let first = self.parts.first().filter(|_| self.replaces);
+        if let Some(group) = first.and_then(|part| Group::of(state, &part.name)) {
+            let replaced = self.parts.iter().map(|part| part.name.clone()).collect();
+            warnings.extend(takeover_warnings(state, &group, &replaced));
+        }
+        warnings
+    }
+
     fn json(&self, state: &State) -> v1::VolumeRestore {
         let replaced = self.parts.iter().filter(|_| self.replaces);
         v1::VolumeRestore {
@@ -301,7 +316,7 @@ impl Restore {
             volumes: self.parts.iter().map(|part| part.name.clone()).collect(),
             node: self.node.name().to_owned(),
             replaces: self.replaces,
-            warnings: self.parts.iter().filter_map(|part| warning_about(state, &part.snapshot)).collect(),
+            warnings: self.warnings(state),
             services: service_names(replaced.filter_map(|part| Group::of(state, &part.name))),
             ..v1::VolumeRestore::default()
         }

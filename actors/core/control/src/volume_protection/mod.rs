@@ -33,7 +33,7 @@ use shoal_state::store::{State, Write};
 pub use self::backup::{BackupPlan, StoredBackup, Upload, backup_standbys, plan_backup};
 pub use self::drills::{CheckError, plan_check};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
-pub use self::preflight::{PreflightPlan, plan_preflight};
+pub use self::preflight::{PreflightPlan, plan_preflight, takeover_warnings};
 pub use self::replicas::REPLACE_DELAY;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
 pub use self::slots::{Owner, Pool, SlotId, Slots};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use shoal_model::{ContainerSpec, Node, NodeId, Task, TaskId, Timestamp};
-use shoal_state::protection::{Group, TakeoverError};
-use shoal_state::storage::{Preflight, Replacement, image_of};
+use shoal_state::protection::{Group, TakeoverError, unprotected_mounts};
+use shoal_state::storage::{Preflight, Replacement, described, image_of};
 use shoal_state::store::State;
 
 use super::job::Volumes;
@@ -51,6 +51,16 @@ pub fn plan_preflight(
     let volumes: Volumes = replacements.iter().map(|it| it.volume.clone()).collect();
     let checks = Preflight { replacements, ..Preflight::new(state, &volumes, tasks.into_iter()) };
     Ok(PreflightPlan { node: node.id, checks, images })
+}
+
+/// Names the data of a group's services that a takeover of the volumes `replaced` leaves out.
+#[must_use]
+pub fn takeover_warnings(state: &State, group: &Group<'_>, replaced: &Volumes) -> Vec<String> {
+    let unchanged = group.volumes.difference(replaced).map(|volume| {
+        format!("the backup lacks volume {}, which keeps its present data", described(state, volume))
+    });
+    let unprotected = group.services.iter().flat_map(|service| unprotected_mounts(state, service));
+    unchanged.chain(unprotected.map(|mount| mount.to_string())).collect()
 }
 
 fn check_placement(state: &State, task: &Task, node: &Node, now: Timestamp) -> Result<(), TakeoverError> {

@@ -10,7 +10,7 @@ use shoal_state::storage::{PinError, PinRequest, Uncovered, pin};
 
 use super::with_scheduler::*;
 use super::*;
-use crate::volume_protection::plan_check;
+use crate::volume_protection::{plan_check, takeover_warnings};
 
 const KEPT_PATH: &str = "/var/lib/db";
 
@@ -214,6 +214,21 @@ fn drill_lets_its_node_check_the_paths_that_only_a_worker_has_reported() {
 
     assert_eq!(task.spec.container.mounts.len(), 2);
     assert_eq!(Vec::from_iter(task.implicit_volumes.values().map(|it| it.target.as_str())), ["/bin"]);
+}
+
+#[test]
+fn takeover_names_the_anonymous_volume_that_it_leaves_out() {
+    let mut world = running(1, with_volume("data"));
+    report(&mut world, &[anonymous(KEPT_PATH)]);
+    let warning = |world: &World| {
+        let group = Group::of(&world.state, "data").unwrap();
+        takeover_warnings(&world.state, &group, &["data".to_owned()].into()).concat()
+    };
+    assert!(warning(&world).contains("each task starts with an empty one"));
+
+    world.set_label(VOLUME_BACKUP.key, "daily");
+    world.settle();
+    assert!(warning(&world).contains("/var/lib/db), which keeps its present data"));
 }
 
 proptest! {
