@@ -365,11 +365,12 @@ impl Repository for Restic {
     }
 
     async fn prune(&self, permit: &WritePermit) -> Result<(), RepositoryError> {
+        let term = permit.position().term;
         // These are not listed, so no retention selects them.
-        let mut unusable = Listed::unusable(&self.list().await?);
+        let mut unusable = Listed::unusable(&self.list().await?, term);
         // restic omits a snapshot that it fails to load, whose other half then seems to be alone.
         if !unusable.is_empty() {
-            unusable = &unusable & &Listed::unusable(&self.list().await?);
+            unusable = &unusable & &Listed::unusable(&self.list().await?, term);
         }
         self.forget(permit, unusable, Removal::Incomplete).await?;
         self.run_locked("delete unused data", &["prune", "--quiet"], VERIFY_TIMEOUT).await

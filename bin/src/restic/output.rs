@@ -149,15 +149,17 @@ impl Listed {
         others.into_iter().filter_map(parse).collect()
     }
 
-    /// Returns the IDs of the snapshots that lack their file, or the other half of their pair.
-    pub(super) fn unusable(all: &[Self]) -> BTreeSet<String> {
+    /// Returns the IDs of the snapshots that lack their file, or the other half of their pair. Only
+    /// those of `term` count, because a former writer may be about to store that half.
+    pub(super) fn unusable(all: &[Self], term: u64) -> BTreeSet<String> {
         let is_intact = |it: &Self| it.has_files() || !it.is_empty();
         let intact = all.iter().filter(|it| is_intact(it));
         let halves: BTreeSet<_> = intact.filter_map(|it| Some((it.tag("pair")?, it.has_files()))).collect();
 
         let is_alone =
             |it: &Self| it.tag("pair").is_some_and(|pair| !halves.contains(&(pair, !it.has_files())));
-        all.iter().filter(|it| !is_intact(it) || is_alone(it)).map(|it| it.id.clone()).collect()
+        let own = all.iter().filter(|it| it.lineage_and_term().1 == term);
+        own.filter(|it| !is_intact(it) || is_alone(it)).map(|it| it.id.clone()).collect()
     }
 
     /// Returns `None` for a snapshot that is empty, or that Shoal has not stored.
@@ -267,7 +269,8 @@ mod tests {
             manifest("a4", "pair=4", 0),
         ];
 
-        assert_eq!(Vec::from_iter(Listed::unusable(&all)), ["a3", "a4", "f2", "f4"]);
+        assert_eq!(Vec::from_iter(Listed::unusable(&all, 0)), ["a3", "a4", "f2", "f4"]);
+        assert!(Listed::unusable(&all, 1).is_empty());
         let [only] = &Listed::parse_all(all)[..] else { panic!("expected one backup") };
         assert_eq!(
             (&*only.id, only.manifest.as_deref(), only.volume.as_deref()),
