@@ -61,6 +61,8 @@ const FETCHED_IMAGES: &str = "fetched-images.json";
 const PAUSED_CONTAINERS: &str = "paused-containers";
 /// Subdirectory of the data directory for restic's cache.
 const RESTIC_CACHE: &str = "restic-cache";
+/// Subdirectory of the data directory for the temporary files of a restore.
+const RESTIC_STAGING: &str = "restic-staging";
 /// Name of the read-only socket in the data directory, used if the API has no Unix socket.
 const READ_ONLY_SOCKET: &str = "shoal.sock.ro";
 /// Internal subcommand that writes the logs of process-runtime tasks. It takes the log directory as
@@ -237,7 +239,10 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         probe: Some(crate::probes::probe_check()),
         inspect_host: Some(crate::doctor::inspect_host(config)),
         acme: Some(Arc::new(crate::acme::Client)),
-        open_repository: Some(crate::restic::open_repository(config.data_dir.join(RESTIC_CACHE))),
+        open_repository: Some(crate::restic::open_repository(
+            config.data_dir.join(RESTIC_CACHE),
+            config.data_dir.join(RESTIC_STAGING),
+        )),
         logs: logs.map(|(store, _)| store),
         measures: Some(MetricsConfig {
             file: config.data_dir.join(METRICS_FILE),

@@ -5,6 +5,7 @@
 //! second, which is stored after a success and has `/VOLUME.manifest`. Version 0.3 ignores both.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use shoal_actors::repository::{
@@ -20,7 +21,10 @@ use shoal_state::storage::{DataWriter, FileListing, StreamError, VolumePath};
 use super::channel::{Reader, channel, connect};
 use super::output::{FILES_TAG, Listed, file_name, host_name, manifest_name, stored_id};
 use super::process::{IDLE_TIMEOUT, SecretFiles};
-use super::{Restic, UPLOAD_TIMEOUT, time_argument};
+use super::staging::Staged;
+use super::{Restic, TRANSFER_TIMEOUT, time_argument};
+
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Converts an error in reading a replica.
 fn of_replica(error: FilesError) -> RepositoryError {
@@ -77,7 +81,7 @@ impl Restic {
         args.extend(["--host", &host, "--tag", &tags, "--time", &time, "--", volume]);
 
         let process = self.start_with(&MountRoot::LAUNCHER, &args, root.into(), SecretFiles::default())?;
-        let output = process.output("upload the backup", UPLOAD_TIMEOUT).await?;
+        let output = process.output("upload the backup", TRANSFER_TIMEOUT).await?;
         let id = stored_id(&output).ok_or(RepositoryError::NoSnapshot)?;
 
         let (mut writer, mut reader) = channel();
@@ -119,6 +123,37 @@ impl Restic {
         let (mut writer, reader) = channel();
         let dumping = async { self.dump(id, path, &mut writer).await.map(|()| writer.close()) };
         connect(dumping, async { read(reader).await.map_err(of_backup) }).await
+    }
+
+    /// Restores `path` of a snapshot to this node's disk. Returns `None` if it has to be streamed.
+    async fn stage(
+        &self,
+        id: &str,
+        path: &str,
+        selection: &Selection,
+        content: &mut dyn DataWriter,
+    ) -> Result<Option<Staged>, RepositoryError> {
+        // restic would take such a path for a pattern.
+        if path.contains(['*', '?', '[', '\\']) {
+            return Ok(None);
+        }
+        let Some(staged) = self.staging.reserve(selection.footprint()).await else { return Ok(None) };
+        let Some(target) = staged.path.to_str().map(str::to_owned) else { return Ok(None) };
+
+        let include = format!("/{path}");
+        let args = ["restore", "--no-lock", "--quiet", "--target", &target, "--include", &include, id];
+        let mut restoring = Box::pin(self.run("download the backup", &args, TRANSFER_TIMEOUT));
+        loop {
+            match tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut restoring).await {
+                Err(_) => selection.keep_alive(content).await.map_err(of_backup)?,
+                Ok(Ok(_)) => return Ok(Some(staged)),
+                Ok(Err(error)) => {
+                    let error = shoal_model::sanitize_text(&error.to_string());
+                    tracing::warn!(error, "failed to restore to a temporary directory; streaming the files");
+                    return Ok(None);
+                }
+            }
+        }
     }
 
     async fn load_from_archive(
@@ -197,8 +232,13 @@ impl FileRepository for Restic {
         if !selection.has_contents() {
             return selection.write_archive(None, content).await.map_err(of_backup);
         }
+
+        let path = format!("{volume}/{}", path.as_str());
+        if let Some(staged) = self.stage(&snapshot.id, &path, &selection, content).await? {
+            return selection.write_archive_from(staged.path.join(volume), content).await.map_err(of_backup);
+        }
         let write = |mut dump: Reader| async move { selection.write_archive(Some(&mut dump), content).await };
-        self.read(&snapshot.id, &format!("{volume}/{}", path.as_str()), write).await
+        self.read(&snapshot.id, &path, write).await
     }
 
     async fn list_files(

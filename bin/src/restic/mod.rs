@@ -10,6 +10,7 @@ mod files;
 mod output;
 mod priority;
 mod process;
+mod staging;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -33,6 +34,7 @@ use tokio::process::Command;
 
 use self::output::{CLAIM_TAG, FILES_TAG, Listed, Lock, file_name, host_name, stored_id};
 use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
+use self::staging::Staging;
 
 const TAG: &str = "shoal";
 const CLAIM_TEXT: &str = "The tags of this snapshot name the Shoal cluster that writes here. Keep it.\n";
@@ -40,8 +42,8 @@ const CLAIM_TEXT: &str = "The tags of this snapshot name the Shoal cluster that 
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(25);
 /// The limit for each step of a verification.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
-/// The limit for uploading files that restic keeps reading.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
+/// The limit for uploading or downloading the files of a volume.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
 const LOCKS_MAX: usize = 100;
 /// Maximum number of snapshots on one command line.
 const IDS_PER_COMMAND_MAX: usize = 1000;
@@ -59,10 +61,17 @@ const INHERITED: [&str; 10] = [
     "no_proxy",
 ];
 
-/// Returns the function that opens repositories. restic keeps its cache in `cache`.
-pub(crate) fn open_repository(cache: PathBuf) -> OpenRepository {
+/// Returns the function that opens repositories. restic keeps its cache in `cache`, and the
+/// temporary files of restores in `staging`.
+pub(crate) fn open_repository(cache: PathBuf, staging: PathBuf) -> OpenRepository {
+    let staging = Staging::new(staging);
     Arc::new(move |destination, key| {
-        Box::new(Restic { destination: destination.clone(), key: key.clone(), cache: cache.clone() })
+        Box::new(Restic {
+            destination: destination.clone(),
+            key: key.clone(),
+            cache: cache.clone(),
+            staging: staging.clone(),
+        })
     })
 }
 
@@ -70,6 +79,7 @@ struct Restic {
     destination: Destination,
     key: BackupKey,
     cache: PathBuf,
+    staging: Staging,
 }
 
 /// Returns whether an error contains `text`. Older versions of restic have only one exit code for

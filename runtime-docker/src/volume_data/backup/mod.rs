@@ -26,7 +26,7 @@ use std::io;
 pub use self::manifest::Manifest;
 pub use self::mount::{MountRoot, mount};
 pub use self::remote::{Fetcher, RemoteFiles, request_archive};
-pub use self::restore::Selection;
+pub use self::restore::{Footprint, Selection};
 pub(super) use self::serve::serve;
 pub use self::tar_backup::{ArchiveFilter, list_archive};
 

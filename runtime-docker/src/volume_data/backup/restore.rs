@@ -1,7 +1,9 @@
-//! Builds a tar archive from a backup's manifest, and from the contents that `restic dump` writes.
+//! Builds a tar archive from a backup's manifest, and from the contents that restic returns.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use shoal_state::storage::{DataReader, DataWriter, VolumePath};
@@ -9,9 +11,18 @@ use shoal_state::storage::{DataReader, DataWriter, VolumePath};
 use super::FilesError;
 use super::content::Content;
 use super::manifest::{Item, Manifest};
+use super::serve::open;
 use crate::volume_data::archive::{END_OF_ARCHIVE, next_file_size, padding, write_entry};
 use crate::volume_data::entry::{Entry, Kind, at, invalid};
 use crate::volume_data::pipe::{self, Pipe};
+use crate::volume_data::reserve::ENTRY_BYTES;
+
+/// An amount of disk space and inodes.
+#[derive(Clone, Copy)]
+pub struct Footprint {
+    pub entries: u64,
+    pub bytes: u64,
+}
 
 /// One file or directory of a backup, with its parents.
 pub struct Selection {
@@ -48,6 +59,25 @@ impl Selection {
         self.indexes().any(|index| self.manifest.items[self.manifest.resolve(index)].size().is_some())
     }
 
+    /// Returns the most that `restic restore` needs for it.
+    #[must_use]
+    pub fn footprint(&self) -> Footprint {
+        let sizes =
+            self.indexes().filter_map(|index| self.manifest.items[self.manifest.resolve(index)].size());
+        let entries = self.indexes().count() as u64;
+        Footprint { entries, bytes: sizes.fold(entries * ENTRY_BYTES, u64::saturating_add) }
+    }
+
+    /// Keeps an import from timing out before the archive starts. It writes the root directory,
+    /// which can be repeated.
+    ///
+    /// # Errors
+    /// If `writer` fails.
+    pub async fn keep_alive(&self, writer: &mut dyn DataWriter) -> Result<(), FilesError> {
+        let root = self.manifest.items[0].entry.clone();
+        Ok(pipe::run(None, Some(writer), move |pipe| write_entry(&root, &[], pipe, |_, _, _| Ok(()))).await?)
+    }
+
     /// Writes the archive. `dump` is the output of `restic dump` for the path.
     ///
     /// # Errors
@@ -57,21 +87,35 @@ impl Selection {
         dump: Option<&mut dyn DataReader>,
         writer: &mut dyn DataWriter,
     ) -> Result<(), FilesError> {
-        let writing = pipe::run(dump, Some(writer), move |pipe| {
-            let mut first_names = BTreeMap::new();
-            for index in self.indexes() {
-                let path = &self.manifest.items[index].entry.path;
-                self.write_item(index, &mut first_names, pipe).map_err(|error| at(path, &error))?;
-            }
-            pipe.send(&END_OF_ARCHIVE)
-        });
-        Ok(writing.await?)
+        Ok(pipe::run(dump, Some(writer), move |pipe| self.write_items(None, pipe)).await?)
+    }
+
+    /// Writes the archive. `root` is the volume's directory as `restic restore` has created it.
+    ///
+    /// # Errors
+    /// As for [`Self::write_archive`].
+    pub async fn write_archive_from(
+        self,
+        root: PathBuf,
+        writer: &mut dyn DataWriter,
+    ) -> Result<(), FilesError> {
+        Ok(pipe::run(None, Some(writer), move |pipe| self.write_items(Some(&root), pipe)).await?)
+    }
+
+    fn write_items(&self, restored: Option<&Path>, pipe: &mut Pipe) -> io::Result<()> {
+        let mut first_names = BTreeMap::new();
+        for index in self.indexes() {
+            let path = &self.manifest.items[index].entry.path;
+            self.write_item(index, restored, &mut first_names, pipe).map_err(|error| at(path, &error))?;
+        }
+        pipe.send(&END_OF_ARCHIVE)
     }
 
     /// `first_names` has the first selected name of each file whose own first name is not selected.
     fn write_item(
         &self,
         index: usize,
+        restored: Option<&Path>,
         first_names: &mut BTreeMap<usize, usize>,
         pipe: &mut Pipe,
     ) -> io::Result<()> {
@@ -82,14 +126,17 @@ impl Selection {
         let first = if is_selected { resolved } else { *first_names.entry(resolved).or_insert(index) };
 
         // The dump has the content under every name of a file. Some of its empty files are FIFOs.
-        let size = item.size().unwrap_or(0);
+        let size = item.size().filter(|_| restored.is_none()).unwrap_or(0);
         if self.is_directory && size > 0 && next_file_size(pipe)? != Some(size) {
             return Err(invalid("the backup does not match its list of files"));
         }
 
         let entry = Entry { path: items[index].entry.path.clone(), ..item.entry.clone() };
         if first == index {
-            copy(&entry, item, pipe)?;
+            match restored.filter(|_| item.size().is_some()) {
+                Some(root) => copy_restored(&entry, item, root, pipe)?,
+                None => copy(&entry, item, pipe)?,
+            }
         } else {
             let link = Entry { kind: Kind::HardLink(items[first].entry.path.clone()), ..entry };
             write_entry(&link, &[], pipe, |_, _, _| Ok(()))?;
@@ -97,6 +144,18 @@ impl Selection {
         }
         if self.is_directory { skip(pipe, padding(size) as u64) } else { Ok(()) }
     }
+}
+
+/// Writes a regular file with the content that it has in the directory `root`.
+fn copy_restored(entry: &Entry, item: &Item, root: &Path, pipe: &mut Pipe) -> io::Result<()> {
+    let file = open(root, &entry.path)?;
+    let mut content = Content::new(item.size().unwrap_or(0));
+    write_entry(entry, &item.extents, pipe, |_, offset, data| {
+        file.read_exact_at(data, offset)?;
+        content.add(offset, data);
+        Ok(())
+    })?;
+    content.require(item.content)
 }
 
 /// Writes an entry with the next content of the dump, in which holes are zeros.

@@ -174,13 +174,13 @@ impl Layout {
 }
 
 /// Opens a regular file without following links, and keeps its access time if that is permitted.
-fn open(root: &Path, path: &[u8]) -> io::Result<File> {
+pub(super) fn open(root: &Path, path: &[u8]) -> io::Result<File> {
     let mut handle = Handle::root(root)?;
     for name in split(path)? {
         handle = handle.child(name)?.ok_or(ErrorKind::NotFound)?;
     }
     if !handle.0.metadata()?.is_file() {
-        return Err(invalid("the replica has changed"));
+        return Err(invalid("expected a regular file"));
     }
 
     let open = |flags| rustix::fs::open(handle.path(), flags | OFlags::CLOEXEC, Mode::empty());

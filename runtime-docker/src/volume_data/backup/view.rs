@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::inodes::Inodes;
 use super::manifest::link_target;
 use super::remote::{OpenFile, RemoteFiles};
-use crate::volume_data::entry::Entry;
+use crate::volume_data::entry::{Entry, Kind};
 
 /// How long the kernel may cache entries. They never change.
 const TTL: Duration = Duration::from_secs(24 * 3600);
@@ -158,7 +158,9 @@ impl Filesystem for View {
     }
 
     fn listxattr(&self, _: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
-        let names = self.entry(inode).into_iter().flat_map(|entry| entry.attributes.xattrs.keys());
+        // Old versions of restic restore the attributes of a symbolic link to its target.
+        let entry = self.entry(inode).filter(|entry| !matches!(entry.kind, Kind::Symlink(_)));
+        let names = entry.into_iter().flat_map(|entry| entry.attributes.xattrs.keys());
         let list = names.filter(|name| is_storable(name)).flat_map(|name| name.iter().copied().chain([0]));
         reply_xattr(reply, size, &Vec::from_iter(list));
     }

@@ -74,6 +74,13 @@ async fn restic_backup_restores_exactly() {
     repository.run(&["restore", "latest", "--target", plain.path().to_str().unwrap()]);
     assert_eq!(contents(&plain.path().join("data/sub")), contents(&root.join("sub")));
 
+    let selection = Selection::new(Arc::clone(&backup.manifest), path("")).unwrap();
+    let (mut writer, reader) = stream();
+    selection.keep_alive(&mut writer).await.unwrap();
+    selection.write_archive_from(plain.path().join("data"), &mut writer).await.unwrap();
+    drop(writer);
+    assert_preserved(root, import(&bytes_of(reader).await).path());
+
     let empty = tempdir().unwrap();
     let backup = repository.back_up(empty.path()).await;
     assert_eq!(contents(repository.restore(&backup, "").await.unwrap().path()), contents(empty.path()));
