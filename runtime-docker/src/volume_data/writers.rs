@@ -175,7 +175,7 @@ impl Writers for Containers {
         let pause = pause.map_err(|error| match error.kind() {
             ErrorKind::TimedOut => io::Error::other(VolumeError::Conflict(format!(
                 "copying the last changes needs a pause of more than {limit:?}: run `shoal volume store` on the \
-                 volume's host, or raise {VOLUME_PAUSE}"
+                 volume's host (for a bind mount, keep its directory on XFS or btrfs), or raise {VOLUME_PAUSE}"
             ))),
             _ => error,
         })?;

@@ -523,7 +523,8 @@ kinds! {
         check: "volumes",
         severity: Warning,
         condition: "The last pause for a replica or a backup took half of its limit",
-        remedy: "Run `shoal volume store` on the volume's host, or raise `shoal.volume.pause`",
+        remedy: "Run `shoal volume store` on the volume's host, or raise `shoal.volume.pause`. For a bind \
+                 mount, keep its directory on XFS or btrfs instead",
         delay: Duration::from_secs(300),
     }
     ReplicaImageMissing = "replica-image-missing" {
