@@ -95,6 +95,12 @@ pub(crate) async fn writable(
                 WritableKind::Bind => backing(Path::new(&mount.source), &engine).unwrap_or(Backing::Unknown),
                 WritableKind::Named | WritableKind::Anonymous => Backing::Local,
             };
+            // A path below another one can lead out of it.
+            if mount.kind == WritableKind::Bind
+                && let Ok(path) = Path::new(&mount.source).canonicalize()
+            {
+                mount.source = path.to_string_lossy().into_owned();
+            }
         }
         examined
     });

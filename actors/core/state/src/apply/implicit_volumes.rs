@@ -12,7 +12,7 @@ use shoal_model::{
 };
 
 use super::Applying;
-use crate::storage::{Named, implicit_volume_at, name_mount};
+use crate::storage::{Named, implicit_volume_at, is_nested, name_mount};
 use crate::tenancy::{self, Quota};
 
 const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
@@ -36,7 +36,11 @@ impl Applying<'_> {
             // The container of a task that has ended earlier may be gone.
             let is_current = task.is_live() || changed.is_some_and(|it| it.id == task.id);
             let Some(node) = task.node_id.filter(|_| is_current) else { continue };
-            for mount in task.status.mounts() {
+
+            // A directory precedes those in it.
+            let mut mounts: Vec<&WritableMount> = task.status.mounts().iter().collect();
+            mounts.sort_by_key(|mount| mount.source.len());
+            for mount in mounts {
                 self.name_mount(&service, task, node, mount);
             }
         }
@@ -54,7 +58,10 @@ impl Applying<'_> {
         }
 
         let Ok(Named { volume, mount }) = name_mount(self.state, service, task, reported) else { return };
-        if self.has_rival(service, task) || self.lacks_volume_quota(service) {
+        if is_nested(self.state, service, task, reported)
+            || self.has_rival(service, task)
+            || self.lacks_volume_quota(service)
+        {
             return;
         }
 

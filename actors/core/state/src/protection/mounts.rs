@@ -13,7 +13,7 @@ use shoal_model::{
 };
 
 use crate::storage::{
-    Named, Uncovered, implicit_volume_at, name_mount, pinned_volumes, scope_on, storage_of,
+    Named, Uncovered, implicit_volume_at, is_nested, name_mount, pinned_volumes, scope_on, storage_of,
 };
 use crate::store::State;
 
@@ -120,7 +120,9 @@ pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     let reported: Vec<_> = running.flat_map(|task| task.status.mounts()).collect();
     let assumed = if state.needs() < REPORTED_SINCE { Backing::Unknown } else { Backing::Local };
     let expected = declared(&task, assumed).map(|mount| {
-        let known = reported.iter().find(|it| it.source == mount.source);
+        let known = reported
+            .iter()
+            .find(|it| it.source == mount.source || it.kind == mount.kind && it.target == mount.target);
         WritableMount { backing: known.map_or(mount.backing, |it| it.backing), ..mount }
     });
 
@@ -209,6 +211,9 @@ fn check(state: &State, service: &Service, task: &Task, mount: &WritableMount) -
         return if is_other && !mount.source.is_empty() { Err(Uncovered::NameTaken(volume)) } else { Ok(()) };
     }
 
+    if is_nested(state, service, task, mount) {
+        return Ok(());
+    }
     name_mount(state, service, task, mount)?;
     if task.node_id.is_some() { Err(Uncovered::Waiting) } else { Ok(()) }
 }

@@ -42,7 +42,7 @@ pub use location::{export_source, node_names, unavailable_message};
 pub use moves::{MOVES_MAX, awaited_node, image_of, images_of_move, is_moving_to, is_queued};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
 pub use naming::Uncovered;
-pub(crate) use naming::{Named, implicit_volume_at, name_mount};
+pub(crate) use naming::{Named, implicit_volume_at, is_nested, name_mount};
 pub(crate) use pin::stop_tasks;
 pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
 pub use preflight::{Preflight, Replacement, TargetDirectory};

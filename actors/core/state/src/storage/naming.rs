@@ -61,6 +61,16 @@ pub(crate) fn implicit_volume_at(
     Some(Named { volume: found.name, mount: found.mount })
 }
 
+/// Returns whether the source of a bind mount is in another of the task's directories, whose copies
+/// include it. As a volume of its own, it would be overwritten twice by a restore.
+pub(crate) fn is_nested(state: &State, service: &Service, task: &Task, mount: &WritableMount) -> bool {
+    task.status.mounts().iter().any(|outer| {
+        outer.kind == WritableKind::Bind
+            && mount.source.strip_prefix(outer.source.as_str()).is_some_and(|rest| rest.starts_with('/'))
+            && implicit_volume_at(state, service, task, &outer.target).is_some()
+    })
+}
+
 /// Returns the implicit volume that a mount of a task would become.
 ///
 /// # Errors

@@ -139,6 +139,20 @@ fn directory_is_not_replaced_while_an_unpinned_task_writes_into_it() {
 }
 
 #[test]
+fn directory_in_another_one_is_part_of_its_volume() {
+    for (resolved, volumes) in [("/srv/db/wal", 1), ("/srv/db-wal", 2)] {
+        let mut task = with_mount(MountKind::Bind, "/srv/db/wal");
+        task.container.mounts[0].target = "/wal".into();
+        task.container.mounts.extend(with_bind().container.mounts);
+        let mut world = running(1, task);
+
+        let inner = WritableMount { source: resolved.into(), target: "/wal".into(), ..bind(Backing::Local) };
+        report(&mut world, &[inner, bind(Backing::Local)]);
+        assert_eq!((implicit(&world).len(), reasons(&world)), (volumes, Vec::new()));
+    }
+}
+
+#[test]
 fn label_adds_the_anonymous_volume_of_a_running_task_to_its_group() {
     let mut world = running(1, with_volume("data"));
     report(&mut world, &[anonymous(KEPT_PATH)]);
