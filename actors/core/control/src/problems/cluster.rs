@@ -6,7 +6,7 @@ use shoal_model::problems::{Problem, ProblemKind, Source, Subject};
 use shoal_model::units::format_size_floor;
 use shoal_model::{NodeId, Role, Timestamp};
 use shoal_state::notifications::labeled_service;
-use shoal_state::protection::{unprotected_mounts, unprotected_volumes};
+use shoal_state::protection::{unknown_mounts_warning, unprotected_mounts, unprotected_volumes};
 use shoal_state::storage::described;
 use shoal_state::store::{State, StateUsage};
 
@@ -29,6 +29,12 @@ pub(super) fn problems(state: &State, leader: Option<NodeId>, now: Timestamp) ->
 
     if state.cluster().is_some() && state.backup_key().is_none() {
         add(ProblemKind::NoBackupKey, "the cluster state is not backed up, because there is no backup key");
+    }
+
+    if let Some(warning) = unknown_mounts_warning(state)
+        && state.services().any(|service| ProtectionPolicy::of(&service.spec.labels).is_some())
+    {
+        add(ProblemKind::MountUnprotected, warning);
     }
 
     // Every role can see the problems, but only administrators can list the users.

@@ -131,6 +131,8 @@ pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     let found = classify(state, &service, &task, expected.collect());
     let mut warnings: Vec<_> = found.iter().map(ToString::to_string).collect();
 
+    warnings.extend(unknown_mounts_warning(state).map(str::to_owned));
+
     let storage = storage_of(state, &service, &task);
     if storage == Storage::default() && declared(&task, assumed).next().is_none() {
         warnings.push(format!(
@@ -139,6 +141,14 @@ pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
         ));
     }
     warnings
+}
+
+/// Returns a warning for protected services while the state cannot have the mounts of their tasks.
+#[must_use]
+pub fn unknown_mounts_warning(state: &State) -> Option<&'static str> {
+    let warning = "replicas and backups lack anonymous volumes, including those that an image declares, until \
+                   the upgrade is finalized: run `shoal swarm update --min-version 0.4`";
+    (state.needs() < REPORTED_SINCE).then_some(warning)
 }
 
 fn is_protected(service: &Service) -> bool {

@@ -212,6 +212,7 @@ fn cluster_that_is_not_finalized_names_a_bind_mount_as_unprotected() {
     assert_eq!(reasons(&world), [Uncovered::Unknown]);
     let warnings = warnings(&world.state, &world.state.service(S).unwrap().spec);
     assert!(warnings.iter().any(|it| it.contains("the bind mount of /srv/db")), "{warnings:?}");
+    assert!(warnings.iter().any(|it| it.contains("lack anonymous volumes")), "{warnings:?}");
 }
 
 #[test]
