@@ -44,6 +44,8 @@ const ACCESS_TIMEOUT: Duration = Duration::from_secs(25);
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 /// The limit for uploading or downloading the files of a volume.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
+/// The time within which a listing shows that the repository can be opened.
+const QUICK_LISTING_TIME: Duration = Duration::from_secs(5);
 const LOCKS_MAX: usize = 100;
 /// Maximum number of snapshots on one command line.
 const IDS_PER_COMMAND_MAX: usize = 1000;
@@ -209,6 +211,21 @@ impl Restic {
         Ok(listed.unwrap_or_default())
     }
 
+    /// Like [`Self::list`], but fails early if the repository cannot be opened. Each run of restic
+    /// spends half a second on its key, so only a slow or failed listing is followed by that test.
+    async fn list_if_reachable(&self) -> Result<Vec<Listed>, RepositoryError> {
+        let mut listing = Box::pin(self.list());
+        let early = tokio::time::timeout(QUICK_LISTING_TIME, &mut listing).await;
+        if !matches!(early, Ok(Ok(_))) {
+            self.run(&self.open_action(), &["cat", "config", "--no-lock"], ACCESS_TIMEOUT).await?;
+        }
+
+        match early {
+            Ok(result) => result,
+            Err(_) => listing.await,
+        }
+    }
+
     /// Stores a snapshot with one file, and optionally a further tag. Returns the start of its ID.
     async fn store_stream(
         &self,
@@ -295,9 +312,7 @@ impl Repository for Restic {
     }
 
     async fn inventory(&self) -> Result<Inventory, RepositoryError> {
-        self.run(&self.open_action(), &["cat", "config", "--no-lock"], ACCESS_TIMEOUT).await?;
-
-        let listed = self.list().await?;
+        let listed = self.list_if_reachable().await?;
         let claims = listed.iter().filter_map(Listed::claim).collect();
         let mut snapshots = Listed::parse_all(listed);
         snapshots.sort_by(|a, b| b.at.cmp(&a.at).then_with(|| a.volume.cmp(&b.volume)));
