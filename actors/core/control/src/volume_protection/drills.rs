@@ -1,6 +1,7 @@
 //! Schedules drills, and isolates their containers from production.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,6 +102,10 @@ pub fn plan_check(
         container.mounts.retain(|mount| !is_same_path(&mount.target, &target));
         container.mounts.push(Mount { kind: MountKind::Volume, source: name, target, ..Mount::default() });
     }
+    for directory in group.volumes.iter().filter_map(|name| state.volume(name)?.directory()) {
+        container.mounts.retain(|mount| !binds_part_of(mount, directory));
+    }
+
     // Only a worker vouches for the other paths, so the node compares them with the image.
     implicit.retain(|_, mount| task.spec.container.mount_at(&mount.target).is_none());
 
@@ -111,6 +116,11 @@ pub fn plan_check(
         command,
         timeout,
     })
+}
+
+/// Even a read-only mount of production's directory could make the check of a bad backup pass.
+fn binds_part_of(mount: &Mount, directory: &str) -> bool {
+    mount.kind == MountKind::Bind && Path::new(&mount.source).starts_with(directory)
 }
 
 /// Returns a task of the service's current revision, for the slot that mounts the group's volumes.
@@ -191,6 +201,14 @@ mod tests {
             volume_driver: Some(("nfs".into(), BTreeMap::new())),
             ..Mount::default()
         })
+    }
+
+    #[test]
+    fn only_mounts_within_a_protected_directory_count_as_production() {
+        for (source, is_part) in [("/srv/db/", true), ("/srv/db/base", true), ("/srv/db.conf", false)] {
+            let mount = Mount { kind: MountKind::Bind, source: source.into(), ..Mount::default() };
+            assert_eq!(binds_part_of(&mount, "/srv/db"), is_part, "{source}");
+        }
     }
 
     proptest! {
