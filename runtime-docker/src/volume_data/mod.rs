@@ -550,6 +550,14 @@ impl VolumeStore for VolumeData {
             let Some(found) = self.find(volume).await? else { return Ok(()) };
             // A plugin could delete data that other hosts use.
             directory(&found)?;
+
+            // The managers recognize a host directory only while it is pinned.
+            if self.link_of(volume).await?.is_some_and(|link| link.directory().is_some()) {
+                return Err(VolumeError::Conflict(format!(
+                    "volume {volume} is a host directory, and Shoal never deletes such data"
+                )));
+            }
+
             self.remove_exited_users(volume).await?;
             self.remove(volume).await
         })
