@@ -20,6 +20,11 @@ const SCOPE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets the priorities before the program starts, so that all of its threads inherit them.
 pub(super) fn lower(command: &mut Command, subcommand: &str) {
+    // It reads no data, but measures the CPU to choose the strength of the key derivation.
+    if subcommand == "init" {
+        return;
+    }
+
     let nice = if BULK_SUBCOMMANDS.contains(&subcommand) { BULK_NICE } else { OTHER_NICE };
 
     // SAFETY: The closure only makes two system calls, which take no pointers or locks.
