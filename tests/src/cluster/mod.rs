@@ -16,6 +16,9 @@ use crate::http::Api;
 use crate::lab::{self, DOCKER_TIMEOUT, Lab, binary};
 use crate::sh;
 
+/// A requested backup can wait for an earlier one, and each runs restic many times.
+const SHOAL_TIMEOUT: Duration = Duration::from_secs(180);
+
 /// Timeout for API calls that are not expected to block.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks while waiting for a change in the cluster.
@@ -143,7 +146,7 @@ impl<'lab> Cluster<'lab> {
     pub fn try_shoal(&self, host: usize, args: &[&str]) -> Result<sh::Output> {
         let socket = format!("unix://{}", self.socket(host).display());
         let mut command = sh::command(binary("shoal")?);
-        sh::run(command.args(["--host", &socket]).args(args), DOCKER_TIMEOUT)
+        sh::run(command.args(["--host", &socket]).args(args), SHOAL_TIMEOUT)
     }
 
     /// Runs `shoal` and returns its trimmed stdout. Fails on a non-zero exit code.
