@@ -270,7 +270,7 @@ pub(crate) async fn id_of(docker: &Docker, reference: &str) -> Result<Option<Str
     Ok(inspect(docker, reference).await?.map(|image| image.id))
 }
 
-/// What a container inherits from its image.
+/// The settings that a container inherits from its image.
 pub(crate) struct Inspected {
     pub(crate) id: String,
     /// The keys of the labels.

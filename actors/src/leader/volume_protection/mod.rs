@@ -47,7 +47,7 @@ pub(crate) struct VolumeProtector {
     pub(crate) offsite: Option<Arc<OffsiteBackups>>,
 }
 
-/// What the jobs of one term share.
+/// The shared state of one term's jobs.
 struct Term {
     number: u64,
     slots: SlotQueue,

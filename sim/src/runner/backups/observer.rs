@@ -18,7 +18,7 @@ use crate::storage::repository::{Change, SimRepository, StoredSnapshot};
 /// Time after a takeover within which the former writer may finish what it has begun.
 const HANDOVER_TIME: Duration = Duration::from_secs(15);
 
-/// What is known about one cluster, independently of its state.
+/// The observations of one cluster, which are independent of its state.
 #[derive(Default)]
 pub(super) struct Observed {
     pub(super) timeline: Timeline,

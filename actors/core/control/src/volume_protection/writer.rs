@@ -46,7 +46,7 @@ pub struct Claim {
     pub writer: String,
 }
 
-/// What a cluster may do with a repository.
+/// A cluster's access to a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Access {
     /// It is the writer, and its next backup has this position.

@@ -22,7 +22,7 @@ pub enum WritableKind {
     Bind,
 }
 
-/// What stores the content of a mount.
+/// The storage behind a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backing {
     /// A directory on one of the node's own file systems.

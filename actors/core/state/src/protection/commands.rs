@@ -1,4 +1,4 @@
-//! Where the commands in a service's labels may run, for how long, and who sees their output.
+//! The permissions, time limits and output of the commands in a service's labels.
 
 use std::fmt;
 use std::time::Duration;

@@ -46,7 +46,7 @@ pub struct DrillCheck {
     pub timeout: Duration,
 }
 
-/// A node's part in drills. Whatever it creates stays until [`Self::remove_drill`] is called.
+/// A node's part in drills. Their resources stay until [`Self::remove_drill`] is called.
 pub trait DrillRunner: Send + Sync {
     /// Creates a scratch volume from a tar archive.
     fn import_scratch<'a>(

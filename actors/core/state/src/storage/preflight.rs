@@ -10,7 +10,7 @@ use super::store::VolumeError;
 use crate::store::State;
 use crate::tables::protection::{Consistency, RecoveryPoint};
 
-/// What the node that gets the data must be able to do.
+/// The requirements for the node that gets the data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preflight {
     pub replacements: Vec<Replacement>,

@@ -90,7 +90,7 @@ pub struct Failure {
     pub is_disk_fault: bool,
 }
 
-/// What an attempt waits for. New variants must be appended.
+/// The cause of an attempt's wait. New variants must be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wait {
     Node,
