@@ -286,6 +286,7 @@ impl Replicas {
         let cache = Arc::clone(&self.indexes);
         let points = Arc::clone(&self.sent);
         let target = round.target;
+        let format = round.format(receiver);
         let sent = pipe::run(Some(reader), Some(writer), move |pipe| {
             for captured in &mut volumes {
                 captured.indexes = cache.lock().take(&captured.volume.name, target);
@@ -294,7 +295,7 @@ impl Replicas {
                 }
             }
 
-            let sent = send_round(&mut volumes, &ids, receiver, &mut containers, pipe);
+            let sent = send_round(&mut volumes, &ids, format, &mut containers, pipe);
 
             let mut cache = cache.lock();
             for captured in volumes {

@@ -1,6 +1,6 @@
-//! The messages that verify backups, and that restore single files.
+//! The messages that make and verify backups, and that restore single files.
 
-use shoal_state::storage::{PathMove, PathOutcome, VolumePath};
+use shoal_state::storage::{PathMove, PathOutcome, Round, VolumePath};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 
 use super::*;
@@ -20,4 +20,16 @@ pub(crate) fn backup_files() -> Vec<u8> {
     ];
     let moved = [PathOutcome::Created, PathOutcome::Replaced, PathOutcome::Exists].map(VolumeOutcome::Moved);
     codec::encode(&(calls, VolumeOutcome::Digests(vec![[3; 32]]), moved), ShoalVersion::new(0, 4)).unwrap()
+}
+
+pub(crate) fn round_with_min_version() -> Vec<u8> {
+    let version = ShoalVersion::new(0, 4);
+    let round = Round {
+        target: node(1),
+        volumes: Vec::new(),
+        pause: None,
+        commands: [].into(),
+        min_version: Some(version),
+    };
+    codec::encode(&round, version).unwrap()
 }

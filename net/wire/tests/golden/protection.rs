@@ -120,6 +120,7 @@ pub(crate) fn protection() -> Vec<u8> {
     let records =
         [ProtectionRecord::Offsite(offsite.into()), ProtectionRecord::Volume(volume(), record.into())];
     let round = || Round {
+        min_version: None,
         target: node(2),
         volumes: vec![RoundVolume { name: volume(), stamp, lineage, has_point: true, has_files: false }],
         pause: Some(time),

@@ -209,6 +209,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("takeovers of 0.4", takeovers::takeovers()),
         ("volume protection", protection::protection()),
         ("backup files", backup_files::backup_files()),
+        ("round with minimum version", backup_files::round_with_min_version()),
         ("read-only-destination", protection::read_only_destination()),
         ("volume drills", drills::drills()),
         ("volume removal", bytes(&VolumeCall::Delete { volume: "data".into(), stamp: None })),

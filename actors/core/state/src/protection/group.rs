@@ -173,7 +173,13 @@ impl<'a> Group<'a> {
         let volumes =
             self.volumes.iter().map(|name| self.round_volume(name, target)).collect::<Option<_>>()?;
 
-        Some(Round { target, volumes, pause: self.policy.pause, commands: BTreeMap::new() })
+        Some(Round {
+            target,
+            volumes,
+            pause: self.policy.pause,
+            commands: BTreeMap::new(),
+            min_version: Some(self.state.needs()),
+        })
     }
 
     /// Returns the commands that the source has to run in a round.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 use shoal_model::labels::{Labels, PointCommands};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, TaskId, Timestamp, VolumeClaim, VolumeStamp};
@@ -34,6 +35,18 @@ pub struct Round {
     pub pause: Option<Duration>,
     /// The commands of the tasks. Only the source gets them.
     pub commands: BTreeMap<TaskId, PointCommands>,
+    /// The cluster's minimum version, or `None` from a leader that runs 0.3.
+    #[serde(with = "InfoSince::<4>")]
+    pub min_version: Option<ShoalVersion>,
+}
+
+impl Round {
+    /// Returns the version of the records for a target that runs `receiver`. It stores them in
+    /// journals, which it must still be able to apply after a downgrade.
+    #[must_use]
+    pub fn format(&self, receiver: ShoalVersion) -> ShoalVersion {
+        receiver.min(self.min_version.unwrap_or(ShoalVersion::BASE))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,6 +224,19 @@ mod tests {
                 prop_assert!(new.id == point.id && new.version() >= point.version() && !new.is_sealed);
                 prop_assert!(point.generation >= lineage.first && new.generation == expected.generation);
             }
+        }
+    }
+
+    #[test]
+    fn round_uses_new_records_only_if_its_target_cannot_run_an_old_version() {
+        let (old, new) = (ShoalVersion::BASE, ShoalVersion::CURRENT);
+        for (min_version, receiver, expected) in
+            [(None, new, old), (Some(old), new, old), (Some(new), old, old), (Some(new), new, new)]
+        {
+            let target = NodeId::from_u128(1);
+            let round =
+                Round { target, volumes: Vec::new(), pause: None, commands: BTreeMap::new(), min_version };
+            assert_eq!(round.format(receiver), expected);
         }
     }
 }
