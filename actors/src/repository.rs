@@ -201,7 +201,7 @@ pub struct ServedReplica<'a> {
     pub writer: &'a mut dyn DataWriter,
     /// The content must have one of these. `None` if the volume's node is too old to have any.
     pub digests: Option<Vec<PointDigest>>,
-    /// Whether all managers can restore a backup that is not one archive.
+    /// Whether every version that a manager may run can restore a backup that is not one archive.
     pub allows_files: bool,
 }
 

@@ -14,7 +14,6 @@ use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
 use shoal_state::storage::{
     DataReader, PathMove, PathOutcome, PointDigest, StreamError, VolumeError, VolumePath,
 };
-use shoal_state::store::Readers;
 use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -192,7 +191,7 @@ impl OffsiteBackups {
         bytes: &AtomicU64,
     ) -> Result<Vec<StoredBackup>, OffsiteError> {
         let repository = self.repository()?;
-        let files = repository.files().ok().filter(|_| knows_files(&self.caller, Readers::Node(origin.node)));
+        let files = repository.files().ok().filter(|_| knows_files(&self.caller, origin.node));
         let volumes: Vec<_> = snapshots.iter().filter_map(|snapshot| snapshot.volume.clone()).collect();
         let call = match files {
             Some(_) => VolumeCall::ServeReplicas { volumes: volumes.clone() },
@@ -223,7 +222,8 @@ impl OffsiteBackups {
                 let at = point.at.min(now).max(snapshot.at);
                 let snapshot = Snapshot { at, ..snapshot.of_point(&point) };
                 let id = if let Some(files) = files {
-                    let allows_files = knows_files(&self.caller, Readers::Managers);
+                    // After a downgrade, a manager would overlook such backups and restore an older one.
+                    let allows_files = self.caller.raft.state().needs() >= FILES_SINCE;
                     let replica =
                         ServedReplica { reader: &mut archives, writer: &mut requests, digests, allows_files };
                     files.store_replica(permit, &snapshot, replica).await

@@ -22,11 +22,12 @@ pub(crate) struct Origin {
     pub(crate) node: NodeId,
 }
 
-/// Returns whether `readers` have [`FILES_SINCE`]. Once the cluster needs that version, no node can
+/// Returns whether `node` has [`FILES_SINCE`]. Once the cluster needs that version, no node can
 /// avoid the verification by claiming an older one.
-pub(super) fn knows_files(caller: &VolumeCaller, readers: Readers) -> bool {
+pub(super) fn knows_files(caller: &VolumeCaller, node: NodeId) -> bool {
     let state = caller.raft.state();
-    let requirement = Requirement { subject: "a backup of files", since: FILES_SINCE, readers };
+    let requirement =
+        Requirement { subject: "a backup of files", since: FILES_SINCE, readers: Readers::Node(node) };
     state.needs() >= FILES_SINCE
         || state.check_versions([requirement], |id| caller.endpoint.node_version(id)).is_ok()
 }
@@ -39,7 +40,7 @@ impl Origin {
         caller: &VolumeCaller,
         volume: &str,
     ) -> Result<Option<Vec<PointDigest>>, VolumeError> {
-        if !knows_files(caller, Readers::Node(self.source)) {
+        if !knows_files(caller, self.source) {
             return Ok(None);
         }
 
@@ -55,7 +56,7 @@ impl Origin {
     /// Makes the next round repair the replicas. They share a disk, so all of them are compared.
     pub(super) async fn report_damage(self, caller: &VolumeCaller, volumes: &[String]) {
         tracing::warn!(?volumes, node = %self.node, "a replica differs from its volume; check that node's disk");
-        if !knows_files(caller, Readers::Node(self.source)) {
+        if !knows_files(caller, self.source) {
             return;
         }
 
