@@ -170,7 +170,7 @@ impl Handle {
         }
         for (name, value) in attributes.xattrs.iter().filter(|(name, _)| !HOST_XATTRS.contains(&&name[..])) {
             rustix::fs::setxattr(&path, &name[..], value, XattrFlags::empty())
-                .map_err(|error| at(name, &error.into()))?;
+                .map_err(|error| at(name, &xattr_error(error)))?;
         }
         if !self.0.metadata()?.is_symlink() {
             std::fs::set_permissions(&path, Permissions::from_mode(attributes.mode & 0o7777))?;
@@ -180,6 +180,17 @@ impl Handle {
             last_modification: timespec(attributes.modified)?,
         };
         Ok(rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty())?)
+    }
+}
+
+/// ext4 reports a full disk if the extended attributes of an entry exceed one block.
+fn xattr_error(error: Errno) -> io::Error {
+    match error {
+        Errno::NOSPC | Errno::TOOBIG | Errno::RANGE => io::Error::other(
+            "no space for this extended attribute (ext4 stores at most 4 KiB per file): remove it, or use \
+             a node with free space on XFS or btrfs",
+        ),
+        other => other.into(),
     }
 }
 
@@ -223,6 +234,13 @@ mod tests {
         ] {
             assert_eq!(stored(Attributes { modified, ..Attributes::default() }).modified, expected);
         }
+    }
+
+    #[test]
+    fn attribute_that_does_not_fit_is_reported_with_its_file() {
+        let error = at(b"photo", &xattr_error(Errno::NOSPC));
+        let message = crate::volume_data::io_error("copy", "data", error).to_string();
+        assert!(message.contains(r#""photo": no space for this extended attribute"#), "{message}");
     }
 
     #[test]
