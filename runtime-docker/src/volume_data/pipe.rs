@@ -1,6 +1,7 @@
 //! Connects blocking file system work to asynchronous streams.
 
 use std::io::{self, Cursor, ErrorKind, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::FutureExt as _;
 use shoal_state::storage::{DataReader, DataWriter, StreamError};
@@ -79,9 +80,11 @@ pub(super) async fn run<T: Send + 'static>(
         let value = work(&mut pipe)?;
         pipe.flush().map(|()| value)
     });
+
+    let has_written = AtomicBool::new(false);
     let reading = async {
         if let Some(reader) = reader {
-            forward(reader, to_work).await;
+            forward(reader, to_work, &has_written).await;
         }
         std::future::pending().await
     };
@@ -89,6 +92,7 @@ pub(super) async fn run<T: Send + 'static>(
         while let Some(bytes) = from_work.recv().await {
             if let Some(writer) = &mut writer {
                 writer.write(bytes).await.map_err(broken)?;
+                has_written.store(true, Ordering::Relaxed);
             }
         }
         thread.await.map_err(io::Error::other)?
@@ -101,7 +105,11 @@ pub(super) async fn run<T: Send + 'static>(
 }
 
 /// Passes on everything that has arrived at once, because waking a thread for each packet is slow.
-async fn forward(reader: &mut dyn DataReader, to: mpsc::Sender<Result<Vec<u8>, StreamError>>) -> Option<()> {
+async fn forward(
+    reader: &mut dyn DataReader,
+    to: mpsc::Sender<Result<Vec<u8>, StreamError>>,
+    has_written: &AtomicBool,
+) -> Option<()> {
     let mut batch = Vec::new();
     loop {
         let ready = if batch.len() < BATCH_BYTES { reader.read().now_or_never() } else { None };
@@ -110,11 +118,61 @@ async fn forward(reader: &mut dyn DataReader, to: mpsc::Sender<Result<Vec<u8>, S
         }
         let next = match ready {
             Some(next) => next,
-            None => reader.read().await,
+            None => {
+                has_written.store(false, Ordering::Relaxed);
+                reader.read().await
+            }
         };
         match next {
             Ok(bytes) => batch.extend(bytes?),
+            // The peer is silent while it receives a listing, which can take hours.
+            Err(StreamError::TimedOut) if has_written.swap(false, Ordering::Relaxed) => {}
             Err(error) => return to.send(Err(error)).await.ok(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::BoxFuture;
+
+    use super::*;
+    use crate::volume_data::record::take;
+    use crate::volume_data::tests::{Reader, block_on, stream};
+
+    /// Receives a request, and responds after a number of timeouts.
+    struct SlowPeer {
+        request: Option<Reader>,
+        timeouts: usize,
+    }
+
+    impl DataReader for SlowPeer {
+        fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
+            Box::pin(async {
+                if let Some(request) = &mut self.request {
+                    request.read().await?;
+                    self.request = None;
+                }
+                self.timeouts = match self.timeouts {
+                    0 => return Ok(Some(vec![7; BATCH_BYTES])),
+                    count => count - 1,
+                };
+                Err(StreamError::TimedOut)
+            })
+        }
+    }
+
+    #[test]
+    fn input_times_out_only_without_output() {
+        for (timeouts, expected) in [(1, Some([7])), (2, None)] {
+            let (mut writer, request) = stream();
+            let mut peer = SlowPeer { request: Some(request), timeouts };
+            let response = block_on(run(Some(&mut peer), Some(&mut writer), |pipe| {
+                pipe.send(b"listing")?;
+                pipe.flush()?;
+                take::<1>(pipe)
+            }));
+            assert_eq!(response.ok(), expected);
         }
     }
 }
