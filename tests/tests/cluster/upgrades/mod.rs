@@ -1,8 +1,10 @@
 //! Upgrades nodes one by one under load. `SHOAL_EARLIER` and `SHOAL_LATER` are the paths of the two
-//! versions' `node` binaries, which `tests/upgrade-test` builds. Without them, the scenario is
+//! versions' `node` binaries, which `tests/upgrade-test` builds. Without them, the scenarios are
 //! omitted.
 
-use std::path::PathBuf;
+mod volumes;
+
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
@@ -16,16 +18,32 @@ use shoal_tests::web::{at, await_response, create, lost, request};
 use super::{START_MAX, ours};
 
 const EARLIER: &str = "SHOAL_EARLIER";
+const LATER: &str = "SHOAL_LATER";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    let scenario = ours("upgrade_of_every_node_keeps_traffic_and_containers", upgrade).alone();
-    std::env::var_os(EARLIER).map(|_| scenario).into_iter().collect()
+    if std::env::var_os(EARLIER).is_none() {
+        return Vec::new();
+    }
+    vec![
+        ours("upgrade_of_every_node_keeps_traffic_and_containers", upgrade).alone(),
+        ours("upgrade_of_every_node_keeps_replicas_and_backups", volumes::upgrade).alone().before_release(),
+    ]
+}
+
+fn program(variable: &str) -> Result<PathBuf> {
+    std::env::var_os(variable).map(PathBuf::from).with_context(|| format!("{variable} is not set"))
+}
+
+fn restart_with(cluster: &mut Cluster<'_>, host: usize, program: &Path) -> Result<()> {
+    cluster.lab.host_mut(host).stop_node_with("TERM")?;
+    cluster.lab.host_mut(host).use_node(Some(program.to_owned()));
+    cluster.restart(host)
 }
 
 fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
     const PORT: u16 = 8080;
-    let earlier = PathBuf::from(std::env::var_os(EARLIER).context("SHOAL_EARLIER is not set")?);
-    let later = PathBuf::from(std::env::var_os("SHOAL_LATER").context("SHOAL_LATER is not set")?);
+    let earlier = program(EARLIER)?;
+    let later = program(LATER)?;
     for host in 1..=5 {
         lab.host_mut(host).use_node(Some(earlier.clone()));
     }
@@ -45,9 +63,7 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
             .map(|other| request(&cluster, other, &at(other, PORT), &["pause=10"]))
             .collect::<Result<Vec<_>>>()?;
         thread::sleep(Duration::from_millis(500));
-        cluster.lab.host_mut(host).stop_node_with("TERM")?;
-        cluster.lab.host_mut(host).use_node(Some(later.clone()));
-        cluster.restart(host)?;
+        restart_with(&mut cluster, host, &later)?;
         cluster.await_ready(host % 3 + 1, 5)?;
         thread::sleep(Duration::from_secs(2));
         for client in asking {
