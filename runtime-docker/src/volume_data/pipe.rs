@@ -39,6 +39,13 @@ impl Pipe {
         }
     }
 
+    /// Waits for the next byte of the input, and leaves it unread.
+    pub(super) fn await_input(&mut self) -> io::Result<()> {
+        self.read_exact(&mut [0])?;
+        self.unread.set_position(self.unread.position() - 1);
+        Ok(())
+    }
+
     /// Completes when the work is cancelled.
     pub(super) fn cancelled(&self) -> impl Future<Output = io::Error> + use<> {
         let output = self.output.clone();
@@ -174,5 +181,14 @@ mod tests {
             }));
             assert_eq!(response.ok(), expected);
         }
+    }
+
+    #[test]
+    fn awaited_input_stays_unread() {
+        let (mut writer, mut reader) = stream();
+        block_on(writer.write(vec![1, 2, 3])).unwrap();
+
+        let read = run(Some(&mut reader), None, |pipe| pipe.await_input().and_then(|()| take::<2>(pipe)));
+        assert_eq!(block_on(read).unwrap(), [1, 2]);
     }
 }

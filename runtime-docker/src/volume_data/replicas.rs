@@ -288,6 +288,8 @@ impl Replicas {
         let target = round.target;
         let format = round.format(receiver);
         let sent = pipe::run(Some(reader), Some(writer), move |pipe| {
+            // An earlier round may still have the indexes. The target starts only after its end.
+            pipe.await_input()?;
             for captured in &mut volumes {
                 captured.indexes = cache.lock().take(&captured.volume.name, target);
                 if points.lock().take_damage(&captured.volume.name, target) {
