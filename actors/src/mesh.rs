@@ -569,6 +569,10 @@ impl Controller for ClusterController {
         self.runtime.volume_store()
     }
 
+    fn paused_times(&self) -> BTreeMap<TaskId, Duration> {
+        self.runtime.paused_times()
+    }
+
     fn drill_runner(&self) -> Option<&dyn shoal_state::storage::DrillRunner> {
         self.runtime.drill_runner()
     }

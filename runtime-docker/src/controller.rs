@@ -732,6 +732,10 @@ impl Controller for DockerController {
         Some(self.volume_stores()?.0.clone())
     }
 
+    fn paused_times(&self) -> BTreeMap<TaskId, Duration> {
+        self.freezer.as_ref().map(|it| it.health.paused_times(SystemTime::now())).unwrap_or_default()
+    }
+
     fn drill_runner(&self) -> Option<&dyn DrillRunner> {
         Some(self)
     }

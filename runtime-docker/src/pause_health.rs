@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use bollard::models::{ContainerInspectResponse, HealthcheckResult};
 use parking_lot::Mutex;
+use shoal_model::TaskId;
 
 /// The engine's default limit for one check.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -35,6 +36,7 @@ struct Check {
 /// The pauses of one container, and its checks since the last successful one.
 #[derive(Default)]
 struct History {
+    task: Option<TaskId>,
     /// The oldest first.
     pauses: VecDeque<Range<SystemTime>>,
     paused_since: Option<SystemTime>,
@@ -122,6 +124,17 @@ impl PauseHealth {
         let earlier = SystemTime::UNIX_EPOCH..self.started_at;
         let new = || History { pauses: VecDeque::from([earlier]), ..History::default() };
         change(containers.entry(id.to_owned()).or_insert_with(new))
+    }
+
+    /// Includes a container's pauses in [`Self::paused_times`].
+    pub(crate) fn set_task(&self, container: &str, task: TaskId) {
+        self.with_history(container, |history| history.task = Some(task));
+    }
+
+    /// Returns the length of all pauses of each task until `now`.
+    pub(crate) fn paused_times(&self, now: SystemTime) -> BTreeMap<TaskId, Duration> {
+        let total = |it: &History| it.paused_time + between(it.paused_since.unwrap_or(now), now);
+        self.containers.lock().values().filter_map(|it| Some((it.task?, total(it)))).collect()
     }
 
     pub(crate) fn begin_pause(&self, container: &str, now: SystemTime) {
@@ -222,6 +235,18 @@ mod tests {
         fn fails_at(&mut self, seconds: Range<u64>) -> Option<u64> {
             seconds.step_by(2).find(|start| self.check(*start, 1))
         }
+    }
+
+    #[test]
+    fn paused_time_of_a_task_includes_the_pause_in_progress() {
+        let health = PauseHealth::new(at(0));
+        let task = TaskId::from_u128(1);
+        health.set_task("a", task);
+
+        health.begin_pause("a", at(1));
+        health.end_pause("a", at(3));
+        health.begin_pause("a", at(10));
+        assert_eq!(health.paused_times(at(15)), [(task, Duration::from_secs(7))].into());
     }
 
     #[test]

@@ -265,7 +265,7 @@ impl<'a> Wiring<'a> {
     ) -> Components {
         let Self { parts, node, addresses, .. } = self;
         let (endpoint, controller) = (&parts.endpoint, &runtime.controller);
-        let discovery = self.start_discovery(data_plane, agent);
+        let discovery = self.start_discovery(data_plane, agent, controller);
         let containers = self.start_containers(data_plane, runtime);
         let metrics = self.start_metrics(data_plane, runtime);
         let recovery = LocalRecovery {
@@ -333,9 +333,14 @@ impl<'a> Wiring<'a> {
     }
 
     /// Starts following the feed and running this node's checks.
-    fn start_discovery(&self, data_plane: &DataPlane, agent: &AgentHandle) -> Arc<DiscoveryClient> {
+    fn start_discovery(
+        &self,
+        data_plane: &DataPlane,
+        agent: &AgentHandle,
+        controller: &Arc<dyn Controller>,
+    ) -> Arc<DiscoveryClient> {
         let Self { parts, addresses, scope, .. } = self;
-        let checks = Checks::new(parts.probe.clone(), data_plane.mesh.clone());
+        let checks = Checks::new(parts.probe.clone(), data_plane.mesh.clone(), Some(Arc::clone(controller)));
         let follower = Follower {
             node: self.node,
             address: self.addr.ip(),

@@ -20,7 +20,7 @@ use super::{VolumeData, engine_error};
 use crate::call::{INSPECT_TIMEOUT, within};
 use crate::exec::{CommandError, execute};
 use crate::freezer::{Cgroup, interrupted};
-use crate::labels::TASK_ID;
+use crate::labels::{TASK_ID, task_of};
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -57,8 +57,20 @@ impl Containers {
             mounts.any(|it| it.rw != Some(false) && it.name.as_deref().is_some_and(is_ours))
         };
 
-        let writers = self.list().await?.into_iter().filter(|(_, container)| writes(container));
-        Ok(writers.map(|(id, container)| (id, is_running(&container))).collect())
+        let mut writers = self.list().await?;
+        writers.retain(|_, container| writes(container));
+        writers.iter().for_each(|(id, container)| self.record_task(id, container));
+        Ok(writers.into_iter().map(|(id, container)| (id, is_running(&container))).collect())
+    }
+
+    /// Lets the checks in the catalog allow for the pauses of a task's container.
+    fn record_task(&self, id: &str, container: &ContainerSummary) {
+        if let Some(freezer) = &self.data.freezer
+            && let Some(task) = task_of(container).and_then(|task| task.parse().ok())
+            && self.data.is_task(container)
+        {
+            freezer.health.set_task(id, task);
+        }
     }
 
     /// Returns whether a container has been created or started since `writers` were listed.

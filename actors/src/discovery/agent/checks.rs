@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use shoal_agent::feed::{CheckAction, CheckRunner};
-use shoal_model::BoxFuture;
+use shoal_agent::task::Controller;
+use shoal_model::{BoxFuture, TaskId};
 use shoal_net::Namespace;
 use shoal_state::auth::Credential;
 use shoal_state::catalog::{Check, CheckStatus, Health};
@@ -31,6 +32,9 @@ pub(crate) struct Checks {
     /// The client whose update of each check a manager has last accepted. While no manager can
     /// authorize requests, only this client restarts the TTL.
     updaters: Mutex<BTreeMap<String, ClientKey>>,
+    /// The task of each check that has one, by the ID of the check.
+    tasks: Mutex<BTreeMap<String, TaskId>>,
+    controller: Option<Arc<dyn Controller>>,
     changed: Notify,
     started_at: Instant,
     probe: Option<ProbeCheck>,
@@ -38,16 +42,48 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    pub(crate) fn new(probe: Option<ProbeCheck>, mesh: Option<Arc<dyn Mesh>>) -> Arc<Self> {
-        let (runner, updaters, changed) = Default::default();
-        Arc::new(Self { runner, updaters, changed, started_at: Instant::now(), probe, mesh })
+    pub(crate) fn new(
+        probe: Option<ProbeCheck>,
+        mesh: Option<Arc<dyn Mesh>>,
+        controller: Option<Arc<dyn Controller>>,
+    ) -> Arc<Self> {
+        let (runner, updaters, tasks, changed) = Default::default();
+        Arc::new(Self {
+            runner,
+            updaters,
+            tasks,
+            controller,
+            changed,
+            started_at: Instant::now(),
+            probe,
+            mesh,
+        })
     }
 
-    pub(super) fn set<'a>(&self, checks: impl Iterator<Item = &'a Arc<Check>>) {
+    /// Locks the runner, and updates its record of pauses.
+    fn runner(&self) -> MutexGuard<'_, CheckRunner> {
+        let mut runner = self.runner.lock();
+        let paused = self.controller.as_ref().map(|it| it.paused_times()).unwrap_or_default();
+        let tasks = self.tasks.lock();
+
+        runner.record_pauses(|check| {
+            tasks.get(&check.spec.id).and_then(|task| paused.get(task)).copied().unwrap_or_default()
+        });
+        runner
+    }
+
+    pub(super) fn set<'a>(
+        &self,
+        checks: impl Iterator<Item = &'a Arc<Check>>,
+        task_of: impl Fn(&Check) -> Option<TaskId>,
+    ) {
         let checks: Vec<_> = checks.collect();
         let ids: BTreeSet<_> = checks.iter().map(|check| &check.spec.id).collect();
         self.updaters.lock().retain(|id, _| ids.contains(id));
-        self.runner.lock().set_checks(checks.into_iter(), self.started_at.elapsed());
+        *self.tasks.lock() =
+            checks.iter().filter_map(|it| Some((it.spec.id.clone(), task_of(it)?))).collect();
+
+        self.runner().set_checks(checks.into_iter(), self.started_at.elapsed());
         self.changed.notify_one();
     }
 
@@ -72,7 +108,7 @@ impl Checks {
             }
             Err(_) => return,
         };
-        self.runner.lock().refresh(id, status, self.started_at.elapsed());
+        self.runner().refresh(id, status, self.started_at.elapsed());
         self.changed.notify_one();
     }
 
@@ -84,7 +120,7 @@ impl Checks {
         let mut running = FuturesUnordered::new();
         loop {
             let (actions, next) = {
-                let mut runner = self.runner.lock();
+                let mut runner = self.runner();
                 (runner.poll(self.started_at.elapsed()), runner.next_poll_at())
             };
             running.extend(actions.into_iter().map(|action| self.perform(action, &send)));
@@ -106,7 +142,7 @@ impl Checks {
         match action {
             CheckAction::Probe(id, check) => {
                 let status = self.probe(check).await;
-                self.runner.lock().probed(&id, status, self.started_at.elapsed());
+                self.runner().probed(&id, status, self.started_at.elapsed());
             }
             CheckAction::Write(id, mutation) => {
                 let (credential, operation) = (Credential::Node, Operation::Write(*mutation));
@@ -145,9 +181,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_the_last_accepted_client_restarts_a_ttl_without_a_manager() {
-        let (checks, ttl) = (Checks::new(None, None), Duration::from_secs(30));
+        let (checks, ttl) = (Checks::new(None, None, None), Duration::from_secs(30));
         let spec = CheckSpec { id: "a".into(), kind: CheckKind::Ttl(ttl), ..CheckSpec::default() };
-        checks.set([Arc::new(Check { spec, ..Check::default() })].iter());
+        checks.set([Arc::new(Check { spec, ..Check::default() })].iter(), |_| None);
         let (last_contact, datacenter, body) = (Duration::ZERO, String::new(), Arc::new(Body::None));
         let accepted = Ok(Response { index: 1, has_leader: true, last_contact, datacenter, body });
         let unavailable = Err(RequestError::Unavailable(String::new()));

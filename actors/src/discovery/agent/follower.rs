@@ -129,7 +129,7 @@ impl Follower {
         if let Some(mesh) = &self.mesh {
             mesh.set_catalog(view);
         }
-        self.checks.set(view.checks(self.node));
+        self.checks.set(view.checks(self.node), |check| view.workload_of(check));
         let networks = view.networks().flat_map(|(id, network)| {
             let at = move |&gateway| ApiNetwork { id, gateway, host_name: network.host_name.clone() };
             network.gateways.iter().map(at)

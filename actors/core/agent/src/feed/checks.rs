@@ -17,6 +17,9 @@ const WRITE_DELAY: Backoff = Backoff::new(Duration::from_millis(500), Duration::
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent writes.
 pub(super) const WRITES_MAX: usize = 8;
+/// Probes that overlap pauses fail only once the task has run for this many timeouts during them.
+/// Otherwise frequent pauses would hide a task that hangs.
+const TIMEOUTS_PER_FAILURE: u32 = 2;
 
 /// Identifies one definition of a check, so that the results of an earlier one are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +48,33 @@ struct Run {
     write_delay: Backoff,
     /// The earliest time of the next write that changes only the output.
     output_at: Duration,
+    pauses: Pauses,
+}
+
+/// The effect of a task's pauses on one of its checks.
+#[derive(Debug, Default)]
+struct Pauses {
+    /// The length of all pauses when it was last recorded.
+    total: Option<Duration>,
+    probe_started_at: Duration,
+    during_probe: Duration,
+    /// The time for which the task has run during failed probes that overlap a pause.
+    unanswered: Duration,
+}
+
+impl Pauses {
+    /// Returns whether the result of a probe counts, which it does unless a pause can explain it.
+    fn end_probe(&mut self, health: Health, timeout: Duration, now: Duration) -> bool {
+        self.unanswered += now.saturating_sub(self.probe_started_at).saturating_sub(self.during_probe);
+        let counts = health != Health::Critical
+            || self.during_probe.is_zero()
+            || self.unanswered >= timeout.saturating_mul(TIMEOUTS_PER_FAILURE);
+
+        if counts {
+            self.unanswered = Duration::ZERO;
+        }
+        counts
+    }
 }
 
 /// The state of the checks that one node runs.
@@ -68,6 +98,7 @@ impl Run {
             write_at,
             write_delay,
             output_at: now,
+            pauses: Pauses::default(),
         }
     }
 
@@ -151,6 +182,21 @@ impl CheckRunner {
         }
     }
 
+    /// Records the total time for which the task of each check has been paused. That time does not
+    /// count toward a TTL or a timeout. Call it before `refresh`, `probed` and `poll`.
+    pub fn record_pauses(&mut self, total_of: impl Fn(&Check) -> Duration) {
+        for run in self.runs.values_mut() {
+            let total = total_of(&run.check);
+            let added = total.saturating_sub(run.pauses.total.replace(total).unwrap_or(total));
+
+            if ttl(&run.check).is_some() {
+                run.due_at = run.due_at.map(|at| at.saturating_add(added));
+            } else {
+                run.pauses.during_probe += added;
+            }
+        }
+    }
+
     /// Restarts a TTL after a client's update. `status` is the status that the client has written,
     /// or `None` if no manager could serve the request. An outage of the managers therefore does
     /// not expire the checks of clients that keep trying.
@@ -168,8 +214,13 @@ impl CheckRunner {
     /// Records the result of a probe.
     pub fn probed(&mut self, id: &RunId, status: CheckStatus, now: Duration) {
         let Some(run) = self.run(id) else { return };
-        if let CheckKind::Http { interval, .. } | CheckKind::Tcp { interval, .. } = run.check.spec.kind {
+        if let CheckKind::Http { interval, timeout, .. } | CheckKind::Tcp { interval, timeout, .. } =
+            run.check.spec.kind
+        {
             run.due_at = Some(now.saturating_add(interval));
+            if !run.pauses.end_probe(status.health, timeout, now) {
+                return;
+            }
         }
         run.result = Some(status);
         run.track_health(now);
@@ -203,6 +254,8 @@ impl CheckRunner {
                     run.write_at = run.write_at.map(|at| at.min(now));
                     run.track_health(now);
                 } else {
+                    run.pauses.probe_started_at = now;
+                    run.pauses.during_probe = Duration::ZERO;
                     actions.push(CheckAction::Probe(run.id(), Arc::clone(&run.check)));
                 }
             }

@@ -133,6 +133,19 @@ impl View {
         })
     }
 
+    /// Returns the task or container whose instance has this check.
+    #[must_use]
+    pub fn workload_of(&self, check: &Check) -> Option<TaskId> {
+        let key = InstanceKey {
+            peer: None,
+            service: check.service_name.to_ascii_lowercase(),
+            node: check.node.to_ascii_lowercase(),
+            id: check.spec.service_id.clone(),
+        };
+        let Record::Instance(instance) = &**self.0.get(&Key::Instance(key))? else { return None };
+        instance.workload
+    }
+
     /// Returns all instances of a service in this cluster or in a peer, healthy or not.
     pub(crate) fn instances<'a>(
         &'a self,

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use shoal_model::template::TaskFile;
 use shoal_model::{
@@ -186,6 +187,12 @@ pub trait Controller: Send + Sync + 'static {
     /// Returns the interface for testing backups, or `None` if the runtime has no volumes.
     fn drill_runner(&self) -> Option<&dyn DrillRunner> {
         None
+    }
+
+    /// Returns the total time for which each task has been paused for recovery points, including a
+    /// pause in progress.
+    fn paused_times(&self) -> BTreeMap<TaskId, Duration> {
+        BTreeMap::new()
     }
 
     /// Returns whether tasks must drain their connections before they are stopped.

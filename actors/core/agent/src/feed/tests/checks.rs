@@ -186,3 +186,36 @@ fn concurrent_writes_are_limited() {
     node.wait(0);
     assert_eq!(node.writes, 2 * WRITES_MAX + 1);
 }
+
+#[test]
+fn pause_extends_a_ttl_by_its_length() {
+    let mut node = Agent::new(ttl(), None);
+    node.runner.record_pauses(|_| Duration::from_secs(100));
+    node.pass();
+
+    node.runner.record_pauses(|_| Duration::from_secs(120));
+    assert_eq!(node.wait(49), Some(Health::Passing));
+    assert_eq!(node.wait(1), Some(Health::Critical));
+}
+
+#[test]
+fn probes_that_time_out_in_pauses_fail_only_if_the_task_mostly_runs() {
+    // The default of the catalog.
+    let timeout = Duration::from_secs(10);
+    for (pause, expected) in [(timeout, Health::Passing), (timeout / 10, Health::Critical)] {
+        let mut node = Agent::new(probe(), None);
+        node.runner.record_pauses(|_| Duration::ZERO);
+        node.wait(1);
+
+        node.result = status(Health::Critical, "timeout");
+        for count in 1..=3 {
+            node.now = node.runner.next_poll_at().unwrap();
+            let action = node.runner.poll(node.now).remove(0);
+            node.now += timeout;
+            node.runner.record_pauses(|_| pause * count);
+            node.perform(action);
+        }
+        assert_eq!(node.wait(0), Some(expected));
+        assert_eq!(node.wait(5), Some(Health::Critical));
+    }
+}
