@@ -1,19 +1,27 @@
 //! Lists what the removal of volumes would delete, and deletes what a user has confirmed.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
+use hyper::Method;
 use shoal_api_types::v1::operations::{PlanVolumeRemoval, RemoveVolume};
 use shoal_api_types::{Empty, v1};
+use shoal_model::labels::STACK_LABEL;
 use shoal_model::{NodeId, ObjectId, sanitize_text};
 use shoal_state::storage::{
-    RemovalError, StackRemoval, VolumeRemoval, node_names, plan_removal, plan_stack_removal,
+    RemovalError, StackRemoval, VolumeRemoval, node_names, plan_removal, plan_stack_removal, stack_leftovers,
 };
 use shoal_state::store::State;
 
 use super::nodes;
 use crate::clock;
 use crate::context::Context;
+use crate::engine::fleet;
 use crate::http::error::HttpError;
+use crate::http::query::escape;
 use crate::http::reply::{Handled, Reply};
+
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl From<RemovalError> for HttpError {
     fn from(error: RemovalError) -> Self {
@@ -34,6 +42,31 @@ fn plan_one(
     Ok(plan_removal(state, name, node.map(|node| node.id))?)
 }
 
+/// Returns the volumes of a removed stack that have its label on every node with a copy.
+async fn labeled_leftovers<'a>(
+    context: &Context,
+    state: &'a State,
+    stack: &str,
+) -> Result<Vec<&'a str>, HttpError> {
+    let mut labeled = Vec::new();
+    for name in stack_leftovers(state, stack) {
+        let removal = match plan_removal(state, name, None) {
+            Err(RemovalError::InUse { .. } | RemovalError::Outside(_)) => continue,
+            planned => planned?,
+        };
+
+        let path = format!("/volumes/{}", escape(name));
+        let mut has_label = !removal.copies.is_empty();
+        for &node in removal.copies.keys() {
+            let reply = fleet::call(context, node, Method::GET, &path, INSPECT_TIMEOUT).await;
+            let labels = fleet::string_map(&fleet::parse::<fleet::Object>(reply)?, "Labels");
+            has_label &= labels.get(STACK_LABEL).is_some_and(|it| it == stack);
+        }
+        labeled.extend(has_label.then_some(name));
+    }
+    Ok(labeled)
+}
+
 pub(crate) async fn plan(
     context: &Context,
     PlanVolumeRemoval { volume, node, stack }: PlanVolumeRemoval,
@@ -44,7 +77,10 @@ pub(crate) async fn plan(
             removals: vec![plan_one(context, &state, &name, node.as_deref())?],
             kept: Vec::new(),
         },
-        (None, Some(stack)) if node.is_none() => plan_stack_removal(&state, &stack)?,
+        (None, Some(stack)) if node.is_none() => {
+            let labeled = labeled_leftovers(context, &state, &stack).await?;
+            plan_stack_removal(&state, &stack, &labeled)?
+        }
         _ => {
             return Err(HttpError::invalid(
                 "invalid query: expected either stack, or volume and optionally node",

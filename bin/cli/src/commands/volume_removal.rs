@@ -19,6 +19,8 @@ pub(super) struct Removal {
     client: Client,
     volumes: BTreeMap<String, VolumeRemoval>,
     node: Option<String>,
+    /// The stacks that have any of the volumes.
+    pub(super) stacks: BTreeSet<String>,
 }
 
 pub(super) async fn run(client: &Client, names: Vec<String>, node: Option<String>, yes: bool) -> Outcome {
@@ -46,8 +48,11 @@ impl Removal {
         let client = client.clone().with_timeout(TIMEOUT);
         let mut volumes = BTreeMap::new();
         let mut kept = BTreeSet::new();
+        let mut stacks = BTreeSet::new();
         for query in queries {
+            let stack = query.stack.clone();
             let plan = client.call(query).await?;
+            stacks.extend(stack.filter(|_| !plan.volumes.is_empty()));
             volumes.extend(plan.volumes.into_iter().map(|volume| (volume.name.clone(), volume)));
             kept.extend(plan.kept);
         }
@@ -55,7 +60,7 @@ impl Removal {
         for reason in kept {
             print_status!("kept: {reason}");
         }
-        Ok(Self { client, volumes, node: None })
+        Ok(Self { client, volumes, node: None, stacks })
     }
 
     /// Lists the data, and asks unless `yes` is set.

@@ -61,5 +61,10 @@ pub(super) fn drill_and_removal(lab: &mut Lab, peer: Peer) -> Result<()> {
     let left = cluster.docker(2, &["volume", "ls", "--quiet"])?;
     ensure!(!left.contains("shop_") && !left.contains("scratch"), "volumes are left: {left}");
     shoal(&cluster, &deploy)?;
-    eventually("an empty start", has_started_once)
+    eventually("an empty start", has_started_once)?;
+
+    eventually("the volume's report", || shoal(&cluster, "volume backup shop_data"))?;
+    shoal(&cluster, "stack rm shop")?;
+    ensure_contains(&shoal(&cluster, "stack rm shop --volumes --yes")?, "removed volume shop_data")?;
+    ensure_fails(&cluster, "stack rm shop --volumes --yes", "nothing found")
 }

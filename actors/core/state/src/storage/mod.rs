@@ -49,6 +49,7 @@ pub use preflight::{Preflight, Replacement, TargetDirectory};
 pub use remedy::recovery_remedy;
 pub use removal::{
     RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,
+    stack_leftovers,
 };
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
 pub use store::{CopyPass, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture, VolumeStore};

@@ -95,11 +95,32 @@ pub fn plan_removal(state: &State, name: &str, node: Option<NodeId>) -> Result<V
     plan(state, name, node, &[])
 }
 
-/// Plans the removal of the volumes that only the services of `stack` use and declare.
+/// Returns the volumes that the services of a removed stack may have used. Names cannot prove that
+/// they belong to it: `shop_eu_data` can be external, or a volume of the stack `shop_eu`.
+#[must_use]
+pub fn stack_leftovers<'a>(state: &'a State, stack: &str) -> Vec<&'a str> {
+    if state.services().any(|it| it.spec.labels.get(STACK_LABEL).is_some_and(|label| label == stack)) {
+        return Vec::new();
+    }
+
+    let prefix = format!("{stack}_");
+    let used = state.volumes().filter(|(_, volume)| {
+        let creators = volume.copies.values().filter_map(|copy| copy.created_by.as_ref());
+        volume.pins.keys().chain(creators).any(|service| service.starts_with(&prefix))
+    });
+    used.map(|(name, _)| name).collect()
+}
+
+/// Plans the removal of the volumes that only the services of `stack` use and declare. `labeled`
+/// has those of the [`stack_leftovers`] whose copies have the stack's label.
 ///
 /// # Errors
 /// Fails if one of them could not be deleted now.
-pub fn plan_stack_removal(state: &State, stack: &str) -> Result<StackRemoval, RemovalError> {
+pub fn plan_stack_removal(
+    state: &State,
+    stack: &str,
+    labeled: &[&str],
+) -> Result<StackRemoval, RemovalError> {
     let is_stack = |label: Option<&String>| label.is_some_and(|it| it == stack);
     let services: Vec<&Service> =
         state.services().map(|it| &**it).filter(|it| is_stack(it.spec.labels.get(STACK_LABEL))).collect();
@@ -108,7 +129,8 @@ pub fn plan_stack_removal(state: &State, stack: &str) -> Result<StackRemoval, Re
     let mut found = StackRemoval::default();
     for (name, volume) in state.volumes() {
         let is_mounted = services.iter().any(|service| has_mount(state, service, name));
-        if !is_mounted && !name.starts_with(&prefix) {
+        let is_labeled = labeled.contains(&name);
+        if !is_mounted && !is_labeled && !name.starts_with(&prefix) {
             continue;
         }
 
@@ -124,7 +146,7 @@ pub fn plan_stack_removal(state: &State, stack: &str) -> Result<StackRemoval, Re
             (Err(reason @ (RemovalError::InUse { .. } | RemovalError::Outside(_))), _) => {
                 found.kept.push(reason)
             }
-            _ if !is_declared => found.kept.push(RemovalError::NotDeclared(name.to_owned())),
+            _ if !is_declared && !is_labeled => found.kept.push(RemovalError::NotDeclared(name.to_owned())),
             (_, Some(service)) => found
                 .kept
                 .push(RemovalError::OtherOwner { volume: name.to_owned(), service: service.clone() }),

@@ -122,15 +122,20 @@ async fn rm(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome
     Ok(())
 }
 
-/// Plans first, because only the services show which volumes belong to a stack.
+/// Plans first, so that a volume that cannot be deleted leaves the services running.
 async fn rm_with_volumes(client: &Client, stacks: &[String], yes: bool, flags: &ConvergeArgs) -> Outcome {
     let removal = Removal::of_stacks(client, stacks).await?;
+    let mut deployed = Vec::new();
     for stack in stacks {
-        known(stack, Object::all(client, stack).await?)?;
+        match known(stack, Object::all(client, stack).await?) {
+            Ok(_) => deployed.push(stack.clone()),
+            Err(_) if removal.stacks.contains(stack) => {}
+            Err(error) => return Err(error),
+        }
     }
     removal.confirm(yes)?;
 
-    let removed = remove_objects(client, stacks, flags).await;
+    let removed = remove_objects(client, &deployed, flags).await;
     removed.inspect_err(|_| print_status!("No volume was deleted: use `shoal volume rm` for that."))?;
     removal.delete().await
 }

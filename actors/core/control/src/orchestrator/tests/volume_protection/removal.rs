@@ -2,7 +2,7 @@
 
 use shoal_model::VolumeScope;
 use shoal_model::labels::STACK_LABEL;
-use shoal_state::storage::{RemovalError, plan_removal, plan_stack_removal};
+use shoal_state::storage::{RemovalError, plan_removal, plan_stack_removal, stack_leftovers};
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn stack_with(source: &str, replicas: u64, is_external: bool) -> World {
 }
 
 fn deleted_with_stack(world: &World) -> Vec<String> {
-    plan_stack_removal(&world.state, "shop").unwrap().removals.into_iter().map(|it| it.volume).collect()
+    plan_stack_removal(&world.state, "shop", &[]).unwrap().removals.into_iter().map(|it| it.volume).collect()
 }
 
 #[test]
@@ -111,4 +111,22 @@ fn stack_spares_external_and_shared_volumes_and_those_of_others() {
     world.write(Write::ServiceRemove(other));
     world.settle();
     assert!(deleted_with_stack(&world).is_empty());
+}
+
+#[test]
+fn removed_stack_takes_only_labeled_volumes_that_its_services_have_used() {
+    let mut world = World::scheduled(1);
+    let copy = shoal_model::VolumeCopy {
+        scope: VolumeScope::Local,
+        stamp: None,
+        created_by: Some("shop_db".into()),
+    };
+    let added = vec![("shop_data".into(), copy.clone()), ("shop_external".into(), copy)];
+    world.write(Write::NodeVolumes { node: n(1), added, removed: Vec::new() });
+    world.report_copy(n(1), "shop_data.replaced-1", FoundCopy::Unstamped);
+    assert_eq!(stack_leftovers(&world.state, "shop"), ["shop_data", "shop_external"]);
+
+    let plan = plan_stack_removal(&world.state, "shop", &["shop_data"]).unwrap();
+    assert_eq!(Vec::from_iter(plan.removals.into_iter().map(|it| it.volume)), ["shop_data"]);
+    assert_eq!(plan.kept.len(), 2);
 }
