@@ -2,29 +2,6 @@
 
 use super::protection::VolumeBackup;
 use super::responses;
-use crate::object;
-
-object! {
-    /// A request to restore one file or directory.
-    #[cfg_attr(test, derive(utoipa::ToSchema))]
-    PathRestoreRequest {
-        /// The path within the volume. Required.
-        path: String,
-        /// The backup's ID, or a unique prefix. If unset, the newest backup is read.
-        backup: String,
-        /// The name of a new volume that gets the data. If unset, the volume itself gets it.
-        name: String,
-        /// ID or name of the node that gets the data. If unset, it is the volume's node.
-        node: String,
-        /// Whether to replace the path if the volume has it. The earlier data is kept in a new
-        /// volume.
-        replace: bool,
-        /// Whether to replace it although the backup is not consistent.
-        force: bool,
-        /// Whether to only return the plan, without changing anything.
-        dry_run: bool,
-    }
-}
 
 responses! {
     /// One line of the response to the restore of a path. The last one is finished or has an error.
@@ -38,6 +15,8 @@ responses! {
         pub node: String,
         /// The new volume that has the replaced data. Otherwise empty.
         pub replaced_volume: String,
+        /// Reasons not to rely on the data.
+        pub warnings: Vec<String>,
         /// Bytes that the node has received.
         pub copied_bytes: u64,
         /// Whether the restore has succeeded.

@@ -54,7 +54,7 @@ pub use access::{
     AuditRecord, CreateUserRequest, CreateUserResponse, EXPIRY_HEADER, EnableRemoteRequest, Quota,
     RemoteAccess, RenewUserRequest, Tenant, TenantRequest, TenantResponse, UpdateUserRequest, User,
 };
-pub use backup_files::{PathRestore, PathRestoreRequest, VolumeFile, VolumeFiles};
+pub use backup_files::{PathRestore, VolumeFile, VolumeFiles};
 pub use backups::{
     BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, BackupObject,
     RestoreStatus, ResumeRequest, Unrecovered,

@@ -42,21 +42,21 @@ object! {
 }
 
 object! {
-    /// A request to restore a backup of a volume.
+    /// A request to restore a backup of a volume, or one path in it.
     #[cfg_attr(test, derive(utoipa::ToSchema))]
     VolumeRestoreRequest {
         /// The backup's ID, or a unique prefix. If unset, the newest backup is restored.
         backup: String,
         /// The name of the new volume. If unset, it is the original name, with a suffix if that is
-        /// in use.
+        /// in use. A path is then restored into the volume itself.
         name: String,
         /// ID or name of the node that gets the data. If unset, it is the volume's node if
         /// possible.
         node: String,
         /// Whether to replace the volume and those that were backed up with it, and to restart
-        /// their tasks. The earlier data is kept under other names.
+        /// their tasks, or to replace only the path. The earlier data is kept under other names.
         replace: bool,
-        /// Whether to replace a volume with a backup that is not consistent.
+        /// Whether to replace data with a backup that is empty or not consistent.
         force: bool,
         /// Whether to only return the plan, without changing anything.
         dry_run: bool,

@@ -8,14 +8,14 @@ use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{ListVolumeFiles, RestoreVolumePath};
 use shoal_control::volume_protection::{Snapshot, Wanted, select_backup};
 use shoal_model::{Node, NodeState, ObjectId, Quoted};
-use shoal_state::protection::{self, TakeoverError};
+use shoal_state::protection::TakeoverError;
 use shoal_state::storage::{
     FileKind, FileListing, ListedFile, PathOutcome, VolumePath, dated_name, export_source,
 };
 use shoal_state::store::State;
 
 use super::backup_destination::{inventory, require_offsite};
-use super::volume_protection::{optional_node, stream_progress};
+use super::volume_protection::{optional_node, select_for_restore, stream_progress, warning_about};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::protection::backup_json;
@@ -26,15 +26,8 @@ fn parse_path(field: &str, text: Option<&str>) -> Result<VolumePath, HttpError> 
     VolumePath::parse(text.unwrap_or_default()).map_err(|error| HttpError::field(field, error.to_string()))
 }
 
-async fn select(
-    context: &Context,
-    state: &State,
-    volume: &str,
-    id: Option<&str>,
-) -> Result<Snapshot, HttpError> {
-    let wanted = Wanted { volume, id, whole_group: false };
-    let selected = select_backup(&inventory(context, state).await?, state, wanted, clock::now())?;
-    selected.into_iter().next().ok_or_else(|| TakeoverError::NotFound(volume.to_owned()).into())
+fn only_snapshot(selected: Vec<Snapshot>, volume: &str) -> Result<Snapshot, TakeoverError> {
+    selected.into_iter().next().ok_or_else(|| TakeoverError::NotFound(volume.to_owned()))
 }
 
 fn file_json(file: &ListedFile) -> v1::VolumeFile {
@@ -63,7 +56,9 @@ pub(crate) async fn list(
 ) -> Handled<v1::VolumeFiles> {
     let path = parse_path("path", path.as_deref())?;
     let state = context.read().await?.state;
-    let snapshot = select(context, &state, &name, backup.as_deref()).await?;
+    let wanted = Wanted { volume: &name, id: backup.as_deref(), whole_group: false };
+    let selected = select_backup(&inventory(context, &state).await?, &state, wanted, clock::now())?;
+    let snapshot = only_snapshot(selected, &name)?;
 
     let offsite = require_offsite(&state)?;
     let repository = context.api.open_repository(&offsite.destination, &offsite.key)?;
@@ -109,7 +104,7 @@ fn choose_node(
     context: &Context,
     state: &State,
     volume: &str,
-    request: &v1::PathRestoreRequest,
+    request: &v1::VolumeRestoreRequest,
 ) -> Result<Arc<Node>, HttpError> {
     let requested = optional_node(context, state, request.node.as_deref())?;
     let home = home_of(state, volume, requested.as_ref());
@@ -128,26 +123,24 @@ async fn plan(
     context: &Context,
     state: &State,
     volume: &str,
-    request: &v1::PathRestoreRequest,
+    path: Option<&str>,
+    request: &v1::VolumeRestoreRequest,
 ) -> Result<PathRestore, HttpError> {
-    let path = parse_path("Path", request.path.as_deref())?;
+    let path = parse_path("path", path)?;
     if path.is_root() {
         return Err(HttpError::field(
-            "Path",
+            "path",
             "invalid value: expected a file or directory within the volume",
         ));
     }
-    let replaces = request.replace == Some(true);
-    if replaces && request.name.is_some() {
-        return Err(HttpError::field("Name", "invalid value: expected none, because Replace is set"));
-    }
 
-    let snapshot = select(context, state, volume, request.backup.as_deref()).await?;
-    if replaces
-        && request.force != Some(true)
-        && protection::is_inconsistent(state, volume, snapshot.consistency)
-    {
-        return Err(TakeoverError::InconsistentBackup(snapshot.id).into());
+    let wanted = Wanted { volume, id: request.backup.as_deref(), whole_group: false };
+    let snapshot = only_snapshot(select_for_restore(context, state, wanted, request).await?, volume)?;
+    if snapshot.is_empty {
+        return Err(HttpError::not_found(format!(
+            "backup {:.8} has no files: choose another ID from `shoal volume backups`",
+            snapshot.id
+        )));
     }
 
     let name = request.name.clone().unwrap_or_else(|| dated_name(volume, "restored", clock::now()));
@@ -156,6 +149,7 @@ async fn plan(
     }
 
     let node = choose_node(context, state, volume, request)?.id;
+    let replaces = request.replace == Some(true);
     let replaced_name = replaces.then(|| dated_name(volume, "replaced", clock::now()));
     let target = request.name.is_none().then(|| PathTarget { volume: volume.to_owned(), replaced_name });
     Ok(PathRestore { snapshot, path, node, name, target })
@@ -192,16 +186,17 @@ async fn run(
 /// The download is cancelled if the client disconnects.
 pub(crate) async fn restore(
     context: &Context,
-    RestoreVolumePath { name, mut request }: RestoreVolumePath,
+    RestoreVolumePath { name, path, mut request }: RestoreVolumePath,
 ) -> Handled<v1::Lines<v1::PathRestore>> {
     request.name.take_if(|name| name.is_empty());
     let state = context.read().await?.state;
-    let restore = plan(context, &state, &name, &request).await?;
+    let restore = plan(context, &state, &name, path.as_deref(), &request).await?;
 
     let planned = v1::PathRestore {
         backup: backup_json(&restore.snapshot),
         volume: request.name.unwrap_or(name),
         node: state.node(restore.node).map(|node| node.name().to_owned()).unwrap_or_default(),
+        warnings: Vec::from_iter(warning_about(&state, &restore.snapshot)),
         ..v1::PathRestore::default()
     };
     if request.dry_run == Some(true) {

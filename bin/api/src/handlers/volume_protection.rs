@@ -8,7 +8,9 @@ use std::time::Duration;
 use shoal_api_types::Empty;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteReplica, RestoreVolume};
-use shoal_control::volume_protection::{Snapshot, Wanted, plan_preflight, select_backup, takeover_warnings};
+use shoal_control::volume_protection::{
+    Doubt, Snapshot, Wanted, plan_preflight, select_backup, takeover_warnings,
+};
 use shoal_model::labels::VOLUME_BACKUP;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
@@ -181,21 +183,31 @@ struct Part {
     name: String,
 }
 
-fn is_inconsistent(state: &State, snapshot: &Snapshot) -> bool {
-    let volume = snapshot.volume.as_deref().unwrap_or_default();
-    protection::is_inconsistent(state, volume, snapshot.consistency)
+/// Returns the snapshots to restore. Doubtful ones replace data only by force.
+pub(super) async fn select_for_restore(
+    context: &Context,
+    state: &State,
+    wanted: Wanted<'_>,
+    request: &v1::VolumeRestoreRequest,
+) -> Result<Vec<Snapshot>, HttpError> {
+    let replaces = request.replace == Some(true);
+    if replaces && request.name.as_ref().is_some_and(|name| !name.is_empty()) {
+        return Err(HttpError::field("Name", "invalid value: expected none, because Replace is set"));
+    }
+
+    let inventory = inventory(context, state).await?;
+    let selected = select_backup(&inventory, state, wanted, clock::now())?;
+    if replaces
+        && request.force != Some(true)
+        && let Some(doubt) = Doubt::about_replacement(state, &selected, &inventory.snapshots)
+    {
+        return Err(HttpError::conflict(format!("{doubt}: {}, or pass --force to use it", doubt.remedy())));
+    }
+    Ok(selected)
 }
 
-/// Returns the reason not to rely on a backup, if there is one.
-fn warning_about(state: &State, snapshot: &Snapshot) -> Option<String> {
-    let id = &snapshot.id;
-    if snapshot.is_empty {
-        let volume = snapshot.volume.as_deref()?;
-        return Some(format!(
-            "backup {id:.8} of volume {volume} has no files: `shoal volume backups` lists others"
-        ));
-    }
-    is_inconsistent(state, snapshot).then(|| format!("backup {id:.8} {INCONSISTENT}"))
+pub(super) fn warning_about(state: &State, snapshot: &Snapshot) -> Option<String> {
+    Doubt::about(state, snapshot).map(|doubt| doubt.to_string())
 }
 
 fn is_pinned(state: &State, volume: &str) -> bool {
@@ -247,21 +259,11 @@ impl Restore {
     ) -> Result<Self, HttpError> {
         let may_replace = request.replace == Some(true);
         let name = request.name.clone().filter(|name| !name.is_empty());
-        if may_replace && name.is_some() {
-            return Err(HttpError::field("Name", "invalid value: expected none, because Replace is set"));
-        }
         let requested = optional_node(context, state, request.node.as_deref())?;
 
         let replaces = may_replace && is_pinned(state, volume);
         let wanted = Wanted { volume, id: request.backup.as_deref(), whole_group: replaces };
-        let selected = select_backup(&inventory(context, state).await?, state, wanted, clock::now())?;
-
-        if may_replace
-            && request.force != Some(true)
-            && let Some(snapshot) = selected.iter().find(|it| is_inconsistent(state, it))
-        {
-            return Err(TakeoverError::InconsistentBackup(snapshot.id.clone()).into());
-        }
+        let selected = select_for_restore(context, state, wanted, request).await?;
 
         let is_free = |name: &str| state.volume(name).is_none();
         let new_name = match name {

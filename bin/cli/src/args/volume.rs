@@ -283,7 +283,7 @@ pub struct VolumeRestore {
     /// present data is kept under other names.
     #[arg(long)]
     pub replace: bool,
-    /// Replace the volume even if the backup is not consistent.
+    /// Replace the volume even if the backup is empty or not consistent.
     #[arg(long, short)]
     pub force: bool,
     /// Do not ask for confirmation.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use shoal_api_types::v1::operations::{ListVolumeFiles, RestoreVolumePath};
-use shoal_api_types::v1::{PathRestore, PathRestoreRequest, VolumeFile};
+use shoal_api_types::v1::{PathRestore, VolumeFile, VolumeRestoreRequest};
 use shoal_model::units::format_size;
 
 use super::backup_destination::RESTIC_TIMEOUT;
-use super::volume_protection::{RestoreLines, print_backup};
+use super::volume_protection::{RestoreLines, print_backup, restore_plan_request};
 use crate::args::{VolumeFiles, VolumeRestore};
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
@@ -58,20 +58,16 @@ fn row(file: &VolumeFile) -> Vec<String> {
 
 pub(super) async fn restore(client: &Client, path: &str, flags: VolumeRestore) -> Outcome {
     let slow = client.clone().with_timeout(RESTIC_TIMEOUT);
-    let request = PathRestoreRequest {
-        path: Some(path.to_owned()),
-        backup: flags.backup,
-        name: flags.name,
-        node: flags.node,
-        replace: Some(flags.replace),
-        force: Some(flags.force),
-        dry_run: Some(true),
-    };
-    let plan = slow
-        .call_for_line(RestoreVolumePath { name: flags.volume.clone(), request: request.clone() })
-        .await?;
+    let request = restore_plan_request(&flags);
+    let operation =
+        |request| RestoreVolumePath { name: flags.volume.clone(), path: Some(path.to_owned()), request };
+    let plan = slow.call_for_line(operation(request.clone())).await?;
 
     print_backup(&plan.backup);
+    for warning in &plan.warnings {
+        print_status!("warning: {warning}");
+    }
+
     if flags.replace && !flags.yes {
         output::confirm(&format!(
             "It will replace {path} in volume {} on node {}, while its tasks run. The present data is kept in a new volume.",
@@ -80,8 +76,8 @@ pub(super) async fn restore(client: &Client, path: &str, flags: VolumeRestore) -
     }
 
     // The confirmation does not cover a newer backup.
-    let request = PathRestoreRequest { backup: Some(plan.backup.id), dry_run: None, ..request };
-    let body = slow.call_for_stream(RestoreVolumePath { name: flags.volume, request }).await?;
+    let request = VolumeRestoreRequest { backup: Some(plan.backup.id), dry_run: None, ..request };
+    let body = slow.call_for_stream(operation(request)).await?;
     let PathRestore { volume, node, replaced_volume, .. } =
         follow(RestoreLines::new(body), flags.converge.quiet).await?;
 

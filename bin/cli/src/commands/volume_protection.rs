@@ -234,16 +234,21 @@ pub(super) fn print_backup(backup: &VolumeBackup) {
     );
 }
 
-pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outcome {
-    let slow = client.clone().with_timeout(RESTIC_TIMEOUT);
-    let request = VolumeRestoreRequest {
-        backup: flags.backup,
-        name: flags.name,
-        node: flags.node,
+/// Returns the request for the dry run of a restore.
+pub(super) fn restore_plan_request(flags: &args::VolumeRestore) -> VolumeRestoreRequest {
+    VolumeRestoreRequest {
+        backup: flags.backup.clone(),
+        name: flags.name.clone(),
+        node: flags.node.clone(),
         replace: Some(flags.replace),
         force: flags.force.then_some(true),
         dry_run: Some(true),
-    };
+    }
+}
+
+pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outcome {
+    let slow = client.clone().with_timeout(RESTIC_TIMEOUT);
+    let request = restore_plan_request(&flags);
     let plan =
         slow.call_for_line(RestoreVolume { name: flags.volume.clone(), request: request.clone() }).await?;
 

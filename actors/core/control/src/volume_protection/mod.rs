@@ -11,6 +11,7 @@
 //! - [`Inventory::access`] decides which cluster may write to the destination.
 
 mod backup;
+mod doubt;
 mod drills;
 mod job;
 mod preflight;
@@ -31,6 +32,7 @@ use shoal_state::protection::{Group, WorkStatus, groups};
 use shoal_state::store::{State, Write};
 
 pub use self::backup::{BackupPlan, StoredBackup, Upload, backup_standbys, plan_backup};
+pub use self::doubt::Doubt;
 pub use self::drills::{CheckError, plan_check};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::preflight::{PreflightPlan, plan_preflight, takeover_warnings};

@@ -47,11 +47,6 @@ pub enum TakeoverError {
     SourceWorks { volume: String, node: String },
     #[error("the replica of volume {volume} on node {node} {INCONSISTENT}: pass --force to start on it")]
     InconsistentReplica { volume: String, node: String },
-    #[error(
-        "backup {0:.8} {INCONSISTENT}: restore it without --replace and load the dump, or pass --force to \
-         start on it"
-    )]
-    InconsistentBackup(String),
 }
 
 /// A replica that can take over.

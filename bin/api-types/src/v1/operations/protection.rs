@@ -5,8 +5,8 @@ use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
     BACKUP_KEY_HEADER, BackupBytes, BackupDestination, DestinationRequest, DrillRequest, DrillResponse,
-    Lines, PathRestore, PathRestoreRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeFiles,
-    VolumeRestore, VolumeRestoreRequest,
+    Lines, PathRestore, PromoteRequest, PromoteResponse, VolumeBackup, VolumeFiles, VolumeRestore,
+    VolumeRestoreRequest,
 };
 
 const UNUSABLE: Failure = failure(400, "The request is invalid, or the destination cannot be used.");
@@ -160,7 +160,11 @@ operations! {
             /// The volume's name.
             name,
         },
-        request: PathRestoreRequest,
+        query: {
+            /// The file or directory within the volume. Required.
+            path: Option<String>,
+        },
+        request: VolumeRestoreRequest,
         response: Lines<PathRestore>,
         errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
     }
