@@ -13,6 +13,7 @@ use shoal_state::plan::Plan;
 
 use crate::api::{ApiError, CreateError, CreatedContainer};
 use crate::discovery::DiscoveryMetrics;
+use crate::metrics::slots::SlotMetrics;
 
 /// Prometheus metrics of one leader reconciler.
 #[derive(Clone)]
@@ -192,6 +193,7 @@ pub struct ActorMetrics {
     pub dispatcher: DispatcherMetrics,
     pub containers: ContainerMetrics,
     pub(crate) discovery: DiscoveryMetrics,
+    pub(crate) slots: SlotMetrics,
 }
 
 impl Default for ActorMetrics {
@@ -203,8 +205,18 @@ impl Default for ActorMetrics {
         let container_reconciler = LeaderMetrics::register(&mut registry, "container_reconciler");
         let containers = ContainerMetrics::register(&mut registry);
         let discovery = DiscoveryMetrics::register(&mut registry);
+        let slots = SlotMetrics::register(&mut registry);
         let registry = Arc::new(parking_lot::Mutex::new(registry));
-        Self { registry, scheduler, orchestrator, container_reconciler, dispatcher, containers, discovery }
+        Self {
+            registry,
+            scheduler,
+            orchestrator,
+            container_reconciler,
+            dispatcher,
+            containers,
+            discovery,
+            slots,
+        }
     }
 }
 

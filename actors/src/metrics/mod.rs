@@ -11,6 +11,7 @@ pub mod problems;
 mod reader;
 mod recorder;
 mod sampler;
+pub(crate) mod slots;
 mod traffic;
 
 use std::io;

@@ -284,8 +284,14 @@ impl Wiring<'_> {
             VolumeMover { raft: raft.clone(), clock: clock.clone(), caller: Arc::clone(&caller) }.run(),
         );
         self.scope.spawn(
-            VolumeProtector { raft: raft.clone(), clock: clock.clone(), caller, offsite: offsite.clone() }
-                .run(),
+            VolumeProtector {
+                raft: raft.clone(),
+                clock: clock.clone(),
+                metrics: self.parts.metrics.slots.clone(),
+                caller,
+                offsite: offsite.clone(),
+            }
+            .run(),
         );
         offsite
     }

@@ -33,6 +33,7 @@ use self::tracker::Tracker;
 use super::term::while_leading;
 use crate::backup::offsite::OffsiteBackups;
 use crate::clock::Clock;
+use crate::metrics::slots::SlotMetrics;
 use crate::volumes::VolumeCaller;
 
 /// Delay between a commit and the next plan, so that one plan covers many commits.
@@ -42,6 +43,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(200);
 pub(crate) struct VolumeProtector {
     pub(crate) raft: RaftHandle,
     pub(crate) clock: Clock,
+    pub(crate) metrics: SlotMetrics,
     pub(crate) caller: Arc<VolumeCaller>,
     /// `None` if this node cannot run restic.
     pub(crate) offsite: Option<Arc<OffsiteBackups>>,
@@ -71,7 +73,7 @@ impl VolumeProtector {
     }
 
     async fn run_term(&self, number: u64) {
-        let term = Term { number, slots: SlotQueue::new(), retention: Mutex::default() };
+        let term = Term { number, slots: SlotQueue::new(self.metrics.clone()), retention: Mutex::default() };
         let mut applied = self.raft.applied();
         let leading_since = (self.clock)();
         let mut tracker = Tracker::default();

@@ -7,12 +7,15 @@ use shoal_state::protection::Wait;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::metrics::slots::SlotMetrics;
+
 /// Interval at which the grants are reconsidered while a deletion waits.
 const GRANT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct SlotQueue {
     slots: watch::Sender<Slots>,
     created_at: Instant,
+    metrics: SlotMetrics,
 }
 
 /// A slot, or a request for one. Dropping it releases either.
@@ -23,8 +26,8 @@ pub(super) struct Slot<'a> {
 }
 
 impl SlotQueue {
-    pub(super) fn new() -> Self {
-        Self { slots: watch::Sender::new(Slots::default()), created_at: Instant::now() }
+    pub(super) fn new(metrics: SlotMetrics) -> Self {
+        Self { slots: watch::Sender::new(Slots::default()), created_at: Instant::now(), metrics }
     }
 
     pub(super) fn request(&self, pool: Pool, owner: Owner) -> Slot<'_> {
@@ -52,9 +55,12 @@ impl Slot<'_> {
         let mut changes = self.queue.slots.subscribe();
         while let Some(wait) = self.wait() {
             report(wait);
+
+            let started_at = Instant::now();
             if timeout(GRANT_INTERVAL, changes.changed()).await.is_err() && self.pool == Pool::Deletion {
                 self.queue.change(Slots::grant);
             }
+            self.queue.metrics.waited(wait).inc_by(started_at.elapsed().as_secs_f64());
         }
     }
 }
@@ -62,5 +68,24 @@ impl Slot<'_> {
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
         self.queue.change(|slots, now| slots.release(self.id, now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_time_before_a_grant_counts_as_waiting() {
+        let metrics = SlotMetrics::default();
+        let queue = SlotQueue::new(metrics.clone());
+        let [first, second] = [(); 2].map(|()| queue.request(Pool::Listings, Owner::Cluster));
+
+        let holding = async move {
+            first.granted(|_| ()).await;
+            tokio::time::sleep(Duration::from_secs(12)).await;
+        };
+        tokio::join!(holding, second.granted(|_| ()));
+        assert_eq!(metrics.waited(Wait::Transfers).get() as u64, 12);
     }
 }
