@@ -44,7 +44,10 @@ struct Listener(TcpListener, UdpSocket);
 
 impl Listener {
     fn start(host: &Host, at: &str) -> Result<Self> {
-        let (tcp, udp) = host.inside().in_network(|| Ok((TcpListener::bind(at)?, UdpSocket::bind(at)?)))?;
+        // A process that another thread has forked holds the previous sockets until its `exec`.
+        let (tcp, udp) = eventually("a free port", || {
+            host.inside().in_network(|| Ok((TcpListener::bind(at)?, UdpSocket::bind(at)?)))
+        })?;
         tcp.set_nonblocking(true)?;
         udp.set_nonblocking(true)?;
         Ok(Self(tcp, udp))
