@@ -1,4 +1,4 @@
-//! Finds the writable mounts of a container, and what stores each of them.
+//! Finds the writable mounts of a container, and the storage of each.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;

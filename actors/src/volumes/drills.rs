@@ -1,4 +1,4 @@
-//! Runs a node's drills, and removes what they leave behind.
+//! Runs a node's drills, and cleans up after them.
 //!
 //! A drill exists only while the leader makes calls for it. The node cleans up by itself, so neither
 //! a new leader nor the state has to know of an interrupted drill.

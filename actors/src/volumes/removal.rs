@@ -1,7 +1,7 @@
 //! Deletes a volume on all of its nodes.
 //!
 //! The copies go first, because an engine can refuse that, and the replicas must then stay. The pins
-//! go last, so that no task starts on what an interrupted removal has left. It can be repeated.
+//! go last, so that no task starts on the remains of an interrupted removal. It can be repeated.
 
 use std::time::Duration;
 

@@ -61,7 +61,7 @@ fn remove_in_background(dir: OwnedMutexGuard<PathBuf>) {
 }
 
 impl Staging {
-    /// Deletes what an earlier daemon has left in `dir`.
+    /// Deletes the files of an earlier daemon in `dir`.
     pub(super) fn new(dir: PathBuf) -> Self {
         let dir = Arc::new(Mutex::new(dir));
         if let Ok(lock) = Arc::clone(&dir).try_lock_owned()
@@ -74,7 +74,7 @@ impl Staging {
 
     /// Returns `None` if the files should be streamed instead.
     pub(super) async fn reserve(&self, needed: Footprint) -> Option<Staged> {
-        // Only root can read and delete files whatever their permissions are.
+        // Only root can read and delete files regardless of their permissions.
         let unlimited = Footprint { entries: u64::MAX, bytes: u64::MAX };
         if !rustix::process::geteuid().is_root() || !is_worthwhile(needed, unlimited) {
             return None;

@@ -258,7 +258,7 @@ pub(super) fn next_member(input: &mut impl Read) -> io::Result<Option<Member>> {
     read_member(name, &header, &extended, input).map(Some).map_err(|error| at(name, &error))
 }
 
-/// Reads up to the data of the next file that has any, whatever its metadata is. Returns its size.
+/// Reads up to the data of the next file that has any, ignoring its metadata. Returns its size.
 pub(super) fn next_file_size(input: &mut impl Read) -> io::Result<Option<u64>> {
     while let Some((header, extended)) = next_header(input)? {
         let size = extended.get(&b"size"[..]);

@@ -54,7 +54,7 @@ impl Comparison {
     }
 
     /// Sends the data that the target lacks. With the `map` of `file`, it reads only the changed
-    /// extents. The result takes at most `room` bytes, and omits what does not fit.
+    /// extents. The result takes at most `room` bytes, and omits the rest.
     pub(super) fn send(
         &self,
         file: &File,

@@ -1,4 +1,4 @@
-//! The record on a node that says where the data of an implicit volume is.
+//! The record on a node that locates the data of an implicit volume.
 //!
 //! Links are in `shoal-links` in the engine's data directory, where no prune finds them. Like a
 //! volume, each is a directory, so stamps and spools stay out of the user's directories.
@@ -81,7 +81,7 @@ impl Link {
         ignore_absent(self.rename(DATA, RETIRED))
     }
 
-    /// Removes the link, but not what it points to.
+    /// Removes the link, but not its target.
     pub(super) fn remove(&self) -> io::Result<()> {
         ignore_absent(fs::remove_dir_all(&self.0))
     }

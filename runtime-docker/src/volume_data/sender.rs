@@ -72,7 +72,7 @@ pub(super) struct Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    /// Agrees with the target on what it has.
+    /// Determines the target's current content.
     pub(super) fn start(
         position: usize,
         captured: &'a mut Captured,

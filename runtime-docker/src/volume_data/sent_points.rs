@@ -1,4 +1,4 @@
-//! The source's record of what it has sent to each replica. The leader verifies backups with it.
+//! The source's record of the points sent to each replica. The leader verifies backups with it.
 
 use std::collections::BTreeMap;
 

@@ -100,7 +100,7 @@ impl Subvolume {
 }
 
 /// Returns whether a snapshot of an entry's directory has the entry. It lacks mounts and nested
-/// subvolumes. Before Linux 5.8, mounts cannot be told, so nothing counts as included.
+/// subvolumes. Before Linux 5.8, mounts are undetectable, so nothing counts as included.
 pub(super) fn is_included(entry: &Handle) -> bool {
     rustix::fs::statx(&entry.0, "", AtFlags::EMPTY_PATH, StatxFlags::INO).is_ok_and(|status| {
         status.stx_ino > SUBVOLUME_INODE

@@ -53,7 +53,7 @@ impl RowHistory {
         std::iter::successors(Some(last_row), |it| self.parents.get(it).copied()).any(|it| it == row)
     }
 
-    /// Checks a backup that ends with `last_row`, and is said to be up to date as of `at`.
+    /// Checks a backup that ends with `last_row`, and is reported as up to date as of `at`.
     ///
     /// # Errors
     /// Names a row that it lacks.

@@ -108,7 +108,7 @@ fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / 1e6
 }
 
-/// Prints the duration of `work`, and what `sender` has sent in that time.
+/// Prints the duration of `work`, and the bytes that `sender` has sent in that time.
 fn report(name: &str, sender: &Host, work: impl FnOnce() -> Result<String>) -> Result<()> {
     let started_at = Instant::now();
     let before = sender.sent_bytes()?;

@@ -32,7 +32,7 @@ pub(super) type JobResult = Result<Vec<Write>, VolumeError>;
 pub(super) struct Attempt<'a> {
     pub(super) protector: &'a VolumeProtector,
     pub(super) term: &'a Term,
-    /// What the job waits for while it copies nothing.
+    /// The reason why the job copies nothing.
     wait: Mutex<Option<Wait>>,
     /// The bytes that the job has copied.
     pub(super) bytes: Arc<AtomicU64>,

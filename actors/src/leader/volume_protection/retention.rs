@@ -1,7 +1,7 @@
 //! Removes the snapshots that new backups have made obsolete.
 //!
 //! A backup does this itself if nothing else uses the repository, and otherwise leaves it to
-//! [`Job::Expire`]. What a leader leaves undone is covered by the next backup of the same data.
+//! [`Job::Expire`]. A leader's unfinished work is covered by the next backup of the same data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -72,7 +72,7 @@ responses! {
         pub is_pending: bool,
         /// Bytes that the attempt in progress has copied, once it has run for a few seconds.
         pub copied_bytes: u64,
-        /// What the attempt in progress is waiting for. Otherwise empty.
+        /// The reason why the attempt in progress is waiting. Otherwise empty.
         pub waiting_for: String,
         /// The error of the last attempt. Empty if it has succeeded.
         pub error: String,

@@ -1,4 +1,4 @@
-//! Lists what the removal of volumes would delete, and deletes what a user has confirmed.
+//! Plans the removal of volumes, and carries out a confirmed plan.
 
 use std::time::Duration;
 

@@ -102,7 +102,7 @@ impl Removal {
             return Ok(());
         }
         Err(CliError::failed(format!(
-            "the removal is incomplete: `shoal volume rm {}{option}` lists and deletes what is left",
+            "the removal is incomplete: `shoal volume rm {}{option}` lists and deletes the rest",
             failed.join(" ")
         )))
     }

@@ -137,12 +137,12 @@ pub enum VolumeCall {
     ServeReplicas {
         volumes: Vec<String>,
     },
-    /// Asks a volume's node for the `Digests` of what it has last sent to `target`. Since 0.4.
+    /// Asks a volume's node for the `Digests` of the last points sent to `target`. Since 0.4.
     SentDigests {
         volume: String,
         target: NodeId,
     },
-    /// Tells a volume's node that the replica on `target` is damaged. Since 0.4.
+    /// Notifies a volume's node that the replica on `target` is damaged. Since 0.4.
     DistrustReplica {
         volume: String,
         target: NodeId,

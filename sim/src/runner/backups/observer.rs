@@ -15,7 +15,7 @@ use crate::engine::replica_store::archived_row;
 use crate::hooks::wall_ms;
 use crate::storage::repository::{Change, SimRepository, StoredSnapshot};
 
-/// Time after a takeover within which the former writer may finish what it has begun.
+/// Time after a takeover within which the former writer may finish its running work.
 const HANDOVER_TIME: Duration = Duration::from_secs(15);
 
 /// The observations of one cluster, which are independent of its state.
@@ -23,7 +23,7 @@ const HANDOVER_TIME: Duration = Duration::from_secs(15);
 pub(super) struct Observed {
     pub(super) timeline: Timeline,
     pub(super) clock_lead: Duration,
-    /// Whether an operator has told it to write to the repository.
+    /// Whether an operator has allowed it to write to the repository.
     pub(super) is_writer: bool,
     pub(super) deposed_at: Option<Instant>,
     /// Every snapshot that it has stored, including the deleted ones.

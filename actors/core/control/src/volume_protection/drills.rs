@@ -62,7 +62,7 @@ impl Planner<'_> {
     }
 }
 
-/// Returns what `node` needs to run a check. `scratch` has the name of the scratch volume for each
+/// Returns the request for a check on `node`. `scratch` has the name of the scratch volume for each
 /// volume in the backup.
 ///
 /// # Errors

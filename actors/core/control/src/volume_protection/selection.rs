@@ -66,7 +66,7 @@ pub fn is_in_future(at: Timestamp, now: Timestamp) -> bool {
     at.since(now) > CLOCK_SKEW_MAX
 }
 
-/// Returns the snapshot of the wanted volume, followed by the rest of its group if that is wanted.
+/// Returns the snapshot of the requested volume, followed by the others with `whole_group`.
 ///
 /// # Errors
 /// Returns an error unless exactly one backup fits the request.

@@ -145,7 +145,7 @@ impl Slots {
         self.grant(now);
     }
 
-    /// Returns what a request waits for, or `None` once it is granted.
+    /// Returns the reason why a request waits, or `None` once it is granted.
     #[must_use]
     pub fn wait_of(&self, id: SlotId) -> Option<Wait> {
         let pool = self.requests.get(&id).filter(|request| !request.is_granted)?.pool;

@@ -24,7 +24,7 @@ impl Writer {
     pub fn of(state: &State) -> Self {
         let protection = state.protection();
         let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
-        // The times only tell copies apart. Their order does not matter.
+        // The times only distinguish copies. Their order does not matter.
         let restored_at = state.recovery().map_or(0, |recovery| recovery.restored_at.0);
         let forked_at = protection.forked_at.map_or(0, |at| at.0);
 

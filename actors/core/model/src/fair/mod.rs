@@ -1,7 +1,7 @@
 //! Divides a shared budget between owners, such as tenants or clients. The caller chooses the unit,
 //! for example slots, bytes or milliseconds.
 //!
-//! - [`Shares`] counts what each owner holds. Use it if the largest owner can give something up.
+//! - [`Shares`] counts the usage of each owner. Use it if the largest owner can be preempted.
 //! - [`FairQueue`] lets requests wait for their share. Use it if work cannot be interrupted.
 
 mod queue;

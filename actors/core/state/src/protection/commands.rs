@@ -96,7 +96,7 @@ mod tests {
     use crate::testkit::catalog::service;
 
     #[test]
-    fn output_is_removed_whatever_it_contains() {
+    fn output_is_removed_regardless_of_its_content() {
         for output in ["", "secret", "a: b", "secret exited with code 1: secret"] {
             let message = format!("on node h2: it {}", CommandExit { code: -1, output: output.into() });
             assert!(message.ends_with(output));

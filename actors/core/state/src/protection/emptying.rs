@@ -61,7 +61,7 @@ impl Emptying {
         Self { refilled_at: self.refilled_at.or(Some(now)), ..self }
     }
 
-    /// Returns whether the volume is empty because of what may be a recent accident.
+    /// Returns whether the volume may recently have been emptied by accident.
     #[must_use]
     pub fn is_suspicious(&self, now: Timestamp) -> bool {
         self.refilled_at.is_none() && !self.is_routine && now.since(self.at) < ALERT_TIME

@@ -177,7 +177,7 @@ fn declared(task: &Task, assumed: Backing) -> impl Iterator<Item = WritableMount
     })
 }
 
-/// Returns what a volume's driver and options say about its storage, unless that is local.
+/// Describes a volume's storage from its driver and options, unless that is local.
 fn backing_of_driver(mount: &Mount) -> Option<Backing> {
     let (driver, options) = mount.volume_driver.as_ref()?;
     match VolumeScope::of(driver, |key| options.get(key).map(String::as_str)) {

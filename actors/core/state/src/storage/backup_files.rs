@@ -133,7 +133,7 @@ pub struct PathMove {
     pub from: String,
     pub to: String,
     pub path: VolumePath,
-    /// The name of a new volume for what `to` has at `path`. `None` replaces nothing.
+    /// The name of a new volume for the data at `path` in `to`. `None` replaces nothing.
     pub replaced_name: Option<String>,
 }
 

@@ -56,7 +56,7 @@ pub trait DrillRunner: Send + Sync {
     ) -> VolumeFuture<'a>;
 
     /// Returns why the check has failed, or `None` if it has passed. An error means that it could
-    /// not run, which says nothing about the backup.
+    /// not run, so the backup remains untested.
     fn run_check<'a>(
         &'a self,
         id: DrillId,

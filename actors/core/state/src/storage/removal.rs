@@ -1,4 +1,4 @@
-//! Decides what the removal of a volume deletes, and which volumes belong to a stack.
+//! Plans the removal of a volume, and decides which volumes belong to a stack.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +75,7 @@ impl VolumeRemoval {
     }
 
     /// Returns the writes that let a later service start with an empty volume. They must follow the
-    /// deletion of all data, because the pins keep tasks from starting on what is left.
+    /// deletion of all data, because the pins keep tasks from starting on partial data.
     #[must_use]
     pub fn final_writes(&self, state: &State) -> Vec<Write> {
         let name = &self.volume;

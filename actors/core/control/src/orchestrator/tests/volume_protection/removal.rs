@@ -1,4 +1,4 @@
-//! What the removal of a volume or a stack deletes.
+//! Tests of the plans for removing volumes and stacks.
 
 use shoal_model::VolumeScope;
 use shoal_model::labels::STACK_LABEL;
