@@ -3,7 +3,6 @@
 //! It appears with one rename. Its parents are opened without following links, so a container
 //! cannot redirect it to a place outside the volume.
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
@@ -43,12 +42,16 @@ pub(super) async fn run(data: VolumeData, request: PathMove) -> Result<PathOutco
 
 /// Moves `path` from one directory to another. Replaced data takes its place in `from`.
 fn move_path(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::Result<PathOutcome> {
-    match rename(from, to, path, replaces) {
+    let outcome = match rename(from, to, path, replaces) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => copy_and_rename(from, to, path, replaces),
         result => result,
-    }
+    }?;
+
+    [to, from].into_iter().try_for_each(|root| Handle::root(root)?.sync_file_system())?;
+    Ok(outcome)
 }
 
+/// Changes nothing if it fails, so the caller may then delete `from`.
 fn rename(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::Result<PathOutcome> {
     let mut from = Handle::root(from)?;
     let mut to = Handle::root(to)?;
@@ -71,7 +74,6 @@ fn rename(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::Result<Pat
         };
 
         rustix::fs::renameat_with(&from.0, *name, &to.0, *name, flags)?;
-        [to, from].iter().try_for_each(|parent| File::open(parent.path())?.sync_all())?;
         return Ok(outcome);
     }
     Err(invalid("the path is empty"))
