@@ -94,6 +94,7 @@ impl DataSubset {
 pub struct WritePermit {
     position: Position,
     snapshots: Vec<Snapshot>,
+    former_snapshots: Vec<Snapshot>,
 }
 
 impl WritePermit {
@@ -109,8 +110,9 @@ impl WritePermit {
         }
 
         let Access::Write(position) = inventory.access(writer) else { return Err(RepositoryError::ReadOnly) };
-        inventory.snapshots.retain(|snapshot| snapshot.position.term == position.term);
-        Ok(Self { position, snapshots: inventory.snapshots })
+        let (snapshots, former_snapshots) =
+            inventory.snapshots.into_iter().partition(|it| it.position.term == position.term);
+        Ok(Self { position, snapshots, former_snapshots })
     }
 
     /// Returns the position of the next backup.
@@ -119,10 +121,16 @@ impl WritePermit {
         self.position
     }
 
-    /// Returns the snapshots of the writer's term. No others may expire, or count as its backups.
+    /// Returns the snapshots of the writer's term. No others count as its backups.
     #[must_use]
     pub fn snapshots(&self) -> &[Snapshot] {
         &self.snapshots
+    }
+
+    /// Returns the snapshots from before the last takeover.
+    #[must_use]
+    pub fn former_snapshots(&self) -> &[Snapshot] {
+        &self.former_snapshots
     }
 }
 

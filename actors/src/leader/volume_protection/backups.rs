@@ -12,7 +12,7 @@ use shoal_state::storage::VolumeError;
 
 use super::fallback::BackupError;
 use super::jobs::{Attempt, JobResult, changed, first_of, group_of};
-use super::retention::Uploaded;
+use super::retention::{Subject, Uploaded};
 use crate::backup::offsite::OffsiteBackups;
 use crate::backup::verification::Origin;
 use crate::repository::{DataSubset, Repository, RepositoryError, WritePermit};
@@ -116,11 +116,12 @@ impl Attempt<'_> {
         };
 
         self.bytes.store(0, Ordering::Relaxed);
-        self.term.retention.lock().begin(volumes);
+        let subject = Subject::Group(volumes.clone());
+        self.term.retention.lock().begin(&subject);
         let stored = self.offsite()?.store_volumes(&permit, origin, snapshots, self.now(), &self.bytes).await;
 
         let id = stored.iter().flatten().next().map(|first| first.snapshot.id.clone());
-        self.term.retention.lock().end(volumes, Uploaded { id, series });
+        self.term.retention.lock().end(subject, Uploaded { id, series });
         Ok(stored?)
     }
 
@@ -144,10 +145,10 @@ impl Attempt<'_> {
             ]);
         }
 
-        self.term.retention.lock().begin(&Volumes::new());
+        self.term.retention.lock().begin(&Subject::Cluster);
         let stored = self.offsite()?.store_cluster(&permit, request).await?;
         let upload = Uploaded { id: Some(stored.id), series: vec![Series::of_cluster()] };
-        self.term.retention.lock().end(&Volumes::new(), upload);
+        self.term.retention.lock().end(Subject::Cluster, upload);
         drop(slot);
 
         self.try_expire(false).await;

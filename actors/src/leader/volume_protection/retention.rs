@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_control::volume_protection::retention::{NewBackup, Series, cluster_retention, expired, remains};
-use shoal_control::volume_protection::{Job, JobVersion, Owner, PlannedJob, Pool, Snapshot, Volumes};
+use shoal_control::volume_protection::retention::{
+    NewBackup, Series, cluster_retention, expired, expired_before_takeover, remains,
+};
+use shoal_control::volume_protection::{Job, JobVersion, Owner, PlannedJob, Pool, Volumes};
 use shoal_model::Timestamp;
 use shoal_state::protection::{Work, WorkChange};
 use shoal_state::storage::VolumeError;
@@ -15,11 +17,27 @@ use shoal_state::store::State;
 use tokio::time::timeout;
 
 use super::jobs::{Attempt, JobResult, changed, group_of};
-use crate::repository::Removal;
+use crate::repository::{Removal, WritePermit};
 use crate::volumes::unavailable;
 
 /// All backups wait for a removal, and restic would repeat a rejected one for much longer.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What an upload backs up.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Cluster,
+    Group(Volumes),
+}
+
+impl Subject {
+    fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Group(own), Self::Group(other)) => !own.is_disjoint(other),
+            _ => self == other,
+        }
+    }
+}
 
 /// The last upload of a group or of the cluster.
 #[derive(Clone)]
@@ -31,35 +49,38 @@ pub(super) struct Uploaded {
 
 impl Uploaded {
     /// Uses the present retention, which a user may have extended since the upload.
-    fn obsolete(&self, state: &State, volumes: &Volumes, listed: &[Snapshot]) -> Option<BTreeSet<String>> {
-        let Some(id) = &self.id else { return Some(remains(listed, &self.series)) };
-        let retention = if volumes.is_empty() {
-            cluster_retention()
-        } else {
-            group_of(state, volumes).ok()?.policy.backup?.retention
+    fn obsolete(&self, state: &State, subject: &Subject, permit: &WritePermit) -> Option<BTreeSet<String>> {
+        let own = permit.snapshots();
+        let Some(id) = &self.id else { return Some(remains(own, &self.series)) };
+        let retention = match subject {
+            Subject::Cluster => cluster_retention(),
+            Subject::Group(volumes) => group_of(state, volumes).ok()?.policy.backup?.retention,
         };
-        Some(expired(listed, NewBackup { id, series: &self.series, retention: &retention }))
+
+        let new = NewBackup { id, series: &self.series, retention: &retention };
+        let mut ids = expired(own, new);
+        ids.extend(expired_before_takeover(permit.former_snapshots(), own, new));
+        Some(ids)
     }
 }
 
 /// The uploads whose retention has yet to be applied.
 #[derive(Default)]
 pub(super) struct PendingRetention {
-    /// The cluster's own backup has no volumes.
-    uploads: BTreeMap<Volumes, Uploaded>,
+    uploads: BTreeMap<Subject, Uploaded>,
     has_failed: bool,
 }
 
 impl PendingRetention {
-    /// Forgets the earlier uploads of these volumes. If the clock was set back, their retention
+    /// Forgets the earlier uploads of the same data. If the clock was set back, their retention
     /// would select the new backup.
-    pub(super) fn begin(&mut self, volumes: &Volumes) {
-        self.uploads.retain(|other, _| other != volumes && other.is_disjoint(volumes));
+    pub(super) fn begin(&mut self, subject: &Subject) {
+        self.uploads.retain(|other, _| !other.overlaps(subject));
     }
 
     /// Records the result of an upload that still has its slot.
-    pub(super) fn end(&mut self, volumes: &Volumes, upload: Uploaded) {
-        self.uploads.insert(volumes.clone(), upload);
+    pub(super) fn end(&mut self, subject: Subject, upload: Uploaded) {
+        self.uploads.insert(subject, upload);
     }
 
     pub(super) fn job(&self, state: &State, now: Timestamp) -> Option<PlannedJob> {
@@ -110,14 +131,14 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    async fn remove_obsolete(&self, uploads: &BTreeMap<Volumes, Uploaded>) -> Result<(), VolumeError> {
+    async fn remove_obsolete(&self, uploads: &BTreeMap<Subject, Uploaded>) -> Result<(), VolumeError> {
         let repository = self.offsite()?.repository()?;
         let permit = self.permit(&*repository).await?;
 
         let state = self.state();
         let mut ids = BTreeSet::new();
-        for (volumes, upload) in uploads {
-            ids.extend(upload.obsolete(&state, volumes, permit.snapshots()).unwrap_or_default());
+        for (subject, upload) in uploads {
+            ids.extend(upload.obsolete(&state, subject, &permit).unwrap_or_default());
         }
 
         // A later leader can have stored a newer backup with an earlier time.
@@ -125,5 +146,24 @@ impl Attempt<'_> {
             return Err(changed());
         }
         Ok(repository.forget(&permit, ids, Removal::Expired).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_cancels_only_the_pending_retention_of_its_own_data() {
+        let group = |names: [&str; 2]| Subject::Group(names.map(str::to_owned).into());
+        let mut pending = PendingRetention::default();
+        for subject in [Subject::Cluster, group(["a", "b"]), group(["c", "d"])] {
+            pending.end(subject, Uploaded { id: None, series: Vec::new() });
+        }
+
+        pending.begin(&group(["b", "e"]));
+        assert_eq!(pending.uploads.len(), 2);
+        pending.begin(&Subject::Cluster);
+        assert_eq!(Vec::from_iter(pending.uploads.into_keys()), [group(["c", "d"])]);
     }
 }

@@ -6,18 +6,23 @@
 //!
 //! Both functions select only snapshots of the given [`Series`], and always leave a complete backup
 //! in each series from which they select any. Neither depends on the present time or on the order
-//! of the listing. They get only the snapshots of the writer's own term.
+//! of the listing. They get only the snapshots of the writer's own term. Those of earlier terms are
+//! left to [`expired_before_takeover`].
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use shoal_faults::{Bug, is_injected};
 use shoal_model::Timestamp;
 use shoal_model::labels::{Period, Retention};
 
 use super::snapshot::{Snapshot, SnapshotGroup};
+
+/// Time in which a mistaken takeover can be reversed without the loss of a backup.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The snapshots that can replace each other: those of one lineage of a volume, or of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,6 +108,41 @@ pub fn expired(listed: &[Snapshot], new: NewBackup<'_>) -> BTreeSet<String> {
 
     let own = new.series.iter().flat_map(|series| listing.snapshots_of(series));
     own.filter(|snapshot| !kept.contains(&BackupId::of(snapshot))).map(|it| it.id.clone()).collect()
+}
+
+/// Returns the IDs of the snapshots of `former` terms that `new`, which is in `own`, makes obsolete.
+///
+/// Returns none until 30 days after the last of them. The last backup of each term always stays,
+/// because it can have writes that the next writer never got.
+#[must_use]
+pub fn expired_before_takeover(
+    former: &[Snapshot],
+    own: &[Snapshot],
+    new: NewBackup<'_>,
+) -> BTreeSet<String> {
+    let Some(newest) = Listing::new(own).find(&new) else { return BTreeSet::new() };
+    if former.iter().any(|snapshot| newest.at.since(snapshot.at) < TAKEOVER_GRACE) {
+        return BTreeSet::new();
+    }
+
+    let mut terms = BTreeMap::<u64, Vec<Snapshot>>::new();
+    for snapshot in former {
+        terms.entry(snapshot.position.term).or_default().push(snapshot.clone());
+    }
+
+    let last_only = Retention { counts: [(Period::Last, 1)].into() };
+    let mut ids = BTreeSet::new();
+    for snapshots in terms.values() {
+        let listing = Listing::new(snapshots);
+        let last: BTreeSet<_> =
+            new.series.iter().flat_map(|series| listing.kept(series, newest.at, &last_only)).collect();
+        let earlier = snapshots.iter().filter(|it| !last.contains(&BackupId::of(it)));
+
+        // Another former term may be a rehearsal, so it displaces nothing.
+        let obsolete = expired(&[snapshots.as_slice(), own].concat(), new);
+        ids.extend(earlier.filter(|it| obsolete.contains(&it.id)).map(|it| it.id.clone()));
+    }
+    ids
 }
 
 /// Identifies a backup. Older ones sort first.

@@ -17,7 +17,7 @@ pub struct Snapshot {
     pub consistency: Consistency,
     /// Whether the volume is known to have had no files.
     pub is_empty: bool,
-    /// Snapshots expire only in favor of those with the same lineage and [`Position::term`].
+    /// Snapshots expire only in favor of those with the same lineage.
     pub lineage: String,
     /// Assigned when the snapshot is stored.
     pub position: Position,

@@ -254,6 +254,29 @@ fn cluster_backups_expire_without_those_of_volumes() {
     assert_eq!(Vec::from_iter(expired(&destination.snapshots, new)), ["c2", "c3"]);
 }
 
+#[test]
+fn former_terms_expire_after_the_grace_period_except_for_their_last_backups() {
+    let left = |day: u64, count: u32| {
+        let mut former = Destination::default();
+        former.store_part(&["data"], 1, "removed", 0);
+        for (term, at) in [(0, 1), (0, 2), (0, 3), (1, 4), (1, 5)] {
+            former.store(&["data"], at);
+            former.snapshots.last_mut().unwrap().position.term = term;
+        }
+        let id = former.store(&["data"], day * DAY);
+        let own = [former.snapshots.pop().unwrap()];
+
+        let series = series_of(&["data"], None);
+        let new = NewBackup { id: &id, series: &series, retention: &keep(&[(Period::Last, count)]) };
+        former.forget(&expired_before_takeover(&former.snapshots, &own, new));
+        former.times("data")
+    };
+
+    assert_eq!(left(29, 1), [0, 1, 2, 3, 4, 5]);
+    assert_eq!(left(31, 1), [0, 3, 5]);
+    assert_eq!(left(31, 3), [0, 2, 3, 4, 5]);
+}
+
 /// A destination with an arbitrary history, just after a backup of [`BOTH`].
 #[derive(Debug, Clone)]
 struct Case {
