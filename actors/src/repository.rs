@@ -132,6 +132,10 @@ impl WritePermit {
     pub fn former_snapshots(&self) -> &[Snapshot] {
         &self.former_snapshots
     }
+
+    pub fn all_snapshots(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.iter().chain(&self.former_snapshots)
+    }
 }
 
 /// Makes `writer` the writer of a repository. The former one gets no further permit.
@@ -179,7 +183,7 @@ pub trait Repository: Send + Sync {
     /// Writes the content of a snapshot. That of a volume is a tar archive.
     async fn load(&self, snapshot: &Snapshot, content: &mut dyn DataWriter) -> Result<(), RepositoryError>;
 
-    /// Removes the snapshots with these IDs. After an error, any of them may remain.
+    /// Removes the permit's snapshots with these IDs. After an error, any of them may remain.
     async fn forget(
         &self,
         permit: &WritePermit,

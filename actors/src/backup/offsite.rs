@@ -184,13 +184,13 @@ impl OffsiteBackups {
     /// Returns the backup of each volume.
     pub(crate) async fn store_volumes(
         &self,
+        repository: &dyn Repository,
         permit: &WritePermit,
         origin: Origin,
         snapshots: Vec<Snapshot>,
         now: Timestamp,
         bytes: &AtomicU64,
     ) -> Result<Vec<StoredBackup>, OffsiteError> {
-        let repository = self.repository()?;
         let files = repository.files().ok().filter(|_| knows_files(&self.caller, origin.node));
         let volumes: Vec<_> = snapshots.iter().filter_map(|snapshot| snapshot.volume.clone()).collect();
         let call = match files {
@@ -349,11 +349,10 @@ impl OffsiteBackups {
     /// `request`.
     pub(crate) async fn store_cluster(
         &self,
+        repository: &dyn Repository,
         permit: &WritePermit,
         request: Option<Timestamp>,
     ) -> Result<ClusterSnapshot, OffsiteError> {
-        let repository = self.repository()?;
-
         let local = &self.backups.backups;
         let is_current = |at: Timestamp| Some(at) >= request && !is_in_future(at, (self.backups.clock)());
         let file = match local.last().success.filter(|file| is_current(file.name.created_at)) {

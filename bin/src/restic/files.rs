@@ -18,8 +18,9 @@ use shoal_runtime_docker::backup::{
 };
 use shoal_state::storage::{DataWriter, FileListing, StreamError, VolumePath};
 
+use super::arguments::parent_argument;
 use super::channel::{Reader, channel, connect};
-use super::output::{FILES_TAG, Listed, file_name, host_name, manifest_name, stored_id};
+use super::output::{FILES_TAG, file_name, host_name, manifest_name, stored_id};
 use super::process::{IDLE_TIMEOUT, SecretFiles};
 use super::staging::Staged;
 use super::{Restic, TRANSFER_TIMEOUT, time_argument};
@@ -76,7 +77,7 @@ impl Restic {
         let tags = format!("{FILES_TAG},volume={volume},{pair}");
         let host = host_name(&snapshot.lineage, permit.position().term);
         let time = time_argument(snapshot.at);
-        let parent = self.parent_argument(snapshot).await?;
+        let parent = parent_argument(volume, permit.all_snapshots());
         let mut args = vec!["backup", "--json", "--quiet", &parent];
         args.extend(["--host", &host, "--tag", &tags, "--time", &time, "--", volume]);
 
@@ -90,15 +91,6 @@ impl Restic {
             async { manifest.write(&mut writer).await.map(|()| writer.close()).map_err(of_replica) };
         connect(writing, self.store_stream(permit, snapshot, &name, Some(&pair), &mut reader)).await?;
         Ok(id)
-    }
-
-    /// Selects the snapshot from which restic takes unchanged files. Its own choice could be one
-    /// that has failed the verification.
-    async fn parent_argument(&self, new: &Snapshot) -> Result<String, RepositoryError> {
-        let all = Listed::parse_all(self.list().await?);
-        let own = all.iter().filter(|it| it.volume == new.volume && it.manifest.is_some());
-        let parent = own.max_by_key(|it| (it.position.term, it.position.sequence));
-        Ok(parent.map_or_else(|| "--force".to_owned(), |parent| format!("--parent={}", parent.id)))
     }
 
     async fn store_archive(

@@ -5,6 +5,7 @@
 //! [`Snapshot`], and its host name is the lineage. The repository's password is the backup key.
 //! A [`Claim`] is a snapshot too, with a tag of its own.
 
+mod arguments;
 mod channel;
 mod files;
 mod output;
@@ -31,7 +32,9 @@ use shoal_state::backup::BackupKey;
 use shoal_state::protection::Destination;
 use shoal_state::storage::{DataReader, DataWriter, VolumePath};
 use tokio::process::Command;
+use tokio::sync::OnceCell;
 
+use self::arguments::with_manifests;
 use self::output::{CLAIM_TAG, FILES_TAG, Listed, Lock, file_name, host_name, stored_id};
 use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
 use self::staging::Staging;
@@ -73,6 +76,7 @@ pub(crate) fn open_repository(cache: PathBuf, staging: PathBuf) -> OpenRepositor
             key: key.clone(),
             cache: cache.clone(),
             staging: staging.clone(),
+            access: OnceCell::new(),
         })
     })
 }
@@ -82,6 +86,8 @@ struct Restic {
     key: BackupKey,
     cache: PathBuf,
     staging: Staging,
+    /// Set once a write has been tested. Each step of a job opens the repository again.
+    access: OnceCell<()>,
 }
 
 /// Returns whether an error contains `text`. Older versions of restic have only one exit code for
@@ -276,7 +282,9 @@ impl Restic {
 impl Repository for Restic {
     async fn check_access(&self) -> Result<(), RepositoryError> {
         // This command writes a lock.
-        self.run_locked(&self.open_action(), &["key", "list"], ACCESS_TIMEOUT).await
+        let action = self.open_action();
+        let args = ["key", "list"];
+        self.access.get_or_try_init(|| self.run_locked(&action, &args, ACCESS_TIMEOUT)).await.copied()
     }
 
     async fn initialize(&self) -> Result<(), RepositoryError> {
@@ -355,17 +363,11 @@ impl Repository for Restic {
 
     async fn forget(
         &self,
-        _: &WritePermit,
+        permit: &WritePermit,
         ids: BTreeSet<String>,
         removal: Removal,
     ) -> Result<(), RepositoryError> {
-        if ids.is_empty() {
-            return Ok(());
-        }
-
-        let all = Listed::parse_all(self.list().await?);
-        let manifests = all.iter().filter(|it| ids.contains(&it.id)).filter_map(|it| it.manifest.as_ref());
-        let ids = Vec::from_iter(ids.iter().chain(manifests).map(String::as_str));
+        let ids = with_manifests(&ids, permit.all_snapshots());
         for ids in ids.chunks(IDS_PER_COMMAND_MAX) {
             let mut args = vec!["forget", "--"];
             args.extend(ids);

@@ -39,16 +39,17 @@ impl Attempt<'_> {
     }
 
     pub(super) async fn back_up(&self, volumes: &Volumes) -> JobResult {
-        let repository = self.offsite()?.repository()?;
         // A request that arrives later needs a newer recovery point, and therefore stays pending.
         let before = self.state().protection().clone();
         let request_of = |volume: &String| before.of(volume).backups.requested_at;
         let is_requested = volumes.iter().any(|volume| request_of(volume).is_some());
 
         // An unusable destination must not cause a pause on every retry.
-        let slot = self.slot(Pool::Listings, first_of(volumes)).await?;
-        self.permit(&*repository).await?;
-        drop(slot);
+        if volumes.iter().any(|volume| before.of(volume).backups.failure.is_some()) {
+            let _slot = self.slot(Pool::Listings, first_of(volumes)).await?;
+            let repository = self.offsite()?.repository()?;
+            self.permit(&*repository).await?;
+        }
 
         let stored = self.store_any_copy(volumes, is_requested).await?;
         self.try_expire(is_requested).await;
@@ -118,7 +119,10 @@ impl Attempt<'_> {
         self.bytes.store(0, Ordering::Relaxed);
         let subject = Subject::Group(volumes.clone());
         self.term.retention.lock().begin(&subject);
-        let stored = self.offsite()?.store_volumes(&permit, origin, snapshots, self.now(), &self.bytes).await;
+        let stored = self
+            .offsite()?
+            .store_volumes(&*repository, &permit, origin, snapshots, self.now(), &self.bytes)
+            .await;
 
         let id = stored.iter().flatten().next().map(|first| first.snapshot.id.clone());
         self.term.retention.lock().end(subject, Uploaded { id, series });
@@ -146,7 +150,7 @@ impl Attempt<'_> {
         }
 
         self.term.retention.lock().begin(&Subject::Cluster);
-        let stored = self.offsite()?.store_cluster(&permit, request).await?;
+        let stored = self.offsite()?.store_cluster(&*repository, &permit, request).await?;
         let upload = Uploaded { id: Some(stored.id), series: vec![Series::of_cluster()] };
         self.term.retention.lock().end(Subject::Cluster, upload);
         drop(slot);

@@ -1,0 +1,51 @@
+//! Derives restic's arguments from the listing that a permit already has.
+
+use std::collections::BTreeSet;
+
+use shoal_control::volume_protection::Snapshot;
+
+/// Selects the snapshot from which restic takes unchanged files. Its own choice could be one that
+/// has failed the verification.
+pub(super) fn parent_argument<'a>(volume: &str, listed: impl Iterator<Item = &'a Snapshot>) -> String {
+    let own = listed.filter(|it| it.volume.as_deref() == Some(volume) && it.manifest.is_some());
+    let parent = own.max_by_key(|it| (it.position.term, it.position.sequence));
+    parent.map_or_else(|| "--force".to_owned(), |parent| format!("--parent={}", parent.id))
+}
+
+/// Returns `ids`, followed by the IDs of their manifests.
+pub(super) fn with_manifests<'a>(
+    ids: &'a BTreeSet<String>,
+    listed: impl Iterator<Item = &'a Snapshot>,
+) -> Vec<&'a str> {
+    let manifests = listed.filter(|it| ids.contains(&it.id)).filter_map(|it| it.manifest.as_ref());
+    ids.iter().chain(manifests).map(String::as_str).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_control::volume_protection::Position;
+
+    use super::*;
+
+    fn listed() -> [Snapshot; 3] {
+        [("a", 2), ("a", 1), ("b", 3)].map(|(volume, sequence)| Snapshot {
+            id: format!("f{sequence}"),
+            manifest: Some(format!("m{sequence}")),
+            volume: Some(volume.into()),
+            bytes: 50 << 30,
+            position: Position { term: 0, sequence },
+            ..Snapshot::default()
+        })
+    }
+
+    #[test]
+    fn parent_is_the_last_backup_of_the_same_volume() {
+        assert_eq!(parent_argument("a", listed().iter()), "--parent=f2");
+        assert_eq!(parent_argument("c", listed().iter()), "--force");
+    }
+
+    #[test]
+    fn backup_is_removed_with_its_manifest() {
+        assert_eq!(with_manifests(&BTreeSet::from(["f1".to_owned()]), listed().iter()), ["f1", "m1"]);
+    }
+}
