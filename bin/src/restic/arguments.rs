@@ -1,8 +1,13 @@
 //! Derives restic's arguments from the listing that a permit already has.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_control::volume_protection::Snapshot;
+
+const REPACK_GIB_MIN: u64 = 2;
+const REPACK_GIB_MAX: u64 = 1024;
+/// One prune rewrites at most this fraction of the volumes' size.
+const REPACK_DIVISOR: u64 = 10;
 
 /// Selects the snapshot from which restic takes unchanged files. Its own choice could be one that
 /// has failed the verification.
@@ -21,6 +26,19 @@ pub(super) fn with_manifests<'a>(
     ids.iter().chain(manifests).map(String::as_str).collect()
 }
 
+/// Limits the data that a prune downloads and uploads again, because all backups wait for it. Files
+/// that are entirely unused are deleted regardless.
+pub(super) fn repack_argument<'a>(listed: impl Iterator<Item = &'a Snapshot>) -> String {
+    let mut sizes = BTreeMap::<_, u64>::new();
+    for snapshot in listed {
+        let size = sizes.entry(&snapshot.volume).or_default();
+        *size = snapshot.bytes.max(*size);
+    }
+
+    let gib = sizes.into_values().fold(0, u64::saturating_add) >> 30;
+    format!("--max-repack-size={}G", (gib / REPACK_DIVISOR).clamp(REPACK_GIB_MIN, REPACK_GIB_MAX))
+}
+
 #[cfg(test)]
 mod tests {
     use shoal_control::volume_protection::Position;
@@ -36,6 +54,12 @@ mod tests {
             position: Position { term: 0, sequence },
             ..Snapshot::default()
         })
+    }
+
+    #[test]
+    fn prune_rewrites_a_tenth_of_the_volumes() {
+        assert_eq!(repack_argument(listed().iter()), "--max-repack-size=10G");
+        assert_eq!(repack_argument(std::iter::empty()), "--max-repack-size=2G");
     }
 
     #[test]

@@ -34,7 +34,7 @@ use shoal_state::storage::{DataReader, DataWriter, VolumePath};
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
-use self::arguments::with_manifests;
+use self::arguments::{repack_argument, with_manifests};
 use self::output::{CLAIM_TAG, FILES_TAG, Listed, Lock, file_name, host_name, stored_id};
 use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
 use self::staging::Staging;
@@ -400,6 +400,8 @@ impl Repository for Restic {
             unusable = &unusable & &Listed::unusable(&self.list().await?, term);
         }
         self.forget(permit, unusable, Removal::Incomplete).await?;
-        self.run_locked("delete unused data", &["prune", "--quiet"], VERIFY_TIMEOUT).await
+
+        let limit = repack_argument(permit.all_snapshots());
+        self.run_locked("delete unused data", &["prune", "--quiet", &limit], VERIFY_TIMEOUT).await
     }
 }

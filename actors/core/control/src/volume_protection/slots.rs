@@ -20,8 +20,8 @@ use shoal_state::store::State;
 
 /// Time after which a waiting deletion is overdue.
 const DELETION_DELAY_MAX: Duration = Duration::from_secs(600);
-/// Time after which a use of the repository is too long for other owners to wait for its end.
-const SHORT_USE: Duration = Duration::from_secs(30);
+/// A use of the repository is short until it has taken this fraction of a deletion's wait.
+const SHORT_USE_DIVISOR: u32 = 20;
 
 /// The party whose share of a pool a job uses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,13 +160,14 @@ impl Slots {
     /// Grants all requests that may start. Call it periodically while a deletion waits.
     ///
     /// While a deletion is overdue, a tenant's transfers no longer overlap, and nothing starts if
-    /// all that runs has only just begun. One tenant therefore cannot prevent a deletion, and nobody
-    /// waits for the end of another owner's long upload.
+    /// all that runs is short compared to the deletion's wait. Overlapping uploads therefore cannot
+    /// prevent a deletion, and one endless upload holds back no other owner.
     pub fn grant(&mut self, now: Duration) {
         let age = |request: &Request| now.saturating_sub(request.since);
-        let is_overdue = self.deletions().any(|deletion| age(deletion) >= DELETION_DELAY_MAX);
+        let waited = self.deletions().map(age).max().unwrap_or_default();
+        let is_overdue = waited >= DELETION_DELAY_MAX;
         let is_closed = self.deletions().any(|deletion| deletion.is_granted)
-            || is_overdue && self.repository_users().all(|user| age(user) < SHORT_USE);
+            || is_overdue && self.repository_users().all(|user| age(user) < waited / SHORT_USE_DIVISOR);
 
         self.grant_if(now, |pool, owner, held| {
             if !pool.shares_repository() {

@@ -48,8 +48,23 @@ fn overdue_deletion_holds_back_uploads_only_for_a_short_one() {
 
     let later = slots.request(Pool::Transfers, Owner::Administrators, DELETION_DELAY_MAX);
     assert_eq!(slots.wait_of(later), Some(Wait::Transfers));
-    slots.grant(DELETION_DELAY_MAX + SHORT_USE);
+    slots.grant(DELETION_DELAY_MAX + Duration::from_secs(35));
     assert_eq!(slots.wait_of(later), None);
+}
+
+#[test]
+fn long_overlapping_uploads_do_not_prevent_a_deletion() {
+    let mut slots = Slots::default();
+    let mut running = slots.request(Pool::Transfers, Owner::Administrators, START);
+    let deletion = slots.request(Pool::Deletion, Owner::Cluster, START);
+
+    for turn in 1..=SHORT_USE_DIVISOR + 1 {
+        let now = Duration::from_secs(900) * turn;
+        let next = slots.request(Pool::Transfers, Owner::Administrators, now);
+        slots.release(running, now);
+        running = next;
+    }
+    assert_eq!([deletion, running].map(|id| slots.wait_of(id)), [None, Some(Wait::Deletion)]);
 }
 
 proptest! {
