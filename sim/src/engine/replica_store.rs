@@ -128,6 +128,9 @@ impl ReplicaStore for Engine {
             if store.is_full {
                 return Err(VolumeError::Disk("the disk is full".into()));
             }
+            if store.blames_source {
+                return Err(VolumeError::Conflict("the command has failed".into()));
+            }
             store.replicas.extend(replicas.iter().cloned());
             Ok(Some(replicas.into_iter().map(|(_, (_, point))| point).collect()))
         })

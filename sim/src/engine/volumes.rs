@@ -56,6 +56,8 @@ pub(super) struct Store {
     pub(super) drilled_rows: Vec<u64>,
     /// Whether incoming copies fail for lack of space.
     pub(super) is_full: bool,
+    /// Whether incoming rounds fail with an error that seems to be the source's.
+    pub(super) blames_source: bool,
 }
 
 /// The volumes of one host. Cheap to clone.
@@ -156,6 +158,10 @@ impl Volumes {
     #[must_use]
     pub fn drilled_rows(&self) -> Vec<u64> {
         self.store.lock().drilled_rows.clone()
+    }
+
+    pub fn blame_source(&self, is_on: bool) {
+        self.store.lock().blames_source = is_on;
     }
 
     pub fn set_full(&self, is_full: bool) {

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use shoal_control::volume_protection::{StoredBackup, Volumes, backup_standbys};
+use shoal_control::volume_protection::{StoredBackup, Volumes, add_replicas, backup_standbys};
 use shoal_model::{NodeId, sanitize_text};
-use shoal_state::protection::{ProtectionChange, without_output};
+use shoal_state::protection::without_output;
 use shoal_state::storage::VolumeError;
 use tokio::time::sleep;
 
@@ -16,7 +16,10 @@ use crate::volumes::{DATA_TIMEOUT, unavailable};
 /// The failure of a backup from one copy.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BackupError {
-    /// Another copy may work.
+    /// The copy could not be updated. Another one may work.
+    #[error(transparent)]
+    Round(VolumeError),
+    /// The copy could not be read. A repair or another copy may work.
     #[error(transparent)]
     Copy(VolumeError),
     /// The source or the destination is the cause.
@@ -50,7 +53,7 @@ impl Attempt<'_> {
             match self.with_repair(volumes, node, || self.store_standby(volumes, node, is_requested)).await {
                 Ok(stored) => return Ok(stored),
                 Err(BackupError::Common(error)) => return Err(error),
-                Err(BackupError::Copy(error)) => {
+                Err(BackupError::Round(error) | BackupError::Copy(error)) => {
                     let error = sanitize_text(without_output(&error.to_string()));
                     tracing::warn!(?volumes, %node, error, "failed to back up a replica; using another copy");
                 }
@@ -63,7 +66,9 @@ impl Attempt<'_> {
             self.store(volumes, source, is_requested).await
         };
         let stored = self.with_repair(volumes, source, store).await;
-        stored.map_err(|(BackupError::Copy(error) | BackupError::Common(error))| error)
+        stored.map_err(
+            |(BackupError::Round(error) | BackupError::Copy(error) | BackupError::Common(error))| error,
+        )
     }
 
     /// Runs `store` a second time if it has found the replicas on `node` damaged. The round with
@@ -94,12 +99,9 @@ impl Attempt<'_> {
             () = self.stalled() => Err(unavailable("the replica receives no data")),
         };
 
-        match refreshed {
-            Ok(()) => self.store(volumes, node, is_requested).await,
-            // This is how the source reports its commands, its pause and its disk.
-            Err(error @ VolumeError::Conflict(_)) => Err(BackupError::Common(error)),
-            Err(error) => Err(BackupError::Copy(error)),
-        }
+        // The standby relays the errors of the source, so it could blame the source for its own.
+        refreshed.map_err(BackupError::Round)?;
+        self.store(volumes, node, is_requested).await
     }
 
     /// Completes when nothing has been copied for a long time. A node whose disk hangs still replies.
@@ -119,8 +121,7 @@ impl Attempt<'_> {
         let group = group_of(&state, volumes)?;
         let source = group.round(group.source).ok_or_else(changed)?.target;
 
-        let missing = volumes.iter().filter(|volume| state.protection().replica(volume, source).is_none());
-        let writes = missing.map(|volume| ProtectionChange::ResetReplica(source).of(volume)).collect();
+        let writes = add_replicas(&state, volumes, source);
         if self.commit(writes).await { Ok(source) } else { Err(changed()) }
     }
 }

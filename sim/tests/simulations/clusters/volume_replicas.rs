@@ -162,7 +162,23 @@ fn replicas_keep_the_rows_under_random_faults() {
 
 #[test]
 fn backup_succeeds_while_the_standby_cannot_reach_the_source() {
-    run(async || {
+    back_up_despite(async |world, standby| {
+        inject(world, Fault::Sever(SOURCE, standby), 40).await;
+    });
+}
+
+#[test]
+fn backup_succeeds_while_the_standby_blames_the_source() {
+    back_up_despite(async |world, standby| {
+        world.hosts[standby - 1].engine.volumes.blame_source(true);
+        sleep(Duration::from_secs(40)).await;
+        world.hosts[standby - 1].engine.volumes.blame_source(false);
+    });
+}
+
+/// Requires a backup from a local copy while `fault` runs, which gets the standby's host.
+fn back_up_despite(fault: impl AsyncFnOnce(&mut World, usize) + Send + 'static) {
+    run(async move || {
         let standby = 5;
         let mut world = database(&[("volume.backup", "daily")]).await;
         let nodes = world.nodes.clone();
@@ -187,7 +203,7 @@ fn backup_succeeds_while_the_standby_cannot_reach_the_source() {
         let backed_up = until("the volume should be backed up from a local copy", &nodes, |state| {
             state.protection().of(VOLUME).last_snapshot.is_some() && complete_replicas(state) == 2
         });
-        tokio::join!(Box::pin(inject(&mut world, Fault::Sever(SOURCE, standby), 40)), backed_up);
+        tokio::join!(Box::pin(fault(&mut world, standby)), backed_up);
         until("the local copy should be removed", &nodes, |state| complete_replicas(state) == 1).await;
     });
 }

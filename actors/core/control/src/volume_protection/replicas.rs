@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use shoal_model::{Node, NodeId};
 use shoal_state::protection::{Failure, Group, ProtectionChange};
-use shoal_state::store::State;
+use shoal_state::store::{State, Write};
 
-use super::{Job, JobVersion, PlannedJob, Planner, spec_version};
+use super::{Job, JobVersion, PlannedJob, Planner, Volumes, spec_version};
 use crate::scheduler::{Filter, NodeVerdict, Scheduler};
 
 /// Time for which a replica's node may be unavailable before another node gets a replica.
@@ -24,6 +24,13 @@ pub(super) fn update_failures<'a>(
 ) -> impl Iterator<Item = &'a Failure> {
     let replicas = group.volumes.iter().filter_map(move |volume| state.protection().replica(volume, node));
     replicas.filter_map(|replica| replica.updates.failure.as_ref())
+}
+
+/// Returns the writes that record an empty replica on `node` for each volume that has none there.
+#[must_use]
+pub fn add_replicas(state: &State, volumes: &Volumes, node: NodeId) -> Vec<Write> {
+    let missing = volumes.iter().filter(|volume| state.protection().replica(volume, node).is_none());
+    missing.map(|volume| ProtectionChange::ResetReplica(node).of(volume)).collect()
 }
 
 impl Planner<'_> {
@@ -60,7 +67,7 @@ impl Planner<'_> {
 
             let updates = |volume: &String| Some(&protection.replica(volume, target)?.updates);
             let Some(updates) = volumes.iter().map(updates).collect::<Option<Vec<_>>>() else {
-                self.add_replica(group, target);
+                self.commit(add_replicas(self.state, volumes, target));
                 continue;
             };
 
@@ -87,12 +94,6 @@ impl Planner<'_> {
         }
     }
 
-    fn add_replica(&mut self, group: &Group<'_>, node: NodeId) {
-        let protection = self.state.protection();
-        let missing = group.volumes.iter().filter(|volume| protection.replica(volume, node).is_none());
-        self.commit(missing.map(|volume| ProtectionChange::ResetReplica(node).of(volume)));
-    }
-
     /// Adds a missing replica, and removes those that are no longer needed. Returns the nodes whose
     /// replicas stay.
     fn place(&mut self, group: &Group<'_>, replicas: &[NodeId]) -> BTreeSet<NodeId> {
@@ -102,7 +103,7 @@ impl Planner<'_> {
             && holders.len() < requested + SPARE_REPLICAS_MAX
             && let Some(node) = self.choose_node(group, &holders)
         {
-            self.add_replica(group, node);
+            self.commit(add_replicas(self.state, &group.volumes, node));
         }
 
         let mut kept = BTreeSet::new();
