@@ -217,6 +217,14 @@ pub struct ServedReplica<'a> {
     pub allows_files: bool,
 }
 
+/// The snapshot of a replica.
+pub struct StoredReplica {
+    /// The start of its ID.
+    pub id: String,
+    /// The one of [`ServedReplica::digests`] that it has. The newest, if it has too many files to tell.
+    pub digest: Option<PointDigest>,
+}
+
 /// The restore of one file or directory.
 pub struct PathRestore {
     pub snapshot: Snapshot,
@@ -237,14 +245,13 @@ pub struct PathTarget {
 /// Stores and reads the single files of volumes. Dropping a future cancels its operation.
 #[async_trait]
 pub trait FileRepository: Send + Sync {
-    /// Stores a snapshot and returns the start of its ID. It is listed only if all of its content
-    /// has passed the verification.
+    /// Stores a snapshot. It is listed only if all of its content has passed the verification.
     async fn store_replica(
         &self,
         permit: &WritePermit,
         snapshot: &Snapshot,
         replica: ServedReplica<'_>,
-    ) -> Result<String, RepositoryError>;
+    ) -> Result<StoredReplica, RepositoryError>;
 
     /// Writes a tar archive with one file or directory of a snapshot, and its parents.
     async fn load_path(

@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use shoal_control::volume_protection::retention::Series;
-use shoal_control::volume_protection::{Snapshot, StoredBackup, Volumes, is_in_future};
+use shoal_control::volume_protection::{
+    Snapshot, SourceDigests, StoredBackup, Volumes, content_mark, is_in_future,
+};
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
@@ -23,7 +25,8 @@ use super::schedule::ManagerBackups;
 use super::verification::{FILES_SINCE, Origin, knows_files};
 use crate::error::ApiError;
 use crate::repository::{
-    OpenRepository, PathRestore, PathTarget, Repository, RepositoryError, ServedReplica, WritePermit,
+    OpenRepository, PathRestore, PathTarget, Repository, RepositoryError, ServedReplica, StoredReplica,
+    WritePermit,
 };
 use crate::volumes::{ArchivePart, CallData, ChannelWriter, DATA_TIMEOUT, VolumeCaller};
 
@@ -168,16 +171,21 @@ impl OffsiteBackups {
         try_join_all(checks).await.map(drop).map_err(OffsiteError::OtherManager)
     }
 
-    /// Returns whether the replicas need a round before a backup of them can be verified.
-    pub(crate) async fn lacks_digests(&self, origin: Origin, volumes: &Volumes) -> Result<bool, VolumeError> {
-        if self.repository()?.files().is_ok() {
+    /// Asks the source what it has last sent to the replicas.
+    pub(crate) async fn source_digests(
+        &self,
+        origin: Origin,
+        volumes: &Volumes,
+    ) -> Result<SourceDigests, VolumeError> {
+        let mut newest = SourceDigests::new();
+        if self.repository()?.files().is_ok() && knows_files(&self.caller, origin.node) {
             for volume in volumes {
-                if origin.digests(&self.caller, volume).await?.is_some_and(|digests| digests.is_empty()) {
-                    return Ok(true);
+                if let Some(digests) = origin.digests(&self.caller, volume).await? {
+                    newest.insert(volume.clone(), digests.last().copied());
                 }
             }
         }
-        Ok(false)
+        Ok(newest)
     }
 
     /// Stores replicas as `snapshots`, whose times are the earliest that their node may claim.
@@ -221,20 +229,23 @@ impl OffsiteBackups {
                 let point = archives.begin().await?;
                 let at = point.at.min(now).max(snapshot.at);
                 let snapshot = Snapshot { at, ..snapshot.of_point(&point) };
-                let id = if let Some(files) = files {
+                let result = if let Some(files) = files {
                     // After a downgrade, a manager would overlook such backups and restore an older one.
                     let allows_files = self.caller.raft.state().needs() >= FILES_SINCE;
                     let replica =
                         ServedReplica { reader: &mut archives, writer: &mut requests, digests, allows_files };
                     files.store_replica(permit, &snapshot, replica).await
                 } else {
-                    repository.store(permit, &snapshot, &mut archives).await
+                    let id = repository.store(permit, &snapshot, &mut archives).await;
+                    id.map(|id| StoredReplica { id, digest: None })
                 };
 
-                if matches!(id, Err(RepositoryError::ReplicaDiffers)) {
+                if matches!(result, Err(RepositoryError::ReplicaDiffers)) {
                     origin.report_damage(&self.caller, &volumes).await;
                 }
-                stored.push(StoredBackup { snapshot: LastSnapshot { id: id?, content: point.content }, at });
+                let StoredReplica { id, digest } = result?;
+                let content = content_mark(point.content, digest);
+                stored.push(StoredBackup { snapshot: LastSnapshot { id, content }, at });
             }
             Ok(stored)
         };

@@ -157,6 +157,9 @@ impl VolumeTransfers {
         match call {
             VolumeCall::Allow { pass, target, ticket } => self.allow(Granted::Pass(pass), target, ticket)?,
             VolumeCall::AllowRound { round, ticket } => {
+                for volume in &round.volumes {
+                    self.replicas()?.expect_round(&volume.name, round.target);
+                }
                 self.allow(Granted::Round(round.clone()), round.target, ticket)?
             }
             VolumeCall::Receive { pass, .. } if pass.is_final && self.is_published(pass.id, &pass.volume) => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use shoal_actors::repository::{
-    FileRepository, Repository as _, RepositoryError, ServedReplica, WritePermit,
+    FileRepository, Repository as _, RepositoryError, ServedReplica, StoredReplica, WritePermit,
 };
 use shoal_control::volume_protection::Snapshot;
 use shoal_runtime_docker::backup::{
@@ -177,18 +177,21 @@ impl FileRepository for Restic {
         permit: &WritePermit,
         snapshot: &Snapshot,
         replica: ServedReplica<'_>,
-    ) -> Result<String, RepositoryError> {
+    ) -> Result<StoredReplica, RepositoryError> {
         let ServedReplica { reader, writer, digests, allows_files } = replica;
         let volume = volume_of(snapshot);
+        let newest = digests.as_ref().and_then(|digests| digests.last().copied());
         let manifest = match Manifest::read(reader, digests).await {
             Err(FilesError::TooManyFiles) => {
                 tracing::warn!(volume, "storing a backup as one archive, because it has too many files");
                 request_archive(writer).await;
-                return self.store(permit, snapshot, reader).await;
+                let id = self.store(permit, snapshot, reader).await?;
+                return Ok(StoredReplica { id, digest: newest });
             }
             manifest => manifest.map_err(of_replica)?,
         };
 
+        let digest = newest.map(|_| manifest.digest());
         let (files, mut fetcher) = RemoteFiles::new(Arc::clone(&manifest));
         let storing = async {
             if allows_files && let Some(root) = try_mount(volume, &manifest, &files).await {
@@ -204,7 +207,7 @@ impl FileRepository for Restic {
         };
 
         fetcher.finish(writer).await;
-        Ok(id)
+        Ok(StoredReplica { id, digest })
     }
 
     async fn load_path(

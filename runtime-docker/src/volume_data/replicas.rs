@@ -302,8 +302,8 @@ impl Replicas {
             let mut cache = cache.lock();
             for captured in volumes {
                 if sent.is_ok() {
-                    let digests = captured.indexes.iter().filter_map(|index| index.summary.digest);
-                    points.lock().record(&captured.volume.name, target, digests.collect());
+                    let digest = captured.indexes.last().and_then(|index| index.summary.digest);
+                    points.lock().record(&captured.volume.name, target, digest);
                 }
                 cache.insert(captured.volume.name, target, captured.root, captured.indexes);
             }
@@ -573,6 +573,10 @@ impl ReplicaStore for Replicas {
             };
             blocking("remove the replica of", volume, removing).await
         })
+    }
+
+    fn expect_round(&self, volume: &str, target: NodeId) {
+        self.sent.lock().expect_round(volume, target);
     }
 
     fn sent_digests(&self, volume: &str, target: NodeId) -> Vec<PointDigest> {

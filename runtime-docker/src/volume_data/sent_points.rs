@@ -10,8 +10,12 @@ use shoal_state::storage::PointDigest;
 pub(super) struct SentPoints(BTreeMap<(String, NodeId), Sent>);
 
 enum Sent {
-    /// The points before and after the last round. The target may not have committed the second.
-    Digests(Vec<PointDigest>),
+    Points {
+        /// Those of the last two rounds. The target may not have committed the second.
+        digests: Vec<PointDigest>,
+        /// The rounds that the leader has started since. One of them may still be running.
+        open_rounds: u8,
+    },
     /// The replica differs from what was sent, so the source's index of it is wrong.
     Damaged,
 }
@@ -19,17 +23,30 @@ enum Sent {
 impl SentPoints {
     pub(super) fn digests(&self, volume: &str, target: NodeId) -> Vec<PointDigest> {
         match self.0.get(&(volume.to_owned(), target)) {
-            Some(Sent::Digests(digests)) => digests.clone(),
+            Some(Sent::Points { digests, open_rounds: 0 | 1 }) => digests.clone(),
             _ => Vec::new(),
         }
     }
 
-    /// Records a round, unless damage was reported while it ran.
-    pub(super) fn record(&mut self, volume: &str, target: NodeId, digests: Vec<PointDigest>) {
-        let key = (volume.to_owned(), target);
-        if !matches!(self.0.get(&key), Some(Sent::Damaged)) {
-            self.0.insert(key, Sent::Digests(digests));
+    /// Counts a round, which the target could report to the leader without running it.
+    pub(super) fn expect_round(&mut self, volume: &str, target: NodeId) {
+        if let Some(Sent::Points { open_rounds, .. }) = self.0.get_mut(&(volume.to_owned(), target)) {
+            *open_rounds = open_rounds.saturating_add(1);
         }
+    }
+
+    /// Records a round, unless damage was reported while it ran. The base of the round does not
+    /// count, because the target chooses it.
+    pub(super) fn record(&mut self, volume: &str, target: NodeId, digest: Option<PointDigest>) {
+        let key = (volume.to_owned(), target);
+        let previous = match self.0.get(&key) {
+            Some(Sent::Damaged) => return,
+            Some(Sent::Points { digests, .. }) => digests.last().copied(),
+            None => None,
+        };
+
+        let digests = digest.map_or_else(Vec::new, |new| previous.into_iter().chain([new]).collect());
+        self.0.insert(key, Sent::Points { digests, open_rounds: 0 });
     }
 
     pub(super) fn report_damage(&mut self, volume: &str, target: NodeId) {
@@ -48,16 +65,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn target_cannot_stay_on_an_old_point() {
+        let mut points = SentPoints::default();
+        let target = NodeId::from_u128(1);
+        for round in 1..=3 {
+            points.record("data", target, Some([round; 32]));
+            points.expect_round("data", target);
+        }
+        assert_eq!(points.digests("data", target), [[2; 32], [3; 32]]);
+
+        points.expect_round("data", target);
+        assert!(points.digests("data", target).is_empty());
+    }
+
+    #[test]
     fn damaged_replica_has_no_digest_until_a_later_round_has_compared_it() {
         let mut points = SentPoints::default();
         let target = NodeId::from_u128(1);
 
         points.report_damage("data", target);
-        points.record("data", target, vec![[1; 32]]);
+        points.record("data", target, Some([1; 32]));
         assert!(points.digests("data", target).is_empty());
 
         assert!(points.take_damage("data", target));
-        points.record("data", target, vec![[2; 32]]);
+        points.record("data", target, Some([2; 32]));
         assert!(!points.take_damage("data", target));
         assert_eq!(points.digests("data", target), [[2; 32]]);
     }

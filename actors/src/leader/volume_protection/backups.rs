@@ -70,7 +70,8 @@ impl Attempt<'_> {
     /// Returns whether the replicas on `node` are damaged, or cannot be verified without a round.
     pub(super) async fn lacks_digests(&self, volumes: &Volumes, node: NodeId) -> Result<bool, VolumeError> {
         let source = group_of(&self.state(), volumes)?.source;
-        self.offsite()?.lacks_digests(Origin { source, node }, volumes).await
+        let digests = self.offsite()?.source_digests(Origin { source, node }, volumes).await?;
+        Ok(digests.values().any(Option::is_none))
     }
 
     /// Updates the replica on `node` for a backup, unless its own schedule has just done so.
@@ -106,10 +107,12 @@ impl Attempt<'_> {
         let repository = self.offsite()?.repository()?;
         let permit = self.permit(&*repository).await.map_err(VolumeError::from)?;
 
+        // The state is read first, so that the digests are at least as new as its points.
         let state = self.state();
+        let origin = Origin { source: group_of(&state, volumes)?.source, node };
+        let digests = self.offsite()?.source_digests(origin, volumes).await?;
         let group = group_of(&state, volumes)?;
-        let origin = Origin { source: group.source, node };
-        let plan = plan_backup(state.protection(), &group, node, permit.snapshots(), is_requested);
+        let plan = plan_backup(state.protection(), &group, node, permit.snapshots(), &digests, is_requested);
         drop(state);
         let Upload { snapshots, series } = match plan.ok_or_else(changed)? {
             BackupPlan::Unchanged(stored) => return Ok(stored),

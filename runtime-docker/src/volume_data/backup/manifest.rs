@@ -169,9 +169,16 @@ pub struct Manifest {
     pub(super) items: Vec<Item>,
     /// The size of all extents.
     pub(super) data_bytes: u64,
+    digest: PointDigest,
 }
 
 impl Manifest {
+    /// Returns the digest of the entries and their contents.
+    #[must_use]
+    pub const fn digest(&self) -> PointDigest {
+        self.digest
+    }
+
     /// Reads a manifest, which must have one of the `digests` if there are any.
     ///
     /// # Errors
@@ -206,7 +213,8 @@ impl Manifest {
             if bytes - extent_bytes <= BYTES_MAX { manifest.push(item) } else { Ok(()) }
         })?;
 
-        if digests.is_some_and(|digests| !digests.contains(&hasher.finish())) {
+        manifest.digest = hasher.finish();
+        if digests.is_some_and(|digests| !digests.contains(&manifest.digest)) {
             return Err(FilesError::Differs.into());
         }
         if bytes - extent_bytes > BYTES_MAX {

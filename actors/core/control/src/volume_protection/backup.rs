@@ -1,15 +1,21 @@
 //! Selects the content of one backup of a group.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use shoal_model::{NodeId, Timestamp};
 use shoal_state::protection::{Consistency, Group, LastSnapshot, Lineage, Protection};
+use shoal_state::storage::PointDigest;
 use shoal_state::store::State;
 
 use super::is_ready;
 use super::replicas::update_failures;
 use super::retention::Series;
 use super::snapshot::{Snapshot, SnapshotGroup};
+
+/// By volume, the digest of the last point that the source has sent to a replica, or `None` if it
+/// cannot vouch for the replica. Empty if one of the two nodes has version 0.3.
+pub type SourceDigests = BTreeMap<String, Option<PointDigest>>;
 
 /// The backup of one volume at the destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +57,17 @@ pub fn backup_standbys(state: &State, group: &Group<'_>) -> Vec<NodeId> {
     nodes
 }
 
+/// Returns the [`LastSnapshot::content`] of a point. The replica's node chooses `content`, so the
+/// source's digest has one half of the result to itself.
+#[must_use]
+pub fn content_mark(content: u64, digest: Option<PointDigest>) -> u64 {
+    let mut mark = content.to_be_bytes();
+    if let Some(digest) = digest {
+        mark[..4].copy_from_slice(&digest[..4]);
+    }
+    u64::from_be_bytes(mark)
+}
+
 /// Plans the backup of a group from its replicas on `node`. `listed` has the snapshots at the
 /// destination, and `is_requested` specifies whether a user has requested this backup.
 ///
@@ -61,6 +78,7 @@ pub fn plan_backup(
     group: &Group<'_>,
     node: NodeId,
     listed: &[Snapshot],
+    digests: &SourceDigests,
     is_requested: bool,
 ) -> Option<BackupPlan> {
     group.policy.backup.as_ref()?;
@@ -77,8 +95,12 @@ pub fn plan_backup(
         let is_as_good = |snapshot: &Snapshot| {
             snapshot.consistency != Consistency::Inconsistent || point.consistency != Consistency::Consistent
         };
+        let mark = match digests.get(volume) {
+            Some(digest) => digest.map(|digest| content_mark(point.content, Some(digest))),
+            None => Some(point.content),
+        };
         if let Some(last) = &record.last_snapshot
-            && last.content == point.content
+            && Some(last.content) == mark
             && listed.iter().any(|snapshot| snapshot.id.starts_with(&last.id) && is_as_good(snapshot))
         {
             unchanged.push(StoredBackup { snapshot: last.clone(), at });

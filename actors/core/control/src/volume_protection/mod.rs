@@ -31,7 +31,9 @@ use shoal_state::plan::Step;
 use shoal_state::protection::{Group, WorkStatus, groups};
 use shoal_state::store::{State, Write};
 
-pub use self::backup::{BackupPlan, StoredBackup, Upload, backup_standbys, plan_backup};
+pub use self::backup::{
+    BackupPlan, SourceDigests, StoredBackup, Upload, backup_standbys, content_mark, plan_backup,
+};
 pub use self::doubt::Doubt;
 pub use self::drills::{CheckError, plan_check};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};

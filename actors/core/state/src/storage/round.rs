@@ -185,7 +185,11 @@ pub trait ReplicaStore: Send + Sync + 'static {
     /// name.
     fn remove<'a>(&'a self, volume: &'a str, keeps_data: bool) -> VolumeFuture<'a>;
 
-    /// Returns the digests of the last points of a volume that this node has sent to `target`.
+    /// Notes that the leader has told `target` to fetch a point of a volume.
+    fn expect_round(&self, _volume: &str, _target: NodeId) {}
+
+    /// Returns the digests of the last points of a volume that this node has sent to `target`, the
+    /// newest last. Returns none while `target` is more than one round behind.
     fn sent_digests(&self, _volume: &str, _target: NodeId) -> Vec<PointDigest> {
         Vec::new()
     }

@@ -191,7 +191,7 @@ pub struct PreviousData {
 pub struct LastSnapshot {
     /// restic's ID.
     pub id: String,
-    /// The [`RecoveryPoint::content`] that it has.
+    /// Derived from the [`RecoveryPoint::content`] that it has, and from its digest if it has one.
     pub content: u64,
 }
 

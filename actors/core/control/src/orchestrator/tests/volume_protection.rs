@@ -15,8 +15,8 @@ use super::with_scheduler::*;
 use super::*;
 use crate::volume_moves::{MoveRequest, plan_moves};
 use crate::volume_protection::{
-    BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, Writer, backup_standbys, plan, plan_backup,
-    plan_preflight,
+    BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, SourceDigests, Writer, backup_standbys,
+    content_mark, plan, plan_backup, plan_preflight,
 };
 
 const AUTOMATIC: [(&str, &str); 3] =
@@ -607,7 +607,9 @@ fn upload_is_skipped_only_for_unchanged_data_whose_backup_still_exists() {
     let listed = [Snapshot { id: "abcd".into(), ..Snapshot::default() }];
     let is_skipped = |world: &World, listed: &[Snapshot], is_requested| {
         let group = Group::of(&world.state, "data").unwrap();
-        let plan = plan_backup(world.state.protection(), &group, n(2), listed, is_requested).unwrap();
+        let plan =
+            plan_backup(world.state.protection(), &group, n(2), listed, &SourceDigests::new(), is_requested)
+                .unwrap();
         matches!(plan, BackupPlan::Unchanged(_))
     };
     assert!(!is_skipped(&world, &listed, false));
@@ -619,6 +621,21 @@ fn upload_is_skipped_only_for_unchanged_data_whose_backup_still_exists() {
 
     world.write(ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content: 2 }).of("data"));
     assert!(!is_skipped(&world, &listed, false));
+}
+
+#[test]
+fn upload_is_skipped_only_if_the_source_confirms_the_standby() {
+    let mut world = protected(&[("volume.backup", "daily"), ("volume.replicas", "1")]);
+    let listed = [Snapshot { id: "abcd".into(), ..Snapshot::default() }];
+    let content = content_mark(1, Some([7; 32]));
+    world.write(ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content }).of("data"));
+
+    let group = Group::of(&world.state, "data").unwrap();
+    for (digest, is_skipped) in [(Some([7; 32]), true), (Some([8; 32]), false), (None, false)] {
+        let digests = SourceDigests::from([("data".to_owned(), digest)]);
+        let plan = plan_backup(world.state.protection(), &group, n(2), &listed, &digests, false).unwrap();
+        assert_eq!(matches!(plan, BackupPlan::Unchanged(_)), is_skipped, "{digest:?}");
+    }
 }
 
 #[test]
