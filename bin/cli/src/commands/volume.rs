@@ -165,20 +165,25 @@ async fn import(client: &Client, volume: String, file: Option<&Path>, force: boo
         )));
     }
     volume_archive::import(client, &volume, file).await?;
-    if pins.is_empty() {
-        // Only managers know the pins.
-        if client.call_json(ListVolumes {}).await.is_err() {
-            print_status!(
-                "warning: a service that has already used a volume {volume} ignores this one until you \
-                 run `shoal volume pin {volume} NODE --force` on a manager"
-            );
-        }
+
+    // Only managers know the pins.
+    if pins.is_empty() && client.call_json(ListVolumes {}).await.is_err() {
+        print_status!(
+            "warning: a service that has already used a volume {volume} ignores this one until you run \
+             `shoal volume pin {volume} NODE --force` on a manager"
+        );
         return Ok(());
     }
+
+    // The pin and later commands need the node's report of the volume.
     let deadline = Instant::now() + REPORT_TIMEOUT;
-    while !is_here(&client.call(inspect.clone()).await?) && Instant::now() < deadline {
+    while !client.call(inspect.clone()).await.is_ok_and(|it| is_here(&it)) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
+    if pins.is_empty() {
+        return Ok(());
+    }
+
     let request = PinRequest { node: Some(node), force: Some(force), ..PinRequest::default() };
     let PinResponse { node, .. } = client.call(PinVolume { name: volume.clone(), request }).await?;
     print_status!("Services now use the imported data on node {node}.");
