@@ -2,7 +2,8 @@
 //!
 //! The stamp is an extended attribute of the data directory, so it is lost or reverted together
 //! with the data. A file next to that directory repeats it, for file systems without such
-//! attributes, and for an engine's directory that was copied without them.
+//! attributes, and for an engine's directory that was copied without them. The file of a host
+//! directory does not travel with the data, so it only counts for the directory that it was written for.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
@@ -57,6 +58,12 @@ fn birth(data: &Path) -> String {
         .map_or_else(|| "?".into(), |it| it.as_nanos().to_string())
 }
 
+/// Returns whether `data` is the link to a host directory.
+fn is_linked(data: &Path) -> bool {
+    // A final slash would follow the link.
+    data.components().as_path().is_symlink()
+}
+
 fn read_locked(data: &Path) -> Option<VolumeStamp> {
     let mut value = [0; BYTES_MAX];
     if let Ok(length) = rustix::fs::getxattr(data, XATTR, &mut value[..]) {
@@ -65,6 +72,10 @@ fn read_locked(data: &Path) -> Option<VolumeStamp> {
     let mut text = String::new();
     File::open(file_of(data)).ok()?.take(BYTES_MAX as u64).read_to_string(&mut text).ok()?;
     let (stamp, birth_with_data) = text.split_once('\n')?;
+    if is_linked(data) {
+        return decode(stamp).filter(|_| birth_with_data == birth(data));
+    }
+
     // Another directory without data was recreated, or is a mount point without its file system.
     let is_replaced =
         !has_entries(data).ok()? && !birth_with_data.is_empty() && birth_with_data != birth(data);
@@ -79,7 +90,7 @@ pub(crate) fn read(data: &Path) -> Option<VolumeStamp> {
 }
 
 fn write_file(data: &Path, text: &str, is_only_copy: bool) -> io::Result<()> {
-    let birth_with_data = if has_entries(data)? { birth(data) } else { String::new() };
+    let birth_with_data = if has_entries(data)? || is_linked(data) { birth(data) } else { String::new() };
     let (path, content) = (file_of(data), format!("{text}\n{birth_with_data}"));
     if !is_only_copy {
         // A rename would change the time that the engine reports as that of the volume's creation.
@@ -98,7 +109,8 @@ pub(super) fn write(data: &Path, stamp: VolumeStamp) -> io::Result<()> {
     match rustix::fs::setxattr(data, XATTR, text.as_bytes(), XattrFlags::empty()) {
         Ok(()) => {
             File::open(data)?.sync_all()?;
-            let _ = write_file(data, &text, false);
+            let _ =
+                if is_linked(data) { fs::remove_file(file_of(data)) } else { write_file(data, &text, false) };
             Ok(())
         }
         // The earlier attribute would hide the file.
@@ -200,5 +212,31 @@ mod tests {
         fs::create_dir(&data).unwrap();
         fs::write(file_of(&data), format!("{text}\n")).unwrap();
         assert_eq!(read(&data), Some(stamp));
+    }
+
+    #[test]
+    fn other_files_at_the_path_of_a_host_directory_have_no_stamp() {
+        let stamp = VolumeStamp::new(VolumeId::from_u128(1));
+        for has_attributes in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let [host, away, data] = ["host", "away", "_data/"].map(|name| dir.path().join(name));
+            fs::create_dir(&host).unwrap();
+            std::os::unix::fs::symlink(&host, dir.path().join("_data")).unwrap();
+            if has_attributes {
+                write(&data, stamp).unwrap();
+            } else {
+                write_file(&data, &encode(stamp), true).unwrap();
+            }
+
+            fs::rename(&host, &away).unwrap();
+            // File systems round times to the kernel's tick.
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            fs::create_dir_all(host.join("other")).unwrap();
+            assert_eq!(read(&data), None);
+
+            fs::remove_dir_all(&host).unwrap();
+            fs::rename(&away, &host).unwrap();
+            assert_eq!(read(&data), Some(stamp));
+        }
     }
 }
