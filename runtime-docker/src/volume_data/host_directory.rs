@@ -1,6 +1,6 @@
 //! Writes restored, promoted or moved data into the source of a bind mount.
 //!
-//! The data arrives as an ordinary volume. It is copied instead of renamed, because the directory
+//! The data arrives as a volume or a replica. It is copied instead of renamed, because the directory
 //! can be a mount point, or on another file system. Its path always comes from a spec.
 
 use std::fs;
@@ -10,21 +10,24 @@ use std::time::UNIX_EPOCH;
 
 use shoal_model::{Backing, FoundCopy, MoveId, Timestamp, VolumeClaim, VolumeStamp};
 use shoal_state::protection::Takeover;
-use shoal_state::storage::{VolumeError, dated_name};
+use shoal_state::storage::{VolumeError, VolumeFuture, dated_name};
 
 use super::link::Link;
-use super::receive::copy_tree;
+use super::receive::{copy_tree, copy_tree_except};
 use super::record::Header;
 use super::{Labels, VolumeData, blocking, directory, find, in_use, staging_name, stamp};
 use crate::mounts::backing;
 
 /// The replacement of a host directory's content.
-struct Refill {
+pub(super) struct Refill {
     volume: String,
     link: Link,
     path: PathBuf,
-    /// The engine's volume with the new content. It is removed afterwards.
-    from: String,
+    /// The relative paths of the directories in it that have their own refill. If both wrote to them,
+    /// the second would save the data of the first as the present content.
+    nested: Vec<PathBuf>,
+    /// Whether a revert would need the present content, even if it is empty.
+    is_revertible: bool,
     stamp: Option<VolumeStamp>,
     /// The volume that gets the present content.
     replaced_name: String,
@@ -65,10 +68,11 @@ impl VolumeData {
         blocking("check the directory of", volume, move || check_path(&link, &path, &engine)).await
     }
 
-    /// Records that `path` may receive the data of a volume, if that has arrived on this node.
+    /// Records that `path` may receive the data of a volume.
     pub(super) async fn reserve_directory(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
         let link = self.require_link(volume).await?;
-        if link.last_directory().is_some() || find(&self.docker, volume).await?.is_none() {
+        let _lock = self.linking.lock().await;
+        if link.last_directory().is_some() {
             return Ok(());
         }
 
@@ -94,41 +98,60 @@ impl VolumeData {
 
         let now = Timestamp::default().plus(UNIX_EPOCH.elapsed().unwrap_or_default());
         let replaced_name = dated_name(volume, "replaced", now);
-        let (volume, path) = (volume.to_owned(), path.to_owned());
-        self.refill(Refill { from: volume.clone(), volume, link, path, stamp, replaced_name }).await
-    }
-
-    /// Gives a host directory the content of the volume `from`. Returns `false` if this node knows
-    /// no directory with the data of `volume`.
-    pub(super) async fn replace_directory(
-        &self,
-        volume: &str,
-        from: &str,
-        takeover: &Takeover,
-    ) -> Result<bool, VolumeError> {
-        let Some(link) = self.link_of(volume).await? else { return Ok(false) };
-        let has_arrived = find(&self.docker, volume).await?.is_some();
-        let Some(path) = directory_to_replace(&link, has_arrived) else { return Ok(false) };
-
         let refill = Refill {
             volume: volume.to_owned(),
             link,
-            path,
-            from: from.to_owned(),
-            stamp: Some(takeover.stamp),
-            replaced_name: takeover.replaced_name.clone(),
+            path: path.to_owned(),
+            nested: Vec::new(),
+            is_revertible: false,
+            stamp,
+            replaced_name,
         };
-        self.refill(refill).await.map(|()| true)
+        self.refill_from_volume(refill, volume).await
     }
 
-    /// Runs to completion even if the caller is cancelled.
-    async fn refill(&self, refill: Refill) -> Result<(), VolumeError> {
+    /// Returns `None` if the takeover does not write `volume` to a host directory.
+    pub(super) async fn plan_refill(
+        &self,
+        volume: &str,
+        takeover: &Takeover,
+    ) -> Result<Option<Refill>, VolumeError> {
+        // One directory can be in another, which is no longer empty once the first has its data.
+        for (name, path) in &takeover.directories {
+            self.reserve_directory(name, Path::new(path)).await?;
+        }
+
+        let Some(link) = self.link_of(volume).await? else { return Ok(None) };
+        let has_arrived = find(&self.docker, volume).await?.is_some();
+        let Some(path) = directory_to_replace(&link, has_arrived) else { return Ok(None) };
+
+        let inside = takeover.directories.values().filter_map(|it| Path::new(it).strip_prefix(&path).ok());
+        let nested = inside.filter(|it| !it.as_os_str().is_empty()).map(Path::to_owned).collect();
+        Ok(Some(Refill {
+            volume: volume.to_owned(),
+            link,
+            path,
+            nested,
+            is_revertible: takeover.previous.is_some_and(|it| it.node == takeover.node),
+            stamp: Some(takeover.stamp),
+            replaced_name: takeover.replaced_name.clone(),
+        }))
+    }
+
+    /// Gives a host directory the content of the engine's volume `from`, and removes that volume.
+    pub(super) async fn refill_from_volume(&self, refill: Refill, from: &str) -> Result<(), VolumeError> {
+        let (data, from) = (self.clone(), from.to_owned());
+        self.run_refill(Box::pin(async move { refill.consume(&data, &from).await })).await
+    }
+
+    /// Runs one refill at a time, and to completion even if the caller is cancelled.
+    pub(super) async fn run_refill(&self, work: VolumeFuture<'static>) -> Result<(), VolumeError> {
         let lock = self.refilling.clone().lock_owned().await;
-        let data = self.clone();
+        let restamped = self.restamped.clone();
         let running = tokio::spawn(async move {
             let _lock = lock;
-            let result = Box::pin(refill.run(&data)).await;
-            data.restamped.notify_one();
+            let result = work.await;
+            restamped.notify_one();
             result
         });
         running.await.map_err(|error| VolumeError::Unavailable(error.to_string()))?
@@ -136,17 +159,26 @@ impl VolumeData {
 }
 
 impl Refill {
-    async fn run(&self, data: &VolumeData) -> Result<(), VolumeError> {
-        let Self { volume, link, path, from, replaced_name, .. } = self;
+    async fn consume(&self, data: &VolumeData, from: &str) -> Result<(), VolumeError> {
         let Some(source) = find(&data.docker, from).await? else {
             // An attempt whose caller was cancelled may have finished in the meantime.
-            let is_done = link.directory().is_some() && stamp::read(&link.data()) == self.stamp;
+            let is_done = self.link.directory().is_some() && stamp::read(&self.link.data()) == self.stamp;
             return is_done
                 .then_some(())
                 .ok_or_else(|| VolumeError::NotFound(format!("volume {from} not found")));
         };
         let source = directory(&source)?;
+        self.copy(data, source.clone()).await?;
 
+        // A round that still reads the source must fail, instead of seeing its files disappear.
+        let staging = self.staging();
+        data.rename(Some(from), source, &staging, Header::default(), ()).await?;
+        data.remove_from_engine(&staging).await
+    }
+
+    /// Gives the directory the content of `source`. After a failure, it has its earlier content.
+    pub(super) async fn copy(&self, data: &VolumeData, source: PathBuf) -> Result<(), VolumeError> {
+        let Self { volume, link, path, replaced_name, .. } = self;
         data.check_directory(volume, path).await?;
         if let Some(writer) = data.directory_writers(volume, path, false).await?.first() {
             return Err(in_use(volume, writer));
@@ -154,19 +186,15 @@ impl Refill {
 
         let saved = self.save(data).await?;
         let was_active = link.directory().is_some();
-        if let Err(error) = self.write(source.clone(), self.stamp, true).await {
+        if let Err(error) = self.write(source, self.stamp, true).await {
             self.write(saved, None, was_active).await?;
             data.remove_from_engine(replaced_name).await?;
             return Err(error);
         }
-        if from == volume && is_empty(&saved).is_ok_and(|is_empty| is_empty) {
+        if !was_active && !self.is_revertible && is_empty(&saved).is_ok_and(|is_empty| is_empty) {
             data.remove_from_engine(replaced_name).await?;
         }
-
-        // A round that still reads the source must fail, instead of seeing its files disappear.
-        let staging = self.staging();
-        data.rename(Some(from), source, &staging, Header::default(), ()).await?;
-        data.remove_from_engine(&staging).await
+        Ok(())
     }
 
     fn staging(&self) -> String {
@@ -204,10 +232,10 @@ impl Refill {
         stamp: Option<VolumeStamp>,
         activates: bool,
     ) -> Result<(), VolumeError> {
-        let (link, path) = (self.link.clone(), self.path.clone());
+        let (link, path, nested) = (self.link.clone(), self.path.clone(), self.nested.clone());
         let writing = move || {
             link.set_retired(&path)?;
-            copy_tree(&from, &path, || Ok(()))?;
+            copy_tree_except(&from, &path, &nested, || Ok(()))?;
             if let Some(stamp) = stamp {
                 stamp::write(&link.retired_data(), stamp)?;
             }

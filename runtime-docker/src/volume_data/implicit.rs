@@ -158,7 +158,9 @@ impl VolumeData {
                 self.settle(name).await?;
             } else if let Some(bind) = spec.mount_at(&mount.target).filter(|it| it.kind == MountKind::Bind) {
                 let path = Path::new(&bind.source);
-                self.reserve_directory(name, path).await?;
+                if find(&self.docker, name).await?.is_some() {
+                    self.reserve_directory(name, path).await?;
+                }
                 directories.push((name, path, claim));
             }
         }

@@ -14,6 +14,8 @@ mod emptied;
 mod entry;
 mod extents;
 mod host_directory;
+#[cfg(test)]
+mod host_directory_tests;
 mod implicit;
 mod index;
 mod index_cache;

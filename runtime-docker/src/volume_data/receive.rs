@@ -1,8 +1,10 @@
 //! Applies a pass to a directory. Each segment is read back after it has been written.
 
+use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::FallocateFlags;
 
@@ -11,7 +13,7 @@ use super::index::{segment_fingerprint, send_listing, summarize};
 use super::owners;
 use super::pipe::Pipe;
 use super::record::{Change, Header, Record, SEGMENT_BYTES, Summary};
-use super::tree::{Tree, split};
+use super::tree::{Tree, split, split_last};
 use super::walk::{next_extent, read_at, walk};
 use crate::id_map::IdMap;
 
@@ -193,13 +195,34 @@ pub(super) fn receive_for_move(
 
 /// Makes `to` a copy of `from`, which must not change, on the same node. `check` can cancel it.
 pub(super) fn copy_tree(from: &Path, to: &Path, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    copy_tree_except(from, to, &[], check)
+}
+
+/// Like [`copy_tree`], but leaves the directories at the relative paths in `kept` as they are in `to`.
+pub(super) fn copy_tree_except(
+    from: &Path,
+    to: &Path,
+    kept: &[PathBuf],
+    check: impl Fn() -> io::Result<()>,
+) -> io::Result<()> {
+    let is_kept = |path: &[u8]| kept.iter().any(|it| Path::new(OsStr::from_bytes(path)).starts_with(it));
     let ids = IdMap::default();
     let mut writer = Writer { tree: Tree::new(to, true)?, ids: &ids, file: None };
     let mut data = Vec::new();
     walk(from, &ids, |found| {
         check()?;
-        writer.put(Record::Entry(Change::Replaced, found.entry.clone()))?;
-        let (Kind::File { size }, Some((copy, _))) = (&found.entry.kind, &writer.file) else { return Ok(()) };
+        let mut entry = found.entry.clone();
+        match &found.entry.kind {
+            _ if is_kept(split_last(&entry.path).0) => return Ok(()),
+            Kind::Directory if is_kept(&entry.path) => return writer.tree.keep(&entry.path),
+            Kind::HardLink(first) if is_kept(first) && found.status.is_file() => {
+                entry.kind = Kind::File { size: found.status.len() }
+            }
+            _ => {}
+        }
+
+        writer.put(Record::Entry(Change::Replaced, entry.clone()))?;
+        let (Kind::File { size }, Some((copy, _))) = (&entry.kind, &writer.file) else { return Ok(()) };
         let (file, mut offset) = (found.open()?, 0);
         if rustix::fs::ioctl_ficlone(&copy.0, &file).is_ok() {
             return Ok(());

@@ -357,11 +357,17 @@ impl Replicas {
             return Err(VolumeError::Conflict(format!("the replica of volume {volume} has other data")));
         }
 
-        // A host directory cannot give up its name, but a revert needs its data under the other one.
-        if self.data.link_of(volume).await?.is_some_and(|link| link.directory().is_some()) {
-            let name = dated_name(volume, "replica", point.at);
-            self.publish(locked, &name, Header::default()).await?;
-            return self.data.replace_directory(volume, &name, takeover).await.map(drop);
+        if let Some(refill) = self.data.plan_refill(volume, takeover).await? {
+            let data = self.data.clone();
+            let refilling = async move {
+                let Locked { opened, points: _points } = locked;
+                let Opened { volume, replica, _files, .. } = opened;
+
+                // After a failure, the replica remains for another attempt.
+                refill.copy(&data, replica.data()).await?;
+                blocking("remove the replica of", &volume, move || replica.remove()).await
+            };
+            return self.data.run_refill(Box::pin(refilling)).await;
         }
 
         let labels = without_own_labels(own.clone()).into_iter().chain(labels).collect();
@@ -377,8 +383,8 @@ impl Replicas {
         takeover: &Takeover,
         labels: Labels,
     ) -> Result<(), VolumeError> {
-        if self.data.replace_directory(volume, from, takeover).await? {
-            return Ok(());
+        if let Some(refill) = self.data.plan_refill(volume, takeover).await? {
+            return self.data.refill_from_volume(refill, from).await;
         }
 
         // The renaming of a cancelled attempt may still be in progress.

@@ -48,6 +48,7 @@ pub(crate) fn protection() -> Vec<u8> {
         replaced_name: "a".into(),
         previous: None,
         reverts: None,
+        directories: [].into(),
     };
     let (promotion, restore) =
         (takeover(TakeoverData::Replica(stamp)), takeover(TakeoverData::Restored("b".into())));

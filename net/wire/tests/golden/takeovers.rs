@@ -28,6 +28,7 @@ pub(crate) fn takeovers() -> Vec<u8> {
         replaced_name: "b".into(),
         previous: Some(PreviousData { node: node(2), stamp, first_generation: 6 }),
         reverts: Some("c".into()),
+        directories: [("i".to_owned(), "/j".to_owned())].into(),
     };
     let record = VolumeProtection { reverted: Some("d".into()), ..VolumeProtection::default() };
     let call = VolumeCall::Preflight(Preflight {

@@ -51,6 +51,7 @@ pub fn revert(state: &State, name: &str, cause: &str, now: Timestamp) -> Option<
         replaced_name: dated_name(name, "failed", now),
         previous: Some(previous),
         reverts: Some(cause.to_owned()),
+        directories: failed.directories.clone(),
     };
     Some(ProtectionChange::TakeOver { takeover, continues: true }.of(name))
 }

@@ -252,6 +252,12 @@ fn take_over(
     let is_pinned = |service: &str| volumes.keys().any(|volume| state.volume_pin(volume, service).is_some());
     stop_tasks(&mut step, tasks.into_values().filter(|task| is_pinned(&task.service_name)), reason, now);
 
+    let directory = |name: &String| {
+        let path = state.volume(name)?.directory().filter(|path| !path.contains("{{"))?;
+        Some((name.clone(), path.to_owned()))
+    };
+    let directories: BTreeMap<_, _> = volumes.keys().filter_map(directory).collect();
+
     for (name, NewData { data, stamp }) in volumes {
         let claim = state.volume(name).and_then(|volume| {
             takeover(volume, volume.pins.keys().next()?, FoundCopy::Stamped(*stamp)).stamp
@@ -264,6 +270,7 @@ fn take_over(
             replaced_name: dated_name(name, "replaced", now),
             previous: previous_data(state, name),
             reverts: None,
+            directories: directories.clone(),
         };
         step.writes.push(ProtectionChange::TakeOver { takeover, continues }.of(name));
 

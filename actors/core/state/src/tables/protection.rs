@@ -164,6 +164,10 @@ pub struct Takeover {
     /// Set if this takeover goes back to `previous`: the failure of the one that it reverts.
     #[serde(with = "Since::<4>")]
     pub reverts: Option<String>,
+    /// The host directories of this takeover and of those that end together with it, by volume.
+    /// Paths that depend on the node are left out, and get their data when a task starts.
+    #[serde(with = "InfoSince::<4>")]
+    pub directories: BTreeMap<String, String>,
 }
 
 impl Takeover {

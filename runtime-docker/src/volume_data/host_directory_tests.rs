@@ -1,0 +1,143 @@
+//! Tests of host directories against an engine that only has volumes.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use shoal_model::{VolumeId, VolumeStamp};
+use shoal_state::protection::{Takeover, TakeoverData};
+use shoal_state::storage::ReplicaStore as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixListener;
+
+use super::*;
+
+fn respond(engine: &Path, method: &str, resource: &str, body: &Value) -> (u16, Value) {
+    let name = body["Name"].as_str().unwrap_or(resource);
+    let volume = engine.join("volumes").join(name);
+    match (method, resource) {
+        (_, "info") => return (200, json!({"DockerRootDir": engine})),
+        (_, "json") => return (200, json!([])),
+        ("POST", _) => fs::create_dir_all(volume.join("_data")).unwrap(),
+        _ if !volume.exists() => return (404, json!({"message": "no such volume"})),
+        ("DELETE", _) => fs::remove_dir_all(&volume).unwrap(),
+        _ => {}
+    }
+
+    let found = json!({
+        "Name": name, "Driver": "local", "Mountpoint": volume.join("_data"),
+        "Labels": {}, "Options": {}, "Scope": "local",
+    });
+    (200, found)
+}
+
+async fn serve(listener: UnixListener, engine: PathBuf) {
+    while let Ok((stream, _)) = listener.accept().await {
+        let (mut stream, mut head) = (BufReader::new(stream), String::new());
+        while stream.read_line(&mut head).await.unwrap() > "\r\n".len() {}
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        let mut body = vec![0; length.unwrap_or_default()];
+        stream.read_exact(&mut body).await.unwrap();
+
+        let words: Vec<_> = head.split([' ', '?']).collect();
+        let resource = words[1].rsplit('/').next().unwrap();
+        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let (status, body) = respond(&engine, words[0], resource, &body);
+        let response = format!("HTTP/1.1 {status} Status\r\nConnection: close\r\n\r\n{body}");
+        stream.write_all(response.as_bytes()).await.unwrap();
+    }
+}
+
+/// A node for the volumes `outer` at `db`, and `inner` at `db/wal`.
+struct Host {
+    data: VolumeData,
+    dir: tempfile::TempDir,
+}
+
+impl Host {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket").display().to_string();
+        fs::create_dir_all(dir.path().join("engine/volumes")).unwrap();
+        tokio::spawn(serve(UnixListener::bind(&socket).unwrap(), dir.path().join("engine")));
+
+        let docker = Docker::connect_with_unix(&socket, 60, bollard::API_DEFAULT_VERSION).unwrap();
+        Self { data: VolumeData::new(docker, NodeId::default(), Arc::default(), None), dir }
+    }
+
+    fn path(&self, path: &str) -> String {
+        self.dir.path().join(path).display().to_string()
+    }
+
+    fn rows(&self) -> [String; 3] {
+        ["db/rows", "db/wal/rows", "db/wal-link"].map(|it| fs::read_to_string(self.path(it)).unwrap())
+    }
+
+    /// Creates the volumes `outer.TEXT` and `inner.TEXT`, whose files contain `text`.
+    async fn download(&self, text: &str) {
+        let outer = self.data.create(&format!("outer.{text}"), Labels::new()).await.unwrap();
+        let inner = self.data.create(&format!("inner.{text}"), Labels::new()).await.unwrap();
+        for directory in [&outer, &outer.join("wal"), &inner] {
+            fs::create_dir_all(directory).unwrap();
+            fs::write(directory.join("rows"), text).unwrap();
+        }
+        fs::hard_link(outer.join("wal/rows"), outer.join("wal-link")).unwrap();
+    }
+
+    /// Gives each volume the data of `VOLUME.FROM`.
+    async fn take_over(&self, volumes: [&str; 2], from: &str, generation: u64) -> Result<(), VolumeError> {
+        for volume in volumes {
+            let takeover = Takeover {
+                node: NodeId::default(),
+                data: TakeoverData::Restored(format!("{volume}.{from}")),
+                stamp: VolumeStamp { generation, ..VolumeStamp::new(VolumeId::from_u128(1)) },
+                replaced_name: format!("{volume}.replaced-{generation}"),
+                previous: None,
+                reverts: None,
+                directories: [("outer".into(), self.path("db")), ("inner".into(), self.path("db/wal"))]
+                    .into(),
+            };
+            Replicas::new(self.data.clone()).take_over(volume, &takeover, Labels::new()).await?;
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn nested_directories_get_their_earlier_data_back_in_any_order() {
+    for order in [["outer", "inner"], ["inner", "outer"]] {
+        let host = Host::new();
+        for (text, generation) in [("old", 1), ("new", 2)] {
+            host.download(text).await;
+            host.take_over(order, text, generation).await.unwrap();
+            assert_eq!(host.rows(), [text; 3]);
+        }
+
+        host.take_over(order, "replaced-2", 3).await.unwrap();
+        assert_eq!(host.rows(), ["old"; 3], "{order:?}");
+    }
+}
+
+#[tokio::test]
+async fn takeover_fails_if_the_directory_of_a_new_node_cannot_be_filled() {
+    let host = Host::new();
+    host.download("old").await;
+    std::os::unix::fs::symlink("disk/db", host.path("db")).unwrap();
+
+    host.take_over(["outer", "inner"], "old", 1).await.unwrap_err();
+    assert_eq!(host.data.inspect("outer").await.unwrap(), FoundCopy::Missing);
+
+    fs::create_dir_all(host.path("disk/db")).unwrap();
+    host.take_over(["outer", "inner"], "old", 1).await.unwrap();
+    assert_eq!(host.rows(), ["old"; 3]);
+}
+
+#[tokio::test]
+async fn node_refuses_to_delete_a_host_directory() {
+    let host = Host::new();
+    host.download("old").await;
+    host.take_over(["outer", "inner"], "old", 1).await.unwrap();
+
+    let error = host.data.delete("outer").await.unwrap_err();
+    assert!(error.to_string().contains("is a host directory"), "{error}");
+    assert_eq!(host.rows(), ["old"; 3]);
+}
