@@ -122,6 +122,18 @@ fn unexamined(point: &MountPoint) -> Option<WritableMount> {
     Some(WritableMount { kind, source, target, backing })
 }
 
+/// Returns whether one of two paths is or contains the other.
+pub(crate) fn overlaps(a: &Path, b: &Path) -> bool {
+    a.starts_with(b) || b.starts_with(a)
+}
+
+/// Returns whether a path belongs to the host or its engine, instead of an application.
+pub(crate) fn is_system(path: &Path, engine: &Path) -> bool {
+    overlaps(path, engine)
+        || path.starts_with("/usr/share/zoneinfo")
+        || SYSTEM_DIRECTORIES.iter().any(|it| path == Path::new(it))
+}
+
 /// Examines the source of a bind mount. It can block. `engine` is the engine's data directory.
 pub(crate) fn backing(source: &Path, engine: &Path) -> io::Result<Backing> {
     let path = source.canonicalize()?;
@@ -132,16 +144,12 @@ pub(crate) fn backing(source: &Path, engine: &Path) -> io::Result<Backing> {
     let is_in_memory = MEMORY_TYPES.contains(&file_system) && status.dev() != engine.metadata()?.dev();
     let is_special =
         !(status.is_dir() || status.is_file()) || KERNEL_TREES.iter().any(|tree| path.starts_with(tree));
-    let is_system = engine.starts_with(&path)
-        || path.starts_with(engine)
-        || path.starts_with("/usr/share/zoneinfo")
-        || SYSTEM_DIRECTORIES.iter().any(|it| path == Path::new(it));
 
     Ok(if is_special || is_in_memory {
         Backing::Volatile
     } else if SHARED_TYPES.contains(&file_system) {
         Backing::Shared
-    } else if is_system {
+    } else if is_system(&path, engine) {
         Backing::System
     } else if status.is_file() {
         Backing::File

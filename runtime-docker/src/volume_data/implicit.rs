@@ -18,6 +18,7 @@ use super::record::Header;
 use super::{VolumeData, blocking, check_name, directory, engine_error, find, io_error, stamp};
 use crate::call::{INSPECT_TIMEOUT, within};
 use crate::labels;
+use crate::mounts::is_system;
 
 impl VolumeData {
     pub(super) async fn engine_directory(&self) -> Result<Option<&Path>, VolumeError> {
@@ -97,6 +98,19 @@ impl VolumeData {
         Ok(users)
     }
 
+    /// Lists the containers that a recovery point of a volume has to pause, running or not.
+    pub(super) async fn writers(&self, volume: &str) -> Result<Vec<ContainerSummary>, VolumeError> {
+        let path = self.link_of(volume).await?.and_then(|link| link.directory());
+        if let Some((path, engine)) = path.zip(self.engine_directory().await?) {
+            return self
+                .bind_writers(volume, &path, true, |source, path| reaches(source, path, engine))
+                .await;
+        }
+
+        let users = self.users(volume, true).await?;
+        Ok(with_name(users, volume, |it| it.rw != Some(false) && it.name.as_deref() == Some(volume)))
+    }
+
     /// Lists the containers with a writable mount of `path`, or of something in it.
     pub(super) async fn directory_writers(
         &self,
@@ -104,13 +118,24 @@ impl VolumeData {
         path: &Path,
         all: bool,
     ) -> Result<Vec<ContainerSummary>, VolumeError> {
+        self.bind_writers(volume, path, all, |source, path| source.starts_with(path)).await
+    }
+
+    /// Lists the containers with a writable mount for whose source `selects(source, path)` holds.
+    async fn bind_writers(
+        &self,
+        volume: &str,
+        path: &Path,
+        all: bool,
+        selects: impl Fn(&Path, &Path) -> bool + Send,
+    ) -> Result<Vec<ContainerSummary>, VolumeError> {
         let options = ListContainersOptionsBuilder::default().all(all).build();
         let listed = within(INSPECT_TIMEOUT, self.docker.list_containers(Some(options))).await;
 
         let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let writes = |mount: &MountPoint| {
             let source = Path::new(mount.source.as_deref().unwrap_or_default());
-            mount.rw != Some(false) && (source.starts_with(path) || source.starts_with(&resolved))
+            mount.rw != Some(false) && (selects(source, path) || selects(source, &resolved))
         };
         Ok(with_name(listed.map_err(|failure| engine_error(&failure))?, volume, writes))
     }
@@ -268,6 +293,12 @@ impl VolumeData {
     }
 }
 
+/// Returns whether a mount of `source` lets an application write to `path`. A container that mounts
+/// a system directory is a tool of the host, and can be this daemon.
+fn reaches(source: &Path, path: &Path, engine: &Path) -> bool {
+    source.starts_with(path) || path.starts_with(source) && !is_system(source, engine)
+}
+
 /// Returns the containers with a mount that `is_data` selects, and gives such mounts a name.
 fn with_name(
     mut containers: Vec<ContainerSummary>,
@@ -281,4 +312,19 @@ fn with_name(
         mount.name = Some(name.to_owned());
     }
     containers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_of_a_parent_is_paused_unless_it_is_a_system_directory() {
+        let is_paused =
+            |source: &str| reaches(Path::new(source), Path::new("/var/app/db"), Path::new("/engine"));
+
+        assert_eq!(["/var/app", "/var/app/db", "/var/app/db/wal"].map(is_paused), [true; 3]);
+        // A tmpfs has no source.
+        assert_eq!(["/", "/var", "/var/app/db2", ""].map(is_paused), [false; 4]);
+    }
 }

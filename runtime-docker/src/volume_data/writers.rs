@@ -51,14 +51,12 @@ impl Containers {
 
     /// Returns whether each container that can write to the volumes is running, by ID.
     async fn writers(&self) -> Result<BTreeMap<String, bool>, VolumeError> {
-        let is_ours = |name: &str| self.round.volumes.iter().any(|volume| volume.name == name);
-        let writes = |container: &ContainerSummary| {
-            let mut mounts = container.mounts.iter().flatten();
-            mounts.any(|it| it.rw != Some(false) && it.name.as_deref().is_some_and(is_ours))
-        };
+        let mut writers = BTreeMap::<String, ContainerSummary>::new();
+        for volume in &self.round.volumes {
+            let found = self.data.writers(&volume.name).await?;
+            writers.extend(found.into_iter().filter_map(|it| Some((it.id.clone()?, it))));
+        }
 
-        let mut writers = self.list().await?;
-        writers.retain(|_, container| writes(container));
         writers.iter().for_each(|(id, container)| self.record_task(id, container));
         Ok(writers.into_iter().map(|(id, container)| (id, is_running(&container))).collect())
     }
