@@ -55,9 +55,17 @@ fn has_only_files(root: &Path) -> std::io::Result<bool> {
     Ok(false)
 }
 
-fn without_unsafe_binds(mut task: Task) -> Task {
+/// The directory `engine` has the volumes of production.
+fn is_safe_bind(source: &Path, engine: Option<&Path>) -> std::io::Result<bool> {
+    let source = source.canonicalize()?;
+    Ok(!engine.is_some_and(|engine| mounts::overlaps(&source, engine)) && has_only_files(&source)?)
+}
+
+fn without_unsafe_binds(mut task: Task, engine: Option<&Path>) -> Task {
     let mounts = &mut Arc::make_mut(&mut task.spec).container.mounts;
-    mounts.retain(|it| it.kind != MountKind::Bind || has_only_files(Path::new(&it.source)).unwrap_or(false));
+    mounts.retain(|it| {
+        it.kind != MountKind::Bind || is_safe_bind(Path::new(&it.source), engine).unwrap_or(false)
+    });
     task
 }
 
@@ -112,7 +120,9 @@ impl<'a> DrillContainer<'a> {
     /// Returns the ID of the started container.
     async fn start(&self, check: &DrillCheck) -> Result<String, VolumeError> {
         let task = check.task.clone();
-        let task = tokio::task::spawn_blocking(|| without_unsafe_binds(task)).await.map_err(unavailable)?;
+        let engine = self.controller.scratch()?.engine_directory().await?.map(Path::to_owned);
+        let isolating = move || without_unsafe_binds(task, engine.as_deref());
+        let task = tokio::task::spawn_blocking(isolating).await.map_err(unavailable)?;
         let body = Box::pin(self.prepare(&task, check)).await.map_err(unavailable)?;
 
         // The engine would create a missing volume.
@@ -271,6 +281,18 @@ mod tests {
         std::os::unix::fs::symlink("run/db.sock", dir.path().join("link")).unwrap();
         for path in [dir.path(), &dir.path().join("link"), Path::new("/dev/null")] {
             assert!(!has_only_files(path).unwrap(), "{}", path.display());
+        }
+    }
+
+    #[test]
+    fn bind_mount_that_shows_the_volumes_of_the_engine_is_withheld() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+
+        for (source, is_safe) in [("engine/volumes", false), ("", false), ("config", true)] {
+            let source = root.join(source);
+            std::fs::create_dir_all(&source).unwrap();
+            assert_eq!(is_safe_bind(&source, Some(&root.join("engine"))).unwrap(), is_safe);
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::labels;
 use crate::mounts::is_system;
 
 impl VolumeData {
-    pub(super) async fn engine_directory(&self) -> Result<Option<&Path>, VolumeError> {
+    pub(crate) async fn engine_directory(&self) -> Result<Option<&Path>, VolumeError> {
         self.engine_dir.get(&self.docker).await.map_err(|failure| engine_error(&failure))
     }
 

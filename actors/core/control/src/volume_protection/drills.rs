@@ -120,7 +120,9 @@ pub fn plan_check(
 
 /// Even a read-only mount of production's directory could make the check of a bad backup pass.
 fn binds_part_of(mount: &Mount, directory: &str) -> bool {
-    mount.kind == MountKind::Bind && Path::new(&mount.source).starts_with(directory)
+    let source = Path::new(&mount.source);
+    mount.kind == MountKind::Bind
+        && (source.starts_with(directory) || Path::new(directory).starts_with(source))
 }
 
 /// Returns a task of the service's current revision, for the slot that mounts the group's volumes.
@@ -204,8 +206,10 @@ mod tests {
     }
 
     #[test]
-    fn only_mounts_within_a_protected_directory_count_as_production() {
-        for (source, is_part) in [("/srv/db/", true), ("/srv/db/base", true), ("/srv/db.conf", false)] {
+    fn only_mounts_that_overlap_a_protected_directory_count_as_production() {
+        for (source, is_part) in
+            [("/srv", true), ("/srv/db/", true), ("/srv/db/base", true), ("/srv/db.conf", false)]
+        {
             let mount = Mount { kind: MountKind::Bind, source: source.into(), ..Mount::default() };
             assert_eq!(binds_part_of(&mount, "/srv/db"), is_part, "{source}");
         }
