@@ -1,7 +1,6 @@
 //! Classifies the mounts of a task, taking the disposable volumes of its service into account.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use crate::labels::{LabelError, Labels, STACK_LABEL, VOLUME_DISPOSABLE};
 use crate::objects::{
@@ -57,7 +56,7 @@ impl Storage {
     /// Classifies the mounts of one slot of a service. The slot does not need to have a task.
     #[must_use]
     pub fn of_slot(id: ServiceId, spec: &ServiceSpec, slot: Slot) -> Self {
-        let task = Task::new(TaskId::default(), id, &spec.name, slot, Arc::clone(&spec.task));
+        let task = Task::sample(id, spec, slot);
         Self::of(&task, &spec.labels)
     }
 }
@@ -86,13 +85,7 @@ pub const fn has_one_writer(mode: &ServiceMode) -> bool {
 /// storage that several replicas already write to is exempt.
 #[must_use]
 pub fn exclusive_volume(spec: &ServiceSpec) -> Option<String> {
-    let task = Task::new(
-        TaskId::default(),
-        ServiceId::default(),
-        &spec.name,
-        Slot::Replica(1),
-        Arc::clone(&spec.task),
-    );
+    let task = Task::sample(ServiceId::default(), spec, Slot::Replica(1));
     let is_single = spec.mode.slots() == Some(1);
     let mounts =
         spec.task.container.mounts.iter().filter(|it| !it.read_only && !is_disposable(it, &spec.labels));

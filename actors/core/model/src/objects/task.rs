@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ImplicitMount, Meta, NodeId, PortConfig, Protocol, Service, ServiceId, TaskId, TaskNetwork, TaskSpec,
-    Timestamp, VolumeClaim, WritableMount,
+    ImplicitMount, Meta, NodeId, PortConfig, Protocol, Service, ServiceId, ServiceSpec, TaskId, TaskNetwork,
+    TaskSpec, Timestamp, VolumeClaim, WritableMount,
 };
 use crate::fields::{InfoSince, Since};
 
@@ -235,6 +235,12 @@ pub struct Task {
 }
 
 impl Task {
+    /// Returns a task without an ID, which shows how the templates of `spec` expand in a slot.
+    #[must_use]
+    pub fn sample(service_id: ServiceId, spec: &ServiceSpec, slot: Slot) -> Self {
+        Self::new(TaskId::default(), service_id, &spec.name, slot, Arc::clone(&spec.task))
+    }
+
     /// Creates the first task of a slot, unscheduled and with desired state `Running`.
     #[must_use]
     pub fn new(

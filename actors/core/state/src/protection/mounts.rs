@@ -8,7 +8,7 @@ use shoal_model::labels::{ENGINE_SOCKETS, ProtectionPolicy, Storage, is_disposab
 use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    Backing, ImplicitSource, Mount, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, Task, TaskId,
+    Backing, ImplicitSource, Mount, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, Task,
     VolumeScope, WritableKind, WritableMount, is_same_path,
 };
 
@@ -108,13 +108,7 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
 pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     let existing = state.service_named(&spec.name).map(|service| service.id);
     let service = Service::new(existing.unwrap_or_default(), spec.clone());
-    let task = Task::new(
-        TaskId::default(),
-        ServiceId::default(),
-        &spec.name,
-        Slot::Replica(1),
-        Arc::clone(&spec.task),
-    );
+    let task = Task::sample(ServiceId::default(), spec, Slot::Replica(1));
 
     let running = existing.into_iter().flat_map(|id| state.tasks_of_service(id)).filter(|it| it.is_live());
     let reported: Vec<_> = running.flat_map(|task| task.status.mounts()).collect();

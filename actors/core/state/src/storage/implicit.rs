@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_model::labels::{Storage, VolumeMount, exclusive_directory, has_one_writer, is_disposable_at};
-use shoal_model::{
-    ImplicitMount, ImplicitSource, Mount, MountKind, Service, Slot, Task, TaskId, Volume, VolumePin,
-};
+use shoal_model::{ImplicitMount, ImplicitSource, Mount, MountKind, Service, Slot, Task, Volume, VolumePin};
 
 use crate::store::State;
 
@@ -37,9 +35,7 @@ pub fn storage_of(state: &State, service: &Service, task: &Task) -> Storage {
 /// Like [`storage_of`], for a slot that does not need to have a task.
 #[must_use]
 pub fn storage_of_slot(state: &State, service: &Service, slot: Slot) -> Storage {
-    let spec = &service.spec;
-    let task = Task::new(TaskId::default(), service.id, &spec.name, slot, Arc::clone(&spec.task));
-    storage_of(state, service, &task)
+    storage_of(state, service, &Task::sample(service.id, &service.spec, slot))
 }
 
 /// Returns whether any slot of a service has kept an anonymous volume.
