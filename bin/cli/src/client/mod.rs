@@ -3,6 +3,7 @@
 mod operations;
 pub(crate) mod planning;
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,6 +46,8 @@ pub struct Client {
     has_warned: Arc<AtomicBool>,
     /// The same for the warning about expiring credentials.
     has_warned_of_expiry: Arc<AtomicBool>,
+    /// The printed warnings about specs, which the status of a task can repeat.
+    spec_warnings: Arc<parking_lot::Mutex<BTreeSet<String>>>,
 }
 
 impl From<Connection> for Client {
@@ -56,6 +59,7 @@ impl From<Connection> for Client {
             planning: None,
             has_warned: Arc::default(),
             has_warned_of_expiry: Arc::default(),
+            spec_warnings: Arc::default(),
         }
     }
 }
@@ -76,6 +80,18 @@ impl Client {
     /// Returns whether this client is in dry-run mode.
     pub(crate) fn is_planning(&self) -> bool {
         self.planning.is_some()
+    }
+
+    /// Returns the warnings in a response, and records them as printed.
+    pub(crate) fn take_warnings(&self, response: &Value) -> Vec<String> {
+        let warnings: Vec<_> = shoal_stack::api::warnings(response).collect();
+        self.spec_warnings.lock().extend(warnings.iter().cloned());
+        warnings
+    }
+
+    /// Returns whether [`Self::take_warnings`] has returned a warning.
+    pub(crate) fn has_printed(&self, warning: &str) -> bool {
+        self.spec_warnings.lock().contains(warning)
     }
 
     /// Sets the response timeout.
@@ -283,4 +299,18 @@ fn json_bytes(body: &Value) -> Bytes {
 
 fn is_error(status: StatusCode) -> bool {
     status.is_client_error() || status.is_server_error()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_of_a_response_counts_as_printed_in_every_copy_of_the_client() {
+        let client = Client::new("unix:///absent".parse().unwrap());
+        let watcher = client.clone();
+
+        assert_eq!(client.take_warnings(&serde_json::json!({"Warnings": ["a"]})), ["a"]);
+        assert_eq!(["a", "b"].map(|it| watcher.has_printed(it)), [true, false]);
+    }
 }

@@ -23,7 +23,7 @@ pub(crate) async fn run(client: &Client, noun: &str, subcommand: ContentCommand)
     match subcommand {
         ContentCommand::Create(flags) => {
             let created = client.post(&format!("/{noun}/create"), &body(&flags, &read(&flags.file)?)).await?;
-            super::service::warn(&created);
+            super::service::warn(client, &created);
             output::print(&decode::<ContentCreated>(&created)?.id);
             Ok(())
         }

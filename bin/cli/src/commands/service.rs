@@ -68,7 +68,7 @@ async fn create(client: &Client, flags: &CreateArgs) -> Outcome {
     let id = &decode::<ServiceCreated>(&created)?.id;
     output::print(id);
     let name = flags.name.as_deref().unwrap_or(id);
-    warn(&created);
+    warn(client, &created);
     let spec: ServiceSpec = decode(&body)?;
     if is_scheduled(&spec) {
         return schedules(client, Some(id), Format::Table).await;
@@ -141,8 +141,8 @@ fn with_flag_name(error: ClientError) -> CliError {
     named.map_or(CliError::Client(error), CliError::Usage)
 }
 
-pub(crate) fn warn(response: &Value) {
-    for warning in shoal_stack::api::warnings(response) {
+pub(crate) fn warn(client: &Client, response: &Value) {
+    for warning in client.take_warnings(response) {
         print_status!("warning: {warning}");
     }
 }
@@ -374,7 +374,7 @@ async fn write(
 ) -> Outcome {
     let version = service.version_index();
     let path = format!("/services/{}/update?version={version}{query}", encode(service.id()));
-    warn(&client.post_with(&path, headers, spec).await.map_err(with_flag_name)?);
+    warn(client, &client.post_with(&path, headers, spec).await.map_err(with_flag_name)?);
     Ok(())
 }
 

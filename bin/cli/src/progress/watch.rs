@@ -298,7 +298,8 @@ impl<'a> Watch<'a> {
             self.client.get_as(&format!("/services/{}?insertDefaults=true", encode(self.id))).await?;
         let tasks = get_tasks(self.client, &[("service", &[self.id])]).await?;
         let fresh = get_tasks(self.client, &[("service", &[self.id]), ("_up-to-date", &["true"])]).await?;
-        self.unprotected_mounts = fresh.iter().flat_map(|task| task.unprotected_mounts()).cloned().collect();
+        let mounts = fresh.iter().flat_map(|task| task.unprotected_mounts());
+        self.unprotected_mounts = mounts.filter(|it| !self.client.has_printed(it)).cloned().collect();
         let fresh = fresh.into_iter().filter_map(|task| task.id).collect();
         let nodes = get_list(self.client, "/nodes").await?;
         Ok(view(&service, &tasks, &fresh, &nodes))

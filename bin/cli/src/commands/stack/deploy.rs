@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use serde_json::Value;
 use shoal_api_types::{NetworkCreated, ServiceCreated, ServiceSpec};
-use shoal_stack::api::warnings;
 use shoal_stack::changes::{Changes, Deployed, Versions};
 use shoal_stack::objects::check_name;
 use tokio::sync::{Mutex, watch};
@@ -206,7 +205,7 @@ impl Run<'_> {
     }
 
     fn warn(&self, response: &Value) {
-        for warning in warnings(response) {
+        for warning in self.client.take_warnings(response) {
             self.progress_display.above(&format!("warning: {warning}"));
         }
     }
