@@ -335,6 +335,7 @@ impl DockerController {
         }
 
         let Some((data, _)) = self.volume_stores() else { return Ok(()) };
+        data.fill_directories(task).await?;
         data.provide(task).await.map_err(volume_error)
     }
 

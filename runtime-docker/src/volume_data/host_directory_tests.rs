@@ -3,7 +3,11 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use shoal_model::{VolumeId, VolumeStamp};
+use shoal_agent::task::ControllerError;
+use shoal_model::{
+    ImplicitMount, ImplicitSource, Mount, MountKind, ServiceId, Slot, TaskId, VolumeClaim, VolumeId,
+    VolumeStamp,
+};
 use shoal_state::protection::{Takeover, TakeoverData};
 use shoal_state::storage::ReplicaStore as _;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -139,5 +143,25 @@ async fn node_refuses_to_delete_a_host_directory() {
 
     let error = host.data.delete("outer").await.unwrap_err();
     assert!(error.to_string().contains("is a host directory"), "{error}");
+    assert_eq!(host.rows(), ["old"; 3]);
+}
+
+#[tokio::test]
+async fn task_is_rejected_if_its_moved_directory_cannot_be_filled() {
+    let host = Host::new();
+    host.download("old").await;
+    std::os::unix::fs::symlink("disk/db", host.path("db")).unwrap();
+
+    let mut task = Task::new(TaskId::default(), ServiceId::default(), "db", Slot::Replica(1), Arc::default());
+    let bind =
+        Mount { kind: MountKind::Bind, source: host.path("db"), target: "/db".into(), ..Mount::default() };
+    let mount = ImplicitMount { target: "/db".into(), source: ImplicitSource::Directory(host.path("db")) };
+    Arc::make_mut(&mut task.spec).container.mounts.push(bind);
+    task.implicit_volumes.insert("outer.old".into(), mount);
+    task.volumes.insert("outer.old".into(), VolumeClaim::to(FoundCopy::Unstamped));
+    assert!(matches!(host.data.fill_directories(&task).await, Err(ControllerError::Task(_))));
+
+    fs::create_dir_all(host.path("disk/db")).unwrap();
+    host.data.fill_directories(&task).await.unwrap();
     assert_eq!(host.rows(), ["old"; 3]);
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use bollard::models::{ContainerSummary, MountPoint, Volume};
 use bollard::query_parameters::ListContainersOptionsBuilder;
+use shoal_agent::task::ControllerError;
 use shoal_model::{
     FoundCopy, ImplicitSource, ListedVolume, MountKind, Task, VolumeClaim, VolumeScope, is_same_path,
 };
@@ -171,28 +172,43 @@ impl VolumeData {
         Ok(())
     }
 
-    /// Puts the data of a task's volumes where its new container will mount it. The templates of
+    /// Writes the data that a move has brought into the host directories of a task. The templates of
     /// its spec must be expanded.
+    ///
+    /// # Errors
+    /// Unless the engine is unavailable, a failure rejects the task, which reverts the move.
+    pub(crate) async fn fill_directories(&self, task: &Task) -> Result<(), ControllerError> {
+        let filling = async {
+            // One directory can be in another, which is no longer empty once the first has its data.
+            for (name, path, _) in directories_of(task) {
+                if find(&self.docker, name).await?.is_some() {
+                    self.reserve_directory(name, path).await?;
+                }
+            }
+            for (name, path, claim) in directories_of(task) {
+                self.install(name, self.require_link(name).await?, path, claim).await?;
+            }
+            Ok::<_, VolumeError>(())
+        };
+
+        Box::pin(filling).await.map_err(|error| match error {
+            VolumeError::Unavailable(cause) => ControllerError::Unavailable(cause),
+            error => ControllerError::Task(error.to_string()),
+        })
+    }
+
+    /// Links and settles the volumes that the new container of a task will mount. It must follow
+    /// [`Self::fill_directories`].
     pub(crate) async fn provide(&self, task: &Task) -> Result<(), VolumeError> {
         let spec = &task.spec.container;
-        let mut directories = Vec::new();
         for (name, mount) in &task.implicit_volumes {
             let Some(&claim) = task.volumes.get(name) else { continue };
             if let ImplicitSource::Anonymous(anonymous) = &mount.source {
                 self.link_anonymous(task, name, anonymous, claim).await?;
                 self.settle(name).await?;
-            } else if let Some(bind) = spec.mount_at(&mount.target).filter(|it| it.kind == MountKind::Bind) {
-                let path = Path::new(&bind.source);
-                if find(&self.docker, name).await?.is_some() {
-                    self.reserve_directory(name, path).await?;
-                }
-                directories.push((name, path, claim));
             }
         }
-
-        // One directory can be in another, and is no longer empty once that one has its data.
-        for (name, path, claim) in directories {
-            self.install(name, self.require_link(name).await?, path, claim).await?;
+        for (name, path, claim) in directories_of(task) {
             self.link_directory(name, path, claim).await?;
         }
 
@@ -291,6 +307,16 @@ impl VolumeData {
         }
         self.settle(name).await
     }
+}
+
+/// Returns the volume, the path and the claim of each host directory of a task.
+fn directories_of(task: &Task) -> Vec<(&str, &Path, VolumeClaim)> {
+    let directories = task.implicit_volumes.iter().filter(|(_, mount)| mount.directory().is_some());
+    let claimed = directories.filter_map(|(name, mount)| {
+        let bind = task.spec.container.mount_at(&mount.target).filter(|it| it.kind == MountKind::Bind)?;
+        Some((name.as_str(), Path::new(&bind.source), *task.volumes.get(name)?))
+    });
+    claimed.collect()
 }
 
 /// Returns whether a mount of `source` lets an application write to `path`. A container that mounts
