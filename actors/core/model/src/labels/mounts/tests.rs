@@ -120,3 +120,12 @@ fn at_most_one_service_cannot_use_start_first_or_blue_green() {
     assert!(ServiceSettings::parse(&starting_first(service("", &[label]))).is_err());
     assert!(RolloutSettings::of(&service("", &[label, ("shoal.update.strategy", "blue-green")])).is_err());
 }
+
+#[test]
+fn global_service_cannot_request_protection() {
+    for label in [("shoal.volume.backup", "daily"), ("shoal.volume.replicas", "1")] {
+        let spec = ServiceSpec { mode: ServiceMode::Global, ..service("data", &[label]) };
+        let error = crate::labels::protection::validate(&spec).unwrap_err();
+        assert!(error.to_string().contains("not supported for global services"), "{error}");
+    }
+}
