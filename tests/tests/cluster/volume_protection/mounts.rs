@@ -1,10 +1,11 @@
 //! Data outside of named volumes.
 
 use anyhow::{Result, ensure};
+use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::ingress::shoal;
 use shoal_tests::lab::Lab;
-use shoal_tests::protection::bash;
+use shoal_tests::protection::{await_replica, bash};
 use shoal_tests::requirements;
 
 use super::ensure_fails;
@@ -57,5 +58,11 @@ pub(super) fn restore_and_move(lab: &mut Lab, peer: Peer) -> Result<()> {
     bash(cluster.lab.dir(), "rm bound1/other")?;
     eventually("the move", || shoal(&cluster, "volume move db h1"))?;
     in_task(&cluster, 1, has_old_rows)?;
-    bash(cluster.lab.dir(), "grep old bound1/rows; grep old bound2/rows").map(drop)
+    bash(cluster.lab.dir(), "grep old bound1/rows; grep old bound2/rows")?;
+
+    in_task(&cluster, 1, "echo last >/bound/rows")?;
+    shoal(&cluster, "service update --detach --label-add shoal.volume.replicas=1 db")?;
+    await_replica(&cluster, KEPT, &Value::Null)?;
+    shoal(&cluster, &format!("volume promote {KEPT} --force --yes"))?;
+    in_task(&cluster, 2, "grep last /bound/rows").map(drop)
 }
