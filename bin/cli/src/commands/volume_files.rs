@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_api_types::v1::operations::{ListVolumeFiles, RestoreVolumePath};
 use shoal_api_types::v1::{PathRestore, VolumeFile, VolumeRestoreRequest};
-use shoal_model::units::format_size;
+use shoal_model::units::{format_size, format_size_floor};
 
 use super::backup_destination::RESTIC_TIMEOUT;
 use super::volume_protection::{RestoreLines, print_backup, restore_plan_request};
@@ -52,7 +52,7 @@ fn row(file: &VolumeFile) -> Vec<String> {
         "hardlink" => format!("{path} (hard link to {target})"),
         _ => path.clone(),
     };
-    let size = if file.kind == "file" { format_size(file.size as f64) } else { String::new() };
+    let size = if file.kind == "file" { format_size_floor(file.size) } else { String::new() };
     vec![format!("{mode:04o}"), format!("{user}:{group}"), size, file.modified_at.clone(), name]
 }
 
@@ -110,5 +110,26 @@ async fn follow(mut lines: RestoreLines, is_quiet: bool) -> Outcome<PathRestore>
             progress.node,
             format_size(progress.copied_bytes as f64)
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_file_is_not_listed_as_empty() {
+        let file = VolumeFile {
+            path: "token".into(),
+            kind: "file".into(),
+            target: String::new(),
+            size: 4,
+            mode: 0o600,
+            user: 33,
+            group: 0,
+            modified_at: "2026-03-01T10:12:40Z".into(),
+        };
+
+        assert_eq!(row(&file), ["0600", "33:0", "4 B", "2026-03-01T10:12:40Z", "token"]);
     }
 }
