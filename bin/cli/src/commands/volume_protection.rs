@@ -258,12 +258,13 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         print_status!("warning: {warning}");
     }
 
-    if plan.replaces && !flags.yes {
-        output::confirm(&format!(
-            "It will replace volume {} on node {}, whose tasks then restart. The present data is kept under another name.",
-            plan.volumes.join(", "),
-            plan.node
-        ))?;
+    if plan.replaces {
+        let notice = replacement_notice(&flags.volume, &plan.volumes, &plan.node);
+        if flags.yes {
+            print_status!("{notice}");
+        } else {
+            output::confirm(&notice)?;
+        }
     }
 
     // The confirmation does not cover a newer backup, or a volume that has been pinned since.
@@ -282,9 +283,23 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         output::print(&format!("Created volume {name} on node {node}."));
     } else if !flags.converge.detach {
         await_takeover(client, &volumes, &node, &services, &flags.converge).await?;
-        output::print(&format!("Volume {name} on node {node} now has the data of the backup."));
+        output::print(&format!("Restored {name} on node {node}."));
     }
     Ok(())
+}
+
+/// Describes a restore of `requested` that replaces all of `volumes`.
+fn replacement_notice(requested: &str, volumes: &[String], node: &str) -> String {
+    let mut lines =
+        vec![format!("It will replace volume {requested} on node {node}, whose tasks then restart.")];
+
+    let others: Vec<_> = volumes.iter().map(String::as_str).filter(|name| *name != requested).collect();
+    if !others.is_empty() {
+        lines.push(format!("It also replaces what was backed up with it: {}.", others.join(", ")));
+    }
+
+    lines.push("Any present data is kept under another name: see `shoal volume ls` afterwards.".to_owned());
+    lines.join("\n")
 }
 
 /// The response to a restore.
@@ -333,5 +348,19 @@ async fn follow_restore(mut lines: RestoreLines, is_quiet: bool) -> Outcome<Volu
             progress.node,
             format_size(total)
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replacement_notice_names_the_volumes_that_were_not_requested() {
+        let group = replacement_notice("data", &["logs".into(), "data".into(), "uploads".into()], "h2");
+        assert!(group.contains("also replaces what was backed up with it: logs, uploads."), "{group}");
+
+        let single = replacement_notice("data", &["data".into()], "h2");
+        assert!(!single.contains("also"), "{single}");
     }
 }
