@@ -15,7 +15,7 @@ use shoal_model::labels::VOLUME_BACKUP;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
 use shoal_state::protection::{self, Group, INCONSISTENT, TakeoverError, Work, WorkChange};
-use shoal_state::storage::{Replacement, dated_name};
+use shoal_state::storage::{Replacement, dated_name, is_implicit_name};
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -268,12 +268,22 @@ impl Restore {
         let is_free = |name: &str| state.volume(name).is_none();
         let new_name = match name {
             Some(name) => name,
+            None if is_free(volume) && is_implicit_name(volume) => {
+                let backup = selected.first().map_or("ID", |it| it.id.as_str());
+                return Err(HttpError::conflict(format!(
+                    "no service would mount the restored {volume}, which is an anonymous volume or a host \
+                     directory: deploy its service and then run `shoal volume restore {volume} {backup:.8} \
+                     --replace`, or pass --name to get a named volume"
+                )));
+            }
             None if may_replace || is_free(volume) => volume.to_owned(),
             None => dated_name(volume, "restored", clock::now()),
         };
         if !replaces && !is_free(&new_name) {
+            let reason =
+                if may_replace { "is not pinned, so it cannot be replaced" } else { "already exists" };
             return Err(HttpError::conflict(format!(
-                "volume {new_name} already exists: choose another name. Only a pinned volume can be replaced"
+                "volume {new_name} {reason}: pass --name with a name that is not in use"
             )));
         }
         let parts = parts_of(state, selected, &new_name, replaces)?;

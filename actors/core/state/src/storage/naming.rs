@@ -148,6 +148,17 @@ fn name_directory(state: &State, service: &Service, task: &Task, target: &str) -
     Ok(Named { volume, mount })
 }
 
+/// Returns whether `name` has the form of an implicit volume's name. A task uses such a volume only
+/// through its pin, so a new volume with that name is not mounted.
+#[must_use]
+pub fn is_implicit_name(name: &str) -> bool {
+    let is_checksum = |text: &str| text.len() == 8 && u32::from_str_radix(text, 16).is_ok();
+    let is_directory = name.starts_with("bind-") && name.rsplit('-').next().is_some_and(is_checksum);
+
+    let parts: Vec<&str> = name.split('.').collect();
+    is_directory || matches!(parts[..], [_service, slot, _path] if slot.parse::<u64>().is_ok())
+}
+
 /// FNV-1a. It must never change, because backups are stored under the names.
 fn checksum(text: &str) -> u32 {
     text.bytes().fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))

@@ -6,7 +6,7 @@ use shoal_model::{Backing, ContainerStatus, MountKind, WritableKind, WritableMou
 use shoal_state::protection::{
     Group, ServiceCheck, TakeoverError, check_replaceable, unprotected_mounts, warnings,
 };
-use shoal_state::storage::{PinError, PinRequest, Uncovered, pin};
+use shoal_state::storage::{PinError, PinRequest, Uncovered, is_implicit_name, pin};
 
 use super::with_scheduler::*;
 use super::*;
@@ -183,6 +183,18 @@ fn anonymous_volume_is_kept_through_an_update_and_a_redeployment() {
     world.replicated(1, spec("a"));
     world.settle();
     assert_eq!((world.placement(S), implicit(&world)), expected);
+}
+
+#[test]
+fn names_of_implicit_volumes_are_recognized() {
+    let mut world = running(1, with_bind());
+    world.set_label(VOLUME_BACKUP.key, "daily");
+    report(&mut world, &[bind(Backing::Local), anonymous(KEPT_PATH), anonymous("/app/v1.2")]);
+    assert_eq!(implicit(&world).iter().filter(|name| is_implicit_name(name)).count(), 3);
+
+    for name in ["shop_data", "data.1", "bind-data", "www.example.com"] {
+        assert!(!is_implicit_name(name), "{name}");
+    }
 }
 
 #[test]
