@@ -42,6 +42,8 @@ mod peers;
 mod plan;
 mod ports;
 mod protection;
+mod release;
+mod release_request;
 mod schedules;
 #[cfg(test)]
 mod schemas;
@@ -81,14 +83,18 @@ pub use operation::Operation;
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};
 pub use peers::{AddPeerRequest, PeerDatacenter, PeerExportsRequest, PeerTokenRequest, PeerTokenResponse};
 pub use plan::{
-    AppliedService, ApplyResponse, Batch, CallResponse, DrainedNode, FieldChange, Forecast, ObjectChange,
-    PLAN_BYTES_MAX, Plan, PlanRequest, PlanResponse, PlannedCall, QuorumLoss, RunningCounts, ScalingDecision,
-    ServiceForecast, TaskChange, TaskCounts,
+    AppliedRelease, AppliedService, ApplyResponse, Batch, CallResponse, DrainedNode, FieldChange, Forecast,
+    ObjectChange, PLAN_BYTES_MAX, Plan, PlanRequest, PlanResponse, PlannedCall, QuorumLoss, RunningCounts,
+    ScalingDecision, ServiceForecast, TaskChange, TaskCounts,
 };
 pub use ports::{PublishedPort, PublishedPorts};
 pub use protection::{
     BackupDestination, DestinationRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeLoss,
     VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,
+};
+pub use release::{Release, ReleaseFailure, ReleaseSource, ReleaseStep, StackSummary};
+pub use release_request::{
+    PreStart, RELEASE_BYTES_MAX, Rejection, ReleaseAccepted, ReleaseRequest, ReleaseService, RollbackRequest,
 };
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
@@ -122,5 +128,8 @@ responses! {
         /// A description of the error.
         #[serde(rename = "message")]
         pub message: String,
+        /// For a rejected release, the reason for each object.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pub rejections: Vec<Rejection>,
     }
 }

@@ -127,7 +127,7 @@ responses! {
 
     /// A changed setting. Values that may contain secrets are left out.
     pub struct FieldChange {
-        /// The field's path, such as `TaskTemplate.ContainerSpec.Image`.
+        /// The field's path. For a service, it is that of a stack file, such as `deploy.replicas`.
         pub field: String,
         /// The old value as text. Empty if it was unset.
         pub from: String,
@@ -244,6 +244,16 @@ responses! {
         pub services: Vec<AppliedService>,
         /// The nodes that are now draining.
         pub drained_nodes: Vec<DrainedNode>,
+        /// The releases that were submitted.
+        pub releases: Vec<AppliedRelease>,
+    }
+
+    /// A release that a plan submitted.
+    pub struct AppliedRelease {
+        /// The stack's name.
+        pub stack: String,
+        /// The release's number.
+        pub number: u32,
     }
 
     /// A service that a plan created, changed or removed.

@@ -295,7 +295,7 @@ pub(crate) async fn apply(context: &Context, call: Deferred<ApplyPlan>) -> Handl
         check_unchanged(&context.read().await?.state, &expects, &names)?;
         return Err(error);
     }
-    Ok(Reply::json(&v1::ApplyResponse { services, drained_nodes }))
+    Ok(Reply::json(&v1::ApplyResponse { services, drained_nodes, releases: Vec::new() }))
 }
 
 /// The node that a write drains, if any.

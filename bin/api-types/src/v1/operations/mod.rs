@@ -18,6 +18,7 @@ mod ingress;
 mod monitoring;
 mod peers;
 mod protection;
+mod releases;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -29,6 +30,7 @@ pub use ingress::*;
 pub use monitoring::*;
 pub use peers::*;
 pub use protection::*;
+pub use releases::*;
 pub use volumes::*;
 
 use super::declaration::{Declaration, Failure};
@@ -41,7 +43,7 @@ const INVALID: Failure = failure(400, "The request is invalid.");
 const NOT_A_MANAGER: Failure = failure(503, "The node is not a manager, or the cluster is unavailable.");
 
 pub(super) const GROUPS: &[Group] =
-    &[ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, VOLUMES];
+    &[ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, VOLUMES];
 
 /// Returns the declarations of all operations.
 pub fn all() -> impl Iterator<Item = &'static Declaration> {

@@ -1,0 +1,105 @@
+//! The releases of stacks.
+
+use super::{Failure, NOT_A_MANAGER, failure};
+use crate::Empty;
+use crate::v1::operation::operations;
+use crate::v1::{Release, ReleaseAccepted, ReleaseRequest, ReleaseSource, RollbackRequest, StackSummary};
+
+const NO_RELEASE: Failure = failure(404, "The release does not exist, or is no longer retained.");
+const REJECTED: Failure = failure(400, "The release is invalid. `Rejections` names the objects.");
+const DENIED: Failure = failure(403, "The stack's tenant may not have this release.");
+const CONFLICT: Failure = failure(409, "The release conflicts with the state of the cluster.");
+
+operations! {
+    const RELEASES;
+
+    /// List the stacks with their latest releases.
+    ListStacks: Get "/stacks" {
+        access: View,
+        response: Vec<StackSummary>,
+        errors: [NOT_A_MANAGER],
+    }
+
+    /// Submit a release of a stack. It is accepted or rejected as a whole.
+    SubmitRelease: Post "/stacks/{name}/releases" {
+        access: Deploy,
+        path: {
+            /// The stack's name.
+            name,
+        },
+        request: ReleaseRequest,
+        response: ReleaseAccepted,
+        errors: [REJECTED, DENIED, CONFLICT, NOT_A_MANAGER],
+    }
+
+    /// List the retained releases of a stack, newest first.
+    ListReleases: Get "/stacks/{name}/releases" {
+        access: View,
+        path: {
+            /// The stack's name.
+            name,
+        },
+        response: Vec<Release>,
+        errors: [failure(404, "The stack has neither releases nor services."), NOT_A_MANAGER],
+    }
+
+    /// Cancel and remove all releases of a stack. Its services are kept.
+    RemoveReleases: Delete "/stacks/{name}/releases" {
+        access: Deploy,
+        path: {
+            /// The stack's name.
+            name,
+        },
+        response: Empty,
+        errors: [failure(404, "The stack has no releases."), NOT_A_MANAGER],
+    }
+
+    /// Get a release with its steps and changes.
+    InspectRelease: Get "/stacks/{name}/releases/{number}" {
+        access: View,
+        path: {
+            /// The stack's name.
+            name,
+            /// The release's number, or `latest`.
+            number,
+        },
+        response: Release,
+        errors: [NO_RELEASE, NOT_A_MANAGER],
+    }
+
+    /// Get the stack file of a release.
+    GetReleaseSource: Get "/stacks/{name}/releases/{number}/source" {
+        access: Deploy,
+        path: {
+            /// The stack's name.
+            name,
+            /// The release's number, or `latest`.
+            number,
+        },
+        response: ReleaseSource,
+        errors: [failure(404, "The release does not exist, or has no stack file."), NOT_A_MANAGER],
+    }
+
+    /// Submit an earlier release of a stack as a new one, without its migrations.
+    RollBackStack: Post "/stacks/{name}/rollback" {
+        access: Deploy,
+        path: {
+            /// The stack's name.
+            name,
+        },
+        request: RollbackRequest,
+        response: ReleaseAccepted,
+        errors: [REJECTED, DENIED, NO_RELEASE, CONFLICT, NOT_A_MANAGER],
+    }
+
+    /// Stop the active release of a stack, and the one that waits for it. Returns the active one.
+    CancelRelease: Post "/stacks/{name}/cancel" {
+        access: Deploy,
+        path: {
+            /// The stack's name.
+            name,
+        },
+        response: Release,
+        errors: [NO_RELEASE, failure(409, "No release is in progress."), NOT_A_MANAGER],
+    }
+}
