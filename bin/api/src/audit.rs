@@ -1,21 +1,19 @@
 //! Builds the audit entries that record what a request changed and who sent it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
 
 use shoal_api_types::v1::{self, FieldChange};
 use shoal_model::{
-    AuditKind, AuditRecord, Author, MoveWrite, ObjectId, PinCause, PinChange, ServiceId, UpdateState, units,
+    AuditKind, AuditRecord, Author, MoveWrite, ObjectId, PinCause, PinChange, ServiceId, UpdateState,
 };
 use shoal_state::store::{Command, EventKind, State, Write};
 
-use super::convert::dry_run::{differences, name_of, settings};
+use crate::convert::changes::{Audience, FORCE_UPDATE, HIDDEN, Settings};
+use crate::convert::dry_run::name_of;
 use crate::convert::volume_move::move_json;
 
 /// Maximum number of changed fields listed per object.
 const DIFFERENCES_MAX: usize = 6;
-/// Number of hex digits shown of a digest.
-const DIGEST_CHARS: usize = 12;
 
 /// The author of audit records.
 pub(super) struct Client {
@@ -118,15 +116,9 @@ fn pin_changed(state: &State, change: &PinChange) -> Option<(ObjectId, String)> 
 }
 
 fn changed(object: ObjectId, before: &State, after: &State, is_rollback: bool) -> String {
-    let mut found = Vec::new();
-    differences("", &settings(object, before), &settings(object, after), &mut found);
+    let found = Settings::of(object, before).changes(&Settings::of(object, after), Audience::Everyone);
     let more = found.len().saturating_sub(DIFFERENCES_MAX);
     let mut audit_log: Vec<String> = found.iter().take(DIFFERENCES_MAX).map(difference).collect();
-    if let ObjectId::Service(id) = object
-        && let Some(env) = audit_log.iter_mut().find(|audit_log| *audit_log == "Env changed")
-    {
-        *env = format!("Env {}", variables(before, after, id).join(" "));
-    }
     if more > 0 {
         audit_log.push(format!("{more} more"));
     }
@@ -148,86 +140,16 @@ fn is_same_revision(before: &State, after: &State, service: ServiceId) -> bool {
     both.is_some_and(|(old, new)| old.spec == new.spec && old.task_spec_version == new.task_spec_version)
 }
 
-/// Returns the names of the environment variables that changed, without their values.
-fn variables(before: &State, after: &State, service: ServiceId) -> Vec<String> {
-    let of = |state: &State| -> BTreeSet<String> {
-        let service = state.service(service);
-        service.map(|service| service.spec.task.container.env.iter().cloned().collect()).unwrap_or_default()
-    };
-    let (before, after) = (of(before), of(after));
-    let name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
-    let names: BTreeSet<String> = before.symmetric_difference(&after).map(name).collect();
-    names.into_iter().collect()
-}
-
-/// Fields whose values are safe to record. Other fields are recorded by name only, because
-/// arguments, health checks, labels and URLs may contain passwords.
-const SAFE_FIELDS: [&str; 23] = [
-    "Availability",
-    "Constraints",
-    "Delay",
-    "EndpointSpec.Mode",
-    "EndpointSpec.Ports",
-    "FailureAction",
-    "Image",
-    "Limits.MemoryBytes",
-    "Limits.NanoCPUs",
-    "MaxAttempts",
-    "MaxConcurrent",
-    "MaxReplicas",
-    "Monitor",
-    "Order",
-    "Parallelism",
-    "Replicas",
-    "Reservations.MemoryBytes",
-    "Reservations.NanoCPUs",
-    "ResolvedImage",
-    "Role",
-    "RestartPolicy.Condition",
-    "StopGracePeriod",
-    "TotalCompletions",
-];
-
-/// Formats one changed field, for example `Image a:1 -> a:2`.
-fn difference(change: &FieldChange) -> String {
-    let field = brief(&change.field);
-    let name = match field.split_once("Labels.") {
-        // Label keys may contain dots.
-        Some((_, label)) => label,
-        None => field.rsplit('.').next().unwrap_or_default(),
-    };
-    let is_open = SAFE_FIELDS.iter().any(|open| {
-        field.strip_suffix(open).is_some_and(|before| before.is_empty() || before.ends_with('.'))
-    });
-    match (with_unit(name, brief(&change.from)), with_unit(name, brief(&change.to))) {
-        _ if field == "TaskTemplate.ForceUpdate" => "restarted".to_owned(),
-        _ if !is_open || field.contains("Labels.") => format!("{name} changed"),
-        (from, to) if from.is_empty() => format!("{name} {to}"),
-        (from, to) if to.is_empty() => format!("{name} {from} -> none"),
-        (from, to) => format!("{name} {from} -> {to}"),
-    }
-}
-
-/// Formats the API's nanoseconds, bytes and nano-CPUs in human-readable units.
-fn with_unit(field: &str, value: String) -> String {
-    match (field, value.parse::<u64>()) {
-        ("Delay" | "Monitor" | "StopGracePeriod", Ok(nanos @ 1..)) => {
-            format!("{:?}", Duration::from_nanos(nanos))
-        }
-        ("MemoryBytes", Ok(bytes)) => units::format_size(bytes as f64),
-        ("NanoCPUs", Ok(nanos)) => format!("{} CPUs", nanos as f64 / 1e9),
-        _ => value,
-    }
-}
-
-/// Abbreviates a SHA-256 digest in `text`.
-fn brief(text: &str) -> String {
-    match text.split_once("sha256:") {
-        Some((before, digest)) => {
-            let digest: String = digest.chars().take(DIGEST_CHARS).collect();
-            format!("{before}sha256:{digest}")
-        }
-        None => text.to_owned(),
+/// Formats one changed field, for example `image a:1 -> a:2`.
+fn difference(FieldChange { field, from, to }: &FieldChange) -> String {
+    match (from.as_str(), to.as_str()) {
+        _ if field == FORCE_UPDATE => "restarted".to_owned(),
+        _ if from == to => format!("{field} changed"),
+        ("", HIDDEN) => format!("{field} added"),
+        (HIDDEN, "") => format!("{field} removed"),
+        ("", _) => format!("{field} {to}"),
+        (_, "") => format!("{field} {from} -> none"),
+        _ => format!("{field} {from} -> {to}"),
     }
 }
 
@@ -304,7 +226,8 @@ mod tests {
         let entries_now = audit_log(&mut state, vec![Write::ServiceSpec(WEB, next)]);
         assert_eq!(
             entries_now,
-            ["Replicas 2 -> 4, Args changed, Env PASSWORD, Image web:1 -> web:2@sha256:a1a1a1a1a1a1"]
+            ["command changed, deploy.replicas 2 -> 4, environment.PASSWORD changed, \
+              image web:1 -> web:2@sha256:a1a1a1a1a1a1"]
         );
         let changes = state.changes(ObjectId::Service(WEB));
         assert_eq!(changes.iter().map(|change| change.revision).collect::<Vec<_>>(), [Some(1), Some(2)]);
@@ -319,14 +242,5 @@ mod tests {
         assert!(
             matches!(&rejected[..], [Write::Audit(None, it)] if it.description == "DELETE /services/web")
         );
-    }
-
-    #[test]
-    fn durations_and_sizes_are_formatted_with_units() {
-        let audit_log = |field: &str, from: &str, to: &str| {
-            difference(&FieldChange { field: field.into(), from: from.into(), to: to.into() })
-        };
-        assert_eq!(audit_log("UpdateConfig.Monitor", "500000000", "5000000000"), "Monitor 500ms -> 5s");
-        assert_eq!(audit_log("Limits.MemoryBytes", "", "67108864"), "MemoryBytes 64 MB");
     }
 }

@@ -9,6 +9,7 @@ use shoal_wire::codec;
 use crate::http::error::HttpError;
 
 mod ca;
+pub(crate) mod changes;
 mod container;
 pub(super) mod content;
 pub(super) mod dry_run;
