@@ -1,5 +1,6 @@
 //! The scheduling pass, which turns pending tasks and containers into a plan.
 
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use super::demand::Demand;
 use super::expressions::count_placed;
 use super::filter::Rejections;
 use super::node_info::Held;
+use super::overlaps::Overlaps;
 use super::priority::priority_of;
 use super::queue::{Group, GroupKey, Waiting};
 use super::wait_reason::WaitReason;
@@ -106,6 +108,8 @@ pub(super) struct PlacementPass<'a> {
     pub(super) priority: i32,
     /// Number of tasks that can still get network addresses, and the reason the rest must wait.
     pub(super) free_addresses: (usize, Option<NoAddress>),
+    /// Computed when the first task of an update finds no node.
+    pub(super) overlaps: OnceCell<Overlaps>,
 }
 
 impl Scheduler {
@@ -166,6 +170,7 @@ impl Scheduler {
             pins: Vec::new(),
             priority,
             free_addresses,
+            overlaps: OnceCell::new(),
         };
         // Check host access permissions here, because every task is scheduled, whether an update, a
         // restart or a cron job created it.

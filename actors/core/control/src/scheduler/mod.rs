@@ -22,6 +22,8 @@ mod failures;
 mod filter;
 mod heaps;
 mod node_info;
+mod overlaps;
+mod predecessor;
 mod preempt;
 mod priority;
 mod queue;

@@ -1,8 +1,9 @@
-//! Preemption: stops lower-priority tasks and reserves the freed capacity for the preempting task.
+//! Preemption: stops lower-priority tasks or a predecessor, and reserves the freed capacity for the
+//! preempting task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::{StopRecord, TaskId, TaskState, TaskStatus};
+use shoal_model::{Node, ObjectId, StopRecord, Task, TaskId, TaskState, TaskStatus};
 use shoal_state::plan::Step;
 use shoal_state::store::{Expect, State, Write};
 
@@ -48,7 +49,7 @@ impl Scheduler {
                 self.table.hold(&held);
                 self.held.insert(id, held);
                 pass.count_placed(state, id, slot);
-                pass.wait(&[id], &WaitReason::PreemptionTarget { node: node.name().to_owned() }, outcome);
+                pass.wait(&[id], &wait_reason(state, id, &node, &[]), outcome);
             } else {
                 lapsed.push((id, held));
             }
@@ -82,9 +83,8 @@ impl Scheduler {
         kept.map(|(_, held)| held.slot).collect()
     }
 
-    /// Preempts lower-priority tasks for an unplaceable task, on the node at index `slot` or, if
-    /// that is `None`, on the best node. Returns whether it did. A task that keeps restarting does
-    /// not preempt again.
+    /// Stops other tasks for an unplaceable task, on the node at index `slot` or, if that is `None`,
+    /// on the best node. Returns whether it did.
     pub(super) fn free_capacity(
         &mut self,
         state: &State,
@@ -93,23 +93,44 @@ impl Scheduler {
         slot: Option<u32>,
         outcome: &mut Outcome,
     ) -> bool {
+        let Some(task) = state.task(id).filter(|task| task.desired == TaskState::Running) else {
+            return false;
+        };
+
+        let (target, why) = if let Some(target) = self.lower_priorities(state, pass, task, slot, outcome) {
+            (target, format!("was preempted by {}, which has a higher priority", task.slot_name()))
+        } else if let Some(target) = self.blocking_predecessor(state, pass, task) {
+            (target, "was stopped first, because no node has room for a start-first replacement".to_owned())
+        } else {
+            return false;
+        };
+
+        self.preempt(state, pass, task, target, &why, outcome)
+    }
+
+    /// Finds tasks of a lower priority to preempt. A task that keeps restarting does not preempt again.
+    fn lower_priorities(
+        &mut self,
+        state: &State,
+        pass: &PlacementPass<'_>,
+        task: &Task,
+        slot: Option<u32>,
+        outcome: &mut Outcome,
+    ) -> Option<PreemptionTarget> {
         let lowest = *outcome.lowest.get_or_insert_with(|| {
             state.services().map(|service| priority_of(service)).min().unwrap_or(i32::MAX)
         });
         if lowest >= pass.priority || outcome.searches >= SEARCHES_MAX {
-            return false;
+            return None;
         }
-        let Some(task) = state.task(id).filter(|task| task.desired == TaskState::Running) else {
-            return false;
-        };
         // The first restart may preempt again, because other tasks can take the capacity during the
         // restart delay.
         if task.restarts > 1 && state.preemption(task).is_some() {
-            return false;
+            return None;
         }
         outcome.searches += 1;
         let nodes_with_reserved_ports = self.nodes_with_reserved_ports(state, pass);
-        let find_preemption = match slot {
+        match slot {
             None => {
                 self.table.find_preemption(state, &pass.demand, pass.priority, &nodes_with_reserved_ports)
             }
@@ -124,8 +145,20 @@ impl Scheduler {
                 );
                 found.map(|(_, victims)| PreemptionTarget { slot, victims })
             }
-        };
-        let Some(PreemptionTarget { slot, victims }) = find_preemption else { return false };
+        }
+    }
+
+    fn preempt(
+        &mut self,
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        task: &Task,
+        PreemptionTarget { slot, victims }: PreemptionTarget,
+        why: &str,
+        outcome: &mut Outcome,
+    ) -> bool {
+        let id = task.id;
+        let Some(service) = state.service(task.service_id) else { return false };
         let Some(node) = self.table.node(slot).cloned() else { return false };
         outcome.reasons.push(format!(
             "{}: preempting {} tasks on {}",
@@ -133,23 +166,43 @@ impl Scheduler {
             victims.len(),
             node.name()
         ));
-        let why = format!("was preempted by {}, which has a higher priority", task.slot_name());
         let audit_writes = victims.iter().filter_map(|id| state.task(*id)).map(|victim| {
-            Write::TaskStatus(victim.id, TaskStatus { error: why.clone(), ..victim.status.clone() })
+            Write::TaskStatus(victim.id, TaskStatus { error: why.to_owned(), ..victim.status.clone() })
         });
         let mut step = Step {
-            expects: vec![Expect::Placeable(node.id, node.meta.spec_version)],
+            expects: vec![
+                Expect::Placeable(node.id, node.meta.spec_version),
+                // After a rollback, the victim may be the task to keep.
+                Expect::SpecVersion(ObjectId::Service(service.id), service.meta.spec_version),
+            ],
             writes: audit_writes.collect(),
         };
         let record = Box::new(StopRecord { at: pass.now, reason: format!("it {why}"), is_routine: false });
         step.writes.extend(victims.iter().map(|victim| Write::TaskStopped(*victim, record.clone())));
+        let reason = wait_reason(state, id, &node, &victims);
         step.writes.push(Write::Preempt { task: id, node: node.id, victims });
         outcome.preempting.push(step);
         pass.count_placed(state, id, slot);
         let held = pass.held(slot, false);
         self.table.hold(&held);
         self.held.insert(id, held);
-        pass.wait(&[id], &WaitReason::PreemptionTarget { node: node.name().to_owned() }, outcome);
+        pass.wait(&[id], &reason, outcome);
         true
+    }
+}
+
+/// Returns what a task waits for while capacity is reserved for it on `node`. `victims` are the tasks
+/// whose stop is not committed yet.
+fn wait_reason(state: &State, id: TaskId, node: &Node, victims: &[TaskId]) -> WaitReason {
+    let name = node.name().to_owned();
+    let is_stopping = |old: &Task| old.occupies_node() && (!old.is_live() || victims.contains(&old.id));
+    let is_predecessor = |old: &Task| {
+        state.task(id).is_some_and(|new| (old.service_id, old.slot) == (new.service_id, new.slot))
+    };
+
+    if state.tasks_of_node(node.id).any(|old| is_stopping(old) && is_predecessor(old)) {
+        WaitReason::OldTask { node: name }
+    } else {
+        WaitReason::PreemptionTarget { node: name }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::{Resources, Service, ServiceId, TaskId, Timestamp};
+use shoal_model::{Resources, Service, ServiceId, Task, TaskId, Timestamp};
 use shoal_state::store::State;
 
 use super::demand::Demand;
@@ -164,6 +164,11 @@ impl NodeTable {
         }
         let worst = victims.iter().map(|task| task.priority).max().unwrap_or(i32::MIN);
         Some((worst, victims.into_iter().map(|task| task.id).collect()))
+    }
+
+    /// Returns whether stopping `task` frees all resources and ports that its node lacks.
+    pub(super) fn is_freed_by(&self, state: &State, demand: &Demand, slot: u32, task: &Task) -> bool {
+        self.shortfall(state, demand, slot).without(task.id, &task.spec.resources.reservations).is_none()
     }
 
     fn shortfall(&self, state: &State, demand: &Demand, slot: u32) -> Shortfall {

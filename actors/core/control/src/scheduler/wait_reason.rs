@@ -26,7 +26,7 @@ pub(super) enum WaitReason {
     Quota,
     /// The problem with the task's volume, and its remedy.
     Volume(String),
-    /// A stopping task of the same service uses a host port or the replica limit of the volume's node.
+    /// A stopping task of the same service holds capacity on the only node that the task can use.
     OldTask {
         node: String,
     },

@@ -16,6 +16,7 @@ mod restart;
 mod rolling_update;
 mod rollout_property;
 mod schedules;
+mod start_first;
 mod volume_moves;
 mod volume_protection;
 mod volumes;
