@@ -3,6 +3,7 @@
 
 mod archive;
 mod cleanup;
+mod progress;
 mod pull;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use self::archive::ArchiveError;
 pub use self::archive::fuzz_archive;
 pub(crate) use self::cleanup::Cleanup;
 pub use self::cleanup::MeasureDisk;
+use self::progress::ReceivedBytes;
 use self::pull::PullError;
 use self::transfer::TransferError;
 pub(crate) use self::transfer::receive;
@@ -53,6 +55,7 @@ pub(crate) struct Images {
     /// One lock per image, so that the tasks of a service share one transfer.
     receiving: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     transfers: Semaphore,
+    received: ReceivedBytes,
 }
 
 impl Default for Images {
@@ -63,6 +66,7 @@ impl Default for Images {
             aliases: Mutex::default(),
             receiving: Mutex::default(),
             transfers: Semaphore::new(TRANSFERS_MAX),
+            received: ReceivedBytes::default(),
         }
     }
 }
@@ -138,12 +142,17 @@ impl Images {
                         Err(PullError::Unavailable(error)) => transient = Some(error),
                     }
                 }
-                Step::Transfer => match self.receive(docker, task, container, progress).await {
-                    Ok(Some(id)) => return Ok(id),
-                    Ok(None) => {}
-                    Err(TransferError::Unavailable(error)) => transient = Some(error),
-                    Err(error) => reasons.push(format!("failed to transfer it from another node: {error}")),
-                },
+                Step::Transfer => {
+                    let transfer = Box::pin(self.receive(docker, task, container, progress));
+                    match self.received.report_during(progress, transfer).await {
+                        Ok(Some(id)) => return Ok(id),
+                        Ok(None) => {}
+                        Err(TransferError::Unavailable(error)) => transient = Some(error),
+                        Err(error) => {
+                            reasons.push(format!("failed to transfer it from another node: {error}"))
+                        }
+                    }
+                }
             }
         }
         let message = format!("No such image: {}: {}", container.image, reasons.join("; "));
@@ -219,6 +228,7 @@ impl Images {
             let received = match self.cached(docker, offer.id.to_string()).await? {
                 Some(id) => Ok(id),
                 None => {
+                    let archive = self.received.counting(archive);
                     self.recorded(docker, container, None, Box::pin(receive(docker, offer, archive))).await
                 }
             };

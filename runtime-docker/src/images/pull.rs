@@ -9,7 +9,9 @@ use bollard::{BollardRequest, Docker};
 use futures_util::StreamExt;
 use shoal_agent::task::{ControllerError, Progress};
 use shoal_model::{Reference, RegistryAuth};
+use tokio::time::Instant;
 
+use super::progress::{REPORT_INTERVAL, amount};
 use crate::call::Failure;
 
 /// Maximum time without progress output during a pull.
@@ -24,7 +26,7 @@ pub(crate) enum PullError {
     Unavailable(ControllerError),
 }
 
-/// Pulls an image and reports the number of completed layers through `progress`.
+/// Pulls an image and reports its layers and bytes through `progress`.
 pub(crate) async fn pull(
     docker: &Docker,
     image: &str,
@@ -44,6 +46,7 @@ pub(crate) async fn pull(
         .build();
     let mut lines = std::pin::pin!(docker.create_image(Some(options), None, None));
     let mut layers = Layers::default();
+    let started = Instant::now();
     loop {
         let line = match tokio::time::timeout(PROGRESS_TIMEOUT, lines.next()).await {
             Ok(Some(Ok(line))) => line,
@@ -51,8 +54,8 @@ pub(crate) async fn pull(
             Ok(Some(Err(error))) => return Err(sort(Failure::Engine(error))),
             Err(_) => return Err(sort(Failure::Timeout(PROGRESS_TIMEOUT))),
         };
-        if let Some((done, all)) = layers.take(&line) {
-            progress(format!("pulling {image}: {done} of {all} layers"));
+        if let Some(summary) = layers.take(&line, started.elapsed()) {
+            progress(format!("pulling {image}: {summary}"));
         }
     }
 }
@@ -85,43 +88,89 @@ fn bollard_header(bytes: &[u8]) -> Option<http::HeaderValue> {
     http::HeaderValue::from_bytes(bytes).ok()
 }
 
-/// Completion state of each layer seen in the pull output.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Layer {
+    downloaded_bytes: u64,
+    /// Bytes, or seconds with the containerd image store.
+    extracted: u64,
+    is_done: bool,
+}
+
+/// The state of each layer seen in the pull output.
 #[derive(Default)]
-struct Layers(BTreeMap<String, bool>);
+struct Layers {
+    layers: BTreeMap<String, Layer>,
+    /// Time of the last summary, since the start of the pull.
+    reported: Duration,
+}
 
 impl Layers {
-    /// Records a progress line. Returns the completed and total layer counts if they changed.
-    fn take(&mut self, line: &CreateImageInfo) -> Option<(usize, usize)> {
+    /// Records a progress line. Returns a summary if the pull has advanced and a report is due.
+    fn take(&mut self, line: &CreateImageInfo, elapsed: Duration) -> Option<String> {
         let (id, status) = (line.id.as_deref()?, line.status.as_deref()?);
-        if status.starts_with("Pulling from") || self.0.len() >= LAYERS_MAX {
+        let before = self.layers.get(id).copied();
+        if status.starts_with("Pulling from") || before.is_none() && self.layers.len() >= LAYERS_MAX {
             return None;
         }
-        let done = matches!(status, "Pull complete" | "Already exists");
-        if self.0.insert(id.to_string(), done) == Some(done) {
+
+        let current = line.progress_detail.as_ref().and_then(|detail| u64::try_from(detail.current?).ok());
+        let layer = self.layers.entry(id.to_owned()).or_default();
+        match (status, current) {
+            ("Downloading", Some(current)) => layer.downloaded_bytes = current,
+            ("Extracting", Some(current)) => layer.extracted = current,
+            ("Pull complete" | "Already exists", _) => layer.is_done = true,
+            _ => {}
+        }
+
+        let has_new_count = before.is_none_or(|before| before.is_done != layer.is_done);
+        let is_due = has_new_count || elapsed >= self.reported + REPORT_INTERVAL;
+        if before == Some(*layer) || !is_due {
             return None;
         }
-        Some((self.0.values().filter(|done| **done).count(), self.0.len()))
+
+        self.reported = elapsed;
+        let done = self.layers.values().filter(|layer| layer.is_done).count();
+        let bytes = self.layers.values().map(|layer| layer.downloaded_bytes).fold(0, u64::saturating_add);
+        Some(format!("{done} of {} layers, {}", self.layers.len(), amount(bytes, elapsed)))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bollard::models::ProgressDetail;
+
     use super::*;
+
+    fn take(layers: &mut Layers, second: u64, id: &str, status: &str, current: i64) -> Option<String> {
+        let line = CreateImageInfo {
+            id: Some(id.into()),
+            status: Some(status.into()),
+            progress_detail: Some(ProgressDetail { current: Some(current), total: None }),
+            ..CreateImageInfo::default()
+        };
+        layers.take(&line, Duration::from_secs(second))
+    }
 
     #[test]
     fn progress_counts_layers() {
-        let mut layers = Layers::default();
-        let mut take = |id: &str, status: &str| {
-            layers.take(&CreateImageInfo {
-                id: Some(id.into()),
-                status: Some(status.into()),
-                ..CreateImageInfo::default()
-            })
-        };
-        assert_eq!(take("latest", "Pulling from library/busybox"), None);
-        assert_eq!(take("a", "Pulling fs layer"), Some((0, 1)));
-        assert_eq!(take("b", "Already exists"), Some((1, 2)));
-        assert_eq!(take("a", "Downloading"), None);
-        assert_eq!(take("a", "Pull complete"), Some((2, 2)));
+        let layers = &mut Layers::default();
+
+        assert_eq!(take(layers, 0, "latest", "Pulling from library/busybox", 0), None);
+        assert!(take(layers, 0, "a", "Pulling fs layer", 0).unwrap().starts_with("0 of 1 layers"));
+        assert!(take(layers, 0, "b", "Already exists", 0).unwrap().starts_with("1 of 2 layers"));
+        assert!(take(layers, 0, "a", "Pull complete", 0).unwrap().starts_with("2 of 2 layers"));
+    }
+
+    #[test]
+    fn summary_changes_only_while_bytes_are_downloaded_or_extracted() {
+        let layers = &mut Layers::default();
+        let first = take(layers, 0, "a", "Downloading", 1 << 30).unwrap();
+        assert_eq!(take(layers, 1, "a", "Downloading", (1 << 30) + 1), None, "no report is due");
+
+        let second = take(layers, 10, "a", "Downloading", (1 << 30) + 2).unwrap();
+        assert_ne!(first, second);
+        assert_eq!(take(layers, 20, "a", "Downloading", (1 << 30) + 2), None, "the download has stalled");
+
+        assert_ne!(take(layers, 30, "a", "Extracting", 1).unwrap(), second);
     }
 }

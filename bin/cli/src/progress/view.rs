@@ -113,6 +113,11 @@ impl View {
         self.ending == 0 && (waits || self.has_no_node())
     }
 
+    /// Returns a text that changes whenever any slot makes progress, such as in a download.
+    pub(crate) fn fingerprint(&self) -> String {
+        self.slots.iter().fold(self.line(), |text, slot| text + &slot.why)
+    }
+
     /// Returns whether the service has no slots, as for a global service that matches no node.
     pub(crate) fn has_no_node(&self) -> bool {
         self.wanted == 0 && self.slots.is_empty()
@@ -351,6 +356,8 @@ fn slot_view(
     let now = if error.is_empty() { message } else { error };
     let why = match failure.and_then(end_of) {
         _ if state == "running" || !would_restart(service, task) => String::new(),
+        // The message shows the progress of a download.
+        _ if state == "preparing" => now.to_owned(),
         // In a crash loop, the last failure is more useful than the current status message.
         Some(end) => format!("the last attempt ended: {end}"),
         None => now.to_owned(),
@@ -383,6 +390,17 @@ mod tests {
         let fresh = tasks.iter().map(|t| t.id().to_owned()).filter(|id| !id.starts_with("old")).collect();
         let node = |id: &str, state: &str| fixture(json!({"ID": id, "Status": {"State": state}}));
         view(&fixture(service), &tasks, &fresh, &[node("n1", "ready"), node("n2", "down")])
+    }
+
+    #[test]
+    fn download_of_any_slot_is_progress() {
+        let after = |why| {
+            let waiting = task("a", 1, "running", "pending", "no suitable node");
+            let failed = task("b", 2, "shutdown", "rejected", "connection reset");
+            evaluate(&web(2), &[waiting, failed, task("c", 2, "running", "preparing", why)]).fingerprint()
+        };
+
+        assert_ne!(after("pulling: 1 MB"), after("pulling: 2 MB"));
     }
 
     fn web(replicas: u64) -> Value {

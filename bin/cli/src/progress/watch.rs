@@ -58,7 +58,7 @@ pub(crate) struct Watch<'a> {
     /// IDs of the tasks that had ended before the watch began, which do not count as failures.
     /// `None` until the first poll.
     before: Option<BTreeSet<String>>,
-    /// Summary line of the blocked state at the last poll, and when it last changed.
+    /// Fingerprint of the blocked state at the last poll, and when it last changed.
     blocked: (String, Instant),
     /// Channel that is notified when the service reaches a later stage.
     listener: Option<&'a watch::Sender<Stage>>,
@@ -259,13 +259,14 @@ impl<'a> Watch<'a> {
         if let Some(why) = &view.failed {
             return gave_up(format!("a task failed and will not be restarted: {why}"));
         }
-        let now = if view.is_blocked() { view.line() } else { String::new() };
+        let now = if view.is_blocked() { view.fingerprint() } else { String::new() };
         if now.is_empty() || now != self.blocked.0 {
             self.blocked = (now, Instant::now());
         } else if self.blocked.1.elapsed() >= BLOCKED_TIMEOUT + view.restart_delay {
             let seconds = self.blocked.1.elapsed().as_secs();
+            let line = view.line();
             let now =
-                if view.has_no_node() { "no node is eligible to run this global service" } else { &now };
+                if view.has_no_node() { "no node is eligible to run this global service" } else { &line };
             return gave_up(format!("no progress for {seconds} s: {now}"));
         }
         Ok(())

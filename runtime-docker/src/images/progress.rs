@@ -1,0 +1,98 @@
+//! Progress reports of downloads. Managers and clients take each new status message of a task as
+//! progress, so the message must change while bytes arrive, and only then.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use shoal_agent::image::ImageArchive;
+use shoal_agent::task::Progress;
+use shoal_model::units::format_size;
+use tokio::time::{Instant, timeout};
+
+/// Minimum interval between reports of bytes. Each report is a write to the Raft log.
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Formats an amount such as `1.2 GB in 95 s`. The time tells reports with the same rounded size apart.
+pub(super) fn amount(bytes: u64, elapsed: Duration) -> String {
+    format!("{} in {} s", format_size(bytes as f64), elapsed.as_secs())
+}
+
+/// Counts the bytes of all images that arrive from other nodes. Tasks share transfers and queue for
+/// them, so each transfer is progress for all that wait.
+#[derive(Clone, Default)]
+pub(super) struct ReceivedBytes(Arc<AtomicU64>);
+
+impl ReceivedBytes {
+    pub(super) fn counting(&self, archive: Box<dyn ImageArchive>) -> Box<dyn ImageArchive> {
+        Box::new(CountedArchive { archive, received: self.clone() })
+    }
+
+    /// Runs `transfer`, and reports the bytes that arrive meanwhile.
+    pub(super) async fn report_during<T>(&self, progress: &Progress, mut transfer: BoxFuture<'_, T>) -> T {
+        let started = Instant::now();
+        let initial = self.0.load(Ordering::Relaxed);
+        let mut reported = 0;
+
+        loop {
+            if let Ok(result) = timeout(REPORT_INTERVAL, &mut transfer).await {
+                return result;
+            }
+
+            let bytes = self.0.load(Ordering::Relaxed) - initial;
+            if bytes > reported {
+                reported = bytes;
+                progress(format!("receiving images from other nodes: {}", amount(bytes, started.elapsed())));
+            }
+        }
+    }
+}
+
+struct CountedArchive {
+    archive: Box<dyn ImageArchive>,
+    received: ReceivedBytes,
+}
+
+impl ImageArchive for CountedArchive {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async move {
+            let chunk = self.archive.read().await?;
+            self.received.0.fetch_add(chunk.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
+            Ok(chunk)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct SlowArchive;
+
+    impl ImageArchive for SlowArchive {
+        fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+            Box::pin(async {
+                tokio::time::sleep(REPORT_INTERVAL * 10).await;
+                Ok(Some(vec![0; 100]))
+            })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transfer_is_reported_only_after_new_bytes() {
+        let (sender, reports) = std::sync::mpsc::channel();
+        let progress: Progress = Arc::new(move |line| sender.send(line).unwrap());
+        let received = ReceivedBytes::default();
+        let mut archive = received.counting(Box::new(SlowArchive));
+
+        let transfer = async {
+            for _ in 0..3 {
+                archive.read().await.unwrap();
+            }
+        };
+        received.report_during(&progress, Box::pin(transfer)).await;
+
+        assert_eq!(reports.try_iter().count(), 2);
+    }
+}
