@@ -101,6 +101,7 @@ impl HostReader {
             (sampler, node, tasks)
         };
         let (sampler, node, mut tasks) = tokio::task::spawn_blocking(measure).await.ok()?;
+        let oom_kills = sampler.oom_kills();
         self.sampler = Some(sampler);
         for (id, served) in self.traffic.of_tasks(&stats.tasks, elapsed) {
             if running.iter().any(|task| task.id == id) {
@@ -113,6 +114,7 @@ impl HostReader {
         Some(NodeMetrics {
             node,
             tasks,
+            oom_kills,
             traffic,
             port_errors: port_errors(&stats.ports),
             ..NodeMetrics::default()

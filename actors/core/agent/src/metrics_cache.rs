@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_faults::{Bug, is_injected};
+use shoal_model::fields::InfoSince;
 use shoal_model::labels::SILENCE;
 use shoal_model::problems::Problem;
 use shoal_model::{
@@ -21,6 +22,8 @@ use crate::problems::ProblemReport;
 
 /// Maximum number of entries in each list of a report: tasks, service traffic and alerts.
 pub const REPORT_ITEMS_MAX: usize = 2_000;
+/// Time for which an OOM kill is a problem.
+pub const OOM_KILL_RELEVANCE: Duration = Duration::from_mins(10);
 /// Age at which a node's report expires. Its metrics are then missing rather than zero.
 const REPORT_TTL: Duration = SAMPLE_INTERVAL.saturating_mul(3);
 /// Upper bound for plausible metric values.
@@ -52,6 +55,10 @@ pub struct NodeMetrics {
     pub port_errors: Vec<PortError>,
     /// Why this node fails to store or to forward logs. Empty if it does not.
     pub log_error: String,
+    /// The running tasks that have lost a process to the OOM killer within [`OOM_KILL_RELEVANCE`],
+    /// with the number of kills since their start.
+    #[serde(default, with = "InfoSince::<4>")]
+    pub oom_kills: Vec<(TaskId, u64)>,
 }
 
 impl NodeMetrics {
@@ -162,7 +169,8 @@ impl MetricsCache {
     pub fn take(&mut self, node: NodeId, mut metrics: NodeMetrics, now: Timestamp) -> bool {
         let mut samples = metrics.tasks.iter().map(|(_, sample)| sample);
         let mut traffic = metrics.traffic.iter().map(|(_, sample)| sample);
-        let lengths = [metrics.tasks.len(), metrics.traffic.len(), metrics.alerts.len()];
+        let lengths =
+            [metrics.tasks.len(), metrics.traffic.len(), metrics.alerts.len(), metrics.oom_kills.len()];
         let alerts: BTreeSet<AlertId> = metrics.alerts.iter().map(|alert| alert.id).collect();
         let is_short =
             lengths.iter().all(|length| *length <= REPORT_ITEMS_MAX) && alerts.len() == metrics.alerts.len();
@@ -209,6 +217,17 @@ impl MetricsCache {
                 is_own.then_some((&**task, *at, sample))
             };
             metrics.tasks.iter().filter_map(own)
+        })
+    }
+
+    /// Returns the live tasks with a recent OOM kill, and the number of their kills. Reports from
+    /// nodes other than the task's own are ignored.
+    pub fn oom_kills<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Task, u64)> {
+        self.nodes.iter().flat_map(move |(node, (_, metrics))| {
+            metrics.oom_kills.iter().filter_map(move |(id, count)| {
+                let task = state.task(*id).filter(|task| task.is_live() && task.node_id == Some(*node))?;
+                Some((&**task, *count))
+            })
         })
     }
 

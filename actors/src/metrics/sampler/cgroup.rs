@@ -26,6 +26,10 @@ pub(super) fn usage(files: &mut KernelFiles, own_cgroups: &str, pid: u32) -> Opt
         CgroupDir::V1(dir) => read(&dir, "cpuacct.usage", "").map(Duration::from_nanos),
         CgroupDir::V2(dir) => read(&dir, "cpu.stat", "usage_usec ").map(Duration::from_micros),
     });
+    let oom_kills = memory.as_ref().and_then(|dir| match dir {
+        CgroupDir::V1(dir) => read(dir, "memory.oom_control", "oom_kill "),
+        CgroupDir::V2(dir) => read(dir, "memory.events", "oom_kill "),
+    });
     // Exclude the inactive page cache, as `docker stats` does.
     let memory_bytes = memory.and_then(|dir| {
         let (all, inactive) = match dir {
@@ -38,7 +42,7 @@ pub(super) fn usage(files: &mut KernelFiles, own_cgroups: &str, pid: u32) -> Opt
         };
         Some(all.saturating_sub(inactive))
     });
-    Some(Usage { cpu_time, memory_bytes })
+    Some(Usage { cpu_time, memory_bytes, oom_kills })
 }
 
 /// Returns the container's cgroup directory for `controller`, given a process's cgroup list. A v1

@@ -7,6 +7,7 @@
 mod cgroup;
 mod host;
 mod kernel_files;
+mod oom_kills;
 mod process_tree;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use shoal_agent::metrics::Sample;
 use shoal_model::{Metric, TaskId};
 
 use kernel_files::KernelFiles;
+use oom_kills::OomKills;
 use process_tree::ProcessTrees;
 
 pub(super) use host::disk_usage;
@@ -29,6 +31,8 @@ struct Usage {
     cpu_time: Option<Duration>,
     /// Memory in bytes, excluding reclaimable memory.
     memory_bytes: Option<u64>,
+    /// Number of processes that the OOM killer has killed since the task started.
+    oom_kills: Option<u64>,
 }
 
 /// Identifies a CPU time counter. A new PID or a different measuring method starts a new counter.
@@ -47,6 +51,7 @@ pub(super) struct Sampler {
     own_cgroups: String,
     trees: ProcessTrees,
     cpu_times: BTreeMap<Counter, Duration>,
+    oom_kills: OomKills,
     sampled: Option<Instant>,
 }
 
@@ -56,7 +61,14 @@ impl Sampler {
     pub(super) fn new(root: &Path) -> Self {
         let mut files = KernelFiles::new(root);
         let own_cgroups = files.read("proc/self/cgroup").unwrap_or_default().into_owned();
-        Self { files, own_cgroups, trees: ProcessTrees::default(), cpu_times: BTreeMap::new(), sampled: None }
+        Self {
+            files,
+            own_cgroups,
+            trees: ProcessTrees::default(),
+            cpu_times: BTreeMap::new(),
+            oom_kills: OomKills::default(),
+            sampled: None,
+        }
     }
 
     /// Samples the host (excluding disks) and each task, given the host PID of its main process.
@@ -85,6 +97,9 @@ impl Sampler {
             Some((task, pid, cgroup::usage(&mut self.files, &self.own_cgroups, pid)?))
         };
         let found: Vec<(TaskId, u32, Usage)> = tasks.iter().filter_map(cgroup_usage).collect();
+        self.oom_kills
+            .record(found.iter().filter_map(|(task, _, usage)| Some((*task, usage.oom_kills?))), now);
+
         let is_incomplete = |usage: &Usage| usage.cpu_time.is_none() || usage.memory_bytes.is_none();
         let incomplete = found.iter().filter(|(_, _, usage)| is_incomplete(usage)).map(|(_, pid, _)| *pid);
         let trees = self.trees.usages(&mut self.files, &incomplete.collect());
@@ -99,6 +114,11 @@ impl Sampler {
             (task, sample_of(cpu, group.memory_bytes.or(tree.memory_bytes)))
         });
         (host, samples.collect())
+    }
+
+    /// Returns the tasks with a recent OOM kill as of the last sample, and the number of their kills.
+    pub(super) fn oom_kills(&self) -> Vec<(TaskId, u64)> {
+        self.oom_kills.recent()
     }
 }
 

@@ -189,3 +189,22 @@ fn benchmark_sample_cost() {
     time("50 containers with fake cgroup files", &mut || drop(host.sample(&tasks)));
     time("50 processes of this host", &mut || drop(real.sample(&processes, Instant::now())));
 }
+
+#[test]
+fn oom_kill_is_reported_while_it_is_recent() {
+    let (mut host, task) = (Host::new(), TaskId::from_u128(1));
+    host.container(70, 0, 20);
+
+    let mut after = |minutes, kills: u64| {
+        let path = format!("sys/fs/cgroup/system.slice/docker-{:064x}.scope/memory.events", 70);
+        write(&host.root, &path, &format!("oom 9\noom_kill {kills}\noom_group_kill 0\n"));
+        host.now += Duration::from_mins(minutes);
+        host.sample_one(task, 70);
+        host.sampler.oom_kills()
+    };
+
+    assert_eq!(after(0, 1), [], "the kill precedes the daemon's start");
+    assert_eq!(after(1, 3), [(task, 3)]);
+    assert_eq!(after(9, 3), [(task, 3)]);
+    assert_eq!(after(1, 3), []);
+}

@@ -39,6 +39,7 @@ pub(crate) fn metrics() -> NodeMetrics {
         traffic: vec![("web".into(), sample)],
         alerts: vec![alert],
         log_error: "full".into(),
+        oom_kills: Vec::new(),
         port_errors: vec![shoal_agent::port_errors::PortError {
             service: "web".into(),
             protocol: Protocol::Udp,
