@@ -209,7 +209,8 @@ fn objects_json(state: &State) -> Vec<v1::BackupObject> {
 
 /// Returns why a service does not run all its tasks, or `None` if it does.
 fn waiting_reason(state: &State, service: &Service) -> Option<String> {
-    let TaskCounts { running, desired, .. } = task_counts(state, service);
+    let TaskCounts { running, desired, completed } = task_counts(state, service);
+    let desired = desired.saturating_sub(completed);
     let has_exited = |task: &&Arc<Task>| state.is_running(task) && state.has_exited_before_restore(task.id);
     let running =
         running.saturating_sub(state.tasks_of_service(service.id).filter(has_exited).count() as u64);

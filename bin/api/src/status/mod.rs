@@ -6,6 +6,7 @@ pub mod ingress;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::orchestrator::{TaskCounts, task_counts};
+use shoal_control::problems::failed_job_task;
 pub use shoal_control::problems::{node_name, shown_problems, task_failure, task_message, update_failure};
 use shoal_model::{
     Availability, Metric, Node, NodeState, Role, Service, ServiceMode, Task, TaskState, units,
@@ -31,13 +32,19 @@ pub fn task_status(state: &State, task: &Task) -> &'static str {
     }
 }
 
-/// Returns the task count, such as `3/5` or `2 done`, and whether tasks are missing.
+/// Returns the task count, such as `3/5` or `2 done`, and whether tasks are missing or a job has
+/// failed.
 pub fn count(state: &State, service: &Service) -> (String, bool) {
     let TaskCounts { running, desired, completed: done } = task_counts(state, service);
+    let has_failed = || failed_job_task(state, service).is_some();
+
     match service.spec.mode {
-        ServiceMode::ReplicatedJob { completions, .. } => (format!("{done}/{completions} done"), false),
-        ServiceMode::GlobalJob => (format!("{done} done"), false),
-        _ => (format!("{running}/{desired}"), running < desired),
+        ServiceMode::ReplicatedJob { completions, .. } => {
+            (format!("{done}/{completions} done"), has_failed())
+        }
+        ServiceMode::GlobalJob => (format!("{done} done"), has_failed()),
+        _ if done > 0 && done >= desired => (format!("{done}/{desired} done"), false),
+        _ => (format!("{running}/{}", desired - done), running + done < desired),
     }
 }
 

@@ -177,6 +177,13 @@ pub(crate) fn show(services: Vec<WithJson<Service>>, list: ListArgs) {
     }
 }
 
+/// Returns the number of tasks that should be running now, which excludes the completed ones.
+fn unfinished_tasks(service: &Service) -> u64 {
+    let spec = service.spec();
+    let total = spec.total_completions().or_else(|| spec.replicas()).unwrap_or(u64::MAX);
+    service.desired_tasks().min(total.saturating_sub(service.completed_tasks()))
+}
+
 /// Formats the table of `service ls`.
 pub(crate) fn table(services: &[Service]) -> String {
     let mut rows: Vec<Vec<String>> = services
@@ -186,7 +193,7 @@ pub(crate) fn table(services: &[Service]) -> String {
             let completed = service.completed_tasks();
             let done = match spec.total_completions() {
                 Some(all) => format!(" ({completed}/{all} completed)"),
-                None if spec.is_job() => format!(" ({completed} completed)"),
+                None if spec.is_job() || completed > 0 => format!(" ({completed} completed)"),
                 None if service.awaits_promotion() => " (awaiting promotion)".to_owned(),
                 None => String::new(),
             };
@@ -195,7 +202,7 @@ pub(crate) fn table(services: &[Service]) -> String {
                 service.id().chars().take(12).collect(),
                 service.name().to_owned(),
                 mode_name(spec).to_owned(),
-                format!("{}/{}{done}", service.running_tasks(), service.desired_tasks()),
+                format!("{}/{}{done}", service.running_tasks(), unfinished_tasks(service)),
                 image.split('@').next().unwrap_or_default().to_owned(),
                 published(service),
             ]
@@ -643,6 +650,17 @@ mod tests {
         let text = scheduled(&[fixture(json!({"Name": "backup", "Runs": [run]}))]);
         let column = |line: usize, word: &str| text.lines().nth(line).unwrap().find(word).unwrap();
         assert_eq!(column(0, "RESULT"), column(1, "failed"), "{text}");
+    }
+
+    #[test]
+    fn list_does_not_count_a_completed_task_as_missing() {
+        for mode in
+            [json!({"ReplicatedJob": {"TotalCompletions": 1}}), json!({"Replicated": {"Replicas": 1}})]
+        {
+            let counts = json!({"RunningTasks": 0, "DesiredTasks": 1, "CompletedTasks": 1});
+            let text = table(&[fixture(json!({"Spec": {"Mode": mode}, "ServiceStatus": counts}))]);
+            assert!(text.contains("0/0 (1"), "{text}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shoal_model::{Service, ServiceMode, Task, TaskState, has_latest_spec};
+use shoal_model::{RestartCondition, Service, ServiceMode, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
 
 /// The numbers of a service's tasks.
@@ -12,7 +12,8 @@ pub struct TaskCounts {
     pub running: u64,
     /// Tasks that should run at the same time.
     pub desired: u64,
-    /// Tasks of a job's current run that have completed.
+    /// Tasks of a job's current run that have completed, or replicas that have completed and are not
+    /// restarted. They are not missing.
     pub completed: u64,
 }
 
@@ -34,8 +35,13 @@ pub fn task_counts(state: &State, service: &Service) -> TaskCounts {
             reachable().filter(|task| !task.status.state.is_terminal()).count() as u64
         }
     };
-    let is_done =
-        |task: &&Arc<Task>| task.status.state == TaskState::Complete && has_latest_spec(service, task);
-    let completed = if service.spec.mode.is_job() { live().filter(is_done).count() as u64 } else { 0 };
+    let is_final = |task: &Task| match service.spec.mode {
+        ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => has_latest_spec(service, task),
+        ServiceMode::Replicated { .. } => service.spec.task.restart.condition != RestartCondition::Any,
+        // Its ended tasks are not among the desired ones.
+        ServiceMode::Global => false,
+    };
+    let completed =
+        live().filter(|task| task.status.state == TaskState::Complete && is_final(task)).count() as u64;
     TaskCounts { running, desired, completed }
 }

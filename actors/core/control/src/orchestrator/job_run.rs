@@ -175,7 +175,7 @@ fn progress<'a>(
             Restart::Never => Progress::Finished,
             Restart::Retry(attempt) => {
                 let how = ReplaceOptions { restart: Some(attempt), ..ReplaceOptions::default() };
-                Progress::Retry(task, how, StopReason::Ended(task.status.state))
+                Progress::Retry(task, how, StopReason::of_ended(task))
             }
         };
     }

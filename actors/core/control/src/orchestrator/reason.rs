@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use shoal_model::constraint::Constraint;
-use shoal_model::{StopRecord, TaskId, TaskState, Timestamp};
+use shoal_model::{ContainerFault, StopRecord, Task, TaskId, TaskState, Timestamp};
 use shoal_state::store::Write;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +18,7 @@ pub(crate) enum StopReason {
     MemoryFull,
     VolumeOnOtherNode(String),
     Ended(TaskState),
+    OutOfMemory,
     NodeRemoved,
     NodeLost,
     NodeDownForADay,
@@ -52,6 +53,14 @@ pub(crate) enum Unmet {
 }
 
 impl StopReason {
+    /// Returns the reason for replacing a task that has terminated.
+    pub(crate) fn of_ended(task: &Task) -> Self {
+        match &task.status.container {
+            Some(container) if container.fault == ContainerFault::OutOfMemory => Self::OutOfMemory,
+            _ => Self::Ended(task.status.state),
+        }
+    }
+
     /// Returns the writes that stop a task and record this reason.
     pub(crate) fn stop(&self, task: TaskId, now: Timestamp) -> Vec<Write> {
         let is_routine = matches!(
@@ -60,6 +69,7 @@ impl StopReason {
                 | Self::SlotNotDesired
                 | Self::SlotTaken
                 | Self::Ended(_)
+                | Self::OutOfMemory
                 | Self::RunReplaced
         );
         let record = Box::new(StopRecord { at: now, reason: self.to_string(), is_routine });
@@ -78,6 +88,7 @@ impl fmt::Display for StopReason {
             Self::VolumeOnOtherNode(volume) => write!(f, "volume {volume} is pinned to another node"),
             Self::MemoryFull => f.write_str("its memory is nearly full"),
             Self::Ended(state) => write!(f, "its state is {}", state.as_str()),
+            Self::OutOfMemory => f.write_str("it ran out of memory"),
             Self::NodeRemoved => f.write_str("its node was removed"),
             Self::NodeLost => f.write_str("its node is lost"),
             Self::NodeDownForADay => f.write_str("its node has been down for a day"),
@@ -129,6 +140,7 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::MemoryFull,
         StopReason::VolumeOnOtherNode("data".into()),
         StopReason::Ended(TaskState::Failed),
+        StopReason::OutOfMemory,
         StopReason::NodeRemoved,
         StopReason::NodeLost,
         StopReason::NodeDownForADay,

@@ -175,7 +175,7 @@ pub(super) fn settle<'a>(
         Some((task, _)) => match restart(service, &slot.tasks, task) {
             Restart::Retry(attempt) => {
                 progress.replaced = true;
-                let why = StopReason::Ended(task.status.state);
+                let why = StopReason::of_ended(task);
                 let how = ReplaceOptions { restart: Some(attempt), ..ReplaceOptions::default() };
                 pass.replace(service, slot, task, how, &why);
             }

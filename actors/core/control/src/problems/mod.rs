@@ -7,8 +7,12 @@
 
 mod cluster;
 mod ingress;
+mod jobs;
+mod memory;
 mod nodes;
 mod services;
+#[cfg(test)]
+mod task_tests;
 mod task_text;
 #[cfg(test)]
 mod tests;
@@ -22,6 +26,7 @@ use shoal_model::{Node, NodeId, Role, Timestamp};
 use shoal_state::protection;
 use shoal_state::store::State;
 
+pub use self::jobs::failed_job_task;
 pub use self::nodes::stale_entry;
 pub use self::task_text::{join_reasons, node_name, task_failure, task_message, update_failure};
 
@@ -42,6 +47,7 @@ pub fn problems(
     found.extend(cluster::reported_by_all_managers(state, cache));
     found.extend(nodes::problems(state, cache, now));
     found.extend(services::problems(state, cache, now));
+    found.extend(memory::problems(state, cache, now));
     found.extend(trends::problems(state, cache, own));
     found.extend(ingress::problems(state, cache, now));
     found.extend(protection::problems(state, now));

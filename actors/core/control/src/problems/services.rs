@@ -11,6 +11,7 @@ use shoal_model::{Service, Task, TaskState, Timestamp};
 use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::State;
 
+use super::jobs::failed_job;
 use super::task_text::{has_failed, task_failure, task_message, update_failure};
 use crate::orchestrator::{TaskCounts, task_counts};
 
@@ -28,7 +29,7 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
             let cause = format!("cannot start tasks: {fault}");
             Some(Problem::new(ProblemKind::VolumeUnavailable, Subject::service(service), cause))
         } else if service.spec.mode.is_job() {
-            failed_job(state, service, now)
+            failed_job(state, service)
         } else {
             missing_tasks(state, service, now)
         };
@@ -73,18 +74,10 @@ fn volume_faults(state: &State) -> BTreeMap<&str, DataFault> {
     faults
 }
 
-fn failed_job(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
-    let mut tasks = state.tasks_of_service(service.id);
-    let task = tasks.find(|task| task.desired <= TaskState::Running && has_failed(task))?;
-
-    let cause = format!("{} failed: {}", task.slot_name(), task_message(state, task));
-    let problem = Problem::new(ProblemKind::JobFailed, Subject::service(service), cause);
-    Some(explained_by(state, problem, recent_failure(state, service, now)))
-}
-
 fn missing_tasks(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
     let TaskCounts { running, desired, completed } = task_counts(state, service);
-    if running + completed >= desired {
+    let desired = desired.saturating_sub(completed);
+    if running >= desired {
         return None;
     }
 

@@ -356,11 +356,18 @@ kinds! {
     }
     JobFailed = "job-failed" {
         check: "services",
-        severity: Warning,
-        condition: "A task of a job has failed",
-        remedy: "Read its output with `shoal service logs SERVICE`",
+        severity: Critical,
+        condition: "A task of a job or cron job has failed, and no retry or later run has succeeded",
+        remedy: "Read its output with `shoal service logs SERVICE`, then run the job again or remove it",
         form: Form::Predicate,
         released_key: Some("{subject}"),
+    }
+    OutOfMemory = "out-of-memory" {
+        check: "services",
+        severity: Critical,
+        condition: "The OOM killer has killed a process of a task, also a child process, within 10 minutes",
+        remedy: "Raise the limit with `shoal service update --limit-memory SIZE SERVICE`, or use less memory",
+        source: Source::Metrics,
     }
     TaskPending = "task-pending" {
         check: "services",

@@ -378,7 +378,8 @@ pub(super) fn check_cluster(nodes: &[Node]) -> Checked<()> {
 pub(super) type Degraded = BTreeMap<String, u64>;
 
 pub(super) fn degraded(services: &[Service]) -> Degraded {
-    let is_degraded = |it: &&Service| !it.spec().is_job() && it.running_tasks() < it.desired_tasks();
+    let is_degraded =
+        |it: &&Service| !it.spec().is_job() && it.running_tasks() + it.completed_tasks() < it.desired_tasks();
     services.iter().filter(is_degraded).map(|it| (sanitize(it.name()), it.running_tasks())).collect()
 }
 

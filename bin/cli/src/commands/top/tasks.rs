@@ -38,11 +38,14 @@ impl<'a> Tasks<'a> {
         Self(groups.filter(|group| !group.slots.is_empty()).collect())
     }
 
-    /// Returns the number of running tasks and the total number of tasks.
+    /// Returns the number of running tasks and the number of those that have not completed.
     pub(super) fn counts(&self) -> (usize, usize) {
         let count =
             |groups: &mut dyn Iterator<Item = &Group<'_>>| groups.map(|group| group.slots.len()).sum();
-        (count(&mut self.0.iter().filter(|group| group.status == "running")), count(&mut self.0.iter()))
+        (
+            count(&mut self.0.iter().filter(|group| group.status == "running")),
+            count(&mut self.0.iter().filter(|group| group.status != "done")),
+        )
     }
 
     pub(super) fn lines(&self, columns: usize) -> Vec<Line<'static>> {
