@@ -47,6 +47,7 @@ pub(crate) fn container(
         cmd: list(&spec.args),
         tty: Some(spec.tty),
         open_stdin: Some(spec.open_stdin),
+        stdin_once: spec.stdin_once.then_some(true),
         labels: Some(labels::of(task, node).into_iter().collect()),
         stop_signal: text(&spec.stop_signal),
         stop_timeout: Some(whole_seconds(spec.stop_grace()).into()),

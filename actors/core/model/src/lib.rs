@@ -4,6 +4,7 @@
 //! - The crate root exports the objects, such as [`Service`], [`Task`] and [`Node`].
 //! - [`labels`] and [`units`]: the settings in `shoal.*` labels, and the syntax of their values.
 //! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
+//! - [`one_off`]: the jobs that run one command with the settings of a service.
 //! - [`ingress`]: the HTTP routes that services declare.
 //! - [`problems`]: the registry of everything that can need an operator's attention.
 //! - [`fair`]: the division of a shared budget between its owners.
@@ -24,6 +25,7 @@ pub mod ingress;
 pub mod labels;
 pub mod node_address;
 mod objects;
+pub mod one_off;
 pub mod problems;
 pub mod suggest;
 pub mod template;

@@ -122,6 +122,7 @@ pub(super) fn container(
         ulimits: ulimits(&at("Ulimits"), json.ulimits.unwrap_or_default())?,
         oom_score_adj,
         privileges,
+        stdin_once: false,
         next_version_field: false,
     })
 }

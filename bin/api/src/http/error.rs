@@ -215,6 +215,7 @@ impl From<AdmissionError> for HttpError {
             AdmissionError::NotFound(_) => StatusCode::NOT_FOUND,
             AdmissionError::OutOfSequence
             | AdmissionError::AwaitsPromotion(_)
+            | AdmissionError::OneOff(_)
             | AdmissionError::Promotion(_) => StatusCode::CONFLICT,
             AdmissionError::NeedsImage(_) => StatusCode::INTERNAL_SERVER_ERROR,
             AdmissionError::Renamed | AdmissionError::ModeChanged => StatusCode::NOT_IMPLEMENTED,

@@ -177,6 +177,7 @@ fn service(spec: ServiceSpec) -> Service {
         id: ServiceId::from_u128(7),
         spec,
         previous_spec: None,
+        one_off: None,
         task_spec_version: 5,
         update: None,
         networks: Vec::new(),

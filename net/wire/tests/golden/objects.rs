@@ -159,6 +159,7 @@ pub(crate) fn service() -> Service {
             endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports: vec![port()] },
         },
         previous_spec: None,
+        one_off: None,
         task_spec_version: 0,
         update: Some(UpdateStatus {
             state: UpdateState::Updating,
@@ -402,6 +403,7 @@ pub(crate) fn full_task_spec() -> TaskSpec {
         container: ContainerSpec {
             resolved_image: Some(ResolvedImage::Unresolved),
             grants: vec![grant],
+            stdin_once: false,
             next_version_field: false,
             oom_score_adj: -5,
             privileges,

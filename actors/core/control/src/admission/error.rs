@@ -35,6 +35,8 @@ pub enum AdmissionError {
         "rpc error: code = Unimplemented desc = service mode change is not allowed: create another service"
     )]
     ModeChanged,
+    #[error("service {0} is a one-off job, which cannot be changed: remove it, and run the command again")]
+    OneOff(String),
     /// Holds the existing constraint that a new one contradicts.
     #[error(
         "Spec.TaskTemplate.Placement.Constraints: the new constraint contradicts {0}: remove that one with \

@@ -62,6 +62,7 @@ pub fn admit(
     let admission = Admission { state, tenant, facts };
     match request {
         ServiceRequest::Create { id, spec } => admission.create(id, spec),
+        ServiceRequest::OneOff { job } => admission.create_one_off(job),
         ServiceRequest::Update { target, update } => admission.update(admission.find(target)?, update),
         ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),
         ServiceRequest::Restore { target, revision } => admission.restore(admission.find(target)?, revision),
@@ -80,6 +81,9 @@ struct Admission<'a> {
 impl<'a> Admission<'a> {
     fn find(&self, Target { id, version }: Target) -> Result<&'a Service, AdmissionError> {
         let service = self.state.service(id).ok_or(AdmissionError::NotFound(id))?;
+        if service.one_off.is_some() {
+            return Err(AdmissionError::OneOff(service.spec.name.clone()));
+        }
         if service.meta.spec_version == version { Ok(service) } else { Err(AdmissionError::OutOfSequence) }
     }
 
@@ -100,6 +104,15 @@ impl<'a> Admission<'a> {
         expects.push(Expect::Absent(ObjectId::Service(id)));
         let writes = vec![Write::ServiceCreate(Box::new(Service::new(id, spec)))];
         Ok(Admitted { expects, writes, warnings })
+    }
+
+    fn create_one_off(&self, mut job: Box<Service>) -> Result<Admitted, AdmissionError> {
+        self.authorize(None, &mut job.spec)?;
+        rules::check_contents(self.state, &job.spec)?;
+
+        let mut expects = contents_exist(&job.spec);
+        expects.push(Expect::Absent(ObjectId::Service(job.id)));
+        Ok(Admitted { expects, writes: vec![Write::ServiceCreate(job)], warnings: Vec::new() })
     }
 
     fn update(&self, service: &Service, update: Update) -> Result<Admitted, AdmissionError> {

@@ -8,6 +8,8 @@ use shoal_model::{Promote, Service, ServiceId, ServiceSpec, Timestamp};
 pub enum ServiceRequest {
     /// Creates a service. `spec` must have a name.
     Create { id: ServiceId, spec: ServiceSpec },
+    /// Creates a job from [`shoal_model::one_off::derive`], with the image that it has recorded.
+    OneOff { job: Box<Service> },
     /// Replaces the spec.
     Update { target: Target, update: Update },
     /// Restores the previous spec.

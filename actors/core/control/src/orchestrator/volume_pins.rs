@@ -36,9 +36,9 @@ pub(super) fn adopt(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTr
         if is_shared || tasks.iter().any(|other| other.node_id != task.node_id) {
             continue;
         }
-        match state.volume_pin(&volume, &service.spec.name) {
+        match state.volume_pin(&volume, service.workload_name()) {
             None => {
-                let change = pin_change(state, &service.spec.name, &volume, node);
+                let change = pin_change(state, service.workload_name(), &volume, node);
                 pass.write_task(task, vec![Write::VolumePin(Box::new(change))]);
             }
             Some(pin) if pin.node != node && task.is_live() => {

@@ -60,7 +60,8 @@ fn of_budget(usage: StateUsage) -> Option<Problem> {
 
 fn of_unprotected_volumes(state: &State) -> Option<Problem> {
     let mut volumes: Vec<_> = unprotected_volumes(state).into_iter().map(|it| described(state, it)).collect();
-    let services = state.services().filter(|service| ProtectionPolicy::of(&service.spec.labels).is_none());
+    let services =
+        state.regular_services().filter(|service| ProtectionPolicy::of(&service.spec.labels).is_none());
     volumes.extend(services.flat_map(|service| unprotected_mounts(state, service)).map(|it| it.name()));
     if volumes.is_empty() {
         return None;

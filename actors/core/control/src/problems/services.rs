@@ -24,7 +24,7 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
     let mut found = Vec::new();
 
     let faults = volume_faults(state);
-    for service in state.services() {
+    for service in state.regular_services() {
         let shortage = if let Some(fault) = faults.get(service.spec.name.as_str()) {
             let cause = format!("cannot start tasks: {fault}");
             Some(Problem::new(ProblemKind::VolumeUnavailable, Subject::service(service), cause))

@@ -203,7 +203,7 @@ impl Outcome {
         };
         let planned = self.with_pins.get_or_insert_with(|| state.clone());
         let pin = |(volume, is_new_volume): &(String, bool)| {
-            let change = pin_change(planned, &service.spec.name, volume, node);
+            let change = pin_change(planned, service.workload_name(), volume, node);
             let cause = if *is_new_volume { PinCause::NewVolume } else { PinCause::Placement };
             Write::VolumePin(Box::new(PinChange { cause, ..change }))
         };
@@ -230,9 +230,10 @@ fn first_use_time(
     storage: &Storage,
     pass: &PlacementPass<'_>,
 ) -> Option<Timestamp> {
-    storage.volumes.iter().find(|mount| state.volume_pin(&mount.name, &service.spec.name).is_none())?;
+    storage.volumes.iter().find(|mount| state.volume_pin(&mount.name, service.workload_name()).is_none())?;
     let is_report_missing = !pass.pins.is_empty()
         && state.nodes().any(|it| it.status.state != NodeState::Down && !state.has_reported_volumes(it.id));
     let reports = task.meta.created_at.pending_until(REPORT_TIMEOUT, pass.now).filter(|_| is_report_missing);
-    service.meta.created_at.pending_until(NEW_SERVICE_DELAY, pass.now).or(reports)
+    let deployed = state.service_named(service.workload_name()).map_or(service, Arc::as_ref);
+    deployed.meta.created_at.pending_until(NEW_SERVICE_DELAY, pass.now).or(reports)
 }

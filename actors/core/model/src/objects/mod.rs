@@ -24,6 +24,7 @@ mod node;
 mod node_keys;
 mod notation;
 mod object_id;
+mod one_off;
 mod options;
 mod pool;
 mod pools;
@@ -92,6 +93,7 @@ pub use node::{
 pub use node_keys::{KeyDigest, NodeKeys};
 pub use notation::{FieldOverride, Notation};
 pub use object_id::ObjectId;
+pub use one_off::{OneOff, Purpose};
 pub use options::{EngineNetwork, Grant, Privileges, SeLinux, Seccomp};
 pub use pool::Pool;
 pub use pools::{AddressPools, PoolsError};

@@ -12,10 +12,10 @@ use super::constraint::{Attribute, Constraint};
 use super::label_keys::SCHEDULE;
 use super::writable_mount::is_same_path;
 use super::{
-    Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, Platform, Privileges,
-    ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
+    Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, OneOff, Platform,
+    Privileges, ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
 };
-use crate::fields::{NEXT, Since};
+use crate::fields::{ManagersSince, NEXT, Since};
 
 /// Determines how many tasks a service runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,6 +195,9 @@ pub struct ContainerSpec {
     pub tty: bool,
     /// Whether standard input stays open.
     pub open_stdin: bool,
+    /// Whether standard input ends when the first attached client closes it.
+    #[serde(default, with = "Since::<4>")]
+    pub stdin_once: bool,
     /// Whether the root file system is read-only.
     pub read_only: bool,
     /// Signal that stops the container. Empty uses the image's.
@@ -535,6 +538,8 @@ pub struct Service {
     pub update: Option<UpdateStatus>,
     /// Network attachments with their virtual IPs. Set only by `State::apply`.
     pub networks: Vec<ServiceNetwork>,
+    #[serde(with = "ManagersSince::<4>")]
+    pub one_off: Option<OneOff>,
 }
 
 impl ServiceSpec {
@@ -557,7 +562,15 @@ impl Service {
             task_spec_version: 0,
             update: None,
             networks: Vec::new(),
+            one_off: None,
         }
+    }
+
+    /// Returns the name under which tasks run and volumes are pinned. A one-off job uses that of its
+    /// parent, so that both have the same data, template values and retained logs.
+    #[must_use]
+    pub fn workload_name(&self) -> &str {
+        self.one_off.as_ref().map_or(&self.spec.name, |one_off| &one_off.parent)
     }
 
     /// Returns the rollback target, if there is one, and then the current spec.

@@ -26,6 +26,10 @@ impl Applying<'_> {
             return;
         }
         let Ok(service) = self.service(service) else { return };
+        // An existing parent names its own mounts. A future one must find what its step has written.
+        if service.one_off.as_ref().is_some_and(|job| self.state.service_named(&job.parent).is_some()) {
+            return;
+        }
 
         // The end of another task can leave a single replica as the only writer.
         let tasks: Vec<_> = match changed {
@@ -47,7 +51,7 @@ impl Applying<'_> {
     }
 
     fn name_mount(&mut self, service: &Service, task: &Task, node: NodeId, reported: &WritableMount) {
-        let name = &service.spec.name;
+        let name = service.workload_name();
         if let Some(Named { volume, mount }) = implicit_volume_at(self.state, service, task, &reported.target)
         {
             let is_here = self.state.volume_pin(&volume, name).is_some_and(|pin| pin.node == node);
@@ -70,7 +74,7 @@ impl Applying<'_> {
             return;
         }
         self.change_volume(&volume, |volume| {
-            volume.pins.entry(name.clone()).and_modify(|pin| pin.implicit = Some(mount));
+            volume.pins.entry(name.to_owned()).and_modify(|pin| pin.implicit = Some(mount));
         });
         if let Some(task) = self.state.task(task.id).cloned() {
             self.renew_claims_of(task);

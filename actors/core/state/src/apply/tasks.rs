@@ -101,7 +101,7 @@ impl Applying<'_> {
             Arc::make_mut(&mut spec).confinement.clone_from(confinement);
         }
         Ok(InlineTask {
-            service_name: service.spec.name.as_str().into(),
+            service_name: service.workload_name().into(),
             node_id: if let Slot::Node(node) = slot { Some(node) } else { None },
             spec,
             spec_version,

@@ -41,7 +41,7 @@ pub fn storage_of_slot(state: &State, service: &Service, slot: Slot) -> Storage 
 /// Returns whether any slot of a service has kept an anonymous volume.
 #[must_use]
 pub fn keeps_volumes(state: &State, service: &Service) -> bool {
-    pins(state, service, format!("{}.", service.spec.name)).next().is_some()
+    pins(state, service, format!("{}.", service.workload_name())).next().is_some()
 }
 
 /// Returns the implicit volumes of a task, by name.
@@ -86,13 +86,19 @@ fn anonymous(state: &State, service: &Service, task: &Task) -> Vec<Implicit> {
         };
 
         let is_rival = |other: &Arc<Task>| {
-            other.slot != task.slot && other.is_live() && other.implicit_volumes.contains_key(name)
+            let is_other_slot = other.slot != task.slot && !shares_with_one_off(state, task, other);
+            is_other_slot && other.is_live() && other.implicit_volumes.contains_key(name)
         };
         if task.implicit_volumes.contains_key(name) || !state.tasks_of_node(pin.node).any(is_rival) {
             found.push(Implicit { name: name.clone(), mount, is_per_slot: true });
         }
     }
     found
+}
+
+/// Returns whether either task is a one-off job's, whose slot number says nothing about its data.
+fn shares_with_one_off(state: &State, task: &Task, other: &Task) -> bool {
+    [task, other].iter().filter_map(|it| state.service(it.service_id)).any(|it| it.one_off.is_some())
 }
 
 /// Returns whether the spec leaves `target` to an anonymous local volume whose data matters.
@@ -119,14 +125,14 @@ pub(super) fn pins<'a>(
     prefix: String,
 ) -> impl Iterator<Item = (&'a String, &'a VolumePin)> {
     starting_with(state, prefix)
-        .filter_map(|(name, volume)| Some((name, volume.pins.get(&service.spec.name)?)))
+        .filter_map(|(name, volume)| Some((name, volume.pins.get(service.workload_name())?)))
         .filter(|(_, pin)| pin.implicit.is_some())
 }
 
 /// Returns the start of the names of a slot's anonymous volumes, such as `db.1.`. A single replica
 /// keeps its data even if the number of its slot changes.
 pub(super) fn anonymous_prefix(state: &State, service: &Service, slot: Slot) -> String {
-    let name = &service.spec.name;
+    let name = service.workload_name();
     let own = format!("{}.", slot.of(name));
     if !has_one_writer(&service.spec.mode) || pins(state, service, own.clone()).next().is_some() {
         return own;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::{STACK_LABEL, Storage, VolumeMount, has_one_writer};
 use shoal_model::{
-    Node, NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskState, Volume, VolumeClaim,
-    VolumePin, VolumeScope,
+    Node, NodeId, NodeState, OneOff, PinCause, PinChange, Purpose, Service, Slot, Task, TaskState, Volume,
+    VolumeClaim, VolumePin, VolumeScope,
 };
 
 use super::claims::{DataFault, data_fault, mounts};
@@ -224,6 +224,11 @@ pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> V
         return Vec::new();
     }
     let mut mounts = storage_of(state, service, task).volumes;
+    if let Some(one_off) = &service.one_off {
+        mounts.retain(|mount| pins_one_off(state, one_off, mount));
+        return mounts;
+    }
+
     let has_one_writer = has_one_writer(&service.spec.mode);
     mounts.retain(|mount| {
         has_one_writer
@@ -232,6 +237,19 @@ pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> V
             || follows_owner(state, service, mount)
     });
     mounts
+}
+
+/// Returns whether a volume pins a one-off job. It does not if each node of the parent has its own
+/// data, because the pin would then move the parent's tasks.
+fn pins_one_off(state: &State, one_off: &OneOff, mount: &VolumeMount) -> bool {
+    let volume = state.volume(&mount.name);
+    let copies = volume.map_or(0, |it| it.copies.len());
+
+    mount.is_per_slot
+        || state.volume_pin(&mount.name, &one_off.parent).is_some()
+        || copies <= 1 && volume.is_some_and(|it| !it.pins.is_empty())
+        || copies == 0 && one_off.purpose == Purpose::PreStart
+        || state.service_named(&one_off.parent).is_some_and(|parent| has_one_writer(&parent.spec.mode))
 }
 
 /// Returns the slot that keeps using the pinned volume after its service was scaled up.
@@ -247,10 +265,15 @@ fn original_slot(state: &State, service: &Service, mount: &VolumeMount) -> Optio
 /// even if that service is currently removed. Replicas that already have their own copies on
 /// several nodes keep them.
 fn follows_owner(state: &State, service: &Service, mount: &VolumeMount) -> bool {
-    let owner = sharers(state, service, mount).find(|other| has_one_writer(&other.spec.mode));
+    let is_owner = |other: &&Service| match &other.one_off {
+        // The replicas must find the data that a step has prepared.
+        Some(job) => job.purpose == Purpose::PreStart && pins_one_off(state, job, mount),
+        None => has_one_writer(&other.spec.mode),
+    };
+    let owner = sharers(state, service, mount).find(is_owner);
     let mut pins = state.volume(&mount.name).into_iter().flat_map(|volume| &volume.pins);
     let home = match owner {
-        Some(owner) => state.volume_pin(&mount.name, &owner.spec.name).map(|pin| pin.node),
+        Some(owner) => state.volume_pin(&mount.name, owner.workload_name()).map(|pin| pin.node),
         None => match pins.find(|(name, _)| state.service_named(name).is_none()) {
             Some((_, pin)) => Some(pin.node),
             None => return false,
@@ -312,7 +335,7 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
             volume.copies.get(&pin.node).is_some_and(|it| it.scope == VolumeScope::Shared);
         !has_become_shared && !is_abandoned(state, &mount.name, pin)
     };
-    if let Some(pin) = volume.pins.get(&service.spec.name).filter(|pin| is_valid(pin)) {
+    if let Some(pin) = volume.pins.get(service.workload_name()).filter(|pin| is_valid(pin)) {
         return Location::Node(pin.node);
     }
     let copies = |scope| -> Nodes {
@@ -347,7 +370,7 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
     }
     let is_foreign = |node: &NodeId| {
         let creator = volume.copies.get(node).and_then(|copy| copy.created_by.as_ref());
-        creator.is_some_and(|creator| *creator != service.spec.name)
+        creator.is_some_and(|creator| creator != service.workload_name())
     };
     let (foreign, candidates): (Nodes, Nodes) = local.into_iter().partition(is_foreign);
     match (candidates.is_empty(), shared.is_empty()) {

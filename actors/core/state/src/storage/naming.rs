@@ -141,7 +141,7 @@ fn name_directory(state: &State, service: &Service, task: &Task, target: &str) -
         volume.directory() == Some(path.as_str())
             && volume.pins.values().any(|pin| Some(pin.node) == task.node_id)
     });
-    let own = || format!("{prefix}{:08x}", checksum(&format!("{}{path}", service.spec.name)));
+    let own = || format!("{prefix}{:08x}", checksum(&format!("{}{path}", service.workload_name())));
     let volume = shared.map_or_else(own, |(name, _)| name.clone());
 
     let mount = ImplicitMount { target: bind.target.clone(), source: ImplicitSource::Directory(path) };

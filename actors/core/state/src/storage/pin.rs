@@ -89,7 +89,7 @@ pub fn pin(state: &State, request: PinRequest<'_>, now: Timestamp) -> Result<Ste
         }
     }
     let pins = || known.into_iter().flat_map(|known| &known.pins);
-    let service_name = |task: &Task| state.service(task.service_id).map(|it| it.spec.name.as_str());
+    let service_name = |task: &Task| state.service(task.service_id).map(|it| it.workload_name());
     let mut services: BTreeSet<&str> = pins().map(|(name, _)| name.as_str()).collect();
     let replicas = users(state, volume).filter(|task| matches!(task.slot, Slot::Replica(_)));
     services.extend(replicas.filter_map(|task| service_name(task)));
@@ -225,7 +225,7 @@ pub fn creators(state: &State, node: NodeId) -> BTreeMap<String, String> {
     for task in state.tasks_of_node(node).filter(|_| state.has_reported_volumes(node)) {
         let Some(service) = state.service(task.service_id) else { continue };
         let volumes = Storage::of(task, &service.spec.labels).volumes;
-        creators.extend(volumes.into_iter().map(|mount| (mount.name, service.spec.name.clone())));
+        creators.extend(volumes.into_iter().map(|mount| (mount.name, service.workload_name().to_owned())));
         pinned.extend(pinned_volumes(state, service, task));
     }
     for name in pinned {

@@ -67,7 +67,7 @@ pub fn summaries(state: &State) -> BTreeMap<String, VolumeSummary> {
         summary.pins.clone_from(&volume.pins);
         summary.services.extend(volume.pins.keys().filter(|it| state.service_named(it).is_some()).cloned());
     }
-    for service in state.services().filter(|service| !service.spec.task.container.mounts.is_empty()) {
+    for service in state.regular_services().filter(|service| !service.spec.task.container.mounts.is_empty()) {
         add_service(state, service, &mut all);
     }
     for (name, summary) in &mut all {

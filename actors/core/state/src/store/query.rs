@@ -184,6 +184,11 @@ impl State {
         self.services.get(&id)
     }
 
+    /// Returns the services other than one-off jobs.
+    pub fn regular_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.services().filter(|service| service.one_off.is_none())
+    }
+
     #[must_use]
     pub fn service_named(&self, name: &str) -> Option<&Arc<Service>> {
         self.services_by_name.get(name).and_then(|id| self.services.get(id))

@@ -1,0 +1,213 @@
+//! Derives one-off jobs from services, for `pre_start` steps and `shoal run`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::labels::{
+    FAILURE_DELAY, IMAGE_SOURCE, LABEL_PREFIX, PLACEMENT_OVERCOMMIT, PRIORITY, PRIVILEGED, PROGRESS_DEADLINE,
+    VOLUME_DISPOSABLE, stack_of,
+};
+use crate::objects::{
+    ContainerSpec, EndpointMode, EndpointSpec, HealthConfig, Notation, Reference, RegistryAuth,
+    ResolvedImage, RestartCondition, RestartPolicy, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
+    tool_label_prefix,
+};
+pub use crate::objects::{OneOff, Purpose};
+
+/// How long the job of `shoal run` outlives its client or, if it is detached, its command.
+pub const RUN_LINGER: Duration = Duration::from_secs(60);
+
+/// Shoal's service labels that also apply to a one-off job.
+const INHERITED_LABELS: [&str; 6] = [
+    FAILURE_DELAY.key,
+    IMAGE_SOURCE.key,
+    PLACEMENT_OVERCOMMIT.key,
+    PRIORITY.key,
+    PROGRESS_DEADLINE.key,
+    VOLUME_DISPOSABLE.key,
+];
+
+/// How a one-off container differs from its service's. Empty fields keep the service's values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overrides {
+    /// The arguments of the entrypoint. A `pre_start` step uses the entrypoint of the image.
+    pub command: Vec<String>,
+    pub image: String,
+    /// What `image` was resolved to.
+    pub resolved_image: Option<ResolvedImage>,
+    /// The credentials for `image`. Without them, the service's apply within the same registry.
+    pub registry_auth: Option<RegistryAuth>,
+    /// Additional variables as `KEY=VALUE`.
+    pub env: Vec<String>,
+    pub user: String,
+    /// Working directory.
+    pub dir: String,
+    pub privileged: bool,
+}
+
+impl Overrides {
+    fn apply(&self, task: &mut TaskSpec) {
+        let container = &mut task.container;
+        if !self.image.is_empty() && self.image != container.image {
+            self.replace_image(container);
+            task.placement.platforms.clear();
+        }
+
+        if !self.command.is_empty() {
+            container.args.clone_from(&self.command);
+        }
+        if !self.user.is_empty() {
+            container.user.clone_from(&self.user);
+        }
+        if !self.dir.is_empty() {
+            container.dir.clone_from(&self.dir);
+        }
+        if self.privileged {
+            container.labels.insert(PRIVILEGED.key.to_owned(), true.to_string());
+        }
+
+        container.env.retain(|old| self.env.iter().all(|new| new.split('=').next() != old.split('=').next()));
+        container.env.extend_from_slice(&self.env);
+    }
+
+    fn replace_image(&self, container: &mut ContainerSpec) {
+        let is_same_registry =
+            Reference::parse(&self.image).registry() == Reference::parse(&container.image).registry();
+        let inherited = container.registry_auth.take().filter(|_| is_same_registry);
+
+        container.registry_auth = self.registry_auth.clone().or(inherited);
+        container.image.clone_from(&self.image);
+        container.resolved_image = self.resolved_image;
+        container.command.clear();
+        container.args.clear();
+    }
+}
+
+/// Returns a job with one attempt, which has the image, variables, secrets, networks and mounts of
+/// `parent`, but nothing that would bring it traffic.
+#[must_use]
+pub fn derive(id: ServiceId, parent: &ServiceSpec, purpose: Purpose, overrides: &Overrides) -> Service {
+    let mut task = isolated(&parent.task);
+    overrides.apply(&mut task);
+    if purpose == Purpose::PreStart && !overrides.command.is_empty() {
+        task.container.command.clear();
+    }
+
+    // Other labels stay, because templates can refer to them.
+    let mut labels = parent.labels.clone();
+    labels.retain(|key, _| {
+        INHERITED_LABELS.contains(&key.as_str()) || !(key.starts_with(LABEL_PREFIX) || is_for_tool(key))
+    });
+
+    let spec = ServiceSpec {
+        name: name(id, parent, purpose),
+        labels,
+        mode: ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 },
+        task: Arc::new(task),
+        update: None,
+        rollback: None,
+        endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() },
+    };
+    Service { one_off: Some(OneOff { parent: parent.name.clone(), purpose }), ..Service::new(id, spec) }
+}
+
+fn isolated(parent: &TaskSpec) -> TaskSpec {
+    let mut task = TaskSpec {
+        restart: RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() },
+        lease: None,
+        notation: Notation::default(),
+        ..parent.clone()
+    };
+    task.networks.iter_mut().for_each(|network| network.aliases.clear());
+
+    let container = &mut task.container;
+    container.healthcheck = Some(HealthConfig { test: vec!["NONE".to_owned()], ..HealthConfig::default() });
+    container.labels.retain(|key, _| !is_for_tool(key));
+    container.tty = false;
+    container.open_stdin = false;
+    // Other containers can resolve a hostname.
+    container.hostname.clear();
+    task
+}
+
+/// Returns whether a program such as Traefik acts on the label.
+fn is_for_tool(key: &str) -> bool {
+    tool_label_prefix(key).is_some_and(|prefix| prefix != LABEL_PREFIX && prefix != "com.docker.")
+}
+
+/// Returns a name such as `shop_web-run-x3k9q2`. It starts with the stack, which determines its owner.
+fn name(id: ServiceId, parent: &ServiceSpec, purpose: Purpose) -> String {
+    let prefix = stack_of(&parent.labels).map(|stack| format!("{stack}_")).unwrap_or_default();
+    let key = parent.name.strip_prefix(&prefix).unwrap_or(&parent.name);
+    let kind = if purpose == Purpose::PreStart { "pre-start" } else { "run" };
+    let suffix: String = id.to_string().chars().rev().take(6).collect();
+
+    format!("{prefix}{key}-{kind}-{suffix}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::labels::{ROUTE, STACK_LABEL, VOLUME_BACKUP};
+    use crate::objects::{NetworkAttachment, NetworkId, PortConfig, Secret};
+
+    fn derived(purpose: Purpose, overrides: &Overrides) -> ServiceSpec {
+        let container = ContainerSpec {
+            image: "registry.example/app".into(),
+            registry_auth: Some(RegistryAuth::Header(Secret(vec![1]))),
+            labels: [("traefik.enable".into(), "true".into())].into(),
+            hostname: "web".into(),
+            command: vec!["entrypoint".into()],
+            args: vec!["serve".into()],
+            env: vec!["A=1".into(), "B=1".into()],
+            ..ContainerSpec::default()
+        };
+        let networks = vec![NetworkAttachment::new(NetworkId::from_u128(1), vec!["web".into()])];
+        let labels = [STACK_LABEL, ROUTE.key, VOLUME_BACKUP.key, "traefik.enable", "team"];
+        let parent = ServiceSpec {
+            name: "shop_web".into(),
+            labels: labels.map(|key| (key.to_owned(), "shop".to_owned())).into(),
+            mode: ServiceMode::Global,
+            task: Arc::new(TaskSpec { container, networks, ..TaskSpec::default() }),
+            update: None,
+            rollback: None,
+            endpoint: EndpointSpec { ports: vec![PortConfig::default()], ..EndpointSpec::default() },
+        };
+        derive(ServiceId::from_u128(1), &parent, purpose, overrides).spec
+    }
+
+    #[test]
+    fn job_has_nothing_that_attracts_traffic() {
+        let job = derived(Purpose::Attached, &Overrides::default());
+
+        assert!(job.name.starts_with("shop_web-run-"));
+        assert_eq!(Vec::from_iter(job.labels.keys()), [STACK_LABEL, "team"]);
+        assert!(job.endpoint.ports.is_empty() && job.task.networks[0].aliases.is_empty());
+        assert!(job.task.container.labels.is_empty() && job.task.container.hostname.is_empty());
+    }
+
+    #[test]
+    fn command_keeps_the_entrypoint_except_in_a_step() {
+        let overrides =
+            Overrides { command: vec!["migrate".into()], env: vec!["A=2".into()], ..Overrides::default() };
+
+        let run = derived(Purpose::Attached, &overrides);
+        assert_eq!(run.task.container.command, ["entrypoint"]);
+        assert_eq!(run.task.container.args, ["migrate"]);
+        assert_eq!(run.task.container.env, ["B=1", "A=2"]);
+        assert!(derived(Purpose::PreStart, &overrides).task.container.command.is_empty());
+    }
+
+    #[test]
+    fn credentials_do_not_reach_another_registry() {
+        let has_credentials = |image: &str| {
+            let overrides = Overrides { image: image.into(), ..Overrides::default() };
+            derived(Purpose::PreStart, &overrides).task.container.registry_auth.is_some()
+        };
+
+        assert!(has_credentials("registry.example/tools"));
+        assert!(!has_credentials("other.example/tools"));
+    }
+}
