@@ -161,6 +161,7 @@ impl Problem {
             Subject::Cluster | Subject::Node { .. } => self.kind.declaration().concerns_tenants,
             Subject::Service { .. }
             | Subject::Container { .. }
+            | Subject::Stack { .. }
             | Subject::Volumes { .. }
             | Subject::Certificate { .. } => true,
         }

@@ -407,6 +407,22 @@ kinds! {
         remedy: "Promote the update, or roll it back",
         form: Form::Predicate,
     }
+    StackBetweenReleases = "stack-between-releases" {
+        check: "services",
+        severity: Critical,
+        condition: "A release has stopped after it changed services, and no other is in progress",
+        remedy: "Deploy a working release, or run `shoal stack rollback STACK`",
+        delay: Duration::ZERO,
+        is_event: true,
+    }
+    ReleaseFailed = "release-failed" {
+        check: "services",
+        severity: Notice,
+        condition: "The last release of a stack has failed, but the services run one release",
+        remedy: "Fix the cause, and deploy again",
+        delay: Duration::ZERO,
+        is_event: true,
+    }
     PortUnavailable = "port-unavailable" {
         check: "networking",
         severity: Warning,

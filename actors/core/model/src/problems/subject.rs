@@ -32,6 +32,11 @@ pub enum Subject {
         name: String,
         service: Option<String>,
     },
+    /// A stack, and the service under which its problem is shown.
+    Stack {
+        name: String,
+        service: String,
+    },
 }
 
 /// The object under which a problem is shown. `Display` formats it as in `node h2`.
@@ -56,7 +61,7 @@ impl Subject {
         match self {
             Self::Cluster => Object::Cluster,
             Self::Node { name, id } => Object::Node { name, id: *id },
-            Self::Service { name, .. } => Object::Service(name),
+            Self::Service { name, .. } | Self::Stack { service: name, .. } => Object::Service(name),
             Self::Container { name, .. } => Object::Container(name),
             Self::Volumes { service, .. } | Self::Certificate { service, .. } => {
                 service.as_deref().map_or(Object::Cluster, Object::Service)
@@ -72,7 +77,7 @@ impl Subject {
             Self::Service { id, .. } => Some(id.to_string()),
             Self::Container { id, .. } => Some(id.to_string()),
             Self::Volumes { names, .. } => names.first().cloned(),
-            Self::Certificate { name, .. } => Some(name.clone()),
+            Self::Certificate { name, .. } | Self::Stack { name, .. } => Some(name.clone()),
         }
     }
 }
