@@ -376,7 +376,7 @@ impl Handler for Router {
                     mesh.serve(node, from.addr, tx, rx).await;
                 }
                 Kind::ImageContent => _ = components.images.serve_image(node, &body, tx, rx).await,
-                Kind::Engine => components.engines.serve(node, tx, rx).await,
+                Kind::Engine => Box::pin(components.engines.serve(node, tx, rx)).await,
                 Kind::Logs => _ = Box::pin(components.logs.serve(tx, rx)).await,
                 Kind::ContainerCall => _ = Box::pin(components.containers.serve(node, tx, rx)).await,
                 Kind::VolumeCall => _ = Box::pin(components.volumes.serve_call(node, tx, rx)).await,
