@@ -30,7 +30,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 
 use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
-use crate::engine::EngineConnection;
+use crate::engine::{EngineConnection, ForwardRequest};
 pub use crate::error::ApiError;
 use crate::logs::LogResults;
 use crate::peering::PeerStatus;
@@ -267,6 +267,14 @@ pub trait EngineApi: Send + Sync {
     /// once.
     fn log_engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
         Box::pin(self.engine_of(node))
+    }
+    /// Connects to a TCP port of a task on any node. Only managers can do this.
+    fn connect_port(
+        &self,
+        _node: NodeId,
+        _request: ForwardRequest,
+    ) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async { Err(ApiError::NotManager) })
     }
     /// Returns the sockets that containers get instead of the engine's.
     fn api_sockets(&self) -> Option<ApiSockets> {

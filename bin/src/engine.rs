@@ -2,13 +2,15 @@
 
 mod images;
 mod log_file;
+mod ports;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use shoal_actors::engine::{EngineConnection, EngineConnector, ForwardRequest, InspectedImage};
 use shoal_agent::image::ImageArchive;
 use shoal_model::{BoxFuture, NodeId};
 use shoal_runtime_docker::raw::Request;
@@ -29,6 +31,15 @@ impl EngineConnector for DockerConnector {
             let engine = ConnectionTarget::Engine(UnixStream::connect(&self.0).await?);
             Ok(Box::new(Connection { target: engine, socket: self.0.clone(), is_new: true, reader: None })
                 as EngineConnection)
+        })
+    }
+
+    fn connect_port(&self, request: ForwardRequest) -> BoxFuture<'_, io::Result<EngineConnection>> {
+        Box::pin(async move {
+            let path =
+                format!("/containers/{}/json", utf8_percent_encode(&request.container, NON_ALPHANUMERIC));
+            let container: ports::Container = fetch(&self.0, Request::get(&path)).await?;
+            Ok(Box::new(container.connect(&request).await?) as EngineConnection)
         })
     }
 

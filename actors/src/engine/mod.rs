@@ -1,10 +1,12 @@
 //! Access to container engines. Managers connect to any node's engine to read logs, run commands in
-//! containers, and transfer images to nodes that lack them.
+//! containers, forward connections to them, and transfer images to nodes that lack them.
 
+mod forward;
 mod relay;
 pub(crate) mod watch;
 
 pub(crate) use relay::Engines;
+pub use shoal_wire::v1::ForwardRequest;
 
 use std::io;
 
@@ -17,7 +19,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// A connection to an engine's HTTP API.
+/// A connection to an engine's HTTP API, or to a port of one of its containers.
 pub type EngineConnection = Box<dyn ByteStream>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +32,11 @@ pub struct InspectedImage {
 /// Connects to this node's engine, and runs image requests on a connection to any engine.
 pub trait EngineConnector: Send + Sync + 'static {
     fn open(&self) -> BoxFuture<'_, io::Result<EngineConnection>>;
+
+    /// Connects to a TCP port of a container on this node.
+    fn connect_port(&self, _request: ForwardRequest) -> BoxFuture<'_, io::Result<EngineConnection>> {
+        Box::pin(async { Err(io::Error::other("its node does not run tasks in containers")) })
+    }
 
     /// Looks up an image on `engine`, which is a connection to the engine of `node`.
     fn inspect_image<'a>(

@@ -136,11 +136,12 @@ impl DispatcherMetrics {
 
 type Outcomes = Family<[(&'static str, &'static str); 1], Counter<u64, AtomicU64>>;
 
-/// Prometheus metrics of the operations on cluster containers.
+/// Prometheus metrics of the operations on containers.
 #[derive(Clone)]
 pub struct ContainerMetrics {
     creates: Outcomes,
     reschedules: Outcomes,
+    forwards: Outcomes,
 }
 
 impl ContainerMetrics {
@@ -164,6 +165,11 @@ impl ContainerMetrics {
                 "Number of attempts by this leader to create a rescheduled container",
                 &["created", "failed"],
             ),
+            forwards: register(
+                "shoal_container_forwards",
+                "Number of attempts by this manager to forward a connection to a task",
+                &["connected", "failed"],
+            ),
         }
     }
 
@@ -177,6 +183,10 @@ impl ContainerMetrics {
             Err(_) => "failed",
         };
         self.creates.get_or_create(&[("outcome", outcome)]).inc();
+    }
+
+    pub(crate) fn forwarded(&self, is_connected: bool) {
+        self.forwards.get_or_create(&[("outcome", if is_connected { "connected" } else { "failed" })]).inc();
     }
 
     pub(crate) fn restored(&self, is_created: bool) {

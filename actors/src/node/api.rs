@@ -34,7 +34,7 @@ use crate::api::{
 };
 use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::doctor::Doctor;
-use crate::engine::EngineConnection;
+use crate::engine::{EngineConnection, ForwardRequest};
 use crate::leader::autoscaler::{self, Destinations};
 use crate::logs::LogResults;
 use crate::peering::PeerStatus;
@@ -221,6 +221,14 @@ impl EngineApi for Node {
 
     fn log_engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
         Box::pin(async move { self.require_member()?.components.engines.open(node, Window::Small).await })
+    }
+
+    fn connect_port(
+        &self,
+        node: NodeId,
+        request: ForwardRequest,
+    ) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async move { self.require_member()?.components.engines.connect_port(node, request).await })
     }
 
     fn api_sockets(&self) -> Option<crate::api::ApiSockets> {

@@ -89,7 +89,7 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
         (Kind::RemoveVoter, _) if from.identity.is_some_and(|caller| leaves(caller.node_id)) => Role::Worker,
         (Kind::Engine | Kind::History | Kind::Diagnose | Kind::ContainerCall, _)
         | (_, Protocol::Raft | Protocol::Control) => Role::Manager,
-        (Kind::VolumeCall | Kind::Elected | Kind::Logs, _) => Role::Manager,
+        (Kind::VolumeCall | Kind::Elected | Kind::Logs | Kind::Forward, _) => Role::Manager,
         (_, Protocol::Dispatch) => Role::Worker,
         // Joins and renewals are not checked here, because the CA checks them. The data plane is
         // not checked, because it must work without an up-to-date cluster state.
@@ -377,6 +377,10 @@ impl Handler for Router {
                 }
                 Kind::ImageContent => _ = components.images.serve_image(node, &body, tx, rx).await,
                 Kind::Engine => Box::pin(components.engines.serve(node, tx, rx)).await,
+                Kind::Forward => {
+                    let Ok(request) = from.decode(&body) else { return };
+                    Box::pin(components.engines.serve_forward(node, request, tx, rx)).await;
+                }
                 Kind::Logs => _ = Box::pin(components.logs.serve(tx, rx)).await,
                 Kind::ContainerCall => _ = Box::pin(components.containers.serve(node, tx, rx)).await,
                 Kind::VolumeCall => _ = Box::pin(components.volumes.serve_call(node, tx, rx)).await,

@@ -56,8 +56,11 @@ impl Drop for Return {
 }
 
 impl Namespace {
-    /// Opens the namespace at `path`. Fails with `NotFound` if none is mounted there.
-    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+    /// Opens the namespace at `path`.
+    ///
+    /// # Errors
+    /// Fails with `NotFound` if none is mounted there.
+    pub fn open(path: &Path) -> io::Result<Self> {
         Self::from_fd(File::open(path)?.into())
     }
 

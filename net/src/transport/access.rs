@@ -62,6 +62,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::RemoveVoter
         | Kind::Elected
         | Kind::Engine
+        | Kind::Forward
         | Kind::Diagnose
         | Kind::ContainerCall
         | Kind::Restore

@@ -156,6 +156,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         Kind::Session
         | Kind::Packets
         | Kind::Engine
+        | Kind::Forward
         | Kind::ImageContent
         | Kind::ContainerCall
         | Kind::Restore

@@ -179,6 +179,9 @@ kinds! {
     /// A stream that carries HTTP to and from the callee's container engine. Only managers may open
     /// it.
     Engine = 81 in Mesh,
+    /// `v1::ForwardRequest` → `v1::ForwardResponse`, followed by the bytes of a TCP connection to a
+    /// task. Only managers may open it, to nodes of version 0.4 or later.
+    Forward = 125 in Mesh,
     /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
     /// A stream on which the caller sends one `LogQuery` after the empty first frame, and receives

@@ -6,6 +6,7 @@ mod control;
 mod discovery;
 mod dispatch;
 mod feed;
+mod forward;
 mod input;
 mod join;
 mod mesh;
@@ -29,6 +30,7 @@ pub use dispatch::{
     TaskReport, TaskUpdate, ToNode, UpdateScope, storable,
 };
 pub use feed::{FeedRequest, FeedUpdate};
+pub use forward::{ForwardRequest, ForwardResponse};
 pub use input::{InputRequest, InputResponse};
 pub use join::{Hello, JoinRejection, JoinRequest, JoinResponse, Joined, ReissueRequest, RenewRequest};
 pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_status};

@@ -81,6 +81,14 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("beat", bytes(&FromNode::Beat)),
         ("reports", bytes(&reports)),
         ("described", bytes(&FromNode::Described(Box::new(description())))),
+        (
+            "forward request",
+            bytes(&shoal_wire::v1::ForwardRequest {
+                container: "c0".into(),
+                port: 80,
+                allows_host_network: true,
+            }),
+        ),
         ("engine health", bytes(&FromNode::Engine(shoal_agent::task::EngineHealth::Hung))),
         ("duplicate", bytes(&SessionReply::Duplicate(([10, 0, 0, 2], 2377).into()))),
         ("instance", bytes(&Instance { id: 7, has_session: true })),
