@@ -37,3 +37,7 @@ pub struct OneOf<A, B>(PhantomData<(A, B)>);
 /// An empty response with status 201. Clients decode it from `null`.
 #[derive(Debug, serde::Deserialize)]
 pub struct Created;
+
+/// A response with status 101, after which the connection carries raw bytes in both directions.
+/// The request needs the headers `Connection: Upgrade` and `Upgrade: tcp`.
+pub enum Tunnel {}

@@ -61,7 +61,7 @@ pub use backups::{
     BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, BackupObject,
     RestoreStatus, ResumeRequest, Unrecovered,
 };
-pub use bodies::{Archive, BackupBytes, Binary, Created, Lines, OneOf, Streamed};
+pub use bodies::{Archive, BackupBytes, Binary, Created, Lines, OneOf, Streamed, Tunnel};
 pub use containers::{Container, ContainerPort};
 pub use declaration::{Access, Declaration, Failure, Method, Source};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};

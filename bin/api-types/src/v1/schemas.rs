@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa::openapi::{Components, ComponentsBuilder, RefOr, Schema};
 
-use super::{Archive, BackupBytes, Binary, ContainerCreateRequest, Created, Lines, OneOf};
+use super::{Archive, BackupBytes, Binary, ContainerCreateRequest, Created, Lines, OneOf, Tunnel};
 use crate::{Empty, Named};
 
 /// Collects the schemas that the operations refer to.
@@ -92,6 +92,14 @@ impl Body for Archive {
 
 impl Body for Created {
     const STATUS: u16 = 201;
+
+    fn content(_: &mut Schemas) -> Option<Value> {
+        None
+    }
+}
+
+impl Body for Tunnel {
+    const STATUS: u16 = 101;
 
     fn content(_: &mut Schemas) -> Option<Value> {
         None

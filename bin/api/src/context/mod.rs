@@ -6,6 +6,7 @@ mod connection;
 pub(crate) mod engine_facts;
 pub(crate) mod execs;
 pub(crate) mod extract;
+mod forwards;
 pub(crate) mod logged_tasks;
 pub(crate) mod lookups;
 mod records;

@@ -15,6 +15,7 @@ use tower::util::BoxCloneSyncService;
 use super::authenticate::Authenticator;
 use super::engine_facts::FactsCache;
 use super::execs::Execs;
+use super::forwards::RecordedForwards;
 use super::logged_tasks::LoggedTasks;
 use super::lookups::LookupCache;
 use super::unread::UnreadResponses;
@@ -41,6 +42,7 @@ pub(crate) struct ServerState {
     pub(crate) journal: Arc<Journal>,
     /// Exec sessions started in containers on other nodes.
     pub(crate) execs: Execs,
+    pub(crate) forwards: RecordedForwards,
     pub(crate) logged_tasks: LoggedTasks,
     pub(crate) log_searches: LogSearches,
     pub(crate) lookups: LookupCache,

@@ -8,7 +8,7 @@ use shoal_actors::api::{
     ApiError, BackupApi, ContainerApi, EngineApi, EventStream, Freshness, InitOptions, JoinOptions, Local,
     MonitoringApi, NodeApi, PeeringApi,
 };
-use shoal_actors::engine::EngineConnection;
+use shoal_actors::engine::{EngineConnection, ForwardRequest};
 use shoal_actors::logs::LogResults;
 use shoal_agent::attach::AttachRequest;
 use shoal_agent::logs::{LogQuery, TenantLogs};
@@ -105,6 +105,14 @@ impl EngineApi for TenantApi {
 
     fn log_engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
         Box::pin(self.node.log_engine_of(node))
+    }
+
+    fn connect_port(
+        &self,
+        node: NodeId,
+        request: ForwardRequest,
+    ) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        self.node.connect_port(node, request)
     }
 
     fn find_image<'a>(

@@ -28,7 +28,7 @@ const ID_CHARS: usize = 64;
 /// Maximum size of a container inspect response from another node.
 const INSPECT_BYTES_MAX: usize = 2 << 20;
 /// Maximum time that a response waits for its audit entry to be committed.
-const AUDIT_WAIT: Duration = Duration::from_secs(1);
+pub(super) const AUDIT_WAIT: Duration = Duration::from_secs(1);
 
 /// A container whose node is known.
 pub(crate) struct Target {

@@ -28,6 +28,7 @@ pub(super) mod overview;
 pub(super) mod peers;
 mod plan_file;
 pub(super) mod plans;
+pub(crate) mod port_forward;
 pub(super) mod ports;
 pub(super) mod prune;
 pub(super) mod remote;

@@ -6,16 +6,20 @@ use axum::body::Body;
 use axum::extract::Request;
 use bytes::Bytes;
 use hyper::HeaderMap;
+use hyper::http::Extensions;
+use hyper::upgrade::OnUpgrade;
 use serde::de::DeserializeOwned;
-use shoal_api_types::v1::{Binary, Declaration, Operation, Source};
+use shoal_api_types::v1::{Binary, Declaration, Operation, Source, Tunnel};
 
 use super::body;
 use super::decode::decode;
 use super::error::HttpError;
+use super::listen::ConnectionPermit;
 use super::path::RequestPath;
 use super::query::Query;
 
-/// The second argument of a handler: the operation itself, an [`Upload`] or a [`Deferred`] one.
+/// The second argument of a handler: the operation itself, an [`Upload`], an [`Upgrade`] or a
+/// [`Deferred`] one.
 pub(crate) trait Input: Sized + Send + 'static {
     type Operation: Operation;
 
@@ -48,6 +52,29 @@ impl<O: Operation<Upload: Binary> + Send + 'static> Input for Upload<O> {
 
     fn new(received: Received) -> Result<Self, HttpError> {
         Ok(Self { operation: O::decode(&received)?, body: received.unread })
+    }
+}
+
+/// An operation whose handler takes over the connection.
+pub(crate) struct Upgrade<O> {
+    pub(crate) operation: O,
+    /// Resolves after the response. `None` if the client has not asked for an upgrade.
+    pub(crate) connection: Option<OnUpgrade>,
+    /// Counts the connection toward its listener's limit.
+    pub(crate) permit: Option<ConnectionPermit>,
+}
+
+impl<O: Operation<Response = Tunnel> + Send + 'static> Input for Upgrade<O> {
+    type Operation = O;
+
+    const IS_BUFFERED: bool = true;
+
+    fn new(mut received: Received) -> Result<Self, HttpError> {
+        Ok(Self {
+            operation: O::decode(&received)?,
+            connection: received.extensions.remove(),
+            permit: received.extensions.remove(),
+        })
     }
 }
 
@@ -92,6 +119,7 @@ pub(crate) struct Received {
     path: RequestPath,
     query: Query,
     headers: HeaderMap,
+    extensions: Extensions,
     /// The body, once it has been read.
     bytes: Bytes,
     unread: Body,
@@ -117,7 +145,15 @@ impl Received {
             bytes = body::read(std::mem::take(&mut unread)).await?;
         }
 
-        Ok(Self { declaration, path, query, headers: parts.headers, bytes, unread })
+        Ok(Self {
+            declaration,
+            path,
+            query,
+            headers: parts.headers,
+            extensions: parts.extensions,
+            bytes,
+            unread,
+        })
     }
 }
 

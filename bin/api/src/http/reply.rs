@@ -3,10 +3,11 @@
 use std::borrow::{Borrow, BorrowMut};
 use std::marker::PhantomData;
 
+use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::{HeaderMap, StatusCode};
 use serde::Serialize;
 use shoal_api_types::Empty;
-use shoal_api_types::v1::{Created, Lines, OneOf, Streamed};
+use shoal_api_types::v1::{Created, Lines, OneOf, Streamed, Tunnel};
 
 use super::body::{self, HttpResponse};
 use super::error::HttpError;
@@ -78,6 +79,15 @@ impl Reply<Empty> {
 impl Reply<Created> {
     pub(crate) fn created() -> Self {
         Self::new(body::empty(StatusCode::CREATED))
+    }
+}
+
+impl Reply<Tunnel> {
+    pub(crate) fn upgraded() -> Self {
+        let mut response = body::empty(StatusCode::SWITCHING_PROTOCOLS);
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        response.headers_mut().insert(UPGRADE, HeaderValue::from_static("tcp"));
+        Self::new(response)
     }
 }
 

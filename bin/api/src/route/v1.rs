@@ -4,8 +4,9 @@
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, names, notifications, overview, peers, plans, ports, remote, schedules, swarm,
-    tenants, tokens, users, volume_drills, volume_moves, volume_protection, volume_removal, volumes,
+    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, remote,
+    schedules, swarm, tenants, tokens, users, volume_drills, volume_moves, volume_protection, volume_removal,
+    volumes,
 };
 use crate::http::routes::Routes;
 
@@ -36,6 +37,7 @@ fn cluster_routes(routes: Routes) -> Routes {
         .operation(history::list)
         .operation(names::list)
         .operation(ports::list)
+        .operation(port_forward::open)
         .operation(container_list::list)
         .operation(engines::list)
         .operation(plans::make)

@@ -120,6 +120,7 @@ pub async fn serve(
 ) {
     let state = ServerState {
         logged_tasks: Default::default(),
+        forwards: Default::default(),
         log_searches: Default::default(),
         node: api,
         engine: Engine::new(engine),

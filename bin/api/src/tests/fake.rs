@@ -11,7 +11,7 @@ use shoal_actors::api::{
     ApiError, ApiSockets, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream,
     Freshness, InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi,
 };
-use shoal_actors::engine::EngineConnection;
+use shoal_actors::engine::{EngineConnection, ForwardRequest};
 use shoal_agent::attach::{self, AttachError, AttachRequest};
 use shoal_agent::doctor::{Finding, NodeReport};
 use shoal_agent::metrics::{Plot, Point, Sample};
@@ -491,6 +491,21 @@ impl EngineApi for Fake {
             let stream = tokio::net::UnixStream::connect(socket).await;
             let stream = stream.map_err(|error| ApiError::NotReady(error.to_string()))?;
             Ok(Box::new(stream) as EngineConnection)
+        })
+    }
+
+    /// The node's engine plays the task, and first receives the request as a line.
+    fn connect_port(
+        &self,
+        node: NodeId,
+        request: ForwardRequest,
+    ) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
+        Box::pin(async move {
+            let mut task = self.engine_of(node).await?;
+            tokio::io::AsyncWriteExt::write_all(&mut task, format!("{request:?}\n").as_bytes())
+                .await
+                .unwrap();
+            Ok(task)
         })
     }
 

@@ -6,7 +6,7 @@ use crate::v1::operation::operations;
 use crate::v1::{
     ApplyResponse, Bounds, Container, ContainerCreateRequest, ContainerExplanation, Diagnosis, Engine,
     Explanation, History, Integer, ManagersRequest, OneOf, Overview, Plan, PlanRequest, PlanResponse,
-    PublishedPorts, Schedule, ServiceAddresses,
+    PublishedPorts, Schedule, ServiceAddresses, Tunnel,
 };
 
 /// The values of [`GetHistory::points`].
@@ -55,6 +55,21 @@ operations! {
         },
         response: History,
         errors: [failure(400, "A parameter is invalid."), NO_OBJECT, NOT_A_MANAGER],
+    }
+
+    /// Upgrade the connection to a TCP connection to a task.
+    ForwardPort: Post "/tasks/{name}/forward" {
+        access: Deploy,
+        path: {
+            /// The task's ID or name, or the name of its slot.
+            name,
+        },
+        query: {
+            /// The port in the task's container. Required.
+            port: Option<Integer>,
+        },
+        response: Tunnel,
+        errors: [INVALID, NO_OBJECT, failure(409, "The task does not accept the connection."), NOT_A_MANAGER],
     }
 
     /// List the addresses and tasks of services that have a network or a published port.

@@ -2,6 +2,7 @@
 
 mod credentials;
 mod non_interference;
+mod port_forward;
 mod routes;
 mod tenants;
 mod unread;

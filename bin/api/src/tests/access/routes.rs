@@ -30,6 +30,7 @@ const UNFILTERED: &str = "GET /shoal/v1/engines";
 const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
     POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id}, DELETE /secrets/create, \
+    POST /shoal/v1/tasks/{name}/forward, \
     POST /configs/create, POST /configs/{id}/update, DELETE /configs/{id}, DELETE /configs/create, \
     POST /networks/create, DELETE /networks/{id}, DELETE /networks/create, DELETE /networks/prune";
 /// The operations whose responses are confidential, so that each request is audited.

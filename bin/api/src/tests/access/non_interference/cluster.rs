@@ -68,6 +68,7 @@ impl Api {
         let Routers { api, node: routes, dry_run } = &self.routers;
         let server = ServerState {
             logged_tasks: Default::default(),
+            forwards: Default::default(),
             log_searches: Default::default(),
             node: node.clone(),
             engine: Engine::new(EngineProxy::default()),
