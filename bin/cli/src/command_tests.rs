@@ -31,7 +31,7 @@ async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outco
         let body = respond(path, seen.iter().filter(|earlier| *earlier == path).count());
         seen.push(path.to_owned());
         let response = Response::builder().status(if body.is_some() { 200 } else { 404 });
-        let body = body.filter(|body| !body.is_null()).map(|body| Bytes::from(body.to_string()));
+        let body = body.filter(|body| !body.is_null()).map(|body| Bytes::from(format!("{body}\n")));
         std::future::ready(Ok::<_, Infallible>(response.body(Full::new(body.unwrap_or_default())).unwrap()))
     });
     tokio::spawn(async move {
@@ -68,15 +68,46 @@ async fn exec_in_a_service_uses_its_only_running_task() {
 }
 
 #[tokio::test]
-async fn exec_in_a_service_with_several_running_tasks_is_rejected() {
+async fn exec_in_a_service_avoids_unhealthy_and_unreachable_tasks() {
     let (outcome, _) = run("exec --detach db ls", |path, _| match path {
         "/services/db" => Some(service("db")),
-        "/tasks" => Some(json!([task("a", "running"), task("b", "running")])),
+        "/tasks" => {
+            let [mut unhealthy, mut lost, healthy] = ["a", "b", "c"].map(|id| task(id, "running"));
+            unhealthy["Status"]["Err"] = json!("unhealthy container");
+            lost["NodeID"] = json!("n");
+            Some(json!([unhealthy, lost, healthy]))
+        }
+        "/nodes" => Some(json!([{"ID": "n", "Status": {"State": "down"}}])),
+        "/containers/c/exec" => Some(json!({"Id": "e"})),
+        "/exec/e/start" => Some(Value::Null),
         _ => None,
     })
     .await;
-    let error = outcome.unwrap_err();
-    assert!(error.code() == 2 && error.to_string().contains("has 2 running tasks"), "{error}");
+    outcome.unwrap();
+}
+
+#[tokio::test]
+async fn mistyped_service_gets_a_suggestion_even_if_it_is_an_id_prefix() {
+    for command in ["exec worke ls", "logs worke", "logs --follow worke"] {
+        let (outcome, _) = run(command, |path, _| match path {
+            "/services/worke" => Some(service("worker")),
+            "/services" => Some(json!([service("db"), service("worker")])),
+            "/shoal/v1/logs" => Some(Value::Null),
+            _ => None,
+        })
+        .await;
+        assert_eq!(outcome.unwrap_err().to_string(), "service worke not found: did you mean worker?");
+    }
+}
+
+#[tokio::test]
+async fn logs_of_a_removed_service_are_still_searched() {
+    let (outcome, _) = run("logs old", |path, _| match path {
+        "/shoal/v1/logs" => Some(json!({"Text": "bye"})),
+        _ => None,
+    })
+    .await;
+    outcome.unwrap();
 }
 
 #[tokio::test]

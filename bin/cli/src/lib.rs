@@ -11,7 +11,7 @@
 //!
 //! 1. `error`, `output`, `clock`, `draft`, `host` and `local_dir` are basic types and helpers.
 //! 2. `connection` and `registry` read the settings and reach the nodes.
-//! 3. `client`, `objects`, `transport` and `completion` send requests.
+//! 3. `client`, `objects`, `names`, `transport` and `completion` send requests.
 //! 4. `args` defines the command line.
 //! 5. `spec`, `progress` and `tasks` are shared by several commands.
 //! 6. `commands` has one module for each command.
@@ -45,6 +45,7 @@ mod error;
 mod frames;
 mod host;
 mod local_dir;
+mod names;
 mod objects;
 mod output;
 mod progress;
@@ -150,7 +151,8 @@ async fn perform(cli: Cli) -> Outcome {
     }
 }
 
-/// Adds the host or the remedy to errors that depend on how the CLI is connected.
+/// Adds the host or the remedy to errors about unknown names, and to those that depend on how
+/// the CLI is connected.
 async fn explain_rejection(client: &Client, status: u16, message: String) -> String {
     let host = client.host();
     match (status, host) {
@@ -159,6 +161,10 @@ async fn explain_rejection(client: &Client, status: u16, message: String) -> Str
         (403, Host::Tls(_)) if message.contains("missing permission") => {
             format!("{message}\nRun `shoal whoami` to see your role and tenant.")
         }
+        (404, _) => match names::remedy(client, &message).await {
+            Some(remedy) => format!("{message}: {remedy}"),
+            None => message,
+        },
         // A plain Docker engine also rejects cluster requests with 503, but its error message would
         // mislead a Shoal user.
         (503, _) if client.get_as::<SystemVersion>("/version").await.is_ok_and(|it| !it.is_shoal()) => {

@@ -172,7 +172,7 @@ pub struct ExecArgs {
     /// Give the command full privileges on the container's host.
     #[arg(long)]
     pub privileged: bool,
-    /// Task ID, task slot (such as web.1), container, or service with one running task.
+    /// Service (any healthy task), task slot (such as web.1), task ID or container.
     pub task: String,
     /// Command to run, followed by its arguments.
     #[arg(required = true, num_args = 1.., trailing_var_arg = true, allow_hyphen_values = true)]

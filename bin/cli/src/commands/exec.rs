@@ -7,7 +7,7 @@ use hyper::Method;
 use hyper_util::rt::TokioIo;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use serde_json::{Value, json};
-use shoal_api_types::{ExecCreate, ExecCreated, ExecInspect, ExecStart, Service};
+use shoal_api_types::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -16,7 +16,8 @@ use crate::args::ExecArgs;
 use crate::client::{Client, encode};
 use crate::error::{CliError, ClientError, Outcome};
 use crate::frames::{self, Stream};
-use crate::objects::{decode, get_tasks};
+use crate::names;
+use crate::objects::decode;
 use crate::output::terminal_size;
 
 const CHUNK_BYTES: usize = 32 << 10;
@@ -40,8 +41,7 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
         working_dir: Some(flags.workdir.clone().unwrap_or_default()),
         privileged: Some(flags.privileged),
     });
-    let task = resolve(client, &flags.task).await?;
-    let created = client.post(&format!("/containers/{}/exec", encode(&task)), &wanted).await?;
+    let created = create(client, &flags.task, &wanted).await?;
     let id = encode(decode::<ExecCreated>(&created)?.id());
     let start = format!("/exec/{id}/start");
     let options = json!(ExecStart { detach: Some(flags.detach), tty: Some(flags.tty) });
@@ -84,29 +84,22 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
     }
 }
 
-/// Returns the ID of the only running task if `name` is a service, and otherwise `name`. The service
-/// is looked up first, because a deployer's request for an unknown container is audited as a denial.
-async fn resolve(client: &Client, name: &str) -> Outcome<String> {
-    let service = match client.get_as::<Service>(&format!("/services/{}", encode(name))).await {
-        // The API also matches ID prefixes, which could turn a typo into a command in another service.
-        Ok(service) if service.name() == name || service.id() == name => service,
+/// Creates an exec instance in a service, task or container. The service is looked up first, because
+/// a deployer's request for an unknown container is audited as a denial.
+async fn create(client: &Client, name: &str, exec: &Value) -> Outcome<Value> {
+    let create_in = async |name: &str| client.post(&format!("/containers/{}/exec", encode(name)), exec).await;
+
+    match names::service(client, name).await {
+        Ok(service) => Ok(create_in(&names::healthy_task(client, &service).await?).await?),
         // A worker rejects the lookup, but can run commands in its own containers.
-        Ok(_) | Err(CliError::Client(ClientError::Rejected { .. })) => return Ok(name.to_owned()),
-        Err(error) => return Err(error),
-    };
-    let mut tasks = get_tasks(client, &[("service", &[service.id()])]).await?;
-    // Job tasks have the desired state `complete`.
-    tasks.retain(|task| task.state() == "running" && matches!(task.desired_state(), "running" | "complete"));
-    match tasks.as_slice() {
-        [task] => Ok(task.id().to_owned()),
-        [] => Err(CliError::Failed(format!(
-            "service {name} has no running task: run `shoal service ps {name}` to see why"
-        ))),
-        _ => Err(CliError::Usage(format!(
-            "service {name} has {} running tasks: specify one of the tasks that `shoal service ps \
-             {name}` lists",
-            tasks.len()
-        ))),
+        Err(CliError::Client(lookup @ ClientError::Rejected { .. })) => match create_in(name).await {
+            // The name of a task has a dot, and that of a service has none.
+            Err(error) if error.is_not_found() && lookup.is_not_found() && !name.contains('.') => {
+                Err(lookup.into())
+            }
+            created => Ok(created?),
+        },
+        Err(error) => Err(error),
     }
 }
 

@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::Duration;
 
+use shoal_api_types::Service;
 use shoal_api_types::v1::LogRecord;
 use shoal_api_types::v1::operations::SearchLogs;
+use shoal_stack::objects::list_in_stack;
 
 use super::logs::until_interrupted;
 use crate::args::LogSearchArgs;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
+use crate::names::{self, Kind};
 use crate::output::{Format, sanitize, strip_controls};
 use crate::retained_logs::{last, search};
 
@@ -20,7 +23,36 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 const FOLLOW_OVERLAP: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(client: &Client, args: &LogSearchArgs) -> Outcome {
+    check_names(client, args).await?;
     until_interrupted(print(client, args)).await
+}
+
+/// Rejects a service or stack that neither exists nor has left any logs.
+async fn check_names(client: &Client, args: &LogSearchArgs) -> Outcome {
+    let has_logs = async |query: SearchLogs| -> Outcome<bool> {
+        let records = last(client, query, 1).await?;
+        let has_line = records.iter().any(|record| record.error.is_empty());
+        if !has_line {
+            records.iter().for_each(warn_incomplete);
+        }
+        Ok(has_line)
+    };
+
+    for name in args.services.iter().flat_map(|names| names.split(',')) {
+        if let Err(error) = names::service(client, name).await
+            && !has_logs(SearchLogs { service: Some(name.to_owned()), ..SearchLogs::default() }).await?
+        {
+            return Err(error);
+        }
+    }
+
+    if let Some(stack) = &args.stack
+        && list_in_stack::<Service>(client, "/services?", stack).await?.is_empty()
+        && !has_logs(SearchLogs { stack: Some(stack.clone()), ..SearchLogs::default() }).await?
+    {
+        return Err(Kind::Stack.not_found(stack));
+    }
+    Ok(())
 }
 
 async fn print(client: &Client, args: &LogSearchArgs) -> Outcome {
@@ -48,6 +80,11 @@ async fn print(client: &Client, args: &LogSearchArgs) -> Outcome {
         print_status!("No log lines match.");
     }
     if printer.missing.is_empty() || printer.is_closed { Ok(()) } else { Err(CliError::Exited(1)) }
+}
+
+fn warn_incomplete(LogRecord { node, error, .. }: &LogRecord) {
+    let whose = if node.is_empty() { String::new() } else { format!(" of node {node}") };
+    print_status!("warning: the logs{whose} are incomplete: {error}");
 }
 
 fn query(args: &LogSearchArgs, since: Option<&str>) -> SearchLogs {
@@ -116,12 +153,7 @@ impl Printer<'_> {
         for record in records {
             if !record.error.is_empty() {
                 if self.missing.insert(record.node.clone()) {
-                    let whose = if record.node.is_empty() {
-                        String::new()
-                    } else {
-                        format!(" of node {}", record.node)
-                    };
-                    print_status!("warning: the logs{whose} are incomplete: {}", record.error);
+                    warn_incomplete(&record);
                 }
                 continue;
             }
