@@ -230,6 +230,7 @@ async fn run_subcommand<'a>(
         CliCommand::Apply(args) => plan::apply(client().await?, &args).await,
         CliCommand::Exec(flags) => exec::run(client().await?, &flags).await,
         CliCommand::Port(subcommand) => port::run(client().await?, subcommand).await,
+        CliCommand::PortForward(args) => Box::pin(commands::port_forward::run(client().await?, &args)).await,
         CliCommand::Ingress(subcommand) => ingress::run(client().await?, subcommand).await,
         CliCommand::Route(args::RouteCommand::Ls { list }) => {
             ingress::list_routes(client().await?, list).await

@@ -17,6 +17,7 @@ mod network;
 mod node;
 mod peer;
 mod plan;
+mod port_forward;
 mod service;
 mod settings;
 mod shared;
@@ -49,6 +50,7 @@ pub use plan::{
     ApplyArgs, NodeNames, PlanArgs, PlanCommand, PlanFlags, PlanNodeCommand, PlanServiceCommand,
     PlanStackCommand,
 };
+pub use port_forward::{ForwardedPorts, PortForwardArgs};
 pub use service::{
     ConvergeArgs, CreateArgs, ExecArgs, LogOptions, LogsArgs, Mode, ServiceCommand, UpdateArgs,
 };
@@ -160,6 +162,8 @@ pub enum CliCommand {
     /// Show the published ports of a node.
     #[command(subcommand)]
     Port(PortCommand),
+    /// Forward a local port to a service's task on any node.
+    PortForward(PortForwardArgs),
     /// Manage the HTTP ingress, which serves host names over HTTPS.
     #[command(subcommand)]
     Ingress(IngressCommand),

@@ -5,9 +5,11 @@ use std::io::Read;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_api_types::v1::{Binary, Encoded, Lines, Operation, Streamed};
+use shoal_api_types::v1::{Binary, Encoded, Lines, Operation, Streamed, Tunnel};
 use shoal_stack::api::{WithJson, http_method};
 
 use super::{ApiResponse, Client, json_bytes};
@@ -58,6 +60,18 @@ impl Client {
         operation: impl Operation<Upload = (), Response: Streamed>,
     ) -> Outcome<Incoming> {
         Ok(self.open_encoded(operation.encode()).await?)
+    }
+
+    /// Calls an operation that upgrades its connection, and returns that connection.
+    pub(crate) async fn call_for_tunnel(
+        &self,
+        operation: impl Operation<Upload = (), Response = Tunnel>,
+    ) -> Outcome<TokioIo<Upgraded>> {
+        let Encoded { method, target, mut headers, body } = operation.encode();
+        headers.extend([("connection", "Upgrade".to_owned()), ("upgrade", "tcp".to_owned())]);
+
+        let response = self.open(http_method(method), &target, &headers, json_bytes(&body)).await?;
+        Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(|error| self.invalid_response(error))?))
     }
 
     /// Calls an operation whose body is read from `input`, and decodes its response.

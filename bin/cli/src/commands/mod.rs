@@ -26,6 +26,7 @@ pub(crate) mod notify;
 pub(crate) mod peer;
 pub(crate) mod plan;
 pub(crate) mod port;
+pub(crate) mod port_forward;
 pub(crate) mod remote;
 pub(crate) mod service;
 pub(crate) mod stack;
