@@ -6,6 +6,7 @@
 //! - [`template`], [`directives`] and [`grants`]: the other small languages that users write.
 //! - [`one_off`]: the jobs that run one command with the settings of a service.
 //! - [`ingress`]: the HTTP routes that services declare.
+//! - [`release`]: the deployment of a stack as one unit.
 //! - [`problems`]: the registry of everything that can need an operator's attention.
 //! - [`fair`]: the division of a shared budget between its owners.
 //! - [`host`]: the checks of a host's disks and engine.
@@ -27,6 +28,7 @@ pub mod node_address;
 mod objects;
 pub mod one_off;
 pub mod problems;
+pub mod release;
 pub mod suggest;
 pub mod template;
 pub mod time_scale;

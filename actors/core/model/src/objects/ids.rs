@@ -105,6 +105,8 @@ id! {
     ContentId,
     /// Identifies a cluster container. The engine gives each of its copies another ID.
     ContainerId,
+    /// Identifies a release of a stack.
+    ReleaseId,
     /// Identifies a volume move.
     MoveId,
     /// Identifies one test of a backup.

@@ -76,7 +76,7 @@ pub use http_route::{
 };
 pub use ids::{
     AttachmentId, ClusterId, ContainerId, ContentId, DrillId, ID_LEN, MoveId, NetworkId, NodeId,
-    ParseIdError, ServiceId, TaskId, VolumeId,
+    ParseIdError, ReleaseId, ServiceId, TaskId, VolumeId,
 };
 pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage, is_same_image, resolved_image};
 pub use implicit_mount::{ImplicitMount, ImplicitSource};

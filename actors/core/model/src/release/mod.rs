@@ -1,0 +1,140 @@
+//! Releases, each of which deploys all services of a stack as one unit.
+//!
+//! The definition of a [`Release`] is complete and never changes. The leader carries it out, and
+//! records its progress in the [`ReleaseStatus`].
+
+mod status;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::status::{
+    FailureCause, ReleaseFailure, ReleasePhase, ReleaseStatus, StepChange, StepKind, StepPhase, StepStatus,
+};
+use crate::objects::{Author, Meta, ReleaseId, ServiceId, ServiceSpec};
+use crate::one_off::Overrides;
+
+/// Maximum number of releases that a stack retains.
+pub const RELEASES_MAX: usize = 10;
+
+/// One deployment of a stack.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Release {
+    pub meta: Meta,
+    pub id: ReleaseId,
+    pub stack: String,
+    /// The position among the stack's releases, starting at 1. Set only by `State::apply`.
+    pub number: u32,
+    /// A random number from the client, by which a retried submission is recognized.
+    pub request_id: Option<u64>,
+    pub author: Author,
+    pub origin: Origin,
+    /// The commit of the repository from which the release was made.
+    pub commit: Option<String>,
+    /// The text of the stack file.
+    pub source: Option<Arc<str>>,
+    /// Never empty. The releases of a stack share the services that they have in common.
+    pub services: Vec<Arc<ReleaseService>>,
+    /// Whether the stack's other services are removed.
+    pub prune: bool,
+    pub status: ReleaseStatus,
+}
+
+/// The command that submitted a release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    Deploy,
+    /// Restores the release with the number `to`, and runs no migrations.
+    Rollback {
+        to: u32,
+    },
+}
+
+/// A service of a release. It is matched with a service in the cluster by the name in its spec.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseService {
+    /// The key in the stack file, such as `web`.
+    pub key: String,
+    /// The ID that the service had at submission, or gets if the release creates it.
+    pub id: ServiceId,
+    /// The spec, with its resolved image and the versions of its secrets and configs.
+    pub spec: ServiceSpec,
+    /// `false` if the replica count in `spec` is only the default for a new service.
+    pub specifies_replicas: bool,
+    /// The services that this one waits for, by key.
+    pub needs: BTreeMap<String, Condition>,
+    /// Commands that run once, in order, before the service gets new containers.
+    pub pre_start: Vec<Overrides>,
+}
+
+/// The state that a dependency must reach, as in Compose's `depends_on`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Condition {
+    Started,
+    Healthy,
+    Completed,
+}
+
+impl Release {
+    /// Creates a deployment that is not stored yet.
+    #[must_use]
+    pub fn new(id: ReleaseId, stack: &str, author: Author, services: Vec<ReleaseService>) -> Self {
+        Self {
+            meta: Meta::default(),
+            id,
+            stack: stack.to_owned(),
+            number: 0,
+            request_id: None,
+            author,
+            origin: Origin::Deploy,
+            commit: None,
+            source: None,
+            services: services.into_iter().map(Arc::new).collect(),
+            prune: false,
+            status: ReleaseStatus::default(),
+        }
+    }
+
+    /// Returns the service with this key in the stack file.
+    #[must_use]
+    pub fn service(&self, key: &str) -> Option<&ReleaseService> {
+        self.services.iter().map(Arc::as_ref).find(|service| service.key == key)
+    }
+
+    /// Returns the service with this name in the cluster.
+    #[must_use]
+    pub fn service_named(&self, name: &str) -> Option<&ReleaseService> {
+        self.services.iter().map(Arc::as_ref).find(|service| service.spec.name == name)
+    }
+}
+
+impl ReleaseService {
+    /// Creates a service without dependencies or `pre_start` commands.
+    #[must_use]
+    pub fn new(key: &str, id: ServiceId, spec: ServiceSpec) -> Self {
+        Self {
+            key: key.to_owned(),
+            id,
+            spec,
+            specifies_replicas: true,
+            needs: BTreeMap::new(),
+            pre_start: Vec::new(),
+        }
+    }
+}
+
+impl Condition {
+    pub const ALL: [Self; 3] = [Self::Started, Self::Healthy, Self::Completed];
+
+    /// Returns the name in a stack file.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Started => "service_started",
+            Self::Healthy => "service_healthy",
+            Self::Completed => "service_completed_successfully",
+        }
+    }
+}
