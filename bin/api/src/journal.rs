@@ -236,7 +236,9 @@ impl Writer {
                 (kind, id.to_string(), Attributes::from([("name".to_owned(), known.spec.name.clone())]))
             }
             ObjectId::Task(id) => return self.stop_entry(id, event, after),
-            ObjectId::Cluster | ObjectId::Attachment(_) | ObjectId::Container(_) => return None,
+            ObjectId::Cluster | ObjectId::Attachment(_) | ObjectId::Container(_) | ObjectId::Release(_) => {
+                return None;
+            }
         };
         match attributes.get("name").filter(|_| event.kind != EventKind::Removed) {
             Some(name) => {

@@ -46,6 +46,12 @@ fn kind_and_name(object: ObjectId, before: &State, after: &State) -> (String, St
             let name = in_either(&|state| Some(state.container(id)?.name.clone()));
             ("container".to_owned(), name, id.to_string())
         }
+        ObjectId::Release(id) => {
+            let name = in_either(&|state| {
+                state.releases().get(id).map(|it| format!("{} of {}", it.number, it.stack))
+            });
+            ("release".to_owned(), name, id.to_string())
+        }
         ObjectId::Content(id) => {
             let kind = in_either(&|state| Some(state.content(id)?.spec.kind.to_string()));
             let name = in_either(&|state| Some(state.content(id)?.spec.name.clone()));

@@ -10,6 +10,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_model::{GATEWAY_BRIDGE, ObjectId, Timestamp};
 use shoal_runtime_docker::BRIDGE_LABEL;
+use shoal_state::releases;
 use shoal_state::store::{Expect, Write};
 
 use super::networks::{is_used, query_engine, read};
@@ -121,7 +122,9 @@ pub(crate) async fn cluster_networks(
     let mut deleted = Vec::new();
     for network in snapshot.state.networks() {
         let fits = filter.takes(&network.spec.labels, Some(network.meta.created_at));
-        if !fits || is_used(&snapshot.state, network.id) {
+        let is_retained =
+            snapshot.state.releases().iter().any(|it| releases::uses(it, ObjectId::Network(network.id)));
+        if !fits || is_retained || is_used(&snapshot.state, network.id) {
             continue;
         }
         let there = Expect::Exists(ObjectId::Network(network.id));

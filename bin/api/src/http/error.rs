@@ -121,6 +121,7 @@ fn object_name(object: ObjectId) -> String {
         ObjectId::Attachment(id) => format!("network attachment {id}"),
         ObjectId::Container(id) => format!("container {id}"),
         ObjectId::Content(id) => format!("secret or config {id}"),
+        ObjectId::Release(id) => format!("release {id}"),
     }
 }
 

@@ -27,13 +27,13 @@ pub fn keys(container: &ContainerSpec) -> BTreeSet<String> {
 }
 
 /// Returns those of the `candidates` that are a [key](keys) of a service, of the revision that its
-/// rollback restores, of an active task or of a cluster container.
+/// rollback restores, of a retained release, of an active task or of a cluster container.
 #[must_use]
 pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<String> {
     let revisions = state.services().flat_map(|service| service.specs());
     let tasks = state.tasks().filter(|task| task.occupies_node());
     let specs = revisions.map(|spec| &spec.task).chain(tasks.map(|task| &task.spec));
-    let of_services = specs.flat_map(|spec| keys(&spec.container));
+    let of_services = specs.chain(state.releases().task_specs()).flat_map(|spec| keys(&spec.container));
     let of_containers = state.containers().flat_map(|container| keys(&container.spec.image_spec()));
     of_services.chain(of_containers).filter(|key| candidates.contains(key)).collect()
 }

@@ -132,7 +132,11 @@ impl RouteTable {
                 let named = state.tasks_of_node(id).filter(|task| has_hostname(task));
                 dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
             }
-            ObjectId::Node(_) | ObjectId::Cluster | ObjectId::Network(_) | ObjectId::Content(_) => {}
+            ObjectId::Node(_)
+            | ObjectId::Cluster
+            | ObjectId::Network(_)
+            | ObjectId::Content(_)
+            | ObjectId::Release(_) => {}
         }
     }
 

@@ -24,6 +24,7 @@ use shoal_model::{
     ObjectId, Promote, Reference, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, UpdateState,
     UpdateStatus,
 };
+use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
 use shoal_state::store::{Expect, State, Write};
 use shoal_state::tenancy;
 
@@ -153,13 +154,18 @@ impl<'a> Admission<'a> {
 
     /// Restores the previous spec with the image that it has recorded.
     fn roll_back(&self, service: &Service) -> Result<Admitted, AdmissionError> {
-        let mut spec = service.previous_spec.clone().ok_or(AdmissionError::NoPreviousSpec(service.id))?;
+        let previous = service.previous_spec.as_ref().ok_or(AdmissionError::NoPreviousSpec(service.id))?;
+        let mut spec = restored_spec(self.state, Some(&service.spec), previous, Scope::Service);
         spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
         let requested = Arc::clone(&spec.task);
         self.authorize(Some(service), &mut spec)?;
         rules::check_same_kind(&service.spec, &spec)?;
         rules::check_contents(self.state, &spec)?;
-        let warnings = [warnings::autoscale_range(&spec), warnings::short_name(&requested, &spec)];
+        let warnings = [
+            warnings::autoscale_range(&spec),
+            warnings::short_name(&requested, &spec),
+            kept_secrets_warning(&previous.task, &spec),
+        ];
         let warnings = warnings::collect(self.state, service.id, &spec, warnings);
         let expects = preconditions(service, &spec);
         let mut writes = replace_spec(service, spec);
@@ -178,7 +184,8 @@ impl<'a> Admission<'a> {
                 retained: revisions().map(|it| it.0).collect(),
             });
         };
-        let mut spec = ServiceSpec { task: Arc::clone(task), ..service.spec.clone() };
+        let target = ServiceSpec { task: Arc::clone(task), ..service.spec.clone() };
+        let mut spec = restored_spec(self.state, Some(&service.spec), &target, Scope::Service);
         // The current labels may not suit these tasks.
         ServiceSettings::parse(&spec).map_err(AdmissionError::Label)?;
         self.authorize(Some(service), &mut spec)?;
@@ -186,7 +193,8 @@ impl<'a> Admission<'a> {
         rules::check_script_checks(self.state, Some(&service.spec), &spec)?;
         rules::check_contents(self.state, &spec)?;
         rules::check_strategy(service, &spec)?;
-        let warnings = warnings::collect(self.state, service.id, &spec, [warnings::short_name(task, &spec)]);
+        let warnings = [warnings::short_name(task, &spec), kept_secrets_warning(task, &spec)];
+        let warnings = warnings::collect(self.state, service.id, &spec, warnings);
         let (expects, mut writes) = (preconditions(service, &spec), replace_spec(service, spec));
         writes.extend(service.update.is_some().then_some(Write::ServiceUpdate(service.id, None)));
         Ok(Admitted { expects, writes, warnings })

@@ -77,6 +77,7 @@ impl Changes {
                 ObjectId::Network(_) => changes.networks |= event.kind == EventKind::Removed,
                 ObjectId::Service(_)
                 | ObjectId::Attachment(_)
+                | ObjectId::Release(_)
                 | ObjectId::Content(_)
                 | ObjectId::Container(_) => {}
             }

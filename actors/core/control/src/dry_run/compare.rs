@@ -48,6 +48,9 @@ pub(super) fn objects(
         ObjectId::Container(id) => object_change(before.container(id), planned.container(id), |a, b| {
             a.node == b.node && a.spec == b.spec
         }),
+        ObjectId::Release(id) => {
+            object_change(before.releases().get(id), planned.releases().get(id), |a, b| a.status == b.status)
+        }
         ObjectId::Content(id) => {
             object_change(before.content(id), planned.content(id), |a, b| a.spec == b.spec)
         }

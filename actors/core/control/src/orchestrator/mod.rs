@@ -120,6 +120,7 @@ impl Orchestrator {
             }
             ObjectId::Network(_)
             | ObjectId::Attachment(_)
+            | ObjectId::Release(_)
             | ObjectId::Content(_)
             | ObjectId::Container(_) => {}
             ObjectId::Node(id) => self.observe_node(state, id),

@@ -112,6 +112,7 @@ impl Scheduler {
             | ObjectId::Cluster
             | ObjectId::Network(_)
             | ObjectId::Attachment(_)
+            | ObjectId::Release(_)
             | ObjectId::Content(_) => {}
         }
     }

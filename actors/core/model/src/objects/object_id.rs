@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttachmentId, ContainerId, ContentId, NetworkId, NodeId, ServiceId, TaskId};
+use super::{AttachmentId, ContainerId, ContentId, NetworkId, NodeId, ReleaseId, ServiceId, TaskId};
 
 /// Identifies an object in the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -15,6 +15,7 @@ pub enum ObjectId {
     Attachment(AttachmentId),
     Content(ContentId),
     Container(ContainerId),
+    Release(ReleaseId),
 }
 
 impl ObjectId {

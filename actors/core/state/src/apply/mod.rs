@@ -5,11 +5,13 @@ mod backup;
 mod budget_tests;
 mod catalog;
 mod containers;
+mod contents;
 mod implicit_volumes;
 mod ingress;
 mod kv;
 mod networks;
 mod protection;
+mod releases;
 mod restore;
 mod services;
 mod tasks;
@@ -22,8 +24,8 @@ use std::sync::Arc;
 pub use self::restore::Restoration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{
-    AuditKind, AuditRecord, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Content, ContentId, ContentSpec,
-    Meta, Node, NodeId, NodeState, NodeStatus, ObjectId, Service, ServiceId, Slot, Timestamp,
+    AuditKind, AuditRecord, Availability, CHANGES_MAX, CLUSTER_CHANGES_MAX, Meta, Node, NodeId, NodeState,
+    NodeStatus, ObjectId, ServiceId, Slot, Timestamp,
 };
 
 use crate::catalog::datacenter;
@@ -44,8 +46,8 @@ struct Applying<'a> {
     raised_services: Vec<String>,
     /// The tenant whose user has sent the command.
     author: Option<String>,
-    /// Whether the rules of tenants apply. The leader only acts on objects that have passed them,
-    /// and a restore must not lose objects.
+    /// Whether the rules of tenants apply. Outside releases, the leader only acts on objects that
+    /// have passed them, and a restore must not lose objects.
     is_checked: bool,
 }
 
@@ -81,12 +83,13 @@ impl State {
     fn apply_writes(&mut self, index: u64, command: Command, before: &Self) -> Result<Applied, ApplyError> {
         let only_kv = command.writes.iter().all(|write| matches!(write, Write::Kv(_)));
         let is_restore = command.writes.iter().any(|write| matches!(write, Write::Backup(_)));
+        let is_for_release = command.is_for_release();
         let author = command
             .expects
             .into_iter()
             .find_map(|it| if let Expect::Tenant(name) = it { Some(name) } else { None });
         let mut applying = Applying {
-            is_checked: author.is_some() || command.term.is_none() && !is_restore,
+            is_checked: author.is_some() || is_for_release || command.term.is_none() && !is_restore,
             author,
             next_discovery_index: self.discovery_index() + 1,
             state: self,
@@ -97,6 +100,9 @@ impl State {
             raised_services: Vec::new(),
         };
         for write in command.writes {
+            if !is_for_release {
+                applying.before_removal(&write)?;
+            }
             applying.write(write)?;
         }
         if !only_kv {
@@ -231,6 +237,7 @@ impl Applying<'_> {
                 }
                 Ok(self.state.tokens.apply(write)?)
             }
+            Write::Release(write) => self.release(*write),
             Write::Tenant(tenant) => self.tenant(*tenant),
             Write::Ingress(write) => self.ingress(*write),
             Write::Protection(write) => self.protection(*write),
@@ -384,22 +391,7 @@ impl Applying<'_> {
                 self.event(ObjectId::Content(id), EventKind::SpecChanged);
                 Ok(())
             }
-            Write::ContentRemove(id) => {
-                let content = self.content(id)?;
-                let uses = |service: &&Arc<Service>| {
-                    let grants = &service.spec.task.container.grants;
-                    grants.iter().any(|grant| grant.content == id)
-                };
-                if let Some(service) = self.state.services().find(uses) {
-                    let ContentSpec { kind, name, .. } = &content.spec;
-                    let (kind, name, user) = (*kind, name.clone(), service.spec.name.clone());
-                    return Err(ApplyError::ContentInUse { kind, name, user });
-                }
-                self.state.contents.remove(&id);
-                self.state.contents_by_name.remove(&content.spec.key());
-                self.event(ObjectId::Content(id), EventKind::Removed);
-                Ok(())
-            }
+            Write::ContentRemove(id) => self.content_remove(id),
             Write::UnlockKey(key) => {
                 self.state.unlock_key = key;
                 Ok(())
@@ -556,27 +548,6 @@ impl Applying<'_> {
         self.touch(&mut object.meta, kind == EventKind::SpecChanged);
         self.state.nodes.insert(id, node);
         self.event(ObjectId::Node(id), kind);
-        Ok(())
-    }
-
-    fn content(&self, id: ContentId) -> Result<Arc<Content>, ApplyError> {
-        self.state.contents.get(&id).cloned().ok_or(ApplyError::NotFound(ObjectId::Content(id)))
-    }
-
-    fn content_create(&mut self, mut content: Content) -> Result<(), ApplyError> {
-        let (id, key) = (content.id, content.spec.key());
-        if self.state.contents.contains_key(&id) {
-            return Err(ApplyError::Exists(ObjectId::Content(id)));
-        }
-        if self.state.contents_by_name.contains_key(&key) {
-            let ContentSpec { kind, name, .. } = content.spec;
-            return Err(ApplyError::ContentNameTaken { kind, name });
-        }
-        content.meta = self.fresh();
-        self.state.contents_by_name.insert(key, id);
-        self.state.contents.insert(id, Arc::new(content));
-        tenancy::assign_owner(self.state, ObjectId::Content(id));
-        self.event(ObjectId::Content(id), EventKind::Created);
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use shoal_model::{
 use super::{ApplyError, Applying};
 use crate::store::EventKind;
 use crate::store::addresses::attachment_addresses;
-use crate::tenancy;
+use crate::{releases, tenancy};
 
 impl Applying<'_> {
     pub(super) fn network_create(&mut self, mut network: Network) -> Result<(), ApplyError> {
@@ -34,7 +34,7 @@ impl Applying<'_> {
     pub(super) fn network_remove(&mut self, id: NetworkId) -> Result<(), ApplyError> {
         let object = ObjectId::Network(id);
         let network = self.state.networks.get(&id).ok_or(ApplyError::NotFound(object))?;
-        if let Some(user) = self.state.user_of(id) {
+        if let Some(user) = self.state.user_of(id).or_else(|| releases::user_of(self.state, object)) {
             return Err(ApplyError::NetworkInUse { network: network.spec.name.clone(), user });
         }
         if let Some(network) = self.state.networks.remove(&id) {

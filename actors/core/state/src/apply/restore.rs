@@ -9,6 +9,7 @@ use shoal_model::{
     NodeSpec, ObjectId, Role, TaskState, Timestamp,
 };
 
+use super::releases::fail_restored;
 use crate::backup::{Awaited, Recovery};
 use crate::protection::record_read_only;
 use crate::store::{ApplyError, Command, State, Write};
@@ -86,6 +87,7 @@ impl State {
         ]);
         writes.extend(self.demotions(node));
         writes.extend(record_read_only(&self, true));
+        writes.extend(fail_restored(&self));
         writes.extend([Write::NodeKeysReset, Write::NodeKey { node, proven: key, issued: key }]);
         // The lost cluster has probably scheduled these.
         let unscheduled = self.tasks().filter(|task| task.status.state < TaskState::Assigned);
@@ -131,9 +133,12 @@ impl State {
         let moves = self.volume_moves().filter(|it| !it.phase.is_finished()).flat_map(|it| &it.volumes);
         let containers =
             self.unfinished_containers().map(|it| format!("the creation of container {}", it.name));
+        let releases =
+            self.releases.unfinished().map(|it| format!("release {} of stack {}", it.number, it.stack));
         moves
             .map(|volume| format!("the move of volume {volume}"))
             .chain(containers)
+            .chain(releases)
             .take(DROPPED_MAX)
             .collect()
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shoal_model::labels::{SCALE, lease};
 use shoal_model::{
     ObjectId, RollbackCause, Rollout, Rule, ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceMode,
-    ServiceSpec, UpdateState, UpdateStatus,
+    ServiceSpec, TaskSpec, UpdateState, UpdateStatus,
 };
 
 use super::{ApplyError, Applying};
@@ -111,17 +111,16 @@ impl Applying<'_> {
             *position >= REVISIONS_MAX || bytes > REVISIONS_BYTES_MAX
         });
         if let Some(last) = excess.map(|(_, (number, _))| number) {
-            self.forget_revisions(id, last);
+            let forgotten = self.forget_revisions(id, last);
+            self.prune_versions(&forgotten);
         }
     }
 
-    /// Removes the revisions of a service up to and including `last`.
-    pub(super) fn forget_revisions(&mut self, id: ServiceId, last: u32) {
+    /// Removes the revisions of a service up to and including `last`, and returns their specs.
+    pub(super) fn forget_revisions(&mut self, id: ServiceId, last: u32) -> Vec<Arc<TaskSpec>> {
         let numbers: Vec<u32> =
             self.state.revisions(id).map(|(number, _)| number).filter(|it| *it <= last).collect();
-        for number in numbers {
-            self.state.revisions.remove(&(id, number));
-        }
+        numbers.into_iter().filter_map(|number| self.state.revisions.remove(&(id, number))).collect()
     }
 
     pub(super) fn service_create(&mut self, mut service: Service) -> Result<(), ApplyError> {

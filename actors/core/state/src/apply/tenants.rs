@@ -29,6 +29,8 @@ impl Applying<'_> {
         self.event(ObjectId::Cluster, EventKind::StatusChanged);
 
         for stack in &released {
+            // The tenant wrote them, but they would run without its restrictions.
+            self.remove_releases(stack)?;
             self.discard_stack_file(stack)?;
         }
         self.update_confinement(&confinement);
@@ -71,6 +73,10 @@ impl Applying<'_> {
     pub(super) fn finish_tenancy(&mut self, before: &State) -> Result<(), ApplyError> {
         let mut changed = BTreeSet::new();
         for event in &self.events {
+            if let (ObjectId::Release(id), EventKind::Created) = (event.object, event.kind) {
+                changed.extend(tenancy::release_owner(self.state, id).map(|owner| owner.name.clone()));
+            }
+
             let object = match event.object {
                 ObjectId::Task(id) => {
                     before.task(id).map_or(event.object, |it| ObjectId::Service(it.service_id))

@@ -8,12 +8,14 @@ use std::collections::BTreeSet;
 
 use imbl::OrdSet;
 use shoal_model::labels::STATE_BUDGET;
+use shoal_model::release::Origin;
 use shoal_model::{ServiceId, ServiceSpec};
 
 use super::weight::weigh;
 use super::{ApplyError, Command, ContainerChange, Record, State, Write};
 use crate::tables::catalog::CatalogWrite;
 use crate::tables::kv::{KvWrite, Verb};
+use crate::tables::releases::ReleaseWrite;
 
 /// The size of a record's numbers, allocations and index entries.
 pub(crate) const RECORD_BYTES: u64 = 384;
@@ -140,7 +142,7 @@ impl State {
 
     /// Returns the strictest rule of a command's writes.
     pub(crate) fn budget_rule(&self, command: &Command) -> Rule {
-        let is_from_leader = command.term.is_some();
+        let is_from_leader = command.term.is_some() && !command.is_for_release();
         command.writes.iter().map(|write| self.rule_of(write, is_from_leader)).max().unwrap_or(Rule::Exempt)
     }
 
@@ -161,6 +163,7 @@ impl State {
             | Write::ContentLabels(..)
             | Write::ClusterVolumeCreate(_) => Rule::Budget,
             Write::Container(write) => rule_of_container(&write.change),
+            Write::Release(write) => rule_of_release(write),
             Write::Kv(write) => rule_of_kv(write),
             Write::Catalog(write) => rule_of_catalog(write),
             Write::Cluster(_)
@@ -226,6 +229,17 @@ impl State {
             Rule::Reserve
         } else {
             Rule::Budget
+        }
+    }
+}
+
+/// A rollback may use the reserve, so that a release can always be undone.
+fn rule_of_release(write: &ReleaseWrite) -> Rule {
+    match write {
+        ReleaseWrite::Submit(release) if release.origin == Origin::Deploy => Rule::Budget,
+        ReleaseWrite::Submit(_) => Rule::Reserve,
+        ReleaseWrite::Progress(_) | ReleaseWrite::Cancel { .. } | ReleaseWrite::RemoveAll { .. } => {
+            Rule::Exempt
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_model::{BundleError, ServiceId, Task, TaskRecord, TaskSpec};
+use shoal_model::{BundleError, ReleaseId, ServiceId, Task, TaskRecord, TaskSpec};
 
 use super::addresses::{attachment_addresses, vips_of};
 use super::task_specs::is_identical;
@@ -17,6 +17,8 @@ pub enum RecordError {
     Task(#[from] BundleError),
     #[error("services {0} and {1} have the same name")]
     Name(ServiceId, ServiceId),
+    #[error("release {0} refers to a missing service")]
+    Release(ReleaseId),
 }
 
 /// Turns the records of [`State::records`] back into the state.
@@ -123,6 +125,7 @@ impl StateBuilder {
             Record::Ingress(record) => state.ingress.restore(record),
             Record::Protection(record) => state.protection.restore(record),
             Record::Notification(record) => state.notifications.restore(record),
+            Record::Release(record) => state.releases.restore(record).map_err(RecordError::Release)?,
             Record::BackupKey(key) => state.backup_key = Some(key),
             Record::BackupKeyExposed(at) => state.backup_key_exposed = Some(at),
             Record::Recovery(recovery) => state.recovery = Some(recovery),
@@ -136,7 +139,7 @@ impl StateBuilder {
     /// Returns an error if the record is inconsistent with the earlier ones.
     pub fn check(&mut self, record: Record) -> Result<(), RecordError> {
         match record {
-            Record::Service(_) | Record::TaskSpec(..) => self.add(record),
+            Record::Service(_) | Record::TaskSpec(..) | Record::Release(_) => self.add(record),
             Record::Task(task) => Ok(self.open_task(*task).map(drop)?),
             _ => Ok(()),
         }

@@ -22,6 +22,7 @@ use crate::tables::kv::KvWrite;
 use crate::tables::notifications::NotificationWrite;
 use crate::tables::peering::PeerWrite;
 use crate::tables::protection::ProtectionWrite;
+use crate::tables::releases::ReleaseWrite;
 use crate::tables::tenancy::Tenant;
 
 /// A precondition of a command. If any fails, the whole command is rejected.
@@ -216,6 +217,8 @@ pub enum Write {
     Protection(Box<ProtectionWrite>),
     /// Changes a target of notifications, or its undelivered events.
     Notification(Box<NotificationWrite>),
+    /// Submits, advances or removes releases of a stack.
+    Release(Box<ReleaseWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -306,6 +309,7 @@ impl Write {
             | Self::Ingress(_)
             | Self::Protection(_)
             | Self::Notification(_)
+            | Self::Release(_)
             | Self::RemoteApi(_)
             | Self::RootRotate(_) => return None,
         })
@@ -320,4 +324,11 @@ pub struct Command {
     pub at: Timestamp,
     pub expects: Vec<Expect>,
     pub writes: Vec<Write>,
+}
+
+impl Command {
+    /// Returns whether the command acts for a release. The leader then has only a client's rights.
+    pub(crate) fn is_for_release(&self) -> bool {
+        self.writes.iter().any(|write| matches!(write, Write::Release(_)))
+    }
 }

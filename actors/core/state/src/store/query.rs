@@ -52,6 +52,12 @@ impl State {
         self.revisions.range((service, 0)..=(service, u32::MAX)).map(|((_, number), spec)| (*number, spec))
     }
 
+    /// Returns the task specs of all services, and all that a release or a rollback can deploy.
+    pub fn retained_specs(&self) -> impl Iterator<Item = &Arc<TaskSpec>> {
+        let of_services = self.services().flat_map(|service| service.specs()).map(|spec| &spec.task);
+        of_services.chain(self.revisions.values()).chain(self.releases.task_specs())
+    }
+
     /// Returns an object's recent changes, oldest first. The cluster's history includes removed
     /// objects.
     #[must_use]
@@ -349,6 +355,7 @@ impl State {
             ObjectId::Attachment(id) => self.attachments.get(&id).map(|a| a.meta),
             ObjectId::Container(id) => self.container(id).map(|c| c.meta),
             ObjectId::Content(id) => self.contents.get(&id).map(|c| c.meta),
+            ObjectId::Release(id) => self.releases.get(id).map(|r| r.meta),
         }
     }
 

@@ -24,6 +24,7 @@ use crate::tables::kv;
 use crate::tables::notifications::NotificationRecord;
 use crate::tables::peering::PeerRecord;
 use crate::tables::protection::ProtectionRecord;
+use crate::tables::releases::ReleaseRecord;
 use crate::tables::tenancy::TenantRecord;
 
 /// A part of the state. [`StateBuilder`](super::StateBuilder) turns a list of them back into the
@@ -87,6 +88,7 @@ pub enum Record {
     Notification(NotificationRecord),
     /// The task spec of a retained revision.
     Revision(ServiceId, u32, Arc<TaskSpec>),
+    Release(ReleaseRecord),
 }
 
 impl State {
@@ -149,6 +151,7 @@ impl State {
             ingress,
             protection,
             notifications,
+            releases,
             backup_key,
             backup_key_exposed,
             recovery,
@@ -209,6 +212,7 @@ impl State {
         list.nest(ingress.records_not_in(&other.ingress), Record::Ingress);
         list.nest(protection.records_not_in(&other.protection), Record::Protection);
         list.nest(notifications.records_not_in(&other.notifications), Record::Notification);
+        list.nest(releases.records_not_in(&other.releases), Record::Release);
         list
     }
 

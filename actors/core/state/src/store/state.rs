@@ -25,6 +25,7 @@ use crate::tables::kv::{Kv, Results};
 use crate::tables::notifications::Notifications;
 use crate::tables::peering::Peers;
 use crate::tables::protection::Protection;
+use crate::tables::releases::Releases;
 use crate::tables::tenancy::Tenants;
 
 /// The replicated state of a cluster.
@@ -91,6 +92,7 @@ pub struct State {
     pub(crate) ingress: Ingress,
     pub(crate) protection: Protection,
     pub(crate) notifications: Notifications,
+    pub(crate) releases: Releases,
     pub(crate) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(crate) backup_key_exposed: Option<Timestamp>,
@@ -169,6 +171,11 @@ impl State {
     #[must_use]
     pub const fn notifications(&self) -> &Notifications {
         &self.notifications
+    }
+
+    #[must_use]
+    pub const fn releases(&self) -> &Releases {
+        &self.releases
     }
 
     #[must_use]

@@ -10,6 +10,7 @@ use shoal_model::{Node, NodeId, Role};
 use super::weight::needs_of;
 use super::{Command, State, Write};
 use crate::tables::protection::{Drills, ProtectionWrite, Work, WorkChange};
+use crate::tables::releases::Releases;
 
 /// The nodes that must be able to read a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +103,11 @@ impl Write {
             Self::Protection(write) if write.concerns_drills() => {
                 Some(Requirement { subject: "a drill", since: Drills::SINCE, readers: Readers::Managers })
             }
+            Self::Release(_) => Some(Requirement {
+                subject: "a stack release",
+                since: Releases::SINCE,
+                readers: Readers::Managers,
+            }),
             Self::NodeCreate(..)
             | Self::NodeSpec(..)
             | Self::NodeDescription(..)
@@ -225,8 +231,9 @@ impl Command {
         self.writes.iter().flat_map(move |write| {
             // Every update of the cluster repeats its minimum version. Checking it again would let
             // a worker block these updates by reporting an old version.
-            let is_repeated =
-                |it: &Requirement| matches!(write, Write::Cluster(_)) && it.since <= state.needs;
+            // Nor may an old manager that returns stall a release that was accepted.
+            let repeats = matches!((write, self.term), (Write::Cluster(_), _) | (Write::Release(_), Some(_)));
+            let is_repeated = |it: &Requirement| repeats && it.since <= state.needs;
             let promotion = match write {
                 Write::NodeSpec(id, spec) if spec.role == Role::Manager => {
                     let worker = state.node(*id).filter(|node| node.spec.role != Role::Manager);

@@ -11,4 +11,5 @@ pub(crate) mod kv;
 pub(crate) mod notifications;
 pub(crate) mod peering;
 pub(crate) mod protection;
+pub(crate) mod releases;
 pub(crate) mod tenancy;

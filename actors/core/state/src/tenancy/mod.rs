@@ -22,9 +22,15 @@ use error::Denial;
 pub(crate) use error::{ConflictCause, TenantConflict};
 pub(crate) use quota::check_growth;
 pub use quota::{allows_run, check_changes, has_too_many_stopping_tasks, usage};
-use shoal_model::{Confinement, ContentSpec, NetworkId, ObjectId, Service, ServiceId, ServiceSpec};
+use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::release::Release;
+use shoal_model::{
+    Confinement, ContentSpec, NetworkId, ObjectId, ReleaseId, Service, ServiceId, ServiceSpec,
+};
 
 use crate::ingress;
+use crate::releases::ReleaseWrite;
+use crate::rollback::{Scope, restored_spec};
 use crate::store::{ApplyError, Command, ContainerChange, State, Write};
 pub use crate::tables::tenancy::*;
 
@@ -55,6 +61,11 @@ pub fn service_owner<'a>(state: &'a State, old: Option<&Service>, spec: &Service
         Some(old) => state.tenants.owner(ObjectId::Service(old.id)),
         None => state.tenants.reserving(&spec.name),
     }
+}
+
+/// Returns the owner of a release, which is that of its stack.
+pub(crate) fn release_owner(state: &State, id: ReleaseId) -> Option<&Tenant> {
+    state.tenants.of_stack(&state.releases.get(id)?.stack)
 }
 
 /// Stores the owner of a new object.
@@ -177,6 +188,12 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
         | Write::Rollout(id, _) => existing(ObjectId::Service(*id)),
         Write::NetworkRemove(id) => existing(ObjectId::Network(*id)),
         Write::ContentRemove(id) => existing(ObjectId::Content(*id)),
+        Write::Release(write) => match &**write {
+            ReleaseWrite::Submit(release) => check_release(state, author, release),
+            ReleaseWrite::Progress(_) => check(state, author, None, |_| ()),
+            ReleaseWrite::Cancel { id, .. } => check(state, author, release_owner(state, *id), |_| ()),
+            ReleaseWrite::RemoveAll { stack } => check(state, author, state.tenants.of_stack(stack), |_| ()),
+        },
         Write::Audit(..) => Ok(()),
         _ => check(state, author, None, |check| match write {
             Write::Attach { networks, .. } => check.networks(networks),
@@ -189,6 +206,28 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
             _ => {}
         }),
     }
+}
+
+/// Requires that `author` may deploy the stack, and could write each of its services. The label
+/// ties the leader's later writes to the same owner.
+fn check_release(state: &State, author: Option<&str>, release: &Release) -> Result<(), ApplyError> {
+    check(state, author, state.tenants.of_stack(&release.stack), |check| {
+        if release.services.iter().any(|it| stack_of(&it.spec.labels) != Some(release.stack.as_str())) {
+            check.forbid(&format!("Spec.Labels.{STACK_LABEL}"), "a service outside the stack", NO_UNDO);
+        }
+    })?;
+
+    for service in &release.services {
+        let old = state.service_named(&service.spec.name).map(AsRef::as_ref);
+        let mut spec = service.spec.clone();
+        if let Some(old) = old {
+            spec.endpoint.keep_assigned_ports(&old.spec.endpoint);
+        }
+
+        confine(state, old, &mut spec);
+        check_service(state, author, old, &spec)?;
+    }
+    Ok(())
 }
 
 /// Requires that `author` is the owner or an administrator, and that `rules` finds no problem.
@@ -215,7 +254,8 @@ fn check<'a>(
 /// now. The leader's writes are not checked again.
 #[must_use]
 pub fn rollback_target(state: &State, service: &Service) -> Option<ServiceSpec> {
-    let mut spec = state.previous_revision(service)?;
+    let previous = state.previous_revision(service)?;
+    let mut spec = restored_spec(state, Some(&service.spec), &previous, Scope::Service);
     confine(state, Some(service), &mut spec);
     check_service(state, None, Some(service), &spec).ok()?;
     check_routes(state, service.id, &spec).ok()?;

@@ -15,6 +15,7 @@ use super::volumes;
 use crate::store::budget::{RECORD_BYTES, TASK_BYTES};
 use crate::store::weight::weigh;
 use crate::store::{ApplyError, State};
+use crate::tables::releases::Releases;
 use crate::tables::tenancy::{Quota, SLOT_TEMPLATE, Tenant};
 
 const NANOS_PER_CPU: f64 = 1e9;
@@ -208,6 +209,16 @@ fn held(state: &State, id: ServiceId) -> Amounts {
     amounts
 }
 
+/// Returns the size of the releases of a tenant's stacks.
+fn release_bytes(state: &State, tenant: &Tenant) -> u64 {
+    let mut own = Releases::default();
+    for stack in &tenant.stacks {
+        own.copy_stack(&state.releases, stack);
+    }
+
+    own.records_not_in(&Releases::default()).into_iter().map(|record| RECORD_BYTES + weigh(&record)).sum()
+}
+
 fn total(state: &State, tenant: &Tenant) -> Amounts {
     let mut total = Amounts::default();
 
@@ -226,6 +237,7 @@ fn total(state: &State, tenant: &Tenant) -> Amounts {
         }
     }
 
+    total.add(Quota::State, release_bytes(state, tenant));
     total
 }
 
@@ -277,6 +289,12 @@ fn growth(before: &State, after: &State, tenant: &Tenant, quota: Quota) -> u64 {
         } else if new > old && new > tenant.limit(quota) {
             growth.add(quota, new);
         }
+    }
+
+    // The progress of an accepted release is not a request.
+    let latest = |state: &State, stack: &str| state.releases.latest(stack).map(|release| release.id);
+    if tenant.stacks.iter().any(|stack| latest(before, stack) != latest(after, stack)) {
+        growth.add(Quota::State, release_bytes(after, tenant).saturating_sub(release_bytes(before, tenant)));
     }
 
     growth.get(quota)

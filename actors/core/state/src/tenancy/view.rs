@@ -52,6 +52,10 @@ impl State {
             }
         }
 
+        for stack in &tenant.stacks {
+            view.releases.copy_stack(&self.releases, stack);
+        }
+
         view.show_volumes(self, tenant);
         view.show_certificates(self, tenant);
         view

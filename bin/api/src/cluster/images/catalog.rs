@@ -65,12 +65,10 @@ pub(super) fn canonical(name: &str) -> String {
     format!("{repository}:{}", reference.version())
 }
 
-/// Returns the images of all cluster containers, services and live tasks, each with its name.
+/// Returns the images of all cluster containers, retained specs and live tasks, each with its name.
 pub(super) fn needed(state: &State) -> Vec<(&str, Option<ResolvedImage>)> {
-    let specs =
-        state.services().flat_map(|service| std::iter::once(&service.spec).chain(&service.previous_spec));
     let tasks = state.tasks().filter(|task| task.is_live()).map(|task| &task.spec);
-    let tasks = specs.map(|spec| &spec.task).chain(tasks);
+    let tasks = state.retained_specs().chain(tasks);
     let tasks = tasks.map(|task| (task.container.image.as_str(), task.container.resolved_image));
     let containers = state.containers().map(|it| (it.spec.image.as_str(), it.spec.resolved_image));
     let key = |resolved: Option<ResolvedImage>| match resolved {

@@ -1,0 +1,229 @@
+//! Applies the writes of releases, and ends the releases of stacks that clients remove.
+
+use std::sync::Arc;
+
+use shoal_model::labels::stack_of;
+use shoal_model::one_off::Purpose;
+use shoal_model::release::{
+    FailureCause, RELEASES_MAX, Release, ReleaseFailure, ReleasePhase, ReleaseStatus, StepPhase, StepStatus,
+};
+use shoal_model::{Author, ObjectId, ReleaseId, Service, Timestamp};
+
+use super::{ApplyError, Applying};
+use crate::releases::{self, Progress, ReleaseWrite};
+use crate::store::{EventKind, State, Write};
+
+impl Applying<'_> {
+    pub(super) fn release(&mut self, write: ReleaseWrite) -> Result<(), ApplyError> {
+        match write {
+            ReleaseWrite::Submit(release) => self.submit(release),
+            ReleaseWrite::Progress(progress) => self.progress(progress),
+            ReleaseWrite::Cancel { id, by } => self.cancel(id, by),
+            ReleaseWrite::RemoveAll { stack } => self.remove_releases(&stack),
+        }
+    }
+
+    fn submit(&mut self, release: Release) -> Result<(), ApplyError> {
+        check_submission(self.state, &release)?;
+        let (id, stack) = (release.id, release.stack.clone());
+
+        if let Some(waiting) = self.state.releases.waiting(&stack).cloned() {
+            self.change_status(&waiting, |status| status.phase = ReleasePhase::Superseded);
+        }
+
+        let number = self.state.releases.latest(&stack).map_or(1, |latest| latest.number.saturating_add(1));
+        let release = Release { meta: self.fresh(), number, status: ReleaseStatus::default(), ..release };
+        self.state.releases.insert(release);
+        self.event(ObjectId::Release(id), EventKind::Created);
+
+        if let Some(excess) = excess_release(self.state, &stack).cloned() {
+            self.remove_release(&excess);
+            self.prune_versions(excess.services.iter().map(|service| &service.spec.task));
+        }
+        Ok(())
+    }
+
+    fn progress(&mut self, progress: Progress) -> Result<(), ApplyError> {
+        let Progress { id, since, phase, failure, steps } = progress;
+        let release = self.unfinished_release(id)?;
+        let phase = phase.unwrap_or(release.status.phase);
+
+        let is_blocked = self.state.releases.active(&release.stack).is_some_and(|active| active.id != id);
+        if release.meta.revision != since || phase.is_active() && is_blocked {
+            return Err(ApplyError::OutOfSequence(ObjectId::Release(id)));
+        }
+
+        let (index, at) = (self.index, self.at);
+        self.change_status(&release, |status| {
+            status.phase = phase;
+            status.failure = status.failure.take().or(failure);
+            for step in steps {
+                record_step(&mut status.steps, StepStatus { index, started_at: at, ended_at: None, ..step });
+            }
+        });
+        Ok(())
+    }
+
+    fn cancel(&mut self, id: ReleaseId, by: Author) -> Result<(), ApplyError> {
+        let release = self.unfinished_release(id)?;
+
+        self.change_status(&release, |status| {
+            status.canceled_by.get_or_insert(by);
+            if status.phase == ReleasePhase::Waiting {
+                status.phase = ReleasePhase::Canceled;
+            }
+        });
+        Ok(())
+    }
+
+    fn unfinished_release(&self, id: ReleaseId) -> Result<Arc<Release>, ApplyError> {
+        match self.state.releases.get(id) {
+            Some(release) if !release.status.phase.is_finished() => Ok(Arc::clone(release)),
+            Some(_) => Err(ApplyError::OutOfSequence(ObjectId::Release(id))),
+            None => Err(ApplyError::NotFound(ObjectId::Release(id))),
+        }
+    }
+
+    fn change_status(&mut self, release: &Release, change: impl FnOnce(&mut ReleaseStatus)) {
+        let mut release = release.clone();
+        change(&mut release.status);
+        record_times(&mut release.status, self.at);
+
+        self.touch(&mut release.meta, false);
+        self.event(ObjectId::Release(release.id), EventKind::StatusChanged);
+        self.state.releases.put(Arc::new(release));
+    }
+
+    fn remove_release(&mut self, release: &Release) {
+        self.state.releases.remove(release);
+        self.event(ObjectId::Release(release.id), EventKind::Removed);
+    }
+
+    /// Removes the releases of a stack, and the jobs of their `pre_start` steps.
+    pub(super) fn remove_releases(&mut self, stack: &str) -> Result<(), ApplyError> {
+        while let Some(release) = self.state.releases.latest(stack).cloned() {
+            self.remove_release(&release);
+        }
+
+        let is_step = |service: &&Arc<Service>| {
+            service.one_off.as_ref().is_some_and(|it| it.purpose == Purpose::PreStart)
+                && stack_of(&service.spec.labels) == Some(stack)
+        };
+        let jobs: Vec<_> = self.state.services().filter(is_step).map(|job| job.id).collect();
+        jobs.into_iter().try_for_each(|job| self.write(Write::ServiceRemove(job)))
+    }
+
+    /// Updates the releases of a stack before a client removes one of its objects.
+    ///
+    /// `docker stack rm` removes the services one by one, and then the other objects. The first
+    /// removal stops the releases, which would otherwise create the services again. Once no service
+    /// is left, the stack is gone.
+    pub(super) fn before_removal(&mut self, write: &Write) -> Result<(), ApplyError> {
+        let state = &*self.state;
+        let (labels, service) = match write {
+            Write::ServiceRemove(id) => {
+                let service = state.service(*id).filter(|it| it.one_off.is_none());
+                (service.map(|it| &it.spec.labels), service.map(|it| it.spec.name.clone()))
+            }
+            Write::NetworkRemove(id) => (state.network(*id).map(|it| &it.spec.labels), None),
+            Write::ContentRemove(id) => (state.content(*id).map(|it| &it.spec.labels), None),
+            _ => return Ok(()),
+        };
+        let stack = labels.and_then(stack_of).filter(|stack| state.releases.latest(stack).is_some());
+        let Some(stack) = stack.map(str::to_owned) else { return Ok(()) };
+
+        let has_other_services = state.regular_services().any(|other| {
+            stack_of(&other.spec.labels) == Some(stack.as_str()) && Some(&other.spec.name) != service.as_ref()
+        });
+        if !has_other_services {
+            return self.remove_releases(&stack);
+        }
+
+        if let Some(service) = service {
+            self.fail_releases_with(&stack, &service);
+        }
+        Ok(())
+    }
+
+    /// Fails the unfinished releases that have a removed service. The leader ends the active one.
+    fn fail_releases_with(&mut self, stack: &str, service: &str) {
+        let releases = self.state.releases.clone();
+        let unfinished = releases.of_stack(stack).filter(|it| !it.status.phase.is_finished());
+
+        for release in unfinished.filter(|it| it.service_named(service).is_some()) {
+            let failure =
+                ReleaseFailure { service: service.to_owned(), cause: FailureCause::Removed, task: None };
+            self.change_status(release, |status| {
+                status.failure.get_or_insert(failure);
+                if status.phase == ReleasePhase::Waiting {
+                    status.phase = ReleasePhase::Failed;
+                }
+            });
+        }
+    }
+}
+
+/// Requires that a release is new, and that its secrets, configs and networks exist.
+fn check_submission(state: &State, release: &Release) -> Result<(), ApplyError> {
+    let repeated = release.request_id.and_then(|id| state.releases.requested(&release.stack, id));
+    if let Some(first) = repeated.or_else(|| state.releases.get(release.id)) {
+        return Err(ApplyError::Exists(ObjectId::Release(first.id)));
+    }
+
+    let mut needed = release.services.iter().flat_map(|service| releases::references(&service.spec.task));
+    needed.find(|it| state.meta(*it).is_none()).map_or(Ok(()), |gone| Err(ApplyError::NotFound(gone)))
+}
+
+/// Returns the release to evict if a stack has too many. The last two successful ones stay, so that
+/// failed attempts never displace the target of a rollback.
+fn excess_release<'a>(state: &'a State, stack: &str) -> Option<&'a Arc<Release>> {
+    let all = || state.releases.of_stack(stack);
+    if all().count() <= RELEASES_MAX {
+        return None;
+    }
+
+    let successful = all().rev().filter(|it| it.status.phase == ReleasePhase::Succeeded);
+    let kept: Vec<_> = successful.take(2).map(|it| it.id).collect();
+    all().find(|it| it.status.phase.is_finished() && !kept.contains(&it.id))
+}
+
+/// Adds a step, or replaces it and keeps its beginning.
+fn record_step(steps: &mut Vec<StepStatus>, step: StepStatus) {
+    match steps.iter_mut().find(|old| old.kind == step.kind && old.service == step.service) {
+        Some(old) => {
+            let ended_at = old.ended_at.filter(|_| old.phase == step.phase);
+            *old = StepStatus { index: old.index, started_at: old.started_at, ended_at, ..step };
+        }
+        None => steps.push(step),
+    }
+}
+
+/// Sets the times of the phases that were just reached. Unfinished steps end with their release.
+fn record_times(status: &mut ReleaseStatus, now: Timestamp) {
+    if status.phase.is_active() || !status.steps.is_empty() {
+        status.started_at.get_or_insert(now);
+    }
+    if status.phase.is_finished() {
+        status.ended_at = Some(now);
+    }
+
+    for step in &mut status.steps {
+        if status.phase.is_finished() && !step.phase.is_finished() {
+            step.phase = StepPhase::Canceled;
+        }
+        if step.phase.is_finished() {
+            step.ended_at.get_or_insert(now);
+        }
+    }
+}
+
+/// Returns the writes that fail the unfinished releases in a backup. The lost cluster may have
+/// continued them, so a step that is pending here may already have run.
+pub(super) fn fail_restored(state: &State) -> impl Iterator<Item = Write> {
+    state.releases.unfinished().map(|release| {
+        let failure = ReleaseFailure { service: String::new(), cause: FailureCause::Restored, task: None };
+        let progress =
+            Progress { phase: Some(ReleasePhase::Failed), failure: Some(failure), ..Progress::of(release) };
+        ReleaseWrite::Progress(progress).into()
+    })
+}
