@@ -15,6 +15,7 @@ mod networks;
 mod next_version;
 mod notifications;
 mod objects;
+mod one_offs;
 mod operations;
 mod protection;
 #[path = "../../../../tests/releases/released.rs"]

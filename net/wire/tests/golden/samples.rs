@@ -213,6 +213,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("ingress", ingress::ingress()),
         ("waits and retention", protection::waits_and_retention()),
         ("implicit volumes", mounts::implicit()),
+        ("one-off jobs", one_offs::one_offs()),
         ("writable mounts", mounts::reported()),
         ("takeovers of 0.4", takeovers::takeovers()),
         ("volume protection", protection::protection()),

@@ -146,7 +146,7 @@ impl<'a> Admission<'a> {
             }
             return Ok(Admitted { expects, writes, warnings });
         }
-        let mut writes = replace_spec(service, spec);
+        let mut writes = replace_spec(self.state, service, spec);
         // Clearing the previous update's status also resumes a paused update.
         writes.extend(service.update.is_some().then_some(Write::ServiceUpdate(service.id, None)));
         Ok(Admitted { expects, writes, warnings })
@@ -168,7 +168,7 @@ impl<'a> Admission<'a> {
         ];
         let warnings = warnings::collect(self.state, service.id, &spec, warnings);
         let expects = preconditions(service, &spec);
-        let mut writes = replace_spec(service, spec);
+        let mut writes = replace_spec(self.state, service, spec);
         // This status selects the service's rollback config and marks the update as a rollback.
         let status = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), self.facts.now);
         writes.push(Write::ServiceUpdate(service.id, Some(status)));
@@ -195,7 +195,7 @@ impl<'a> Admission<'a> {
         rules::check_strategy(service, &spec)?;
         let warnings = [warnings::short_name(task, &spec), kept_secrets_warning(task, &spec)];
         let warnings = warnings::collect(self.state, service.id, &spec, warnings);
-        let (expects, mut writes) = (preconditions(service, &spec), replace_spec(service, spec));
+        let (expects, mut writes) = (preconditions(service, &spec), replace_spec(self.state, service, spec));
         writes.extend(service.update.is_some().then_some(Write::ServiceUpdate(service.id, None)));
         Ok(Admitted { expects, writes, warnings })
     }
@@ -286,8 +286,9 @@ fn have_same_registry(image: &str, other: &str) -> bool {
     Reference::parse(image).registry() == Reference::parse(other).registry()
 }
 
-fn replace_spec(service: &Service, spec: ServiceSpec) -> Vec<Write> {
-    let rerun = spec.settings().reruns_on_update().then_some(Write::JobRerun(service.id));
+fn replace_spec(state: &State, service: &Service, spec: ServiceSpec) -> Vec<Write> {
+    let reruns = spec.settings().reruns_on_update() && !state.is_rotation_of_migration(&service.spec, &spec);
+    let rerun = reruns.then_some(Write::JobRerun(service.id));
     [Write::ServiceSpec(service.id, spec)].into_iter().chain(rerun).collect()
 }
 

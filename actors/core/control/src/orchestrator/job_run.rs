@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::{Service, ServiceMode, Slot, Task, TaskState, has_latest_spec};
+use shoal_model::{Purpose, Service, ServiceMode, Slot, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
 
 use super::global::exclusion_reason;
 use super::node_impact::{NodeImpact, node_impact};
+use super::once;
 use super::pass::{ReconcilePass, ReplaceOptions};
 use super::reason::StopReason;
 use super::restart::{Restart, restart};
@@ -56,7 +57,9 @@ pub(super) fn work(
         match progress(pass, service, deadline, slot) {
             Progress::Active(task) => {
                 active += 1;
-                pass.release(slot, task);
+                if !service.has_purpose(Purpose::Attached) {
+                    pass.release(slot, task);
+                }
             }
             Progress::Retry(task, how, why) => again.push((slot, task, how, why)),
             Progress::Open => open.push(*key),
@@ -103,7 +106,7 @@ fn retire(pass: &mut ReconcilePass<'_>, service: &Service, slot: &SlotTasks<'_>,
 }
 
 /// Returns the job's slots and the maximum number that may run at once.
-fn wanted(state: &State, service: &Service) -> (BTreeSet<Slot>, u64) {
+pub(super) fn wanted(state: &State, service: &Service) -> (BTreeSet<Slot>, u64) {
     match service.spec.mode {
         ServiceMode::ReplicatedJob { completions, concurrent } => {
             ((1..=completions).map(Slot::Replica).collect(), concurrent)
@@ -165,6 +168,17 @@ fn progress<'a>(
         }
         pass.wake(end);
     }
+    if pass.state.runs_at_most_once(service)
+        && let Some(task) = holder.or_else(|| run_tasks().rfind(|task| task.may_have_run()))
+    {
+        if task.is_live() {
+            once::watch_node(pass, service, task);
+            return Progress::Active(task);
+        }
+        if once::was_interrupted(task) {
+            return Progress::Finished;
+        }
+    }
     let Some(task) = holder else { return Progress::Open };
     if task.status.state == TaskState::Orphaned {
         return Progress::Retry(task, ReplaceOptions::default(), StopReason::NodeLost);
@@ -192,12 +206,12 @@ fn progress<'a>(
 
 /// Returns whether the task was abandoned because its slot exceeded the deadline. This is read from
 /// the state instead of being recomputed, because managers' clocks differ.
-fn is_abandoned(task: &Task) -> bool {
+pub(super) fn is_abandoned(task: &Task) -> bool {
     task.desired == TaskState::Failed
 }
 
 /// Returns whether the slot's last task terminated and will not be restarted.
-fn has_failed_permanently(service: &Service, slot: &SlotTasks<'_>, task: &Task) -> bool {
+pub(super) fn has_failed_permanently(service: &Service, slot: &SlotTasks<'_>, task: &Task) -> bool {
     let ended = task.status.state.is_terminal() && task.status.state != TaskState::Orphaned;
     ended && restart(service, &slot.tasks, task) == Restart::Never
 }

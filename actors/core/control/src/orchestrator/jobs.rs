@@ -5,16 +5,19 @@
 
 use std::collections::BTreeMap;
 
-use shoal_model::{Service, Slot};
+use shoal_model::{Purpose, Service, Slot};
 use shoal_state::store::Write;
 
 use super::job_run::{Previous, work};
 use super::pass::ReconcilePass;
-use super::schedule;
 use super::slot::SlotTasks;
+use super::{once, schedule};
 
 /// Reconciles a job, which runs either immediately or on its schedule.
 pub(super) fn serve(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) {
+    if once::remove_if_expired(pass, service) {
+        return;
+    }
     if service.update.is_some() {
         // A manual rollback sets an update status. Clear it, because jobs have no rolling update to
         // finish.
@@ -30,6 +33,8 @@ pub(super) fn serve(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTr
         let since = former.revision;
         pass.write_service(vec![Write::Schedule { service: service.id, since, status: None }]);
     } else {
-        work(pass, service, options.deadline, Previous::Remove, slots);
+        let of_step =
+            service.has_purpose(Purpose::PreStart).then(|| service.spec.settings().progress_deadline());
+        work(pass, service, options.deadline.or(of_step), Previous::Remove, slots);
     }
 }

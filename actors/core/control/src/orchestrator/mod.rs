@@ -12,10 +12,12 @@
 mod counts;
 mod drain;
 mod global;
+mod job_outcome;
 mod job_run;
 mod jobs;
 mod node_impact;
 mod node_loss;
+mod once;
 mod outdated;
 mod pass;
 mod placement;
@@ -47,6 +49,7 @@ use shoal_state::plan::Plan;
 use shoal_state::store::{Event, EventKind, State};
 
 pub use counts::{TaskCounts, task_counts};
+pub use job_outcome::{JobOutcome, job_outcome};
 pub use node_loss::hold_reason;
 pub use outdated::{has_outdated_spec, outdated};
 pub use pass::STOP_LIMIT;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use rand::RngCore;
 use shoal_faults::{Bug, is_injected};
-use shoal_model::{ObjectId, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, has_latest_spec};
+use shoal_model::{
+    ObjectId, Purpose, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, has_latest_spec,
+};
 use shoal_state::plan::Plan;
 use shoal_state::store::{Expect, NewTask, SpecSource, State, Write};
 
@@ -241,7 +243,8 @@ impl<'a> ReconcilePass<'a> {
     /// Creates a task for an empty slot. It is held back while earlier tasks of the slot are still
     /// stopping.
     pub(super) fn fill(&mut self, service: &Service, slot: Slot, tasks: &[&Arc<Task>]) {
-        let held_back = tasks.iter().any(|task| self.may_run(task));
+        // A client attaches before it starts its command, so that it misses no output.
+        let held_back = service.has_purpose(Purpose::Attached) || tasks.iter().any(|task| self.may_run(task));
         let task = self.make(service, slot, held_back);
         self.log_reason(|| {
             format!("{}: creating task {} for an empty slot", slot.of(&service.spec.name), task.id)

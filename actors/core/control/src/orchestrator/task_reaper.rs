@@ -45,7 +45,11 @@ pub(super) fn reap(
             // Completed and failed tasks of a job's current run are the only record of its
             // progress.
             let is_record = service.is_some_and(|service| service.spec.mode.is_job())
-                && (task.desired == TaskState::Failed || task.status.state == TaskState::Complete)
+                && (task.desired == TaskState::Failed
+                    || task.status.state == TaskState::Complete
+                    || task.may_have_run()
+                        && !slot.is_held()
+                        && service.is_some_and(|it| pass.state.runs_at_most_once(it)))
                 && pass.state.run_of(task).is_some();
             if task.desired == TaskState::Remove {
                 forget(pass, task);

@@ -13,7 +13,8 @@ use super::label_keys::SCHEDULE;
 use super::writable_mount::is_same_path;
 use super::{
     Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, OneOff, Platform,
-    Privileges, ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork, UpdateStatus,
+    Privileges, Purpose, ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork,
+    UpdateStatus,
 };
 use crate::fields::{ManagersSince, NEXT, Since};
 
@@ -564,6 +565,12 @@ impl Service {
             networks: Vec::new(),
             one_off: None,
         }
+    }
+
+    /// Returns whether this is a one-off job with that purpose.
+    #[must_use]
+    pub fn has_purpose(&self, purpose: Purpose) -> bool {
+        self.one_off.as_ref().is_some_and(|one_off| one_off.purpose == purpose)
     }
 
     /// Returns the name under which tasks run and volumes are pinned. A one-off job uses that of its

@@ -10,6 +10,7 @@ mod implicit_volumes;
 mod ingress;
 mod kv;
 mod networks;
+mod one_offs;
 mod protection;
 mod releases;
 mod restore;
@@ -321,9 +322,11 @@ impl Applying<'_> {
                 }
                 self.state.rollouts.remove(&id);
                 self.forget_revisions(id, u32::MAX);
-                self.prune_pins_of(&service.spec.name);
+                if self.state.service_named(service.workload_name()).is_none() {
+                    self.prune_pins_of(service.workload_name());
+                }
                 self.event(ObjectId::Service(id), EventKind::Removed);
-                Ok(())
+                self.remove_one_offs_of(&service.spec.name)
             }
             Write::TaskCreate(task) => self.task_create(task),
             Write::Preempt { task, node, victims } => {
@@ -332,6 +335,7 @@ impl Applying<'_> {
             }
             Write::Schedule { service, since, status } => self.schedule(service, since, status),
             Write::JobRerun(id) => self.job_rerun(id),
+            Write::RunRenew { job, starts } => self.run_renew(job, starts),
             Write::Scale(id, status) => self.scale(id, status),
             Write::NodeVolumes { node, added, removed } => self.node_volumes(node, added, &removed),
             Write::VolumeMove(write) => self.volume_move(*write),

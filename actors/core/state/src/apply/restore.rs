@@ -91,7 +91,10 @@ impl State {
         writes.extend([Write::NodeKeysReset, Write::NodeKey { node, proven: key, issued: key }]);
         // The lost cluster has probably scheduled these.
         let unscheduled = self.tasks().filter(|task| task.status.state < TaskState::Assigned);
-        writes.extend(unscheduled.map(|task| Write::TaskRemove(task.id)));
+        writes.extend(unscheduled.map(|task| match self.service(task.service_id) {
+            Some(job) if self.runs_at_most_once(job) => Write::TaskDesired(task.id, TaskState::Failed),
+            _ => Write::TaskRemove(task.id),
+        }));
         let entry = AuditRecord::by_cluster(format!("restored from the backup of index {}", self.applied));
         writes.push(Write::audit(ObjectId::Cluster, entry));
         state.apply(epoch, 0, Command { at: now, writes, ..Command::default() })?;

@@ -164,7 +164,7 @@ impl Applying<'_> {
         // Ingress ports do not affect tasks, and a scheduled job picks up changes on its next run.
         let is_changed = *object.spec.task != *spec.task
             || object.spec.endpoint.host_ports() != spec.endpoint.host_ports();
-        if is_changed && !spec.is_scheduled() {
+        if is_changed && !spec.is_scheduled() && !self.state.is_rotation_of_migration(&object.spec, &spec) {
             object.task_spec_version = self.index;
         }
         object.networks = networks;

@@ -183,6 +183,7 @@ impl State {
             | Write::Schedule { .. }
             | Write::Rollout(..)
             | Write::JobRerun(_)
+            | Write::RunRenew { .. }
             | Write::TaskCreate(_)
             | Write::TaskAssign { .. }
             | Write::TaskDesired(..)

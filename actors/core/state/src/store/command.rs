@@ -219,6 +219,11 @@ pub enum Write {
     Notification(Box<NotificationWrite>),
     /// Submits, advances or removes releases of a stack.
     Release(Box<ReleaseWrite>),
+    /// Records that the client of a one-off command is still there, and optionally starts the command.
+    RunRenew {
+        job: ServiceId,
+        starts: bool,
+    },
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -262,6 +267,7 @@ impl Write {
             | Self::NodeKey { .. }
             | Self::NodeKeysReset
             | Self::JobRerun(_)
+            | Self::RunRenew { .. }
             | Self::Detach { .. }
             | Self::Rollout(..) => FIXED,
             Self::TaskCreate(task) => FIXED + task.text_bytes()?,

@@ -7,6 +7,7 @@ mod builder;
 mod command;
 pub(crate) mod containers;
 mod error;
+mod jobs;
 mod new_task;
 mod node_keys;
 pub(crate) mod ports;

@@ -103,6 +103,11 @@ impl Write {
             Self::Protection(write) if write.concerns_drills() => {
                 Some(Requirement { subject: "a drill", since: Drills::SINCE, readers: Readers::Managers })
             }
+            Self::RunRenew { .. } => Some(Requirement {
+                subject: "a one-off command",
+                since: ShoalVersion::new(0, 4),
+                readers: Readers::Managers,
+            }),
             Self::Release(_) => Some(Requirement {
                 subject: "a stack release",
                 since: Releases::SINCE,

@@ -185,6 +185,7 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
         Write::ServiceUpdate(id, _)
         | Write::ServiceRemove(id)
         | Write::JobRerun(id)
+        | Write::RunRenew { job: id, .. }
         | Write::Rollout(id, _) => existing(ObjectId::Service(*id)),
         Write::NetworkRemove(id) => existing(ObjectId::Network(*id)),
         Write::ContentRemove(id) => existing(ObjectId::Content(*id)),

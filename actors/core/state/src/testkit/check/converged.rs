@@ -87,6 +87,7 @@ fn job(state: &State, service: &Service, report: &mut impl FnMut(String)) {
         let is_last = task.desired <= TaskState::Running;
         match task.status.state {
             _ if task.desired == TaskState::Failed => drop(over.insert(task.slot)),
+            TaskState::Shutdown if state.runs_at_most_once(service) => drop(over.insert(task.slot)),
             TaskState::Complete => drop(over.insert(task.slot)),
             TaskState::Failed | TaskState::Rejected if is_last => drop(over.insert(task.slot)),
             _ => {}

@@ -1,0 +1,41 @@
+//! Finds the jobs that must not run twice.
+
+use shoal_model::labels::stack_of;
+use shoal_model::release::{Condition, ReleasePhase};
+use shoal_model::{Service, ServiceSpec, TaskSpec, needs_new_containers};
+
+use super::State;
+
+impl State {
+    /// Returns whether a task of this job is never replaced while its result is unknown.
+    #[must_use]
+    pub fn runs_at_most_once(&self, service: &Service) -> bool {
+        service.one_off.is_some() || self.is_migration(&service.spec)
+    }
+
+    /// Returns whether an update only gives a migration other secrets or configs, and therefore does
+    /// not run it again.
+    #[must_use]
+    pub fn is_rotation_of_migration(&self, old: &ServiceSpec, new: &ServiceSpec) -> bool {
+        if !self.is_migration(old) {
+            return false;
+        }
+
+        let mut unrotated = TaskSpec::clone(&new.task);
+        unrotated.container.grants.clone_from(&old.task.container.grants);
+        needs_new_containers(&old.task, &new.task) && !needs_new_containers(&old.task, &unrotated)
+    }
+
+    /// Returns whether the last release that had this job awaited its completion.
+    fn is_migration(&self, spec: &ServiceSpec) -> bool {
+        let is_plain_job = spec.mode.is_job() && !spec.is_scheduled();
+        let Some(stack) = stack_of(&spec.labels).filter(|_| is_plain_job) else { return false };
+
+        let releases = self.releases().of_stack(stack).rev();
+        let mut started = releases.filter(|release| release.status.phase != ReleasePhase::Waiting);
+        let last = started.find_map(|release| Some((release, release.service_named(&spec.name)?)));
+        last.is_some_and(|(release, job)| {
+            release.services.iter().any(|other| other.needs.get(&job.key) == Some(&Condition::Completed))
+        })
+    }
+}
