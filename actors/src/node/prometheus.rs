@@ -850,6 +850,8 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
         users.filter_map(|token| token.expires_at).min().map_or(0, |first| first.0 / 1000),
     )?;
     out.gauge("shoal_store_services", "Services", state.services().len() as u64)?;
+    let one_offs = state.services().filter(|service| service.one_off.is_some());
+    out.gauge("shoal_store_one_off_jobs", "Services that are one-off jobs", one_offs.count() as u64)?;
     out.gauge(
         "shoal_store_tasks",
         "Number of tasks, including terminated tasks in the task history",

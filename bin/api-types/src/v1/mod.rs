@@ -44,6 +44,7 @@ mod ports;
 mod protection;
 mod release;
 mod release_request;
+mod runs;
 mod schedules;
 #[cfg(test)]
 mod schemas;
@@ -96,6 +97,7 @@ pub use release::{Release, ReleaseFailure, ReleaseSource, ReleaseStep, StackSumm
 pub use release_request::{
     PreStart, RELEASE_BYTES_MAX, Rejection, ReleaseAccepted, ReleaseRequest, ReleaseService, RollbackRequest,
 };
+pub use runs::{Run, RunRequest};
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
 pub use volume::{

@@ -30,6 +30,8 @@ pub(crate) enum Rule {
     Exec,
     /// An existing exec instance, which only the user who created it may use.
     OwnExec,
+    /// The streams of a container. A deployer may use only those of its tenant's `shoal run`.
+    Attach,
 }
 
 impl From<Access> for Rule {
@@ -85,6 +87,7 @@ fn docker_rule(method: &str, segments: &[&str]) -> Option<Rule> {
         | ("DELETE", ["services" | "secrets" | "configs", _]) => Rule::Needs(Deploy),
         ("POST", ["networks", "create"]) | ("DELETE", ["networks", _]) => Rule::ClusterNetwork,
         ("POST", ["containers", _, "exec"]) => Rule::Exec,
+        ("POST", ["containers", _, "attach" | "resize"]) => Rule::Attach,
         ("POST", ["exec", _, "start" | "resize"]) | ("GET", ["exec", _, "json"]) => Rule::OwnExec,
 
         ("GET", ["swarm", "unlockkey"]) => Rule::Confidential,

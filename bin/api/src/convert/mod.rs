@@ -25,6 +25,7 @@ mod privileges;
 pub(crate) mod protection;
 pub(crate) mod redact;
 mod resources;
+pub(crate) mod run;
 mod service;
 mod swarm;
 mod task;

@@ -32,6 +32,7 @@ pub(crate) mod port_forward;
 pub(super) mod ports;
 pub(super) mod prune;
 pub(super) mod remote;
+pub(crate) mod runs;
 pub(super) mod schedules;
 pub(super) mod services;
 mod set_edit;

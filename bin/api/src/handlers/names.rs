@@ -24,7 +24,7 @@ pub(crate) async fn list(
     let state = &snapshot.state;
     let wanted: Vec<Arc<Service>> = match &service {
         Some(name) => vec![services::resolve(state, name)?],
-        None => state.services().cloned().collect(),
+        None => state.regular_services().cloned().collect(),
     };
     let state = state.clone();
     Ok(snapshot.mark(Reply::list(wanted.into_iter().filter_map(move |service| name(&state, &service)))))

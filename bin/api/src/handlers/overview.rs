@@ -34,7 +34,7 @@ pub(crate) async fn show(context: &Context, _: GetOverview) -> Handled<v1::Overv
     });
     let nodes = nodes.collect();
     let used = cache.services(&state, clock::now());
-    let mut services: Vec<_> = state.services().collect();
+    let mut services: Vec<_> = state.regular_services().collect();
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
     let services = services.into_iter().map(|service| service_json(&state, service, used.get(&service.id)));
     let overview = v1::Overview {

@@ -22,7 +22,7 @@ pub(crate) async fn list(
     let state = &snapshot.state;
     let wanted = match &service {
         Some(name) => vec![services::resolve(state, name)?],
-        None => state.services().cloned().collect(),
+        None => state.regular_services().cloned().collect(),
     };
     let (state, now) = (state.clone(), clock::now());
     Ok(snapshot

@@ -56,10 +56,19 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
             )));
         }
     }
+    // Tools would update or prune a one-off job, so a filter must name more than its parent.
+    let is_listed = |service: &&Arc<Service>| {
+        service.one_off.as_ref().is_none_or(|job| {
+            filters.values("id").next().is_some()
+                || filters.values("name").any(|name| name.len() > job.parent.len())
+        })
+    };
+
     let snapshot = context.read().await?;
     let services: Vec<_> = snapshot
         .state
         .services()
+        .filter(is_listed)
         .filter(|service| {
             filters.any("id", |prefix| service.id.to_string().starts_with(prefix))
                 && filters.any("name", |prefix| service.spec.name.starts_with(prefix))

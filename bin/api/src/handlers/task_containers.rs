@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use hyper::Uri;
 use serde_json::Value;
-use shoal_model::{Task, TaskId};
+use shoal_model::{Purpose, Task, TaskId};
 use shoal_runtime_docker::json::fold;
 use shoal_state::auth::Permission;
 use shoal_state::store::State;
@@ -80,6 +80,26 @@ pub(crate) async fn exec(
     fields.retain(|name, _| EXEC_FIELDS.split(' ').any(|known| known == name));
     let request = proxy::with_body(parts, Value::Object(fields).to_string().into());
     relay(context, &task, request, "exec").await
+}
+
+/// Returns the task with this name if it is a one-off command in which the user could use `exec`.
+pub(crate) fn attached_run(context: &Context, name: &str) -> Option<Arc<Task>> {
+    let state = context.api.state().ok()?;
+    let task = forward::find_by_name(&state, name).filter(|task| context.allows_exec(task))?;
+    state.service(task.service_id)?.has_purpose(Purpose::Attached).then_some(task)
+}
+
+/// `POST /containers/{id}/attach` and `POST /containers/{id}/resize`
+pub(crate) async fn attach(
+    context: &Arc<Context>,
+    id: &str,
+    request: Request,
+    action: &str,
+) -> Result<HttpResponse, HttpError> {
+    let task = attached_run(context, id).ok_or_else(|| engine_view::not_found(&["containers", id]))?;
+    context.require_exec(&context.api.state()?, &task)?;
+
+    relay(context, &task, request, action).await
 }
 
 fn find_task(state: &State, id: &str) -> Result<Arc<Task>, HttpError> {

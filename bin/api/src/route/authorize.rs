@@ -178,7 +178,8 @@ async fn restricted(
         Rule::Needs(permission) => permission,
         Rule::ClusterNetwork | Rule::Exec => Permission::Deploy,
         Rule::OwnExec if task_containers::owns_exec(context, path.id()) => Permission::Deploy,
-        Rule::OwnExec | Rule::Confidential => Permission::Administer,
+        Rule::Attach if task_containers::attached_run(context, path.id()).is_some() => Permission::Deploy,
+        Rule::OwnExec | Rule::Attach | Rule::Confidential => Permission::Administer,
         Rule::Public | Rule::Redacted | Rule::Filtered | Rule::Unfiltered => Permission::View,
         Rule::Hidden | Rule::Events | Rule::Container => Permission::View,
     };
@@ -197,7 +198,7 @@ async fn restricted(
             reject(request, context.deny(Permission::Deploy, "reading the details of logs")).await
         }
         Rule::Container if !is_tenant => next.run(request).await,
-        Rule::Container | Rule::Exec | Rule::ClusterNetwork => {
+        Rule::Container | Rule::Exec | Rule::Attach | Rule::ClusterNetwork => {
             // These requests bypass the router, and with it these two steps.
             if is_cross_site_call(request.headers()) {
                 return reject(request, HttpError::cross_site()).await;
@@ -206,6 +207,7 @@ async fn restricted(
             match rule {
                 Rule::Container => task_containers::read(context, path.id(), request, path.segment(2)).await,
                 Rule::Exec => task_containers::exec(context, path.id(), request).await,
+                Rule::Attach => task_containers::attach(context, path.id(), request, path.segment(2)).await,
                 _ => change_cluster_network(context, path.id(), request).await,
             }
             .into_response()

@@ -4,7 +4,7 @@
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, remote,
+    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, remote, runs,
     schedules, swarm, tenants, tokens, users, volume_drills, volume_moves, volume_protection, volume_removal,
     volumes,
 };
@@ -42,6 +42,8 @@ fn cluster_routes(routes: Routes) -> Routes {
         .operation(engines::list)
         .operation(plans::make)
         .operation(plans::apply)
+        .operation(runs::create)
+        .operation(runs::wait)
         .operation(swarm::set_managers)
         .operation(explain_scheduling)
         .operation(explain_request)

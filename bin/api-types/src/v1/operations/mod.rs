@@ -19,6 +19,7 @@ mod monitoring;
 mod peers;
 mod protection;
 mod releases;
+mod runs;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -31,6 +32,7 @@ pub use monitoring::*;
 pub use peers::*;
 pub use protection::*;
 pub use releases::*;
+pub use runs::*;
 pub use volumes::*;
 
 use super::declaration::{Declaration, Failure};
@@ -43,7 +45,7 @@ const INVALID: Failure = failure(400, "The request is invalid.");
 const NOT_A_MANAGER: Failure = failure(503, "The node is not a manager, or the cluster is unavailable.");
 
 pub(super) const GROUPS: &[Group] =
-    &[ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, VOLUMES];
+    &[ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, RUNS, VOLUMES];
 
 /// Returns the declarations of all operations.
 pub fn all() -> impl Iterator<Item = &'static Declaration> {

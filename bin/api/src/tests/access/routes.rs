@@ -29,6 +29,7 @@ const UNFILTERED: &str = "GET /shoal/v1/engines";
 /// The additional routes of a deployer. The state machine checks the object's owner.
 const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
+    POST /shoal/v1/services/{name}/runs, POST /shoal/v1/runs/{name}/wait, \
     POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id}, DELETE /secrets/create, \
     POST /shoal/v1/tasks/{name}/forward, \
     POST /configs/create, POST /configs/{id}/update, DELETE /configs/{id}, DELETE /configs/create, \
@@ -36,7 +37,8 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
 /// The operations whose responses are confidential, so that each request is audited.
 const CONFIDENTIAL: &str = "GET /shoal/v1/backups/{name}, GET /shoal/v1/volumes/{name}/archive";
 /// The operations other than `GET` that change nothing.
-const UNAUDITED: &str = "POST /shoal/v1/plan, POST /shoal/v1/explain/container";
+const UNAUDITED: &str =
+    "POST /shoal/v1/plan, POST /shoal/v1/explain/container, POST /shoal/v1/runs/{name}/wait";
 /// The operations other than `GET` whose users are not confirmed by a quorum beforehand.
 const UNCONFIRMED: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply";
 /// Requests that the router's fallback would pass to an engine.

@@ -7,6 +7,7 @@ mod plans;
 mod profile;
 mod quotas;
 mod races;
+mod runs;
 mod view;
 
 use serde_json::{Value, json};
