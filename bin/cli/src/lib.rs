@@ -13,7 +13,7 @@
 //! 2. `connection` and `registry` read the settings and reach the nodes.
 //! 3. `client`, `objects`, `names`, `transport` and `completion` send requests.
 //! 4. `args` defines the command line.
-//! 5. `spec`, `progress` and `tasks` are shared by several commands.
+//! 5. `attach`, `spec`, `progress` and `tasks` are shared by several commands.
 //! 6. `commands` has one module for each command.
 //!
 //! # Example
@@ -34,6 +34,7 @@ macro_rules! print_status {
 }
 
 pub mod args;
+mod attach;
 pub mod client;
 mod clock;
 mod commands;
@@ -85,9 +86,8 @@ pub use output::print;
 use shoal_api_types::SystemVersion;
 
 /// Top-level `docker` commands and their Shoal equivalents, suggested after an unknown subcommand.
-const DOCKER_EQUIVALENTS: [(&str, &str); 5] = [
+const DOCKER_EQUIVALENTS: [(&str, &str); 4] = [
     ("ps", "shoal service ps SERVICE, shoal node ps, or shoal stack ps STACK"),
-    ("run", "shoal service create IMAGE"),
     ("ls", "shoal service ls"),
     ("deploy", "shoal stack deploy"),
     ("scale", "shoal service scale SERVICE=COUNT"),
@@ -228,6 +228,7 @@ async fn run_subcommand<'a>(
         CliCommand::MigrateReader { print } => migrate::reader(print).await,
         CliCommand::Plan(args) => plan::run(client().await?, *args).await,
         CliCommand::Apply(args) => plan::apply(client().await?, &args).await,
+        CliCommand::Run(flags) => Box::pin(commands::run::run(client().await?, flags)).await,
         CliCommand::Exec(flags) => exec::run(client().await?, &flags).await,
         CliCommand::Port(subcommand) => port::run(client().await?, subcommand).await,
         CliCommand::PortForward(args) => Box::pin(commands::port_forward::run(client().await?, &args)).await,

@@ -8,7 +8,7 @@ use shoal_model::labels::{TASK_ROLE, TASK_TRAFFIC};
 use time::OffsetDateTime;
 
 use crate::args::PsArgs;
-use crate::client::Client;
+use crate::client::{Client, encode};
 use crate::clock;
 use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, get_list, without_json};
@@ -22,7 +22,7 @@ const HINTS_MAX: usize = 10;
 pub(crate) async fn print(client: &Client, tasks: Vec<WithJson<Task>>, flags: &PsArgs) -> Outcome {
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
     let nodes: Names = nodes.iter().map(|node| (node.id().to_owned(), node.hostname().to_owned())).collect();
-    let services = get_list(client, "/services").await?;
+    let services = services_of(client, &tasks).await?;
     let services = services_by_id(&services);
     let mut kept = Vec::new();
     for task in tasks {
@@ -43,6 +43,22 @@ pub(crate) async fn print(client: &Client, tasks: Vec<WithJson<Task>>, flags: &P
         }
     }
     Ok(())
+}
+
+/// Fetches all services, and the one-off jobs of `tasks`, which the API's list omits.
+async fn services_of(client: &Client, tasks: &[WithJson<Task>]) -> Outcome<Vec<Service>> {
+    let mut services: Vec<Service> = get_list(client, "/services").await?;
+    let kept = tasks.iter().filter(|task| task.desired_state() != "remove");
+    let mut unlisted: BTreeSet<&str> = kept.map(|task| task.service_id()).collect();
+    for service in &services {
+        unlisted.remove(service.id());
+    }
+
+    for id in unlisted {
+        // The job may have been removed since.
+        services.extend(client.get_as::<Service>(&format!("/services/{}", encode(id))).await.ok());
+    }
+    Ok(services)
 }
 
 type Names = BTreeMap<String, String>;

@@ -18,6 +18,7 @@ mod node;
 mod peer;
 mod plan;
 mod port_forward;
+mod run;
 mod service;
 mod settings;
 mod shared;
@@ -51,6 +52,7 @@ pub use plan::{
     PlanStackCommand,
 };
 pub use port_forward::{ForwardedPorts, PortForwardArgs};
+pub use run::OneOffArgs;
 pub use service::{
     ConvergeArgs, CreateArgs, ExecArgs, LogOptions, LogsArgs, Mode, ServiceCommand, UpdateArgs,
 };
@@ -159,6 +161,8 @@ pub enum CliCommand {
     Peer(PeerCommand),
     /// Run a command in a task's container on any node.
     Exec(ExecArgs),
+    /// Run a command in a new container that has the settings of a service.
+    Run(OneOffArgs),
     /// Show the published ports of a node.
     #[command(subcommand)]
     Port(PortCommand),

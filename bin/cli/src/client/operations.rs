@@ -4,6 +4,7 @@
 use std::io::Read;
 
 use bytes::Bytes;
+use hyper::Method;
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -67,10 +68,21 @@ impl Client {
         &self,
         operation: impl Operation<Upload = (), Response = Tunnel>,
     ) -> Outcome<TokioIo<Upgraded>> {
-        let Encoded { method, target, mut headers, body } = operation.encode();
+        let Encoded { method, target, headers, body } = operation.encode();
+        Ok(self.upgrade(http_method(method), &target, headers, &body).await?)
+    }
+
+    /// Sends a request that turns its connection into a stream of bytes.
+    pub(crate) async fn upgrade(
+        &self,
+        method: Method,
+        target: &str,
+        mut headers: Vec<(&str, String)>,
+        body: &Value,
+    ) -> Result<TokioIo<Upgraded>, ClientError> {
         headers.extend([("connection", "Upgrade".to_owned()), ("upgrade", "tcp".to_owned())]);
 
-        let response = self.open(http_method(method), &target, &headers, json_bytes(&body)).await?;
+        let response = self.open(method, target, &headers, json_bytes(body)).await?;
         Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(|error| self.invalid_response(error))?))
     }
 

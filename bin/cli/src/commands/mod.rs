@@ -28,6 +28,7 @@ pub(crate) mod plan;
 pub(crate) mod port;
 pub(crate) mod port_forward;
 pub(crate) mod remote;
+pub(crate) mod run;
 pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod swarm;

@@ -1,0 +1,44 @@
+//! Arguments of `shoal run`.
+
+use clap::Args;
+use clap_complete::ArgValueCandidates;
+
+use crate::completion;
+
+/// Options of `run`.
+#[derive(Debug, Args)]
+pub struct OneOffArgs {
+    /// Forward stdin (default with a pseudo-TTY, and if stdin is a pipe or a file).
+    #[arg(long, short)]
+    pub interactive: bool,
+    /// Allocate a pseudo-TTY (default if stdin and stdout are terminals).
+    #[arg(long, short)]
+    pub tty: bool,
+    /// Do not allocate a pseudo-TTY.
+    #[arg(long, short = 'T', conflicts_with = "tty")]
+    pub no_tty: bool,
+    /// Run the command in the background, and print the name of its job.
+    #[arg(long, short, conflicts_with_all = ["interactive", "tty"])]
+    pub detach: bool,
+    /// Set an environment variable (repeatable). Without a value, it gets the local one.
+    #[arg(long, short, value_name = "K[=V]")]
+    pub env: Vec<String>,
+    /// User to run as: USER[:GROUP].
+    #[arg(long, short)]
+    pub user: Option<String>,
+    /// Working directory inside the container.
+    #[arg(long, short, value_name = "PATH")]
+    pub workdir: Option<String>,
+    /// Replace the service's entrypoint.
+    #[arg(long, value_name = "PROGRAM", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub entrypoint: Option<String>,
+    /// Accepted for compatibility with Compose. The container is always removed.
+    #[arg(long, hide = true)]
+    pub rm: bool,
+    /// Service whose image, variables, secrets, networks and volumes to use.
+    #[arg(add = ArgValueCandidates::new(completion::services))]
+    pub service: String,
+    /// Command and its arguments (default: the service's, unless it has volumes).
+    #[arg(num_args = 1.., trailing_var_arg = true, allow_hyphen_values = true)]
+    pub command: Vec<String>,
+}
