@@ -6,6 +6,7 @@
 //! - [`mesh`], [`overlay`], [`dns`] and [`feed`]: the routing mesh, overlay networks and service
 //!   discovery.
 //! - [`metrics`], [`alerts`] and [`port_errors`]: measurements, and the faults that they reveal.
+//! - [`traffic`]: what visitors get from the HTTP routes.
 //! - [`problems`] and [`doctor`]: a node's periodic checks of itself, and its probes on request.
 //! - [`logs`]: searches of the logs that nodes retain.
 //! - [`node_lifecycle`]: promotion, demotion and certificate renewal.
@@ -28,3 +29,4 @@ pub mod overlay;
 pub mod port_errors;
 pub mod problems;
 pub mod task;
+pub mod traffic;

@@ -19,6 +19,7 @@ use crate::alerts::{Alert, AlertId};
 use crate::metrics::{SAMPLE_INTERVAL, Sample, Subject};
 use crate::port_errors::{INGRESS_NAME, PortError, PortProblem};
 use crate::problems::ProblemReport;
+use crate::traffic::RouteReport;
 
 /// Maximum number of entries in each list of a report: tasks, service traffic and alerts.
 pub const REPORT_ITEMS_MAX: usize = 2_000;
@@ -55,6 +56,9 @@ pub struct NodeMetrics {
     pub port_errors: Vec<PortError>,
     /// Why this node fails to store or to forward logs. Empty if it does not.
     pub log_error: String,
+    /// `None` if the node does not observe the HTTP routes.
+    #[serde(with = "InfoSince::<4>")]
+    pub routes: Option<RouteReport>,
     /// The running tasks that have lost a process to the OOM killer within [`OOM_KILL_RELEVANCE`],
     /// with the number of kills since their start.
     #[serde(default, with = "InfoSince::<4>")]
@@ -177,6 +181,7 @@ impl MetricsCache {
         let is_taken = is_short && is_sane(&metrics.node) && samples.all(is_sane) && traffic.all(is_sane);
         if is_taken {
             metrics.port_errors = PortError::summarize(metrics.port_errors);
+            metrics.routes = metrics.routes.map(RouteReport::bounded);
             metrics.log_error =
                 format!("{:.LOG_ERROR_CHARS_MAX$}", shoal_model::sanitize_text(&metrics.log_error));
             self.nodes.insert(node, (now, Arc::new(metrics)));
@@ -263,6 +268,17 @@ impl MetricsCache {
     pub fn ingress_status(&self, node: NodeId) -> Option<(Timestamp, Option<&PortError>)> {
         let (at, metrics) = self.nodes.get(&node)?;
         Some((*at, metrics.port_errors.iter().find(|error| error.service == INGRESS_NAME)))
+    }
+
+    /// Returns what a node claims about the HTTP routes, including tasks and routes of other nodes.
+    #[must_use]
+    pub fn route_report(&self, node: NodeId) -> Option<&RouteReport> {
+        self.nodes.get(&node)?.1.routes.as_ref()
+    }
+
+    /// Returns the [route report](Self::route_report) of each node that has one.
+    pub fn route_reports(&self) -> impl Iterator<Item = (NodeId, &RouteReport)> {
+        self.nodes.iter().filter_map(|(node, (_, metrics))| Some((*node, metrics.routes.as_ref()?)))
     }
 
     /// Returns the total traffic of a service's running tasks. Returns an empty sample if one of

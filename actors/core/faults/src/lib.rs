@@ -262,6 +262,10 @@ bugs! {
     WorkerLoadUncapped = "worker-load-uncapped",
     /// The errors that one worker reports roll back an update without confirmation.
     WorkerErrorsUnconfirmed = "worker-errors-unconfirmed",
+    /// A route that fails every request of its only client is not a problem.
+    RouteOutageIgnored = "route-outage-ignored",
+    /// Successful responses do not end the problem of a route.
+    RouteSuccessIgnored = "route-success-ignored",
     /// A worker's response may be as large as a manager's.
     WorkerResponseUnlimited = "worker-response-unlimited",
     /// A task status is stored with any number of ports.

@@ -39,6 +39,7 @@ pub(crate) fn metrics() -> NodeMetrics {
         traffic: vec![("web".into(), sample)],
         alerts: vec![alert],
         log_error: "full".into(),
+        routes: None,
         oom_kills: Vec::new(),
         port_errors: vec![shoal_agent::port_errors::PortError {
             service: "web".into(),
@@ -48,6 +49,11 @@ pub(crate) fn metrics() -> NodeMetrics {
             cause: "in use".into(),
         }],
     }
+}
+
+pub(crate) fn oom_kills() -> Vec<u8> {
+    let report = NodeMetrics { oom_kills: vec![(TaskId::from_u128(7), 2)], ..metrics() };
+    codec::encode(&report, ShoalVersion::new(0, 4)).unwrap()
 }
 
 pub(crate) fn plot() -> Plot {
@@ -113,4 +119,21 @@ pub(crate) fn too_old() -> TooOld {
 
 pub(crate) fn node_signature() -> NodeSignature {
     NodeSignature { certificate: vec![1, 2], signature: vec![3; 64] }
+}
+
+pub(crate) fn route_report() -> Vec<u8> {
+    use shoal_agent::traffic::{ClientGroup, ClosedPort, Outcome, PortCheck, RouteLog, RouteReport};
+
+    let (task, client) = (TaskId::from_u128(7), ClientGroup::of([192, 0, 2, 1].into()));
+    let mut log = RouteLog::default();
+    log.record(client, Outcome::Success, Timestamp(1));
+    log.record_task(task, client, Outcome::Error, Timestamp(2));
+
+    let closed =
+        ClosedPort { duration: Duration::from_secs(3), listeners: vec![([127, 0, 0, 1], 80).into()] };
+    let report = RouteReport {
+        responses: Vec::from_iter(log.report(ServiceId::from_u128(1), "web", Timestamp(9))),
+        ports: vec![PortCheck { task, port: 80, closed: Some(closed) }],
+    };
+    codec::encode(&NodeMetrics { routes: Some(report), ..metrics() }, ShoalVersion::new(0, 4)).unwrap()
 }

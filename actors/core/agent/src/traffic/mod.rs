@@ -1,0 +1,104 @@
+//! What visitors get from the HTTP routes, as the nodes observe it.
+//!
+//! An ingress node keeps a [`RouteLog`] for each route, and every node checks that its tasks listen
+//! on the ports of their routes. Each report covers the recent past, so a manager needs no history.
+
+mod log;
+mod ports;
+mod responses;
+
+use serde::{Deserialize, Serialize};
+use shoal_model::{ServiceId, TaskId};
+
+pub use self::log::{Outcome, RouteLog};
+pub use self::ports::{ClosedPort, PortCheck, PortWatch};
+pub use self::responses::{ClientGroup, Counts, Responses};
+
+/// Maximum number of routes, of their tasks, and of port checks in a report.
+const ITEMS_MAX: usize = 1_000;
+
+/// The recent responses of one route on one ingress node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouteResponses {
+    /// The service that declares the route.
+    pub service: ServiceId,
+    pub name: String,
+    /// What the clients got, after any retries.
+    pub all: Responses,
+    /// What each task returned, including tasks that have stopped since.
+    pub tasks: Vec<(TaskId, Responses)>,
+}
+
+/// A node's observations of the routes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouteReport {
+    /// Empty unless the node serves the ingress.
+    pub responses: Vec<RouteResponses>,
+    pub ports: Vec<PortCheck>,
+}
+
+impl RouteReport {
+    /// Cuts all lists to their limits, and sorts them for the lookups. Routes with recent failures
+    /// are cut last.
+    #[must_use]
+    pub fn bounded(mut self) -> Self {
+        self.responses.sort_by_key(|route| route.all.failure_ages.is_empty());
+        self.responses.truncate(ITEMS_MAX);
+
+        let mut tasks_left = ITEMS_MAX;
+        for route in &mut self.responses {
+            route.tasks.truncate(tasks_left);
+            tasks_left -= route.tasks.len();
+
+            route.all.bound();
+            route.tasks.iter_mut().for_each(|(_, responses)| responses.bound());
+        }
+        self.responses.sort_by(|a, b| (a.service, &a.name).cmp(&(b.service, &b.name)));
+
+        self.ports.truncate(ITEMS_MAX);
+        self.ports.iter_mut().filter_map(|check| check.closed.as_mut()).for_each(ClosedPort::bound);
+        self.ports.sort_by_key(|check| (check.task, check.port));
+        self
+    }
+
+    /// Returns a route's responses from a [bounded](Self::bounded) report.
+    #[must_use]
+    pub fn route(&self, service: ServiceId, name: &str) -> Option<&RouteResponses> {
+        let found =
+            self.responses.binary_search_by(|it| (it.service, it.name.as_str()).cmp(&(service, name)));
+        self.responses.get(found.ok()?)
+    }
+
+    /// Returns the check of a task's port from a [bounded](Self::bounded) report.
+    #[must_use]
+    pub fn port(&self, task: TaskId, port: u16) -> Option<&PortCheck> {
+        let found = self.ports.binary_search_by_key(&(task, port), |check| (check.task, check.port));
+        self.ports.get(found.ok()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn oversized_report_is_cut_and_keeps_the_failing_route() {
+        let route = |number: usize| RouteResponses {
+            service: ServiceId::from_u128(number as u128),
+            name: "web".into(),
+            all: Responses::default(),
+            tasks: vec![(TaskId::from_u128(1), Responses::default()); 2],
+        };
+        let mut responses = Vec::from_iter((0..=ITEMS_MAX).map(route));
+        responses[ITEMS_MAX].all.failure_ages = vec![Duration::MAX; 500];
+
+        let report = RouteReport { responses, ports: Vec::new() }.bounded();
+
+        assert_eq!(report.responses.len(), ITEMS_MAX);
+        assert_eq!(report.responses.iter().map(|route| route.tasks.len()).sum::<usize>(), ITEMS_MAX);
+        let failing = report.route(ServiceId::from_u128(ITEMS_MAX as u128), "web").unwrap();
+        assert_eq!(failing.all.failure_ages.len(), responses::FAILURES_MAX);
+    }
+}
