@@ -111,6 +111,10 @@ pub trait Mesh: Send + Sync + 'static {
     fn peer_restarting(&self, _node: NodeId) {}
     /// Returns statistics for published ports.
     fn stats(&self) -> MeshStats;
+    /// Returns the ports of this node's tasks to which HTTP routes send requests.
+    fn http_ports(&self) -> Vec<(TaskId, u16)> {
+        Vec::new()
+    }
     /// Returns statistics for overlay networks.
     fn overlay(&self) -> OverlayStats {
         OverlayStats::default()
@@ -394,6 +398,16 @@ impl Mesh for RealMesh {
 
     fn stats(&self) -> MeshStats {
         self.proxy.stats()
+    }
+
+    fn http_ports(&self) -> Vec<(TaskId, u16)> {
+        let mut ports = Vec::new();
+        for route in self.known.lock().routes.values().filter(|route| !route.http.ports.is_empty()) {
+            for backend in route.tasks().filter(|backend| backend.node == self.node) {
+                ports.extend(route.http.ports.iter().map(|port| (backend.task, *port)));
+            }
+        }
+        ports
     }
 
     fn overlay(&self) -> OverlayStats {

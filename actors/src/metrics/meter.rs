@@ -1,13 +1,16 @@
 //! Sources of a node's metrics.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::{NodeMetrics, REPORT_ITEMS_MAX};
 use shoal_agent::port_errors::{INGRESS_NAME, PortError};
-use shoal_model::Metric;
+use shoal_agent::traffic::{PortCheck, PortWatch, RouteReport};
+use shoal_model::{Metric, TaskId};
 use shoal_net::mesh::PortStats;
 
 use super::disk_watch::DiskWatch;
@@ -55,6 +58,7 @@ pub(crate) struct HostReader {
     /// The sampler, or `None` while it is in use on a blocking thread.
     sampler: Option<Sampler>,
     traffic: Traffic,
+    ports: PortWatch,
     disks: DiskWatch,
     /// The engine to query for its data directory. Cleared once the engine has responded.
     engine: Option<Arc<dyn EngineConnector>>,
@@ -73,6 +77,7 @@ impl HostReader {
         Self {
             sampler: Some(Sampler::new(Path::new("/"))),
             traffic: Traffic::default(),
+            ports: PortWatch::default(),
             disks: DiskWatch::new(dir, is_disk_full),
             engine,
             mesh,
@@ -109,6 +114,7 @@ impl HostReader {
                 *used = used.or(&served);
             }
         }
+        let ports = self.check_ports(running, &tasks, elapsed).await?;
         let tasks = tasks.into_iter().take(REPORT_ITEMS_MAX).collect();
         let node = node.with(Metric::Disk, self.disks.check().unwrap_or(f32::NAN));
         Some(NodeMetrics {
@@ -117,7 +123,33 @@ impl HostReader {
             oom_kills,
             traffic,
             port_errors: port_errors(&stats.ports),
+            routes: Some(RouteReport { responses: stats.responses, ports }.bounded()),
             ..NodeMetrics::default()
         })
+    }
+
+    /// Checks that the running tasks listen on the ports of their routes.
+    async fn check_ports(
+        &mut self,
+        running: &[RunningTask],
+        samples: &BTreeMap<TaskId, Sample>,
+        elapsed: Duration,
+    ) -> Option<Vec<PortCheck>> {
+        let pids: BTreeMap<_, _> = running.iter().map(|task| (task.id, task.pid)).collect();
+        let mut ports = self.mesh.as_ref().map(|mesh| mesh.http_ports()).unwrap_or_default();
+        ports.retain(|(task, _)| pids.contains_key(task));
+
+        let refusing = samples.iter().filter(|(_, sample)| sample.get(Metric::Refused) > Some(0.0));
+        let refusing: BTreeSet<_> = refusing.map(|(task, _)| *task).collect();
+
+        let mut watch = std::mem::take(&mut self.ports);
+        let check = move || {
+            let listeners = |task: TaskId| shoal_net::listeners(*pids.get(&task)?);
+            let checks = watch.check(&ports, elapsed, |task| refusing.contains(&task), listeners);
+            (watch, checks)
+        };
+        let (watch, checks) = tokio::task::spawn_blocking(check).await.ok()?;
+        self.ports = watch;
+        Some(checks)
     }
 }

@@ -1,7 +1,7 @@
 //! Reads the socket tables in `/proc`, which proc_net(5) describes.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -27,9 +27,30 @@ pub(crate) struct SocketEntry {
 pub fn inbound_connections(pid: u32, addresses: &[IpAddr]) -> usize {
     let files =
         ["tcp", "tcp6"].into_iter().filter_map(|name| File::open(format!("/proc/{pid}/net/{name}")).ok());
-    let lines =
-        files.flat_map(|file| BufReader::new(file.take(TABLE_BYTES_MAX)).lines().map_while(Result::ok));
-    count_inbound(&lines.filter_map(|line| parse_socket(&line)).collect::<Vec<_>>(), addresses)
+    count_inbound(&files.flat_map(read_table).collect::<Vec<_>>(), addresses)
+}
+
+/// Returns the listening TCP sockets in the container of process `pid`. Returns `None` if they cannot
+/// be read, or if the process is in the host's network, whose sockets are not its own. Blocks while
+/// it reads.
+#[must_use]
+pub fn listeners(pid: u32) -> Option<Vec<SocketAddr>> {
+    if fs::read_link(format!("/proc/{pid}/ns/net")).ok()? == fs::read_link("/proc/self/ns/net").ok()? {
+        return None;
+    }
+
+    // The second table is missing if IPv6 is disabled.
+    let open = |name: &str| File::open(format!("/proc/{pid}/net/{name}")).ok();
+    let tables = std::iter::once(open("tcp")?).chain(open("tcp6"));
+
+    // The kernel lists the listening sockets first.
+    let listening = tables.flat_map(|file| read_table(file).take_while(|socket| socket.state == LISTEN));
+    Some(listening.map(|socket| socket.local).collect())
+}
+
+fn read_table(file: File) -> impl Iterator<Item = SocketEntry> {
+    let lines = BufReader::new(file.take(TABLE_BYTES_MAX)).lines().map_while(Result::ok);
+    lines.filter_map(|line| parse_socket(&line))
 }
 
 /// Counts established or half-closed connections from elsewhere to listening ports of `addresses`.

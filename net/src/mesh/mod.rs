@@ -276,7 +276,8 @@ impl LoadBalancer {
         let (ports, warning) = self.listeners.lock().stats();
         let (kept, evicted) = (self.shared.clients.kept.load(Relaxed), self.shared.permits.evicted());
         let routes = self.shared.ingress.stats(&self.shared.table());
-        MeshStats { kept, evicted, warning, routes, ..self.shared.stats.read(ports) }
+        let responses = self.shared.ingress.responses();
+        MeshStats { kept, evicted, warning, routes, responses, ..self.shared.stats.read(ports) }
     }
 
     /// Prefers other tasks to those of a node whose daemon is about to stop or restart.

@@ -10,6 +10,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::RouteOwner;
+use shoal_agent::traffic::RouteResponses;
+use shoal_model::fields::InfoSince;
 use shoal_model::{Protocol, TaskId};
 
 use super::rotation::Rotation;
@@ -115,6 +117,9 @@ pub struct MeshStats {
     /// The requests that have entered through this node's HTTP ingress, by service. `accepted`
     /// counts requests, and `open` those in progress. The port numbers are 0.
     pub routes: Vec<PortStats>,
+    /// The recent responses of each HTTP route. Those of older proxies are not included.
+    #[serde(with = "InfoSince::<4>")]
+    pub responses: Vec<RouteResponses>,
     /// Connection requests from other nodes for local tasks.
     pub served: u64,
     /// Connection requests from other nodes that were rejected, for example because the task was
@@ -257,6 +262,7 @@ impl Counters {
         MeshStats {
             tasks,
             routes: Vec::new(),
+            responses: Vec::new(),
             kept: 0,
             evicted: 0,
             warning: String::new(),
@@ -315,6 +321,7 @@ mod tests {
             ports,
             routes: Vec::new(),
             tasks: tasks.iter().map(|(id, count)| (TaskId::from_u128(*id), port("", 0, *count))).collect(),
+            responses: Vec::new(),
             served: count,
             served_rejected: count,
             cut: count,

@@ -170,7 +170,7 @@ async fn send(
     let counters = downstream.shared.ingress.site().counters.get(&service).cloned().unwrap_or_default();
 
     let target = Target { downstream, service, backend: &backend, is_http2: false };
-    Ok(target.send(&counters, None, request).await?.relay())
+    Ok(target.send(&counters, None, None, request).await?.relay())
 }
 
 /// Sends a request to a server outside the cluster.

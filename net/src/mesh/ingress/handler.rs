@@ -15,6 +15,7 @@ use super::body::{self, RequestBody, Response};
 use super::downstream::Downstream;
 use super::exchange::Exchange;
 use super::middleware::{self, Context, Finish};
+use super::outcomes::Visit;
 use super::select::select;
 use super::{dashboard, upstream};
 use crate::mesh::stats::{PortCounters, add};
@@ -42,15 +43,20 @@ pub(super) async fn respond(downstream: &Downstream, request: Request<Incoming>)
     let Some(listeners) = site.config.listeners.clone() else { return body::status(StatusCode::NOT_FOUND) };
     let route = select(&site, &exchange, peer.is_tls).cloned();
     let counters = route.as_ref().ok().and_then(|route| site.counters_of(route));
+    let outcomes = route.as_ref().ok().and_then(|route| site.outcomes_of(route));
     // A long request must not keep an old configuration in memory.
     drop(site);
 
     let entry = listeners.has_access_log.then(|| AccessEntry::of(&exchange));
+    let mut visit = Visit::new(outcomes.as_deref(), exchange.client, started);
     let response = match &route {
-        Ok(route) => serve_route(downstream, &listeners, route, counters.as_ref(), exchange, body).await,
+        Ok(route) => {
+            serve_route(downstream, &listeners, route, counters.as_ref(), &mut visit, exchange, body).await
+        }
         Err(status) => body::status(*status),
     };
 
+    visit.finish(response.status());
     if let Some(counters) = counters {
         add(&counters.accepted, 1);
         add(&counters.responses, 1);
@@ -68,6 +74,7 @@ async fn serve_route(
     listeners: &Listeners,
     route: &HttpRoute,
     counters: Option<&Arc<PortCounters>>,
+    visit: &mut Visit<'_>,
     mut exchange: Exchange,
     body: RequestBody,
 ) -> Response {
@@ -86,7 +93,7 @@ async fn serve_route(
 
     let response = match (&action.upstream, counters) {
         (Upstream::Service(service, backend), Some(counters)) => {
-            upstream::forward(downstream, *service, backend, counters, exchange, body).await
+            upstream::forward(downstream, *service, backend, counters, visit, exchange, body).await
         }
         (Upstream::Dashboard, _) => Box::pin(dashboard::forward(downstream, listeners, exchange, body)).await,
         _ => body::status(StatusCode::IM_A_TEAPOT),

@@ -27,6 +27,7 @@ mod hop;
 pub(super) mod invariants;
 mod lease;
 mod middleware;
+mod outcomes;
 mod passwords;
 mod pool;
 mod proxy_header;
@@ -45,6 +46,7 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use shoal_agent::mesh::{Backends, HttpTargets, IngressConfig, Options, Route, RouteOwner};
 use shoal_agent::port_errors::INGRESS_NAME;
+use shoal_agent::traffic::RouteResponses;
 use shoal_model::{PortConfig, TaskId};
 
 pub(super) use self::connection::serve;
@@ -97,6 +99,10 @@ impl Ingress {
     /// selects.
     pub(super) fn close_idle(&self, is_closed: impl Fn(TaskId) -> bool) {
         self.pool.close(is_closed);
+    }
+
+    pub(super) fn responses(&self) -> Vec<RouteResponses> {
+        self.site().responses()
     }
 
     pub(super) fn stats(&self, table: &Table) -> Vec<PortStats> {

@@ -9,7 +9,7 @@ use shoal_state::ingress::HttpRoute;
 
 use super::exchange::Exchange;
 use super::middleware::matching_prefix;
-use super::site::{Site, target};
+use super::site::Site;
 
 /// Returns the route of a request. If its task could read the path as one that belongs to another
 /// route, the request is rejected, because it would bypass that route's middlewares.
@@ -59,7 +59,7 @@ fn is_twin(plain: &HttpRoute, other: &HttpRoute, host: &str) -> bool {
     }
 
     let names_host = other.is_tenants == plain.is_tenants && other.rule.hosts().contains(&host);
-    let has_same_target = target(plain).is_some() && target(plain) == target(other);
+    let has_same_target = plain.target().is_some() && plain.target() == other.target();
     is_sibling || names_host || has_same_target
 }
 

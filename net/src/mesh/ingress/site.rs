@@ -7,9 +7,11 @@ use std::time::UNIX_EPOCH;
 
 use rustls::sign::CertifiedKey;
 use shoal_agent::mesh::IngressConfig;
+use shoal_agent::traffic::RouteResponses;
 use shoal_model::{ServiceId, Timestamp};
-use shoal_state::ingress::{Action, HttpRoute, Issued, Source, Upstream};
+use shoal_state::ingress::{HttpRoute, Issued, Source};
 
+use super::outcomes::Outcomes;
 use crate::mesh::stats::PortCounters;
 use crate::pki::web;
 
@@ -82,6 +84,8 @@ pub(super) struct Site {
     general: Vec<usize>,
     certificates: ByHost<Arc<Certificate>>,
     pub(super) counters: BTreeMap<ServiceId, Arc<PortCounters>>,
+    /// By the service that declares a route, and its name.
+    outcomes: BTreeMap<ServiceId, BTreeMap<String, Arc<Outcomes>>>,
 }
 
 impl Site {
@@ -110,6 +114,11 @@ impl Site {
             let inherited = || previous.counters.get(&service).cloned().unwrap_or_default();
             self.counters.entry(service).or_insert_with(inherited);
         }
+
+        if let Some(service) = route.service.filter(|_| route.target().is_some()) {
+            let outcomes = previous.outcomes_of(route).unwrap_or_default();
+            self.outcomes.entry(service).or_default().insert(route.name.clone(), outcomes);
+        }
     }
 
     /// Adds a route that has a lower precedence than all others.
@@ -128,7 +137,20 @@ impl Site {
 
     /// Returns the counters of the service that gets a route's requests, or else declares it.
     pub(super) fn counters_of(&self, route: &HttpRoute) -> Option<Arc<PortCounters>> {
-        self.counters.get(&target(route).or(route.service)?).cloned()
+        self.counters.get(&route.target().or(route.service)?).cloned()
+    }
+
+    pub(super) fn outcomes_of(&self, route: &HttpRoute) -> Option<Arc<Outcomes>> {
+        self.outcomes.get(&route.service?)?.get(&route.name).cloned()
+    }
+
+    /// Returns the recent responses of the routes that have any.
+    pub(super) fn responses(&self) -> Vec<RouteResponses> {
+        let mut responses = Vec::new();
+        for (service, routes) in &self.outcomes {
+            responses.extend(routes.iter().filter_map(|(name, outcomes)| outcomes.report(*service, name)));
+        }
+        responses
     }
 
     /// Returns the route with the highest precedence among those that may serve `host` and that
@@ -151,13 +173,5 @@ impl Site {
     /// Returns whether the forwarding headers of a peer are trusted.
     pub(super) fn trusts(&self, peer: IpAddr) -> bool {
         self.config.listeners.iter().flat_map(|it| &it.trusted_proxies).any(|range| range.contains(&peer))
-    }
-}
-
-/// Returns the service that gets a route's requests.
-pub(super) const fn target(route: &HttpRoute) -> Option<ServiceId> {
-    match &route.action {
-        Ok(Action { upstream: Upstream::Service(id, _), .. }) => Some(*id),
-        _ => None,
     }
 }

@@ -20,6 +20,7 @@ use super::exchange::{Exchange, is_grpc};
 use super::headers::value;
 use super::hop::{self, Tls};
 use super::lease::{Lease, Reusable, TaskBody};
+use super::outcomes::Visit;
 use super::pool::{Key, Sender};
 use super::tls;
 use super::upgrade::{Upgrade, switch_protocols};
@@ -144,6 +145,7 @@ impl Target<'_> {
     pub(super) async fn send(
         &self,
         counters: &Arc<PortCounters>,
+        mut visit: Option<&mut Visit<'_>>,
         mut session: Option<TaskId>,
         mut request: Request<RequestBody>,
     ) -> Result<Delivered, StatusCode> {
@@ -160,6 +162,9 @@ impl Target<'_> {
                 add(&counters.refused, 1);
                 return Err(StatusCode::SERVICE_UNAVAILABLE);
             };
+            if let Some(visit) = &mut visit {
+                visit.send_to(counted.task());
+            }
             let lease = Lease::new(shared, counted, counters, connection.is_local);
             let is_new_connection = connection.is_new;
 
@@ -173,6 +178,10 @@ impl Target<'_> {
                 Ok(delivered) => return Ok(delivered),
                 Err(failure) => *failure,
             };
+            if let Some(visit) = &mut visit {
+                // A task may close an idle connection at any time.
+                visit.fail_attempt(is_new_connection && cause.as_ref().is_some_and(|it| !it.is_user()));
+            }
             match cause {
                 Some(error) if error.is_user() && has_body => return Err(StatusCode::BAD_REQUEST),
                 Some(error) if error.is_parse() => return Err(StatusCode::BAD_GATEWAY),
@@ -247,6 +256,7 @@ pub(super) async fn forward(
     service: ServiceId,
     backend: &Backend,
     counters: &Arc<PortCounters>,
+    visit: &mut Visit<'_>,
     mut exchange: Exchange,
     body: RequestBody,
 ) -> Response {
@@ -258,10 +268,11 @@ pub(super) async fn forward(
     }
 
     let target = Target { downstream, service, backend, is_http2 };
-    let delivered = match target.send(counters, session, Request::from_parts(exchange.head, body)).await {
-        Ok(delivered) => delivered,
-        Err(status) => return body::status(status),
-    };
+    let delivered =
+        match target.send(counters, Some(visit), session, Request::from_parts(exchange.head, body)).await {
+            Ok(delivered) => delivered,
+            Err(status) => return body::status(status),
+        };
 
     let task = delivered.lease.counted.task();
     let mut response = if delivered.response.status() == StatusCode::SWITCHING_PROTOCOLS {

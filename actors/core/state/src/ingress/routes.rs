@@ -84,6 +84,15 @@ impl HttpRoute {
         }
     }
 
+    /// Returns the service that gets the route's requests.
+    #[must_use]
+    pub const fn target(&self) -> Option<ServiceId> {
+        match &self.action {
+            Ok(Action { upstream: Upstream::Service(id, _), .. }) => Some(*id),
+            _ => None,
+        }
+    }
+
     /// Returns the services and ports to which the route sends requests.
     pub fn targets(&self) -> impl Iterator<Item = (ServiceId, u16)> {
         self.action.iter().flat_map(|action| {

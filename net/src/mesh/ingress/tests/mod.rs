@@ -9,6 +9,7 @@ mod forwarding;
 mod framing;
 mod limits;
 mod middlewares;
+mod outcomes;
 mod routing;
 mod streaming;
 mod tasks;
