@@ -7,6 +7,7 @@
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
 //! - [`volume_protection`]: the replicas and backups of volumes.
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
+//! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
@@ -28,6 +29,7 @@ pub mod problems;
 #[cfg(test)]
 mod recovery_tests;
 pub mod scheduler;
+pub mod traffic;
 pub mod volume_moves;
 pub mod volume_protection;
 #[cfg(test)]

@@ -15,17 +15,12 @@ use shoal_state::store::{Expect, State, Write};
 use shoal_state::tenancy;
 
 use crate::orchestrator::has_outdated_spec;
+use crate::traffic::ErrorLimit;
 
 /// Length of both the baseline window before a deployment and the observation window after it.
 pub const COMPARISON_WINDOW: Duration = Duration::from_mins(30);
 /// Minimum number of responses in each window for a meaningful comparison.
 const RESPONSES_MIN: f64 = 200.0;
-/// Minimum number of errors for a rollback. Fewer are not statistically significant.
-const ERRORS_MIN: f64 = 20.0;
-/// Minimum baseline error rate, used if the previous revision had a lower one.
-const SHARE_MIN: f64 = 0.01;
-/// Minimum number of errors that other nodes must have counted to confirm a worker's errors.
-const CONFIRMING_ERRORS_MIN: f64 = 5.0;
 
 /// HTTP response counts over a time window.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -91,9 +86,9 @@ impl NodeCounts {
         }
     }
 
-    /// Returns whether the revision's error rate reaches `threshold` even with any one worker
+    /// Returns whether the revision's error rate reaches `limit` even with any one worker
     /// excluded. A node that runs all tasks of the revision needs no confirmation.
-    fn confirm(&self, state: &State, service: &Service, threshold: f64) -> bool {
+    fn confirm(&self, state: &State, service: &Service, limit: ErrorLimit) -> bool {
         let Some(nodes) = self.0.get(&(service.id, service.task_spec_version)) else { return false };
         // Recompute each sum instead of subtracting a worker's count from the total, because a huge
         // forged count would wipe out the others through floating-point rounding.
@@ -101,7 +96,7 @@ impl NodeCounts {
             let counts = nodes.iter().filter(|(node, _)| is_included(**node));
             let (responses, errors) = counts
                 .fold((0.0, 0.0), |sums, (_, counts)| (sums.0 + counts.responses, sums.1 + counts.errors));
-            errors >= CONFIRMING_ERRORS_MIN && errors >= responses * threshold
+            limit.is_confirmed(errors, responses)
         };
         let live = state.tasks_of_service(service.id).filter(|task| task.is_live());
         let runners: BTreeSet<Option<NodeId>> =
@@ -127,10 +122,9 @@ pub(super) fn decide(
     let worse = |(service, factor, _): (&Service, f64, Timestamp)| {
         let Comparison { before, since } = responses.get(&service.id)?;
         let (before, share) = (before.share()?, since.share()?);
-        let threshold = before.max(SHARE_MIN) * factor;
-        let is_worse = since.errors >= ERRORS_MIN
-            && share >= threshold
-            && (by_node.confirm(state, service, threshold) || is_injected(Bug::WorkerErrorsUnconfirmed));
+        let limit = ErrorLimit::relative_to(before, factor);
+        let is_worse = limit.is_exceeded(since.errors, since.responses)
+            && (by_node.confirm(state, service, limit) || is_injected(Bug::WorkerErrorsUnconfirmed));
         is_worse.then(|| roll_back(state, service, before, share, now)).flatten()
     };
     watched(state, now).filter_map(worse).collect()

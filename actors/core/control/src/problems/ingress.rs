@@ -3,10 +3,11 @@
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::Timestamp;
 use shoal_model::problems::{Problem, ProblemKind, Subject};
-use shoal_state::ingress;
+use shoal_state::ingress::{self, HttpRoute};
 use shoal_state::store::State;
 
 use super::node_subject;
+use crate::traffic::route_health;
 
 pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> Vec<Problem> {
     let Some(settings) = state.ingress().enabled() else { return Vec::new() };
@@ -32,5 +33,20 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
         found.push(Problem::new(ProblemKind::RouteInvalid, subject, cause).with_instance(&route.name));
     }
 
+    found.extend(routes.iter().filter_map(|route| failing_route(state, cache, route, now)));
     found
+}
+
+fn failing_route(state: &State, cache: &MetricsCache, route: &HttpRoute, now: Timestamp) -> Option<Problem> {
+    let health = route_health(state, cache, route, now)?;
+    let fault = health.fault?;
+    let service = state.service(route.service?)?;
+
+    let running = state.tasks_of_service(health.service).filter(|task| state.is_running(task));
+    let newest = running.max_by_key(|task| task.meta.created_at).map(|task| task.id);
+    let reason = if newest.is_none() { ", because no task is running" } else { "" };
+
+    let cause = format!("route {} is failing: {fault}{reason}", route.name);
+    let problem = Problem::new(ProblemKind::RouteFailing, Subject::service(service), cause);
+    Some(Problem { task: fault.task().or(newest), ..problem.with_instance(&route.name) })
 }

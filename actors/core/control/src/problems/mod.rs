@@ -52,8 +52,18 @@ pub fn problems(
     found.extend(ingress::problems(state, cache, now));
     found.extend(protection::problems(state, now));
 
+    drop_symptoms(&mut found);
     found.sort();
     found
+}
+
+/// Removes the failing routes of services that are reported as down, which explains them.
+fn drop_symptoms(found: &mut Vec<Problem>) {
+    let is_down =
+        |it: &&Problem| matches!(it.kind, ProblemKind::ServiceDown | ProblemKind::VolumeUnavailable);
+    let down: BTreeSet<_> = found.iter().filter(is_down).map(|problem| problem.subject.clone()).collect();
+
+    found.retain(|problem| problem.kind != ProblemKind::RouteFailing || !down.contains(&problem.subject));
 }
 
 /// Returns the part of the sorted `problems` that an overview shows, in the same order. These are the

@@ -489,6 +489,13 @@ kinds! {
         form: Form::Predicate,
         released_key: Some("{subject}-route-{instance}"),
     }
+    RouteFailing = "route-failing" {
+        check: "routes",
+        severity: Critical,
+        condition: "Most requests of a route fail, or no task listens on its port",
+        remedy: "Check the route's port, and read `shoal service logs SERVICE`. If a change caused it, roll \
+                 that back",
+    }
     CertificateFailing = "certificate-failing" {
         check: "https",
         severity: Warning,

@@ -1,0 +1,105 @@
+//! Selects the reports about a route that their senders are entitled to make.
+
+use std::time::Duration;
+
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_agent::traffic::{ClosedPort, RouteResponses};
+use shoal_model::{Node, Service, Task, Timestamp};
+use shoal_state::ingress::{HttpRoute, Upstream};
+use shoal_state::store::State;
+
+use super::fault::TrafficFault;
+
+/// Age at which a node's responses are ignored, because the ages in them are too far off.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
+
+/// What the nodes report about a route to a service.
+pub(super) struct Evidence<'a> {
+    state: &'a State,
+    cache: &'a MetricsCache,
+    /// The service that gets the requests.
+    pub(super) service: &'a Service,
+    port: u16,
+    /// The responses that each ingress node has counted.
+    pub(super) nodes: Vec<(&'a Node, &'a RouteResponses)>,
+}
+
+/// A running task that does not listen on the route's port.
+pub(super) struct Refusal<'a> {
+    pub(super) task: &'a Task,
+    port: u16,
+    pub(super) closed: &'a ClosedPort,
+}
+
+impl<'a> Evidence<'a> {
+    /// Returns `None` if the route sends no requests to a service.
+    pub(super) fn of(
+        state: &'a State,
+        cache: &'a MetricsCache,
+        route: &HttpRoute,
+        now: Timestamp,
+    ) -> Option<Self> {
+        let settings = state.ingress().enabled()?;
+        let Upstream::Service(target, backend) = &route.action.as_ref().ok()?.upstream else { return None };
+
+        let nodes = cache.route_reports().filter_map(|(id, report)| {
+            let responses = report.route(route.service?, &route.name)?;
+            let node = state.node(id).filter(|node| settings.runs_on(node) && !node.is_down())?;
+            let (reported_at, _) = cache.ingress_status(id)?;
+            (now.since(reported_at) < REPORT_AGE_MAX).then_some((&**node, responses))
+        });
+
+        let service = state.service(*target)?;
+        Some(Self { state, cache, service, port: backend.port, nodes: nodes.collect() })
+    }
+
+    pub(super) fn running_tasks(&self) -> impl Iterator<Item = &'a Task> {
+        let tasks = self.state.tasks_of_service(self.service.id).map(|task| &**task);
+        tasks.filter(|task| task.is_live() && self.state.is_running(task))
+    }
+
+    /// Returns whether the task's node has yet to check its port. A node of version 0.3 never will.
+    pub(super) fn awaits_check(&self, task: &Task) -> bool {
+        task.node_id.is_some_and(|node| match self.cache.route_report(node) {
+            Some(report) => report.port(task.id, self.port).is_none(),
+            None => self.cache.node(node).is_none(),
+        })
+    }
+
+    pub(super) fn refusals(&self) -> Vec<Refusal<'a>> {
+        self.running_tasks().filter_map(|task| self.refusal(task)).collect()
+    }
+
+    fn refusal(&self, task: &'a Task) -> Option<Refusal<'a>> {
+        let closed = self.cache.route_report(task.node_id?)?.port(task.id, self.port)?.closed.as_ref()?;
+
+        // A task can serve a port without a socket on it, for example through NAT.
+        let mut served = self.nodes.iter().flat_map(|(_, route)| &route.tasks);
+        let has_responded =
+            served.any(|(id, it)| *id == task.id && it.success_age.is_some_and(|age| age < closed.duration));
+
+        (!has_responded).then_some(Refusal { task, port: self.port, closed })
+    }
+}
+
+impl Refusal<'_> {
+    /// Returns whether the task has had `time` to start, and more than one check has failed.
+    pub(super) fn has_outlasted(&self, time: Duration, now: Timestamp) -> bool {
+        let closed_for = self.closed.duration;
+        !closed_for.is_zero() && closed_for.max(now.since(self.task.meta.updated_at)) >= time
+    }
+
+    /// Returns whether the task listens on the right port, but only on the loopback interface.
+    pub(super) fn is_on_loopback(&self) -> bool {
+        self.closed.listeners.iter().any(|addr| addr.port() == self.port)
+    }
+
+    pub(super) fn fault(&self) -> TrafficFault {
+        TrafficFault::NotListening {
+            task: self.task.id,
+            task_name: self.task.slot_name(),
+            port: self.port,
+            listeners: self.closed.listeners.clone(),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Decides whether a route fails its visitors.
+
+use std::time::Duration;
+
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_agent::traffic::{Counts, Responses};
+use shoal_faults::{Bug, is_injected};
+use shoal_model::{ServiceId, Timestamp};
+use shoal_state::ingress::HttpRoute;
+use shoal_state::store::State;
+
+use super::evidence::{Evidence, Refusal};
+use super::fault::TrafficFault;
+use super::rules::{ErrorLimit, error_percent, fails_steadily};
+
+/// Time for which every request must have failed.
+const OUTAGE_MIN: Duration = Duration::from_secs(30);
+/// Time for which an outage is reported after its last request. Monitors poll more often.
+const OUTAGE_RELEVANCE: Duration = Duration::from_mins(10);
+/// Time for which a node's counts are used after its last response.
+const COUNTS_RELEVANCE: Duration = Duration::from_secs(60);
+/// Time without errors after which a route has recovered.
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
+/// Minimum number of errors of a route that also has successes.
+const ERRORS_MIN: u32 = 15;
+/// Time that a task gets to open the route's port, if it listens elsewhere.
+const WRONG_PORT_GRACE: Duration = Duration::from_secs(15);
+/// The same for a task that does not listen yet.
+const START_GRACE: Duration = Duration::from_mins(5);
+
+/// What visitors get from a route.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouteHealth {
+    /// The service that gets the requests.
+    pub service: ServiceId,
+    /// The recent responses on all ingress nodes.
+    pub counts: Counts,
+    pub fault: Option<TrafficFault>,
+}
+
+/// Returns the health of a route, or `None` if it sends no requests to a service.
+#[must_use]
+pub fn route_health(
+    state: &State,
+    cache: &MetricsCache,
+    route: &HttpRoute,
+    now: Timestamp,
+) -> Option<RouteHealth> {
+    let evidence = Evidence::of(state, cache, route, now)?;
+
+    let is_recent =
+        |it: &&Responses| it.success_age.iter().chain(&it.error_age).any(|age| *age < COUNTS_RELEVANCE);
+    let nodes = Vec::from_iter(evidence.nodes.iter().map(|(_, route)| &route.all).filter(is_recent));
+    let recent = Responses::merged(nodes.iter().copied());
+
+    // Each node is also judged alone, so that forged successes cannot hide the errors of the others.
+    let symptom =
+        outage(&evidence, now).or_else(|| [&recent].into_iter().chain(nodes).find_map(mostly_errors));
+    let fault = closed_port(&evidence, symptom.is_some(), now).or(symptom);
+
+    Some(RouteHealth { service: evidence.service.id, counts: recent.total(), fault })
+}
+
+fn outage(evidence: &Evidence<'_>, now: Timestamp) -> Option<TrafficFault> {
+    let all = Responses::merged(evidence.nodes.iter().map(|(_, route)| &route.all));
+    let age = all.last_failure_age()?;
+
+    // Without visitors, no success would show that an update has repaired the service.
+    let updated_at = evidence.service.update.as_ref().and_then(|update| update.completed_at);
+    let is_obsolete = age >= RECOVERY_TIME && updated_at.is_some_and(|at| now.since(at) < age);
+
+    let is_current = age < OUTAGE_RELEVANCE && !is_obsolete && !is_injected(Bug::RouteOutageIgnored);
+    (is_current && fails_steadily(&all, OUTAGE_MIN)).then_some(TrafficFault::NoSuccess)
+}
+
+fn mostly_errors(responses: &Responses) -> Option<TrafficFault> {
+    let total = responses.total();
+    let is_failing = responses.error_age? < RECOVERY_TIME
+        && total.errors >= ERRORS_MIN
+        && ErrorLimit::HALF.affects_several_clients(responses);
+
+    error_percent(total).filter(|_| is_failing).map(|percent| TrafficFault::MostlyErrors { percent })
+}
+
+/// Returns a fault if no task listens on the route's port. While one does, it gets all requests.
+fn closed_port(evidence: &Evidence<'_>, do_requests_fail: bool, now: Timestamp) -> Option<TrafficFault> {
+    let refusals = evidence.refusals();
+    if refusals.len() < evidence.running_tasks().count() {
+        return None;
+    }
+
+    let is_overdue = |refusal: &Refusal<'_>| {
+        let has_started = refusal.is_on_loopback() || refusal.closed.serves_other_port();
+        refusal.has_outlasted(if has_started { WRONG_PORT_GRACE } else { START_GRACE }, now)
+    };
+    refusals.iter().find(|refusal| do_requests_fail || is_overdue(refusal)).map(Refusal::fault)
+}

@@ -1,0 +1,18 @@
+//! Judges what visitors get from the HTTP routes.
+//!
+//! [`route_health`] is the source of problems and of the status of routes, and [`verdict()`] decides
+//! whether a release may keep a service's new tasks. Both depend only on the state and on the
+//! nodes' latest reports.
+
+mod evidence;
+mod fault;
+mod health;
+mod rules;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+pub use self::fault::TrafficFault;
+pub use self::health::{RouteHealth, route_health};
+pub(crate) use self::rules::ErrorLimit;
+pub use self::verdict::{Verdict, is_routed, verdict};
