@@ -107,9 +107,13 @@ responses! {
         pub target: String,
         /// The number of the target's running tasks.
         pub tasks: u64,
-        /// `ready`, `no tasks`, `no certificate`, `invalid`, or `off` while the ingress is off.
+        /// The number of recent responses: those of about 30 seconds, or more with light traffic.
+        pub responses: u64,
+        /// How many of them had a status of 500 or above.
+        pub errors: u64,
+        /// `ready`, `failing`, `no tasks`, `no certificate`, `invalid`, or `off` with the ingress.
         pub status: String,
-        /// Why the route is invalid or has no certificate, or empty.
+        /// Why the route fails, is invalid or has no certificate, or empty.
         pub error: String,
     }
 
@@ -209,5 +213,16 @@ object! {
         /// A chain and its key in PEM format, which Shoal renews through ACME.
         #[serde(rename = "PEM")]
         pem: String,
+    }
+}
+
+impl HttpRoute {
+    /// Returns the recent error rate for display, such as `25% (5/20)`, or `-` without responses.
+    #[must_use]
+    pub fn error_rate(&self) -> String {
+        match self.errors.saturating_mul(100).checked_div(self.responses) {
+            Some(percent) => format!("{percent}% ({}/{})", self.errors, self.responses),
+            None => "-".to_owned(),
+        }
     }
 }

@@ -27,7 +27,8 @@ pub(crate) async fn inspect(context: &Context, _: InspectIngress) -> Handled<v1:
 
 pub(crate) async fn list_routes(context: &Context, _: ListRoutes) -> Handled<Vec<v1::HttpRoute>> {
     let snapshot = context.read().await?;
-    Ok(snapshot.mark(Reply::list(status::ingress::routes(&snapshot.state).into_iter())))
+    let routes = status::ingress::routes(&snapshot.state, &context.api.node_metrics());
+    Ok(snapshot.mark(Reply::list(routes.into_iter())))
 }
 
 pub(crate) async fn update(
@@ -60,7 +61,7 @@ pub(crate) async fn update(
     }
 
     let ingress = ingress_json(context, &after);
-    let routes = status::ingress::routes(&after);
+    let routes = status::ingress::routes(&after, &context.api.node_metrics());
     if ingress.enabled {
         add_route_warnings(&mut warnings, &after, &routes);
     }

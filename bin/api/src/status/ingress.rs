@@ -7,6 +7,7 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
 use shoal_control::orchestrator::task_counts;
+use shoal_control::traffic::route_health;
 use shoal_model::problems::Subject;
 use shoal_model::{Node, ServiceId, Timestamp};
 use shoal_state::ingress::{self, Certificate, HttpRoute, IngressSettings, Method, Source, Upstream};
@@ -64,7 +65,7 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
 
 /// Returns all routes, sorted by their first URL.
 #[must_use]
-pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
+pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
     let settings = state.ingress().settings.clone().unwrap_or_default();
     let now = clock::now();
 
@@ -86,6 +87,9 @@ pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
             Ok(Upstream::None) | Err(_) => (String::new(), None),
         };
 
+        let health = route_health(state, cache, route, now);
+        let (counts, fault) = health.map(|it| (it.counts, it.fault)).unwrap_or_default();
+
         let lacks_certificate = |host: &&str| {
             route.is_https && host.parse::<IpAddr>().is_err() && ingress::serving(state, host, now).is_none()
         };
@@ -94,7 +98,7 @@ pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
             _ if !settings.is_enabled => ("off", String::new()),
             (_, Some(host)) => ("no certificate", alerts.get(host).cloned().unwrap_or_default()),
             _ if tasks == Some(0) => ("no tasks", String::new()),
-            _ => ("ready", String::new()),
+            _ => fault.map_or_else(|| ("ready", String::new()), |it| ("failing", it.to_string())),
         };
 
         v1::HttpRoute {
@@ -105,6 +109,8 @@ pub fn routes(state: &State) -> Vec<v1::HttpRoute> {
             priority: route.priority,
             target,
             tasks: tasks.unwrap_or_default(),
+            responses: counts.responses(),
+            errors: counts.errors.into(),
             status: status.into(),
             error,
         }

@@ -182,13 +182,14 @@ fn print_routes(routes: &[HttpRoute]) {
                 route.service.clone(),
                 route.target.clone(),
                 route.status.clone(),
+                route.error_rate(),
                 route.error.clone(),
             ]
         };
         addresses(route).into_iter().map(row)
     });
     output::print(&output::untruncated_table(
-        &["URL", "SERVICE", "TARGET", "STATUS", "ERROR"],
+        &["URL", "SERVICE", "TARGET", "STATUS", "ERROR RATE", "ERROR"],
         &Vec::from_iter(rows),
     ));
 }

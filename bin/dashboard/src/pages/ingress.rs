@@ -51,11 +51,14 @@ fn routes(visit: &Visit) -> Table<'_, HttpRoute> {
         "" => Cell::text(&route.target),
         name => Cell::link(name, links::service(name)),
     };
-    Table::new("routes", ingress::routes(&visit.state), |route| format!("{}-{}", route.service, route.name))
+    let routes = ingress::routes(&visit.state, &visit.context.api.node_metrics());
+    Table::new("routes", routes, |route| format!("{}-{}", route.service, route.name))
         .title("Routes")
         .column("URL", address)
         .column("Service", service)
         .column("Status", |route| Cell::status(&route.status))
+        .column("Error rate", |route| Cell::text(route.error_rate()))
+        .wide_only()
         .column("Problem", |route| Cell::text(&route.error))
         .wide_only()
         .column("Traffic", metrics)

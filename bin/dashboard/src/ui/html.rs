@@ -104,7 +104,7 @@ impl Tone {
             | "warning" | "rolling back" | "rolled back" | "awaiting promotion" | "no tasks"
             | "no certificate" => Self::Warning,
             "failed" | "unhealthy" | "unreachable" | "lost" | "down" | "critical" | "expired" | "denied"
-            | "invalid" => Self::Bad,
+            | "invalid" | "failing" => Self::Bad,
             _ => Self::Neutral,
         }
     }
