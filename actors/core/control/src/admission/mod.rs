@@ -65,6 +65,7 @@ pub fn admit(
         ServiceRequest::Create { id, spec } => admission.create(id, spec),
         ServiceRequest::OneOff { job } => admission.create_one_off(job),
         ServiceRequest::Update { target, update } => admission.update(admission.find(target)?, update),
+        ServiceRequest::Release { target, spec } => admission.release(admission.find(target)?, spec),
         ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),
         ServiceRequest::Restore { target, revision } => admission.restore(admission.find(target)?, revision),
         ServiceRequest::Promote { target, update, how } => {
@@ -150,6 +151,25 @@ impl<'a> Admission<'a> {
         // Clearing the previous update's status also resumes a paused update.
         writes.extend(service.update.is_some().then_some(Write::ServiceUpdate(service.id, None)));
         Ok(Admitted { expects, writes, warnings })
+    }
+
+    fn release(&self, service: &Service, spec: ServiceSpec) -> Result<Admitted, AdmissionError> {
+        let resolved = spec.task.container.resolved_image;
+        let image = resolved.map_or(ImageFact::Skipped, |image| ImageFact::Resolved(image.into()));
+        let facts = Facts { image, ..self.facts.clone() };
+
+        // Docker and earlier versions deploy the migration of a Compose file as a replicated service.
+        let mut current = service.clone();
+        let becomes_job = matches!(
+            (&service.spec.mode, &spec.mode),
+            (ServiceMode::Replicated { .. }, ServiceMode::ReplicatedJob { .. })
+        );
+        if becomes_job {
+            current.spec.mode = spec.mode.clone();
+        }
+
+        let update = Update { refresh: Refresh::Always, skips_unchanged: !becomes_job, ..spec.into() };
+        Admission { facts: &facts, ..*self }.update(&current, update)
     }
 
     /// Restores the previous spec with the image that it has recorded.

@@ -12,6 +12,9 @@ pub enum ServiceRequest {
     OneOff { job: Box<Service> },
     /// Replaces the spec.
     Update { target: Target, update: Update },
+    /// Replaces the spec with that of a release, whose image is already resolved. An identical spec
+    /// leaves the service alone, and a replicated service can become a job.
+    Release { target: Target, spec: ServiceSpec },
     /// Restores the previous spec.
     Rollback { target: Target },
     /// Deploys the task spec of a retained revision as a new one.

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_model::labels::stack_of;
+use shoal_model::release::StepPhase;
 use shoal_model::{Purpose, Service, ServiceMode, Slot, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
 
@@ -45,6 +47,14 @@ pub(super) fn work(
     former: Previous,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
 ) -> bool {
+    if is_run_stopped(pass.state, service) {
+        for slot in slots.values() {
+            retire(pass, service, slot, former);
+            abandon(pass, service, slot);
+        }
+        return true;
+    }
+
     let (wanted, concurrent) = wanted(pass.state, service);
     let mut active = 0;
     let (mut again, mut open) = (Vec::new(), Vec::new());
@@ -85,6 +95,27 @@ pub(super) fn work(
         pass.fill(service, slot, slots.get(&slot).map_or(&[], |slot| &slot.tasks));
     }
     is_over
+}
+
+/// Returns whether the job's current run is a step of a release, and has failed or was canceled.
+pub(crate) fn is_run_stopped(state: &State, service: &Service) -> bool {
+    let name = service.one_off.as_ref().map_or(&service.spec.name, |it| &it.parent);
+    let releases = stack_of(&service.spec.labels).into_iter().flat_map(|it| state.releases().of_stack(it));
+
+    releases.flat_map(|release| &release.status.steps).any(|step| {
+        step.index == service.task_spec_version
+            && step.service == *name
+            && matches!(step.phase, StepPhase::Failed | StepPhase::Canceled)
+    })
+}
+
+/// Ends a slot that has neither completed nor failed permanently.
+fn abandon(pass: &mut ReconcilePass<'_>, service: &Service, slot: &SlotTasks<'_>) {
+    for task in slot.holders().filter(|task| has_latest_spec(service, task)) {
+        if task.status.state != TaskState::Complete && !has_failed_permanently(service, slot, task) {
+            pass.give_up(task, &StopReason::ReleaseStopped);
+        }
+    }
 }
 
 /// Stops or deletes the slot's tasks from previous runs.

@@ -9,6 +9,7 @@
 //! tracks which services need reconciling (are *dirty*) and when. None of that has to survive a
 //! leader change, because a new leader starts by reconciling every service.
 
+mod convergence;
 mod counts;
 mod drain;
 mod global;
@@ -44,12 +45,15 @@ use std::time::Duration;
 
 use rand::RngCore;
 use shoal_faults::{Bug, is_injected};
-use shoal_model::{Node, NodeId, ObjectId, ServiceId, Task, TaskId, TaskState, Timestamp};
+use shoal_model::labels::stack_of;
+use shoal_model::{Node, NodeId, ObjectId, ReleaseId, ServiceId, Task, TaskId, TaskState, Timestamp};
 use shoal_state::plan::Plan;
 use shoal_state::store::{Event, EventKind, State};
 
+pub(crate) use convergence::Convergence;
 pub use counts::{TaskCounts, task_counts};
 pub use job_outcome::{JobOutcome, job_outcome};
+pub(crate) use job_run::is_run_stopped;
 pub use node_loss::hold_reason;
 pub use outdated::{has_outdated_spec, outdated};
 pub use pass::STOP_LIMIT;
@@ -123,9 +127,9 @@ impl Orchestrator {
             }
             ObjectId::Network(_)
             | ObjectId::Attachment(_)
-            | ObjectId::Release(_)
             | ObjectId::Content(_)
             | ObjectId::Container(_) => {}
+            ObjectId::Release(id) => self.observe_release(state, id),
             ObjectId::Node(id) => self.observe_node(state, id),
             ObjectId::Service(id) => {
                 self.services.insert(id);
@@ -146,6 +150,13 @@ impl Orchestrator {
                 }
             }
         }
+    }
+
+    /// The steps of a release can stop its jobs and hold back its updates.
+    fn observe_release(&mut self, state: &State, id: ReleaseId) {
+        let Some(release) = state.releases().get(id) else { return };
+        let members = state.services().filter(|it| stack_of(&it.spec.labels) == Some(release.stack.as_str()));
+        self.services.extend(members.map(|service| service.id));
     }
 
     fn observe_node(&mut self, state: &State, id: NodeId) {

@@ -24,6 +24,8 @@ pub(crate) enum StopReason {
     NodeDownForADay,
     /// A later scheduled run replaces this one.
     RunReplaced,
+    /// The release that started this job has failed or was canceled.
+    ReleaseStopped,
     /// The job slot exceeded this deadline.
     DeadlineExceeded(Duration),
     /// A problem with the named node, which is still a cluster member.
@@ -92,6 +94,7 @@ impl fmt::Display for StopReason {
             Self::NodeRemoved => f.write_str("its node was removed"),
             Self::NodeLost => f.write_str("its node is lost"),
             Self::NodeDownForADay => f.write_str("its node has been down for a day"),
+            Self::ReleaseStopped => f.write_str("its release was stopped"),
             Self::RunReplaced => f.write_str("the next scheduled run replaces it"),
             Self::DeadlineExceeded(time) => {
                 write!(f, "its slot exceeded the deadline of {} s", time.as_secs())
@@ -145,6 +148,7 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::NodeLost,
         StopReason::NodeDownForADay,
         StopReason::RunReplaced,
+        StopReason::ReleaseStopped,
         StopReason::DeadlineExceeded(Duration::from_secs(90)),
         node(NodeReason::Down),
         node(NodeReason::Disconnected),
