@@ -3,6 +3,7 @@
 //!
 //! - [`admission`]: turns a request to create or change a service into writes.
 //! - [`orchestrator`] and [`scheduler`]: create tasks for services and assign them to nodes.
+//! - [`releases`]: deploys the services of a stack in order, and undoes a failed deployment.
 //! - [`dispatcher`] and [`liveness`]: node sessions and failure detection.
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
 //! - [`volume_protection`]: the replicas and backups of volumes.
@@ -28,7 +29,9 @@ pub mod orchestrator;
 pub mod problems;
 #[cfg(test)]
 mod recovery_tests;
+pub mod releases;
 pub mod scheduler;
+mod task_text;
 pub mod traffic;
 pub mod volume_moves;
 pub mod volume_protection;

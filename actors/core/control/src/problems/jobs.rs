@@ -6,7 +6,7 @@ use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::{Service, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
 
-use super::task_text::{has_failed, task_failure, task_message};
+use crate::task_text::{has_failed, task_failure, task_message};
 
 /// Returns a failed task of a job whose slot has not succeeded since. A retry or a scheduled run
 /// that has only started does not hide the failure.

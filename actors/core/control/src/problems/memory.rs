@@ -8,7 +8,7 @@ use shoal_model::units::format_size;
 use shoal_model::{ContainerFault, ServiceId, Task, Timestamp, has_latest_spec};
 use shoal_state::store::State;
 
-use super::task_text::{has_failed, node_name};
+use crate::task_text::{has_failed, node_name};
 
 /// Returns one problem for each service with a recent kill. The state has the kills that ended a
 /// task, and the metrics have those that a task survived.
@@ -32,7 +32,7 @@ fn was_killed(state: &State, task: &Task, now: Timestamp) -> bool {
 }
 
 fn problem(state: &State, task: &Task, kills: u64) -> Option<Problem> {
-    let service = state.service(task.service_id)?;
+    let service = state.service(task.service_id).filter(|service| service.one_off.is_none())?;
     let node = node_name(state.node(task.node_id?)?);
 
     let processes =

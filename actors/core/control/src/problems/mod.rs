@@ -10,10 +10,10 @@ mod ingress;
 mod jobs;
 mod memory;
 mod nodes;
+mod releases;
 mod services;
 #[cfg(test)]
 mod task_tests;
-mod task_text;
 #[cfg(test)]
 mod tests;
 mod trends;
@@ -28,7 +28,7 @@ use shoal_state::store::State;
 
 pub use self::jobs::failed_job_task;
 pub use self::nodes::stale_entry;
-pub use self::task_text::{join_reasons, node_name, task_failure, task_message, update_failure};
+pub use crate::task_text::{join_reasons, node_name, task_failure, task_message, update_failure};
 
 /// Maximum number of problems in an overview.
 const SHOWN_MAX: usize = 30;
@@ -48,6 +48,7 @@ pub fn problems(
     found.extend(nodes::problems(state, cache, now));
     found.extend(services::problems(state, cache, now));
     found.extend(memory::problems(state, cache, now));
+    found.extend(releases::problems(state, now));
     found.extend(trends::problems(state, cache, own));
     found.extend(ingress::problems(state, cache, now));
     found.extend(protection::problems(state, now));

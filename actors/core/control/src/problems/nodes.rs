@@ -11,8 +11,8 @@ use shoal_model::{Metric, Node, NodeState, Role, Timestamp};
 use shoal_state::store::State;
 
 use super::node_subject;
-use super::task_text::has_failed;
 use crate::heal::is_paused_for_disk;
+use crate::task_text::has_failed;
 
 /// Time for which a failed task counts against its node.
 const FAILURE_WINDOW: Duration = Duration::from_mins(15);

@@ -12,8 +12,8 @@ use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::State;
 
 use super::jobs::failed_job;
-use super::task_text::{has_failed, task_failure, task_message, update_failure};
 use crate::orchestrator::{TaskCounts, task_counts};
+use crate::task_text::{has_failed, task_failure, task_message, update_failure};
 
 /// Time for which a failed task explains the problem of its service.
 const FAILURE_RELEVANCE: Duration = Duration::from_secs(300);

@@ -10,7 +10,7 @@ pub fn node_name(node: &Node) -> String {
     if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
 }
 
-pub(super) fn has_failed(task: &Task) -> bool {
+pub(crate) fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
 

@@ -1,0 +1,121 @@
+//! Problems of stacks whose last release has not succeeded.
+
+use shoal_model::Timestamp;
+use shoal_model::problems::{Occurrence, Problem, ProblemKind, Subject};
+use shoal_model::release::{FailureCause, Release, ReleasePhase, StepChange, StepKind, StepPhase};
+use shoal_state::store::State;
+
+use crate::orchestrator::Convergence;
+use crate::releases::{is_settled, replaces_tasks};
+use crate::task_text::task_failure;
+
+pub(super) fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
+    state.releases().stacks().filter_map(|stack| problem(state, stack, now)).collect()
+}
+
+fn problem(state: &State, stack: &str, now: Timestamp) -> Option<Problem> {
+    let releases = state.releases();
+    let last = releases.of_stack(stack).rfind(|it| it.status.started_at.is_some())?;
+    let status = &last.status;
+    if status.phase.is_active()
+        || status.phase == ReleasePhase::Succeeded
+        || releases.waiting(stack).is_some()
+    {
+        return None;
+    }
+
+    let changed = changed_services(state, stack);
+    if changed.is_empty() && status.failure.is_none() {
+        return None;
+    }
+
+    let (kind, effect) = match status.phase {
+        ReleasePhase::RolledBack if changed.is_empty() => {
+            (ProblemKind::ReleaseFailed, " and was rolled back".into())
+        }
+        _ if changed.is_empty() => (ProblemKind::ReleaseFailed, String::new()),
+        _ if has_gone_live(state, last, now) => {
+            (ProblemKind::ReleaseFailed, ", but has since gone live".into())
+        }
+        _ => (ProblemKind::StackBetweenReleases, format!(" and remains deployed to {}", changed.join(", "))),
+    };
+    let (result, why) = match explanation(state, last) {
+        Some(why) => ("failed", format!(": {why}")),
+        None => ("was stopped", String::new()),
+    };
+    let cause = format!("release {} of stack {stack} {result}{effect}{why}", last.number);
+
+    let subject = Subject::Stack { name: stack.to_owned(), service: shown_service(state, last)?.clone() };
+    let ended_at = status.ended_at.filter(|_| kind == ProblemKind::ReleaseFailed);
+    let problem = Problem {
+        occurrence: Some(Occurrence { id: last.id.to_string(), ended_at }),
+        task: status.failure.as_ref().and_then(|failure| failure.task),
+        ..Problem::new(kind, subject, cause)
+    };
+
+    Some(match releases.last_successful(stack).filter(|_| !changed.is_empty()) {
+        Some(good) => problem.with_remedy(format!(
+            "Deploy a working release, or run `shoal stack rollback {stack}` to return to release {}",
+            good.number
+        )),
+        None => problem.with_remedy(ProblemKind::ReleaseFailed.declaration().remedy),
+    })
+}
+
+fn explanation(state: &State, release: &Release) -> Option<String> {
+    let failure = release.status.failure.as_ref()?;
+    Some(match (&failure.cause, failure.task.and_then(|id| state.task(id))) {
+        (FailureCause::Update(_), Some(task)) => task_failure(state, task),
+        _ => failure.to_string(),
+    })
+}
+
+/// Prefers the service that failed, and one that exists.
+fn shown_service<'a>(state: &State, release: &'a Release) -> Option<&'a String> {
+    let mut names = release.services.iter().map(|service| &service.spec.name);
+    let failed = release.status.failure.iter().map(|failure| &failure.service);
+    failed.chain(names.clone()).find(|name| state.service_named(name).is_some()).or_else(|| names.next())
+}
+
+/// Returns the keys of the services that run what a release after the last successful one deployed.
+fn changed_services<'a>(state: &'a State, stack: &str) -> Vec<&'a str> {
+    let good = state.releases().last_successful(stack);
+    let later = state.releases().of_stack(stack).filter(|it| good.is_none_or(|good| it.number > good.number));
+
+    let mut keys = Vec::new();
+    for release in later {
+        for wanted in release.services.iter().filter(|it| !it.spec.mode.is_job() || it.spec.is_scheduled()) {
+            let step = release.status.step(&wanted.spec.name, StepKind::Deploy);
+            let former = good.and_then(|good| good.service_named(&wanted.spec.name));
+
+            if step.is_some_and(|it| it.change != StepChange::Unchanged && it.phase != StepPhase::RolledBack)
+                && !replaces_tasks(state, wanted)
+                && former.is_none_or(|former| replaces_tasks(state, former))
+            {
+                keys.push(wanted.key.as_str());
+            }
+        }
+    }
+
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// Returns whether all services run a failed release after all, for example because a node has
+/// become available.
+fn has_gone_live(state: &State, release: &Release, now: Timestamp) -> bool {
+    let cause = release.status.failure.as_ref().map(|failure| &failure.cause);
+    if matches!(cause, Some(FailureCause::Traffic(_))) {
+        return false;
+    }
+
+    release.services.iter().all(|wanted| {
+        let service = state.service_named(&wanted.spec.name).filter(|_| !replaces_tasks(state, wanted));
+        service.is_some_and(|service| {
+            let tasks = Convergence::of(state, service);
+            is_settled(state, service)
+                || (tasks.is_reached() && tasks.running.iter().all(|it| it.is_stable(now)))
+        })
+    })
+}

@@ -1,0 +1,195 @@
+//! Compares the services of a release with those in the cluster.
+
+use std::borrow::Borrow;
+use std::sync::Arc;
+
+use shoal_agent::image;
+use shoal_model::labels::{lease, stack_of};
+use shoal_model::release::{Condition, Origin, Release, ReleaseService, StepChange, StepKind, StepPhase};
+use shoal_model::{Reference, Service, ServiceMode, ServiceSpec, Timestamp, needs_new_containers};
+use shoal_state::plan::Step;
+use shoal_state::rollback::with_manual_rotations;
+use shoal_state::store::{State, Write};
+use shoal_state::tenancy;
+
+use crate::admission::{AdmissionError, Facts, ImageFact, ServiceRequest, Target, admit};
+use crate::orchestrator::{Convergence, JobOutcome, is_run_stopped, job_outcome};
+
+/// Returns the request that creates the service, or updates the one that has its name.
+#[must_use]
+pub fn service_request(state: &State, wanted: &ReleaseService) -> ServiceRequest {
+    match state.service_named(&wanted.spec.name) {
+        None => ServiceRequest::Create { id: wanted.id, spec: current_spec(state, wanted) },
+        Some(service) => {
+            ServiceRequest::Release { target: Target::of(service), spec: current_spec(state, wanted) }
+        }
+    }
+}
+
+/// Returns the spec to deploy now. A user may have rotated a secret while the release waited.
+pub(super) fn current_spec(state: &State, wanted: &ReleaseService) -> ServiceSpec {
+    match state.service_named(&wanted.spec.name) {
+        None => with_manual_rotations(state, None, &wanted.spec),
+        Some(service) => with_manual_rotations(state, Some(&service.spec), &merged(service, wanted)),
+    }
+}
+
+/// Returns the wanted spec with the deployed values that a stack file does not control.
+#[must_use]
+pub fn merged(service: &Service, wanted: &ReleaseService) -> ServiceSpec {
+    let (old, mut spec) = (&service.spec, wanted.spec.clone());
+
+    let is_replicated = |spec: &ServiceSpec| matches!(spec.mode, ServiceMode::Replicated { .. });
+    if !wanted.specifies_replicas && is_replicated(old) && is_replicated(&spec) {
+        spec.mode = old.mode.clone();
+    }
+
+    let task = Arc::make_mut(&mut spec.task);
+    task.force_update = old.task.force_update;
+    task.lease = lease(&spec.labels);
+
+    // Other clients may not normalize image names, and another spelling would restart the tasks.
+    let (deployed, requested) =
+        (Reference::parse(&old.task.container.image), Reference::parse(&task.container.image));
+    if deployed.has_tag_of(&requested) && deployed.digest == requested.digest {
+        task.container.image.clone_from(&old.task.container.image);
+    }
+    spec
+}
+
+/// Returns whether deploying `wanted` creates the service or replaces its containers.
+#[must_use]
+pub fn replaces_tasks(state: &State, wanted: &ReleaseService) -> bool {
+    let Some(service) = state.service_named(&wanted.spec.name) else { return true };
+
+    let mut spec = current_spec(state, wanted);
+    if spec.task.container.resolved_image.is_none() {
+        image::inherit(&service.spec, &mut spec);
+    }
+    tenancy::confine(state, Some(service), &mut spec);
+
+    needs_new_containers(&service.spec.task, &spec.task)
+}
+
+/// Admits a request of the leader, which looks up no images.
+pub(super) fn admitted(
+    state: &State,
+    request: ServiceRequest,
+    now: Timestamp,
+) -> Result<Step, AdmissionError> {
+    let admitted = admit(state, None, request, &Facts { now, is_fresh: true, image: ImageFact::Skipped })?;
+    Ok(Step { expects: admitted.expects, writes: admitted.writes })
+}
+
+/// The writes that deploy one service.
+pub(super) struct Change {
+    pub(super) kind: StepChange,
+    pub(super) step: Step,
+}
+
+/// The services of a release, which need not be stored yet, and the state that they apply to.
+pub(super) struct Definition<'a> {
+    pub(super) state: &'a State,
+    stack: &'a str,
+    pub(super) services: Vec<&'a ReleaseService>,
+    is_rollback: bool,
+}
+
+impl<'a> Definition<'a> {
+    pub(super) fn new(state: &'a State, stack: &'a str, services: &'a [impl Borrow<ReleaseService>]) -> Self {
+        Self { state, stack, services: services.iter().map(Borrow::borrow).collect(), is_rollback: false }
+    }
+
+    pub(super) fn of(state: &'a State, release: &'a Release) -> Self {
+        let is_rollback = release.origin != Origin::Deploy;
+        Self { is_rollback, ..Self::new(state, &release.stack, &release.services) }
+    }
+
+    /// Returns the stack's services that the release does not have.
+    pub(super) fn omitted(&self) -> Vec<&'a Service> {
+        let all = self.state.regular_services().map(Arc::as_ref);
+        all.filter(|service| stack_of(&service.spec.labels) == Some(self.stack))
+            .filter(|service| self.services.iter().all(|wanted| wanted.spec.name != service.spec.name))
+            .collect()
+    }
+
+    fn awaiting(&self, wanted: &ReleaseService) -> impl Iterator<Item = &'a ReleaseService> {
+        self.services
+            .iter()
+            .copied()
+            .filter(move |it| it.needs.get(&wanted.key) == Some(&Condition::Completed))
+    }
+
+    /// Returns whether another service waits for the completion of this one.
+    pub(super) fn is_migration(&self, wanted: &ReleaseService) -> bool {
+        !wanted.spec.is_scheduled() && self.awaiting(wanted).next().is_some()
+    }
+
+    /// Returns whether the service's tasks run to completion as a part of the release.
+    pub(super) fn runs_once(&self, wanted: &ReleaseService) -> bool {
+        (wanted.spec.mode.is_job() && !wanted.spec.is_scheduled()) || self.is_migration(wanted)
+    }
+
+    /// A rollback leaves jobs alone, because restoring an earlier spec would run it.
+    pub(super) fn skips(&self, wanted: &ReleaseService) -> bool {
+        self.is_rollback && self.runs_once(wanted)
+    }
+
+    /// Returns whether a migration needs a new run.
+    fn is_due(&self, wanted: &ReleaseService, service: &Service) -> bool {
+        let has_failed = if service.spec.mode.is_job() {
+            is_run_stopped(self.state, service)
+                || matches!(job_outcome(self.state, service), JobOutcome::Failed { .. })
+        } else {
+            Convergence::of(self.state, service).failed.is_some()
+        };
+
+        has_failed
+            || service.spec.mode.is_job() != wanted.spec.mode.is_job()
+            || replaces_tasks(self.state, wanted)
+            || self.awaiting(wanted).any(|other| replaces_tasks(self.state, other))
+    }
+
+    /// Returns whether the `pre_start` commands have to run, because the service gets new containers
+    /// or was last deployed with other commands.
+    pub(super) fn runs_pre_start(&self, wanted: &ReleaseService) -> bool {
+        if self.is_rollback || wanted.pre_start.is_empty() {
+            return false;
+        }
+
+        let name = &wanted.spec.name;
+        let deployed = self.state.releases().of_stack(self.stack).rev().find_map(|release| {
+            release.status.step(name, StepKind::Deploy).filter(|step| step.phase != StepPhase::RolledBack)?;
+            release.service_named(name)
+        });
+        deployed.is_none_or(|it| it.pre_start != wanted.pre_start) || replaces_tasks(self.state, wanted)
+    }
+
+    pub(super) fn change(&self, wanted: &ReleaseService, now: Timestamp) -> Result<Change, AdmissionError> {
+        let mut request = service_request(self.state, wanted);
+        let Some(service) = self.state.service_named(&wanted.spec.name) else {
+            return Ok(Change { kind: StepChange::Created, step: admitted(self.state, request, now)? });
+        };
+
+        let is_job = wanted.spec.mode.is_job();
+        let is_migration = self.is_migration(wanted);
+        let reruns = is_migration && self.is_due(wanted, service);
+        if reruns
+            && !is_job
+            && let ServiceRequest::Release { spec, .. } = &mut request
+        {
+            Arc::make_mut(&mut spec.task).force_update = service.spec.task.force_update.wrapping_add(1);
+        }
+
+        let mut step = admitted(self.state, request, now)?;
+        if is_migration && is_job {
+            // Admission runs a job again after every update, as Swarm does.
+            step.writes.retain(|write| matches!(write, Write::ServiceSpec(_, spec) if *spec != service.spec));
+            step.writes.extend(reruns.then_some(Write::JobRerun(service.id)));
+        }
+
+        let is_updated =
+            step.writes.iter().any(|it| matches!(it, Write::ServiceSpec(..) | Write::JobRerun(_)));
+        Ok(Change { kind: if is_updated { StepChange::Updated } else { StepChange::Unchanged }, step })
+    }
+}

@@ -1,0 +1,176 @@
+//! Begins the steps of a release, and ends it when all have succeeded.
+
+use shoal_model::Service;
+use shoal_model::labels::stack_of;
+use shoal_model::one_off::{Purpose, derive};
+use shoal_model::release::{
+    FailureCause, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
+};
+use shoal_state::plan::Step;
+use shoal_state::store::{ApplyError, Write};
+
+use super::change::{Change, Definition, admitted, current_spec, replaces_tasks};
+use super::order::{Endpoints, Order, next_pre_start};
+use super::pass::{Pass, job_id};
+use crate::admission::ServiceRequest;
+use crate::traffic;
+
+pub(super) fn advance(pass: &mut Pass<'_>) {
+    let (state, release) = (pass.state, pass.release);
+    if release.status.phase == ReleasePhase::Waiting {
+        remove_jobs(pass);
+        return pass.enter(ReleasePhase::Running);
+    }
+
+    let definition = Definition::of(state, release);
+    let pruned = if release.prune { definition.omitted() } else { Vec::new() };
+    let mut pending = definition.services.clone();
+    pending.retain(|wanted| release.status.step(&wanted.spec.name, StepKind::Deploy).is_none());
+    if !pending.is_empty() {
+        begin_ready(pass, &definition, &pending, &pruned);
+    }
+
+    let has_step = |phase| release.status.steps.iter().any(|step| step.phase == phase);
+    if pass.has_changes() || has_step(StepPhase::Running) {
+        pass.enter(ReleasePhase::Running);
+    } else if has_step(StepPhase::AwaitingPromotion) {
+        let has_successor = state.releases().waiting(&release.stack).is_some();
+        pass.enter(if has_successor { ReleasePhase::Superseded } else { ReleasePhase::AwaitingPromotion });
+    } else if let Some(wanted) = pending.first() {
+        // Admission rejects cycles, but ports may have moved since.
+        let why = "services wait for each other's ports or routes: move them in separate releases";
+        reject(pass, &running(wanted, StepKind::Deploy, StepChange::Unchanged), &why);
+    } else if let Some(service) = pruned.first() {
+        prune(pass, service);
+    } else {
+        remove_jobs(pass);
+        pass.enter(ReleasePhase::Succeeded);
+    }
+}
+
+fn begin_ready<'a>(
+    pass: &mut Pass<'a>,
+    definition: &Definition<'a>,
+    pending: &[&'a ReleaseService],
+    pruned: &[&Service],
+) {
+    let state = pass.state;
+    let order = Order::new(definition, pass.release);
+
+    for wanted in pending {
+        if !pass.may_write() || order.unmet_need(wanted).is_some() {
+            continue;
+        }
+        if let Some(position) = next_pre_start(definition, pass.release, wanted) {
+            pre_start(pass, wanted, position);
+            continue;
+        }
+        if order.blocker(wanted).is_some() {
+            continue;
+        }
+
+        let needed = Endpoints::of(state, &wanted.spec);
+        let mut obstacle = pruned.iter().find(|it| Endpoints::of(state, &it.spec).overlaps(&needed));
+        if obstacle.is_none()
+            && let Err(error) = deploy(pass, definition, wanted)
+        {
+            // Admission has counted on the quota and the budget that pruning frees.
+            obstacle =
+                pruned.first().filter(|_| matches!(error, ApplyError::Denied(_) | ApplyError::OverBudget(_)));
+            if obstacle.is_none() {
+                reject(pass, &running(wanted, StepKind::Deploy, StepChange::Unchanged), &error);
+            }
+        }
+
+        if let Some(service) = obstacle.filter(|_| order.migration_before(wanted).is_none()) {
+            return prune(pass, service);
+        }
+    }
+}
+
+fn running(wanted: &ReleaseService, kind: StepKind, change: StepChange) -> StepStatus {
+    StepStatus::new(&wanted.spec.name, kind, StepPhase::Running, change)
+}
+
+fn pre_start(pass: &mut Pass<'_>, wanted: &ReleaseService, position: u32) {
+    let step = running(wanted, StepKind::PreStart(position), StepChange::Created);
+    if pass.release.status.step(&step.service, step.kind).is_some() {
+        return;
+    }
+
+    let id = job_id(pass.release, wanted, position);
+    let parent = current_spec(pass.state, wanted);
+    let job = Box::new(derive(id, &parent, Purpose::PreStart, &wanted.pre_start[position as usize]));
+    match admitted(pass.state, ServiceRequest::OneOff { job }, pass.now) {
+        Ok(change) => begin(pass, change, &step),
+        Err(error) => reject(pass, &step, &error),
+    }
+}
+
+/// Begins the step of a service. Records nothing if `apply` rejects a change that was admitted.
+fn deploy(
+    pass: &mut Pass<'_>,
+    definition: &Definition<'_>,
+    wanted: &ReleaseService,
+) -> Result<(), ApplyError> {
+    let state = pass.state;
+    let step = running(wanted, StepKind::Deploy, StepChange::Unchanged);
+
+    if definition.skips(wanted) {
+        pass.set_phase(&step, StepPhase::Skipped);
+        return Ok(());
+    }
+
+    let Change { kind, step: mut change } = match definition.change(wanted, pass.now) {
+        Ok(change) => change,
+        Err(error) => {
+            reject(pass, &step, &error);
+            return Ok(());
+        }
+    };
+
+    let existing = state.service_named(&step.service);
+    if kind != StepChange::Unchanged {
+        let image = &wanted.spec.task.container.image;
+        let action = match existing.map(|it| &it.spec.task.container.image) {
+            None => format!("created with the image {image}"),
+            Some(old) if old != image => format!("image {old} -> {image}"),
+            Some(_) => "updated".to_owned(),
+        };
+        change.writes.push(pass.audit(existing.map_or(wanted.id, |it| it.id), &step.service, &action));
+    }
+
+    let awaits_traffic = pass.cache.is_some()
+        && existing.is_some_and(|service| traffic::is_routed(state, service))
+        && replaces_tasks(state, wanted);
+    pass.try_write(change, StepStatus { change: kind, awaits_traffic, ..step })
+}
+
+fn prune(pass: &mut Pass<'_>, service: &Service) {
+    let step =
+        StepStatus::new(&service.spec.name, StepKind::Remove, StepPhase::Succeeded, StepChange::Updated);
+    let removal = pass.removal(service);
+    begin(pass, removal, &step);
+}
+
+fn begin(pass: &mut Pass<'_>, change: Step, step: &StepStatus) {
+    if let Err(error) = pass.try_write(change, step.clone()) {
+        reject(pass, step, &error);
+    }
+}
+
+fn reject(pass: &mut Pass<'_>, step: &StepStatus, error: &impl ToString) {
+    let step = StepStatus { change: StepChange::Unchanged, ..step.clone() };
+    pass.fail(&step, FailureCause::Rejected(error.to_string()), None);
+}
+
+/// Removes the stack's `pre_start` jobs. Those of a failed release stay until the next one starts,
+/// because their tasks explain the failure.
+fn remove_jobs(pass: &mut Pass<'_>) {
+    let jobs = pass.state.services().filter(|service| {
+        service.one_off.as_ref().is_some_and(|it| it.purpose == Purpose::PreStart)
+            && stack_of(&service.spec.labels) == Some(pass.release.stack.as_str())
+    });
+    let writes = jobs.map(|job| Write::ServiceRemove(job.id)).collect();
+    pass.write(writes);
+}

@@ -1,0 +1,123 @@
+//! Carries out the releases of stacks.
+//!
+//! [`decide`] keeps nothing between calls. Each change to a service is committed together with the
+//! step that records it, so a new leader neither repeats nor misses one. The orchestrator replaces
+//! the tasks, as after any other update.
+//!
+//! A pass over a release `watch`es the steps that run. It then begins the next ones (`forward`), or
+//! ends a release that has failed or was canceled (`undo`).
+
+mod change;
+mod forward;
+mod order;
+mod pass;
+mod stall;
+#[cfg(test)]
+mod tests;
+mod undo;
+mod watch;
+
+use std::borrow::Borrow;
+
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::Timestamp;
+use shoal_model::release::{Release, ReleaseService, StepChange, StepKind};
+use shoal_state::plan::Plan;
+use shoal_state::store::{State, Write};
+
+use self::change::Definition;
+pub use self::change::{merged, replaces_tasks, service_request};
+use self::order::Order;
+pub use self::order::order;
+use self::pass::Pass;
+pub use self::pass::service_of;
+pub(crate) use self::undo::has_data;
+pub(crate) use self::watch::is_settled;
+
+/// Returns the next step of each stack that has an unfinished release. `since` is the start of the
+/// leader's term. Without `cache`, the traffic of new tasks is not checked.
+#[must_use]
+pub fn decide(state: &State, cache: Option<&MetricsCache>, since: Timestamp, now: Timestamp) -> Plan {
+    let mut plan = Plan::default();
+
+    for release in state.releases().unfinished() {
+        if state.releases().active(&release.stack).is_some_and(|active| active.id != release.id) {
+            continue;
+        }
+
+        let mut pass = Pass::new(state, release, cache, since, now);
+        watch::running_steps(&mut pass);
+
+        // The other modules read the stored status, so what was observed is committed first.
+        if !pass.has_changes() {
+            if release.status.failure.is_some() || release.status.canceled_by.is_some() {
+                undo::wind_down(&mut pass);
+            } else {
+                forward::advance(&mut pass);
+            }
+        }
+        plan.absorb(pass.finish());
+    }
+
+    plan
+}
+
+/// Returns whether a deployment of `services` would write nothing, run nothing and wait for nothing.
+#[must_use]
+pub fn is_unchanged(
+    state: &State,
+    stack: &str,
+    services: &[impl Borrow<ReleaseService>],
+    prune: bool,
+) -> bool {
+    let definition = Definition::new(state, stack, services);
+    let is_in_place = |wanted: &&ReleaseService| {
+        let change = definition.change(wanted, Timestamp::default());
+        change.is_ok_and(|it| it.kind == StepChange::Unchanged && it.step.writes.is_empty())
+            && !definition.runs_pre_start(wanted)
+            && state.service_named(&wanted.spec.name).is_some_and(|service| is_settled(state, service))
+    };
+
+    (!prune || definition.omitted().is_empty()) && definition.services.iter().all(is_in_place)
+}
+
+/// Returns the state in which all services are as `release` specifies them, with the current tasks.
+pub(crate) fn target_state(state: &State, release: &Release, now: Timestamp) -> State {
+    let definition = Definition::of(state, release);
+    let mut target = state.clone();
+    target.skip(state.applied() + 1);
+
+    if release.prune {
+        let removals = definition.omitted().into_iter().map(|service| Write::ServiceRemove(service.id));
+        target = target.assuming(removals.collect(), now);
+    }
+
+    for position in order(state, &release.services).unwrap_or_default() {
+        let (definition, wanted) = (Definition::of(&target, release), &release.services[position]);
+        if !definition.skips(wanted)
+            && let Ok(change) = definition.change(wanted, now)
+        {
+            target = target.assuming(change.step.writes, now);
+        }
+    }
+    target
+}
+
+/// Explains why a service of an active release is not deployed yet, or why its tasks do not run.
+#[must_use]
+pub fn waiting_reason(state: &State, release: &Release, wanted: &ReleaseService) -> Option<String> {
+    let (status, name) = (&release.status, &wanted.spec.name);
+    if !status.phase.is_active() {
+        return None;
+    }
+
+    if let Some(step) = status.steps.iter().find(|it| it.service == *name && !it.phase.is_finished()) {
+        return stall::obstacle(state, service_of(state, release, step)?);
+    }
+    if status.failure.is_some() || status.step(name, StepKind::Deploy).is_some() {
+        return None;
+    }
+
+    let order = Order::new(&Definition::of(state, release), release);
+    order.unmet_need(wanted).or_else(|| order.blocker(wanted)).map(|wait| wait.to_string())
+}

@@ -1,0 +1,228 @@
+//! Ends a release that has failed or was canceled: stops its jobs, and rolls its services back.
+
+use shoal_model::labels::ProtectionPolicy;
+use shoal_model::release::{FailureCause, ReleasePhase, StepChange, StepKind, StepPhase, StepStatus};
+use shoal_model::{FailureAction, Service, ServiceMode, Slot, TaskState, has_latest_spec};
+use shoal_state::plan::Step;
+use shoal_state::rollback::{Scope, restored_spec};
+use shoal_state::storage::storage_of_slot;
+use shoal_state::store::{State, Write};
+
+use super::change::{Definition, admitted};
+use super::pass::Pass;
+use super::stall::{crash_loop, timed_out};
+use super::watch::is_overwritten;
+use crate::admission::{ServiceRequest, Target};
+use crate::orchestrator::Convergence;
+
+pub(super) fn wind_down(pass: &mut Pass<'_>) {
+    let status = &pass.release.status;
+    let definition = Definition::of(pass.state, pass.release);
+    let (runs, rollouts): (Vec<&StepStatus>, Vec<&StepStatus>) = status.steps.iter().partition(|step| {
+        let wanted = pass.release.service_named(&step.service);
+        matches!(step.kind, StepKind::PreStart(_)) || wanted.is_some_and(|it| definition.runs_once(it))
+    });
+
+    let mut is_busy = false;
+    for step in runs {
+        is_busy |= stop_run(pass, step);
+    }
+
+    if should_roll_back(pass) {
+        is_busy |= roll_back(pass, &rollouts);
+    } else {
+        // The result has to name what is deployed, so rollouts that have begun finish first.
+        is_busy |= rollouts.iter().any(|step| step.phase == StepPhase::Running);
+    }
+    if is_busy || pass.has_changes() {
+        return;
+    }
+
+    let Some(failure) = &status.failure else { return pass.enter(ReleasePhase::Canceled) };
+    let is_undone = rollouts.iter().any(|step| step.phase == StepPhase::RolledBack)
+        && !rollouts.iter().any(|step| step.phase == StepPhase::Kept && step.service == failure.service);
+    pass.enter(if is_undone { ReleasePhase::RolledBack } else { ReleasePhase::Failed });
+}
+
+/// Keeps a job from starting further tasks. Returns whether the release has to wait for it.
+fn stop_run(pass: &mut Pass<'_>, step: &StepStatus) -> bool {
+    let state = pass.state;
+    let Some(service) = pass.service(step).filter(|it| !is_overwritten(it, step)) else { return false };
+
+    match step.phase {
+        // Only a user interrupts a migration, because that can leave a schema half changed.
+        StepPhase::Running if pass.release.status.canceled_by.is_none() => return true,
+        StepPhase::Running => pass.set_phase(step, StepPhase::Canceled),
+        StepPhase::Failed | StepPhase::Canceled => {}
+        _ => return false,
+    }
+    if step.change == StepChange::Unchanged {
+        return false;
+    }
+
+    if service.spec.mode.is_job() {
+        // The orchestrator stops the tasks, and the next release must not run beside them.
+        let mut tasks = state.tasks_of_service(service.id);
+        let is_left = tasks.any(|it| (it.is_live() || it.occupies_node()) && !state.is_on_down_node(it));
+        return is_left && timed_out(pass, service, step).is_none();
+    }
+
+    // An awaited service with a restart policy is not a job, and only stops without replicas.
+    if service.spec.mode.slots().is_some_and(|replicas| replicas > 0) {
+        let mut spec = service.spec.clone();
+        spec.mode = ServiceMode::Replicated { replicas: 0 };
+        pass.write(vec![Write::ServiceSpec(service.id, spec)]);
+    }
+    false
+}
+
+fn should_roll_back(pass: &Pass<'_>) -> bool {
+    let status = &pass.release.status;
+    let Some(failure) = &status.failure else { return true };
+    if status.phase == ReleasePhase::RollingBack || status.canceled_by.is_some() {
+        return true;
+    }
+
+    let failed = status.steps.iter().filter(|step| step.phase == StepPhase::Failed);
+    // A service that was already broken must not undo every deployment of the others.
+    let mut failed =
+        failed.filter(|step| step.change != StepChange::Unchanged).filter_map(|step| pass.service(step));
+    match failure.cause {
+        FailureCause::Migration(_) | FailureCause::Rejected(_) => true,
+        FailureCause::Traffic(_) | FailureCause::NoProgress(_) => failed.next().is_some(),
+        FailureCause::Update(_) | FailureCause::Tasks(_) => {
+            failed.any(|service| is_rolling_back(service) || asks_for_rollback(service))
+        }
+        FailureCause::Changed => failed.any(is_rolling_back),
+        FailureCause::Removed | FailureCause::Restored => false,
+    }
+}
+
+fn is_rolling_back(service: &Service) -> bool {
+    service.update.as_ref().is_some_and(|update| update.state.is_rollback())
+}
+
+fn asks_for_rollback(service: &Service) -> bool {
+    service.spec.update.as_ref().is_some_and(|config| config.failure_action == FailureAction::Rollback)
+}
+
+/// Undoes `steps` in reverse order. Returns whether any is left.
+fn roll_back(pass: &mut Pass<'_>, steps: &[&StepStatus]) -> bool {
+    // The first release of a stack has nothing to return to, and its tasks show why it failed.
+    let began = pass.release.status.steps.iter().filter(|it| it.kind == StepKind::Deploy);
+    let created: Vec<_> = began.filter(|it| it.change == StepChange::Created).map(|it| &it.service).collect();
+    let mut names = pass.release.services.iter().map(|it| &it.spec.name);
+    let is_first = pass.state.releases().last_successful(&pass.release.stack).is_none()
+        && names.all(|name| created.contains(&name) || pass.state.service_named(name).is_none());
+    if is_first {
+        return false;
+    }
+
+    let mut left = steps.to_vec();
+    left.retain(|it| {
+        it.change != StepChange::Unchanged && !matches!(it.phase, StepPhase::RolledBack | StepPhase::Kept)
+    });
+    let Some(last) = left.iter().map(|step| step.index).max() else { return false };
+    pass.enter(ReleasePhase::RollingBack);
+
+    for step in left {
+        if step.phase == StepPhase::RollingBack {
+            watch_rollback(pass, step);
+            continue;
+        }
+
+        // A rollout that has failed or still replaces tasks does not wait for its turn.
+        let is_due = step.index == last || step.phase == StepPhase::Failed || has_old_tasks(pass, step);
+        if !is_due || !pass.may_write() {
+            continue;
+        }
+
+        let status = StepStatus { phase: StepPhase::RollingBack, awaits_traffic: false, ..step.clone() };
+        let has_begun = reversal(pass, step).is_some_and(|change| pass.try_write(change, status).is_ok());
+
+        // Until its turn, a later step may still have the service's port.
+        if !has_begun && step.index == last {
+            pass.set_phase(step, StepPhase::Kept);
+        }
+    }
+    true
+}
+
+fn has_old_tasks(pass: &Pass<'_>, step: &StepStatus) -> bool {
+    pass.service(step).is_some_and(|service| !Convergence::of(pass.state, service).outdated.is_empty())
+}
+
+/// Returns the change that undoes a step, or `None` if its service has to stay as it is.
+fn reversal(pass: &Pass<'_>, step: &StepStatus) -> Option<Step> {
+    let state = pass.state;
+    let (id, request) = if step.kind == StepKind::Remove {
+        let former = state.releases().last_successful(&pass.release.stack)?.service_named(&step.service)?;
+        let spec = restored_spec(state, None, &former.spec, Scope::Stack);
+        (former.id, ServiceRequest::Create { id: former.id, spec })
+    } else {
+        let service = pass.service(step)?;
+        if is_rolling_back(service) {
+            return Some(Step::default());
+        }
+
+        let is_requested = step.phase == StepPhase::Failed && asks_for_rollback(service);
+        if is_overwritten(service, step) || (may_have_written(state, service, step) && !is_requested) {
+            return None;
+        }
+        if step.change == StepChange::Created {
+            return Some(pass.removal(service));
+        }
+        (service.id, rollback_request(state, service, step)?)
+    };
+
+    let mut change = admitted(state, request, pass.now).ok()?;
+    change.writes.push(pass.audit(id, &step.service, "rolled back"));
+    Some(change)
+}
+
+fn rollback_request(state: &State, service: &Service, step: &StepStatus) -> Option<ServiceRequest> {
+    let target = Target::of(service);
+
+    // Scaling since the step has made the step's own spec the previous one.
+    let is_previous_lost = service.task_spec_version == step.index
+        && service.meta.spec_version > step.index
+        && service.previous_spec.as_ref().is_none_or(|previous| previous.task == service.spec.task);
+    if !is_previous_lost {
+        return Some(ServiceRequest::Rollback { target });
+    }
+
+    let (revision, _) = state.revisions(service.id).nth_back(1)?;
+    Some(ServiceRequest::Restore { target, revision })
+}
+
+/// Returns whether the service writes data that outlives its tasks.
+pub(crate) fn has_data(state: &State, service: &Service) -> bool {
+    storage_of_slot(state, service, Slot::Replica(1)).is_writable
+        || ProtectionPolicy::of(&service.spec.labels).is_some()
+}
+
+/// Returns whether new containers may have stored data that the previous image cannot read.
+fn may_have_written(state: &State, service: &Service, step: &StepStatus) -> bool {
+    let mut new = state.tasks_of_service(service.id).filter(|task| has_latest_spec(service, task));
+    has_data(state, service)
+        && service.task_spec_version >= step.index
+        && new.any(|task| task.status.state >= TaskState::Assigned || task.attempts > 0)
+}
+
+fn watch_rollback(pass: &mut Pass<'_>, step: &StepStatus) {
+    let Some(service) = pass.service(step) else { return pass.set_phase(step, StepPhase::RolledBack) };
+
+    let tasks = Convergence::of(pass.state, service);
+    let is_paused = service.update.as_ref().is_some_and(|update| update.state.is_paused());
+
+    if service.spec.mode.is_job() || (tasks.is_reached() && !tasks.is_stopping) {
+        pass.set_phase(step, StepPhase::RolledBack);
+    } else if is_paused
+        || tasks.failed.is_some()
+        || crash_loop(pass.state, service, step).is_some()
+        || timed_out(pass, service, step).is_some()
+    {
+        // The previous version does not run either, which is a problem of its own.
+        pass.set_phase(step, if tasks.outdated.is_empty() { StepPhase::RolledBack } else { StepPhase::Kept });
+    }
+}

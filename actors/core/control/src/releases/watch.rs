@@ -1,0 +1,199 @@
+//! Decides whether a step that has begun has succeeded or failed.
+
+use std::time::Duration;
+
+use shoal_model::release::{FailureCause, StepChange, StepKind, StepPhase, StepStatus};
+use shoal_model::{Service, Task, TaskId, has_latest_spec};
+use shoal_state::store::State;
+
+use super::change::Definition;
+use super::pass::Pass;
+use super::stall::{crash_loop, timed_out};
+use crate::orchestrator::{Convergence, JobOutcome, job_outcome};
+use crate::task_text::task_failure;
+use crate::traffic::{Verdict, verdict};
+
+/// Time between passes over a release that waits for metrics, which cause no events.
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(250);
+
+struct Failure {
+    cause: FailureCause,
+    task: Option<TaskId>,
+}
+
+impl From<FailureCause> for Failure {
+    fn from(cause: FailureCause) -> Self {
+        Self { cause, task: None }
+    }
+}
+
+/// Records what has happened to the steps since the last pass.
+pub(super) fn running_steps(pass: &mut Pass<'_>) {
+    let definition = Definition::of(pass.state, pass.release);
+
+    for stored in &pass.release.status.steps {
+        let mut step = stored.clone();
+        let result = match (step.phase, pass.service(stored)) {
+            (StepPhase::Running | StepPhase::AwaitingPromotion, Some(service)) => {
+                observe(pass, &definition, service, &mut step)
+            }
+            (StepPhase::Running | StepPhase::AwaitingPromotion, None) => Err(FailureCause::Removed.into()),
+            // Self-healing or a user can roll a service back while the release waits for others.
+            (StepPhase::Succeeded, Some(service)) if step.change == StepChange::Updated => {
+                check_update(service).map(|()| step.phase)
+            }
+            _ => continue,
+        };
+
+        match result {
+            Ok(phase) => pass.set_phase(&step, phase),
+            Err(Failure { cause, task }) => pass.fail(&step, cause, task),
+        }
+    }
+}
+
+/// Returns whether the tasks of a service are no longer those that the step has deployed.
+pub(super) fn is_overwritten(service: &Service, step: &StepStatus) -> bool {
+    // Each run of a scheduled job raises the version.
+    service.task_spec_version > step.index && !service.spec.is_scheduled()
+}
+
+/// Returns whether a service has all of its tasks, and is not being updated or restarted in a loop.
+pub(crate) fn is_settled(state: &State, service: &Service) -> bool {
+    if service.spec.mode.is_job() {
+        return service.spec.is_scheduled() || matches!(job_outcome(state, service), JobOutcome::Succeeded);
+    }
+
+    let tasks = Convergence::of(state, service);
+    tasks.is_reached() && !is_updating(service) && tasks.running.iter().all(|task| task.restarts == 0)
+}
+
+fn is_updating(service: &Service) -> bool {
+    service.update.as_ref().is_some_and(|update| !update.state.is_completed())
+}
+
+fn observe(
+    pass: &mut Pass<'_>,
+    definition: &Definition<'_>,
+    service: &Service,
+    step: &mut StepStatus,
+) -> Result<StepPhase, Failure> {
+    if service.spec.is_scheduled() {
+        return Ok(StepPhase::Succeeded);
+    }
+
+    check_update(service)?;
+    if is_overwritten(service, step) {
+        return Err(FailureCause::Changed.into());
+    }
+
+    let wanted = pass.release.service_named(&step.service);
+    if step.kind != StepKind::Deploy || wanted.is_some_and(|it| definition.runs_once(it)) {
+        observe_run(pass, service, step)
+    } else {
+        observe_rollout(pass, service, step)
+    }
+}
+
+/// A step clears the status of the previous update, so any status is that of its own.
+fn check_update(service: &Service) -> Result<(), Failure> {
+    let Some(update) = service.update.as_ref().map(|it| &it.state) else { return Ok(()) };
+
+    match update.failure() {
+        _ if service.spec.mode.is_job() => Ok(()),
+        Some(failure) => {
+            Err(Failure { cause: FailureCause::Update(failure.clone()), task: update.failed_task() })
+        }
+        None if update.is_rollback() => Err(FailureCause::Changed.into()),
+        None => Ok(()),
+    }
+}
+
+/// Observes a service whose tasks have to complete.
+fn observe_run(pass: &mut Pass<'_>, service: &Service, step: &mut StepStatus) -> Result<StepPhase, Failure> {
+    let state = pass.state;
+    let tasks = Convergence::of(state, service);
+    let failed = |task, why| Failure { cause: FailureCause::Migration(why), task: Some(task) };
+
+    let run = state.tasks_of_service(service.id).filter(|task| has_latest_spec(service, task));
+    step.task = run.max_by_key(|task| task.meta.created_at).map(|task| task.id);
+
+    if service.spec.mode.is_job() {
+        match job_outcome(state, service) {
+            JobOutcome::Succeeded => return Ok(StepPhase::Succeeded),
+            JobOutcome::Failed { task, reason } => return Err(failed(task, reason)),
+            JobOutcome::Unfinished => {}
+        }
+    } else if tasks.is_reached() && tasks.running.is_empty() {
+        return Ok(StepPhase::Succeeded);
+    }
+
+    if let Some(task) = tasks.failed.or_else(|| crash_loop(state, service, step)) {
+        return Err(failed(task.id, task_failure(state, task)));
+    }
+
+    // Only its own deadline limits a job that runs.
+    let is_working = service.spec.mode.is_job() && !tasks.running.is_empty();
+    if !is_working && let Some(why) = timed_out(pass, service, step) {
+        return Err(FailureCause::Migration(why).into());
+    }
+    Ok(StepPhase::Running)
+}
+
+/// Observes a service whose tasks have to keep running.
+fn observe_rollout(
+    pass: &mut Pass<'_>,
+    service: &Service,
+    step: &mut StepStatus,
+) -> Result<StepPhase, Failure> {
+    let state = pass.state;
+    let tasks = Convergence::of(state, service);
+    if let Some(task) = tasks.failed.or_else(|| crash_loop(state, service, step)) {
+        return Err(Failure { cause: FailureCause::Tasks(task_failure(state, task)), task: Some(task.id) });
+    }
+
+    let is_serving = check_traffic(pass, service, step)?;
+    step.awaits_traffic &= !is_serving;
+
+    if service.update.as_ref().is_some_and(|update| update.state.awaits_promotion()) {
+        return Ok(StepPhase::AwaitingPromotion);
+    }
+
+    if tasks.is_reached() && !tasks.is_stopping {
+        let is_done = is_stable(pass, service, step, &tasks.running) && is_serving && !is_updating(service);
+        if is_done {
+            return Ok(StepPhase::Succeeded);
+        }
+    }
+
+    match timed_out(pass, service, step) {
+        Some(why) => Err(FailureCause::NoProgress(why).into()),
+        None => Ok(StepPhase::Running),
+    }
+}
+
+/// Returns whether the service has passed the check of its routes.
+fn check_traffic(pass: &mut Pass<'_>, service: &Service, step: &StepStatus) -> Result<bool, Failure> {
+    let Some(cache) = pass.cache else { return Ok(true) };
+    pass.wake(pass.now.plus(TRAFFIC_INTERVAL));
+
+    match verdict(pass.state, cache, service, step.started_at, pass.now) {
+        Verdict::Passed => Ok(true),
+        Verdict::Pending => Ok(false),
+        Verdict::Failed(fault) => {
+            Err(Failure { cause: FailureCause::Traffic(fault.to_string()), task: fault.task() })
+        }
+    }
+}
+
+/// Returns whether the new and the restarted tasks have run for the monitor period.
+fn is_stable(pass: &mut Pass<'_>, service: &Service, step: &StepStatus, running: &[&Task]) -> bool {
+    let monitor = service.spec.update.clone().unwrap_or_default().monitor;
+    let monitored = running.iter().filter(|task| task.spec_version >= step.index || task.restarts > 0);
+
+    let end = monitored.filter_map(|task| task.meta.updated_at.pending_until(monitor, pass.now)).max();
+    if let Some(end) = end {
+        pass.wake(end);
+    }
+    end.is_none()
+}
