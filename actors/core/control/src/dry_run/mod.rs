@@ -27,11 +27,12 @@ use rand::RngCore;
 pub use effects::{ObjectChange, Prediction, RunningCounts, ServicePrediction, TaskChange, Wave};
 pub use preconditions::object_of;
 
-use shoal_model::{NodeId, NodeState, NodeStatus, Role, ServiceId, Timestamp};
+use shoal_model::{NodeId, NodeState, NodeStatus, ObjectId, Role, ServiceId, Timestamp};
 use shoal_state::store::{ApplyError, State, Write};
 use shoal_state::voters::keeps_quorum;
 
 use crate::liveness::ReplacementQueue;
+use crate::releases::target_state;
 use world::World;
 
 /// Returns the writes that simulate the simultaneous loss of the nodes `lost`.
@@ -65,8 +66,8 @@ pub fn prediction(
         container_baseline = compare::containers(state, world.state());
         world = World::new(state.clone(), now);
     }
-    let objects = world.change(writes)?;
-    let planned = world.state().clone();
+    let mut objects = world.change(writes)?;
+    let planned = with_releases(state, world.state(), &mut objects, now);
     if let Some(minority) = minority(&planned) {
         let objects = compare::objects(state, &planned, objects);
         let (services, duration) = (Vec::new(), Duration::ZERO);
@@ -82,6 +83,8 @@ pub fn prediction(
     }
     let is_complete = world.run(rng);
     let mut services = compare::services(state, &planned, &world);
+    // A release also removes the `pre_start` jobs of its predecessor.
+    services.retain(|service| planned.service(service.id).is_none_or(|it| it.one_off.is_none()));
     services.retain(|service| {
         service.object_change != ObjectChange::Unchanged
             || !baseline.get(&service.id).is_some_and(|other| other.has_same_task_changes(service))
@@ -91,6 +94,20 @@ pub fn prediction(
     let duration = world.duration_of(services.iter().map(|service| service.id), containers.keys());
     let objects = compare::objects(state, &planned, objects);
     Ok(Prediction { objects, services, containers, duration, is_complete, minority: None, planned })
+}
+
+/// Adds the services of newly submitted releases to the state `after` a change, and to its `objects`.
+fn with_releases(before: &State, after: &State, objects: &mut BTreeSet<ObjectId>, now: Timestamp) -> State {
+    let mut planned = after.clone();
+
+    for release in after.releases().unfinished().filter(|it| before.releases().get(it.id).is_none()) {
+        planned = target_state(&planned, release, now);
+
+        let deployed = release.services.iter().filter_map(|it| planned.service_named(&it.spec.name));
+        let pruned = after.regular_services().filter(|it| planned.service(it.id).is_none());
+        objects.extend(deployed.chain(pruned).map(|service| ObjectId::Service(service.id)));
+    }
+    planned
 }
 
 /// Returns the number of live managers and of all managers if there is no quorum. The cluster then

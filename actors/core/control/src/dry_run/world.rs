@@ -14,6 +14,7 @@ use shoal_state::store::{ApplyError, Command, ContainerChange, Event, EventKind,
 use super::history::{History, is_serving};
 use crate::containers::ContainerReconciler;
 use crate::orchestrator::Orchestrator;
+use crate::releases;
 use crate::scheduler::Scheduler;
 
 /// Work limit of a simulation: the total number of tasks that the orchestrator may examine.
@@ -117,6 +118,10 @@ impl World {
             self.dirty.clear();
             let plan = self.orchestrator.decide(&self.state, self.now, rng);
             let mut moves = self.orchestrate(plan);
+            // A release never times out here, so that the result shows the tasks that it waits for.
+            let plan = releases::decide(&self.state, None, self.now.plus(PAUSE_MAX), self.now);
+            let releases_at = plan.wake_at;
+            moves |= self.orchestrate(plan);
             let plan = self.containers.decide(&self.state, self.now);
             let containers_at = plan.wake_at;
             moves |= self.orchestrate(plan);
@@ -131,8 +136,10 @@ impl World {
             // Ignore the timers of scheduled jobs. They are unrelated to the change and may fire
             // every minute.
             let counts = |id| !self.state.service(id).is_some_and(|service| service.spec.is_scheduled());
-            let wake_at =
-                self.orchestrator.next_wake(counts).into_iter().chain(reasons_at).chain(containers_at).min();
+            let wake_at = [self.orchestrator.next_wake(counts), reasons_at, containers_at, releases_at]
+                .into_iter()
+                .flatten()
+                .min();
             let Some(next) = wake_at.filter(|at| at.since(self.now) <= PAUSE_MAX) else { return true };
             self.now = next.max(Timestamp(self.now.0 + 1));
             self.dirty.extend(self.histories.keys());

@@ -14,6 +14,7 @@ mod message;
 mod notifier;
 mod owner;
 mod pace;
+mod releases;
 mod shares;
 #[cfg(test)]
 mod tests;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_model::Timestamp;
-use shoal_model::problems::{Object, Problem, ProblemKind, Severity};
+use shoal_model::problems::{self, Object, Problem, ProblemKind, Severity};
 use shoal_state::notifications::{Level, Notice, NotificationWrite, Outbox, OutboxChange, Subject, Target};
 use shoal_state::store::State;
 
 use super::actions::new_actions;
+use super::releases::{is_part_of_release, new_results};
 use super::shares::admit;
 use super::{TEXT_CHARS_MAX, is_wanted, notice, resolution, service_subject, targets};
 
@@ -43,6 +44,10 @@ struct Condition {
 impl Condition {
     /// Returns `None` for a problem that is only shown.
     fn of(state: &State, problem: &Problem, now: Timestamp) -> Option<Self> {
+        if is_part_of_release(state, problem) {
+            return None;
+        }
+
         let is_event = problem.kind.declaration().is_event;
         let level = match problem.severity {
             _ if is_event => Level::Critical,
@@ -55,7 +60,12 @@ impl Condition {
         let subject = match problem.subject.object() {
             Object::Cluster => Subject::Cluster,
             Object::Node { name, .. } => Subject::Node(name.to_owned()),
-            Object::Service(name) => service_subject(state, name),
+            Object::Service(name) => match &problem.subject {
+                problems::Subject::Stack { name: stack, .. } => {
+                    Subject::Service(name.to_owned(), stack.clone())
+                }
+                _ => service_subject(state, name),
+            },
             Object::Container(name) => Subject::Container(name.to_owned()),
         };
 
@@ -157,6 +167,7 @@ impl Notifier {
             let mut candidates = self.begun(target, outbox, &conditions, now);
             candidates.extend(self.ended(outbox, now));
             candidates.extend(new_actions(state, target, outbox));
+            candidates.extend(new_results(state, target, outbox));
             let has_actions = candidates.iter().any(|notice| notice.level == Level::Info);
 
             // Actions without room are dropped, so the scan advances even if nothing is queued.
@@ -238,9 +249,11 @@ impl Notifier {
     }
 }
 
-/// Returns whether `notice` is a failed update that another one may still resolve.
+/// Returns whether `notice` is a failed update or release that another one may still resolve.
 fn is_being_updated(state: &State, notice: &Notice) -> bool {
-    let Subject::Service(name, _) = &notice.subject else { return false };
+    let Subject::Service(name, stack) = &notice.subject else { return false };
     let update = state.service_named(name).and_then(|service| service.update.as_ref());
-    !notice.occurrence.is_empty() && update.is_some_and(|update| !update.state.is_completed())
+    let is_released = state.releases().active(stack).is_some();
+    !notice.occurrence.is_empty()
+        && (is_released || update.is_some_and(|update| !update.state.is_completed()))
 }

@@ -1,0 +1,116 @@
+//! `pre_start` commands, and jobs that other services await.
+
+use super::*;
+
+/// Returns a stack for each way to declare a migration. The worker does not depend on it.
+fn stacks(version: u32, migration: &str) -> [Vec<Entry>; 2] {
+    let (web, worker) = (app("web", &format!("web:{version}")), app("worker", &format!("worker:{version}")));
+    [
+        vec![worker.clone(), web.clone().after("db").pre_start(migration), app("db", "db")],
+        vec![
+            worker,
+            web.needs("job", Condition::Completed),
+            job("job", migration).after("db"),
+            app("db", "db"),
+        ],
+    ]
+}
+
+/// Returns clusters that run version 1, each with the entries of version 2.
+fn upgrades(migration: &str) -> impl Iterator<Item = (World, Vec<Entry>)> {
+    stacks(1, "migrate").map(|entries| World::running(&entries)).into_iter().zip(stacks(2, migration))
+}
+
+#[test]
+fn migration_runs_once_before_all_new_code() {
+    for (mut world, entries) in upgrades("migrate") {
+        assert_eq!(world.deploy(&entries), ReleasePhase::Succeeded);
+        assert!(is_unchanged(&world.state, STACK, &world.latest().services, true));
+        assert_eq!(world.deploy(&entries), ReleasePhase::Succeeded);
+
+        assert_eq!((world.started[0].as_str(), world.started.len()), ("migrate", 3));
+        assert_eq!(world.state.services().count(), entries.len());
+    }
+}
+
+#[test]
+fn failed_migration_leaves_the_old_version_and_runs_again_only_in_the_next_release() {
+    for (mut world, entries) in upgrades("bad") {
+        assert_eq!(world.deploy(&entries), ReleasePhase::Failed);
+        world.run_for(600 * SECOND);
+
+        assert_eq!(world.started, ["bad"]);
+        assert_eq!(world.images(), ["db", "web:1", "worker:1"]);
+        let problem = world.stack_problem().unwrap();
+        assert_eq!(problem.kind, ProblemKind::ReleaseFailed);
+        assert!(world.state.task(problem.task.unwrap()).is_some());
+
+        assert_eq!(world.deploy(&entries), ReleasePhase::Failed);
+        assert_eq!(world.started, ["bad", "bad"]);
+    }
+}
+
+#[test]
+fn migration_on_a_lost_node_fails_the_release_without_a_second_run() {
+    for (mut world, entries) in upgrades("hang") {
+        world.submit(&entries);
+        world.run_for(SECOND);
+
+        let node = world.state.tasks().find(|it| it.spec.container.image == "hang").unwrap().node_id.unwrap();
+        world.node_state(node, NodeState::Down);
+
+        assert_eq!(world.settle(), ReleasePhase::Failed);
+        world.run_for(600 * SECOND);
+        assert_eq!(world.started.iter().filter(|image| *image == "hang").count(), 1);
+    }
+}
+
+#[test]
+fn cancel_stops_a_running_migration() {
+    for (mut world, entries) in upgrades("hang") {
+        world.submit(&entries);
+        world.run_for(SECOND);
+        assert!(world.images().contains(&"hang"));
+
+        world.cancel();
+        world.run_for(SECOND);
+
+        assert_eq!(world.latest().status.phase, ReleasePhase::Canceled);
+        assert_eq!(world.images(), ["db", "web:1", "worker:1"]);
+    }
+}
+
+#[test]
+fn rollback_runs_no_migration() {
+    for (mut world, entries) in upgrades("bad") {
+        let release = Release { origin: Origin::Rollback { to: 1 }, ..world.release(&entries) };
+        world.write(ReleaseWrite::Submit(release).into());
+
+        assert_eq!(world.settle(), ReleasePhase::Succeeded);
+        assert_eq!(world.started.len(), 2);
+    }
+}
+
+#[test]
+fn job_of_a_failed_release_stops_retrying() {
+    let mut world = World::new();
+
+    assert_eq!(world.deploy(&[job("job", "bad").restart(RestartCondition::Any)]), ReleasePhase::Failed);
+    world.run_for(600 * SECOND);
+
+    assert_eq!(world.started.len(), 3);
+    assert!(world.problems().iter().any(|problem| problem.kind == ProblemKind::JobFailed));
+}
+
+#[test]
+fn awaited_replicated_service_runs_for_new_code_and_can_become_a_job() {
+    let web = |image| app("web", image).needs("job", Condition::Completed);
+    let replicated = app("job", "exit").restart(RestartCondition::OnFailure);
+    let mut world = World::running(&[replicated.clone(), web("web:1")]);
+
+    assert_eq!(world.deploy(&[replicated, web("web:2")]), ReleasePhase::Succeeded);
+    assert_eq!(world.deploy(&[job("job", "exit"), web("web:3")]), ReleasePhase::Succeeded);
+
+    assert_eq!(world.started, ["exit", "web:2", "exit", "web:3"]);
+    assert!(world.service("job").spec.mode.is_job());
+}
