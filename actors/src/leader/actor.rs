@@ -33,8 +33,10 @@ const WAKE_AFTER_MAX: Duration = Duration::from_secs(30);
 pub trait Reconciler: Sized + Unpin + 'static {
     /// Name used in logs and metrics.
     const NAME: &'static str;
-    /// Builds the reconciler from the state alone. `since` is the start of the leader's term.
-    fn from_state(state: &State, since: Timestamp) -> Self;
+    /// The handles through which the reconciler reads something other than the state.
+    type Inputs: Unpin;
+    /// Builds the reconciler without any history. `since` is the start of the leader's term.
+    fn from_state(state: &State, since: Timestamp, inputs: &Self::Inputs) -> Self;
     /// Processes a committed change.
     fn observe(&mut self, state: &State, event: &Event);
     /// Returns the plan to execute now.
@@ -58,19 +60,26 @@ pub struct LeaderActor<D: Reconciler> {
     clock: Clock,
     rng: ChaCha12Rng,
     metrics: LeaderMetrics,
+    inputs: D::Inputs,
     leading: Option<Leading<D>>,
     generation: u64,
 }
 
 impl<D: Reconciler> LeaderActor<D> {
     #[must_use]
-    pub fn new(raft: RaftHandle, clock: Clock, rng: ChaCha12Rng, metrics: LeaderMetrics) -> Self {
-        Self { raft, clock, rng, metrics, leading: None, generation: 0 }
+    pub fn new(
+        raft: RaftHandle,
+        clock: Clock,
+        rng: ChaCha12Rng,
+        metrics: LeaderMetrics,
+        inputs: D::Inputs,
+    ) -> Self {
+        Self { raft, clock, rng, metrics, inputs, leading: None, generation: 0 }
     }
 
     fn rebuild(&mut self) {
         if let Some(leading) = &mut self.leading {
-            leading.reconciler = D::from_state(&self.raft.state(), leading.since);
+            leading.reconciler = D::from_state(&self.raft.state(), leading.since, &self.inputs);
         }
     }
 
@@ -230,7 +239,7 @@ impl<D: Reconciler> Handler<SetLeading> for LeaderActor<D> {
         self.leading = Some(Leading {
             term,
             since,
-            reconciler: D::from_state(&self.raft.state(), since),
+            reconciler: D::from_state(&self.raft.state(), since, &self.inputs),
             busy: true,
             timer: None,
             proposing: None,

@@ -34,7 +34,7 @@ pub(crate) struct Announcer {
     /// Whether this process has followed a leader or has been one.
     pub(crate) has_known_leader: Arc<AtomicBool>,
     pub(crate) dispatcher: Recipient<SetLeading>,
-    pub(crate) reconcilers: [Recipient<SetLeading>; 3],
+    pub(crate) reconcilers: [Recipient<SetLeading>; 4],
 }
 
 /// Deactivates the leader's actors when it is dropped.

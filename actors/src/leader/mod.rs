@@ -17,6 +17,7 @@ pub mod healer;
 pub mod notifier;
 pub mod orchestrator;
 pub(crate) mod recovery;
+pub(crate) mod releases;
 pub mod scheduler;
 pub(crate) mod session_timers;
 mod term;

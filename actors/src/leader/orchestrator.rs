@@ -17,8 +17,9 @@ pub type OrchestratorActor = LeaderActor<Orchestrator>;
 
 impl Reconciler for Orchestrator {
     const NAME: &'static str = "orchestrator";
+    type Inputs = ();
 
-    fn from_state(state: &State, since: Timestamp) -> Self {
+    fn from_state(state: &State, since: Timestamp, (): &()) -> Self {
         Self::new(state, since)
     }
 
@@ -33,8 +34,9 @@ impl Reconciler for Orchestrator {
 
 impl Reconciler for ContainerReconciler {
     const NAME: &'static str = "container_reconciler";
+    type Inputs = ();
 
-    fn from_state(state: &State, since: Timestamp) -> Self {
+    fn from_state(state: &State, since: Timestamp, (): &()) -> Self {
         Self::new(state, since)
     }
 

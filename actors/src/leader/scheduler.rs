@@ -15,8 +15,9 @@ pub type SchedulerActor = LeaderActor<Scheduler>;
 
 impl Reconciler for Scheduler {
     const NAME: &'static str = "scheduler";
+    type Inputs = ();
 
-    fn from_state(state: &State, _: Timestamp) -> Self {
+    fn from_state(state: &State, _: Timestamp, (): &()) -> Self {
         Self::indexed(state)
     }
 

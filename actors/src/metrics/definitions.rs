@@ -200,6 +200,7 @@ pub struct ActorMetrics {
     pub scheduler: LeaderMetrics,
     pub orchestrator: LeaderMetrics,
     pub container_reconciler: LeaderMetrics,
+    pub release_reconciler: LeaderMetrics,
     pub dispatcher: DispatcherMetrics,
     pub containers: ContainerMetrics,
     pub(crate) discovery: DiscoveryMetrics,
@@ -213,6 +214,7 @@ impl Default for ActorMetrics {
         let orchestrator = LeaderMetrics::register(&mut registry, "orchestrator");
         let dispatcher = DispatcherMetrics::register(&mut registry);
         let container_reconciler = LeaderMetrics::register(&mut registry, "container_reconciler");
+        let release_reconciler = LeaderMetrics::register(&mut registry, "release_reconciler");
         let containers = ContainerMetrics::register(&mut registry);
         let discovery = DiscoveryMetrics::register(&mut registry);
         let slots = SlotMetrics::register(&mut registry);
@@ -222,6 +224,7 @@ impl Default for ActorMetrics {
             scheduler,
             orchestrator,
             container_reconciler,
+            release_reconciler,
             dispatcher,
             containers,
             discovery,

@@ -67,7 +67,7 @@ impl Manager {
 /// ends the event streams, even while requests still hold the [`Manager`].
 pub(super) struct ManagerRole {
     pub(super) manager: Arc<Manager>,
-    pub(super) actors: [Recipient<StopActor>; 4],
+    pub(super) actors: [Recipient<StopActor>; 5],
     pub(super) consensus: Addr<RaftActor>,
     /// Has all tasks of the role.
     pub(super) scope: Scope,

@@ -38,6 +38,7 @@ use crate::leader::certificates::CertificateLoop;
 use crate::leader::healer::HealerLoop;
 use crate::leader::notifier::Notifications;
 use crate::leader::recovery::{OwnReport, ReportCollector};
+use crate::leader::releases::{ReleaseReconciler, TrafficSource};
 use crate::leader::volume_moves::VolumeMover;
 use crate::leader::volume_protection::VolumeProtector;
 use crate::leader::{LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, voters};
@@ -59,6 +60,7 @@ enum Purpose {
     SessionIds,
     VolumeTickets,
     Healer,
+    Releases,
 }
 
 /// The handles from which a manager's components are constructed. Their tasks run in `scope`.
@@ -136,16 +138,25 @@ impl Wiring<'_> {
     }
 
     /// Starts the leader's actors and the loop for the voters, which share the leader's clock.
-    fn start_actors(&self) -> (Addr<DispatcherActor>, [Recipient<StopActor>; 4]) {
+    fn start_actors(&self) -> (Addr<DispatcherActor>, [Recipient<StopActor>; 5]) {
         let Self { parts, member, raft, scope, .. } = self;
         let (clock, metrics) = (LeaderClock::new(parts.clock.clone()), &parts.metrics);
-        let scheduler = self.start_reconciler::<Scheduler>(&clock, Purpose::Scheduler, &metrics.scheduler);
+        let scheduler =
+            self.start_reconciler::<Scheduler>(&clock, Purpose::Scheduler, &metrics.scheduler, ());
         let orchestrator =
-            self.start_reconciler::<Orchestrator>(&clock, Purpose::Orchestrator, &metrics.orchestrator);
+            self.start_reconciler::<Orchestrator>(&clock, Purpose::Orchestrator, &metrics.orchestrator, ());
         let containers = self.start_reconciler::<ContainerReconciler>(
             &clock,
             Purpose::Containers,
             &metrics.container_reconciler,
+            (),
+        );
+        let node_metrics = member.components.metrics.node_metrics.clone();
+        let releases = self.start_reconciler::<ReleaseReconciler>(
+            &clock,
+            Purpose::Releases,
+            &metrics.release_reconciler,
+            node_metrics.map(|node_metrics| TrafficSource { node_metrics, clock: parts.clock.clone() }),
         );
         let mut secret = [0; 32];
         self.rng(Purpose::Challenges).fill_bytes(&mut secret);
@@ -181,6 +192,7 @@ impl Wiring<'_> {
                 orchestrator.clone().recipient(),
                 scheduler.clone().recipient(),
                 containers.clone().recipient(),
+                releases.clone().recipient(),
             ],
         };
         scope.spawn(announcer.run());
@@ -188,6 +200,7 @@ impl Wiring<'_> {
             scheduler.recipient(),
             orchestrator.recipient(),
             containers.recipient(),
+            releases.recipient(),
             dispatcher.clone().recipient(),
         ];
         (dispatcher, actors)
@@ -198,9 +211,11 @@ impl Wiring<'_> {
         clock: &LeaderClock,
         purpose: Purpose,
         metrics: &LeaderMetrics,
+        inputs: D::Inputs,
     ) -> Addr<LeaderActor<D>> {
         let actor =
-            LeaderActor::new(self.raft.clone(), clock.reading(), self.rng(purpose), metrics.clone()).start();
+            LeaderActor::new(self.raft.clone(), clock.reading(), self.rng(purpose), metrics.clone(), inputs)
+                .start();
         self.scope.spawn(feed(self.raft.events(), actor.clone()));
         actor
     }

@@ -87,6 +87,7 @@ impl Collector for NodeCollector {
         logs(&mut out, &node)?;
         notifications(&mut out, &node)?;
         problems(&mut out, &node)?;
+        releases(&mut out, &node)?;
         gossip(&mut out, &node)?;
         raft(&mut out, &node)?;
         discovery(&mut out, &node)?;
@@ -128,6 +129,15 @@ fn notifications(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
 fn problems(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     let Some(state) = node.raft().map(|raft| raft.state()) else { return Ok(()) };
     crate::metrics::problems::encode(&mut out.0, &node.problems(&state, (node.0.clock)()))
+}
+
+fn releases(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
+    let Some(state) = node.raft().map(|raft| raft.state()) else { return Ok(()) };
+    let (active, waiting): (Vec<_>, Vec<_>) =
+        state.releases().unfinished().partition(|it| it.status.phase.is_active());
+
+    out.gauge("shoal_releases_active", "Number of releases in progress", active.len() as u64)?;
+    out.gauge("shoal_releases_waiting", "Number of releases that have not started", waiting.len() as u64)
 }
 
 fn backups(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {

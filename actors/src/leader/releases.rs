@@ -1,0 +1,47 @@
+//! The actor that carries out the releases of stacks.
+
+use std::sync::Arc;
+
+use rand::RngCore;
+use shoal_control::releases::decide;
+use shoal_model::Timestamp;
+use shoal_state::plan::Plan;
+use shoal_state::store::{Event, State};
+
+use super::actor::Reconciler;
+use crate::clock::Clock;
+use crate::metrics::Metrics;
+
+/// The source of the metrics by which the traffic of new tasks is checked.
+#[derive(Clone)]
+pub(crate) struct TrafficSource {
+    pub(crate) node_metrics: Arc<Metrics>,
+    /// The clock by which metrics expire, which can differ from the leader's.
+    pub(crate) clock: Clock,
+}
+
+pub(crate) struct ReleaseReconciler {
+    since: Timestamp,
+    traffic: Option<TrafficSource>,
+}
+
+impl Reconciler for ReleaseReconciler {
+    const NAME: &'static str = "release_reconciler";
+    type Inputs = Option<TrafficSource>;
+
+    fn from_state(_: &State, since: Timestamp, traffic: &Self::Inputs) -> Self {
+        Self { since, traffic: traffic.clone() }
+    }
+
+    fn observe(&mut self, _: &State, _: &Event) {}
+
+    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn RngCore) -> Plan {
+        // Every commit causes a pass, and most need no copy of the metrics.
+        if state.releases().unfinished().next().is_none() {
+            return Plan::default();
+        }
+
+        let cache = self.traffic.as_ref().map(|it| it.node_metrics.cache((it.clock)()));
+        decide(state, cache.as_ref(), self.since, now)
+    }
+}
