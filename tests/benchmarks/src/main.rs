@@ -19,6 +19,7 @@ mod options;
 mod overlay;
 mod propagation;
 mod recovery;
+mod releases;
 mod replicas;
 mod restarts;
 mod results;
@@ -77,6 +78,8 @@ enum Benchmark {
     Propagation(propagation::Options),
     /// The restore of three managers, and the cost of the volume identity check
     Recovery,
+    /// Stack releases and one-off commands, compared with Docker Swarm and `docker run`
+    Releases(releases::Options),
     /// Pauses, memory use and failover of a replicated database
     Replicas(replicas::Options),
     /// Pauses, rounds and backups of a large database and of many files
@@ -119,6 +122,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Overlay(options) => overlay::run(&options),
         Benchmark::Propagation(options) => propagation::run(&options),
         Benchmark::Recovery => recovery::run(),
+        Benchmark::Releases(options) => releases::run(&options),
         Benchmark::Replicas(options) => replicas::run(&options),
         Benchmark::LargeVolumes(options) => large_volumes::run(&options),
         Benchmark::Restarts(options) => restarts::run(&options),
