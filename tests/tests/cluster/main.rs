@@ -52,12 +52,14 @@ mod one_host;
 mod package;
 mod placement;
 mod plans;
+mod port_forward;
 mod ports;
 mod postgres_ha;
 mod provisioning;
 mod proxies;
 mod quorum;
 mod rejections;
+mod releases;
 mod remote;
 mod replacement;
 mod restarts;
@@ -103,6 +105,8 @@ fn main() -> ExitCode {
         ingress::SCENARIOS,
         migration::SCENARIOS,
         database::SCENARIOS,
+        releases::SCENARIOS,
+        port_forward::SCENARIOS,
         one_host::SCENARIOS,
         proxies::SCENARIOS,
         rolling_updates::SCENARIOS,

@@ -1,5 +1,6 @@
 //! Remote use of the CLI: SSH, Docker contexts, tokens and failover between managers.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -15,6 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("remote_commands_share_one_ssh_login", ssh).light(),
     ours("remote_log_stream_fails_when_manager_disappears", lost_stream).long(),
 ];
+
+pub(super) const SSH_HOST: &str = "ssh://root@127.0.0.1:2222";
 
 /// A client's machine: an empty home directory on a lab host.
 #[derive(Clone, Copy)]
@@ -40,12 +43,29 @@ impl<'lab> Laptop<'lab> {
         env.into_iter().chain(["bash", "-e", "-o", "pipefail", "-c", script]).map(str::to_owned).collect()
     }
 
-    fn start(self, name: &str, script: &str) -> Result<Process<'lab>> {
+    pub(super) fn start(self, name: &str, script: &str) -> Result<Process<'lab>> {
         Process::start(self.0, name, &self.command(script).iter().map(String::as_str).collect::<Vec<_>>())
     }
 
+    /// Starts an sshd at [`SSH_HOST`]. Only its sessions see `socket` as the node's default socket.
+    pub(super) fn start_sshd(self, socket: &Path) -> Result<Process<'lab>> {
+        let sshd = requirements::command("sshd", "openssh-server")?;
+        requirements::command("ssh", "openssh-client")?;
+        self.check(SSH_SETUP, 0, "")?;
+
+        let script = format!(
+            "exec unshare --mount sh -ec 'mount -t tmpfs none /run; mkdir /run/sshd /run/shoal
+             ln -s {} /run/shoal/shoal.sock; exec {} -D -e -f sshd_config'",
+            socket.display(),
+            sshd.display()
+        );
+        let server = self.start("sshd", &script)?;
+        eventually("sshd", || ensure_contains(&server.output(), "listening"))?;
+        Ok(server)
+    }
+
     /// Checks that a script exits with `code` and that its output contains `expected`.
-    fn check(self, script: &str, code: i32, expected: &str) -> Result<()> {
+    pub(super) fn check(self, script: &str, code: i32, expected: &str) -> Result<()> {
         let output = sh::run(&mut self.0.inside().command(self.command(script)), START_MAX)?;
         ensure!(output.code == Some(code), "`{script}` exited with {:?}: {}", output.code, output.text());
         ensure_contains(&output.text(), expected).with_context(|| format!("in the output of `{script}`"))
@@ -149,23 +169,12 @@ const SSH_SETUP: &str = r#"
     install wrapper bin/ssh"#;
 
 fn ssh(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let sshd = requirements::command("sshd", "openssh-server")?;
-    requirements::command("ssh", "openssh-client")?;
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let (laptop, socket) = (Laptop::new(cluster.lab.host(1))?, cluster.socket(1));
-    laptop.check(SSH_SETUP, 0, "")?;
-    // Only the sessions of this sshd see the node at the default socket.
-    let script = format!(
-        "exec unshare --mount sh -ec 'mount -t tmpfs none /run; mkdir /run/sshd /run/shoal
-         ln -s {} /run/shoal/shoal.sock; exec {} -D -e -f sshd_config'",
-        socket.display(),
-        sshd.display()
-    );
-    let server = laptop.start("sshd", &script)?;
-    eventually("sshd", || ensure_contains(&server.output(), "listening"))?;
+    let server = laptop.start_sshd(&socket)?;
 
     // This needs more concurrent requests than sshd allows sessions.
-    let host = "ssh://root@127.0.0.1:2222";
+    let host = SSH_HOST;
     let services: String = (0..12)
         .map(|n| format!("s{n}: {{<<: *service, deploy: {{replicas: {}, <<: *deploy}}}},", u8::from(n == 0)))
         .collect();
