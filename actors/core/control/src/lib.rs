@@ -11,6 +11,7 @@
 //! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
+//! - [`release_admission`]: admits a release of a stack as a whole.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
 
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ pub mod orchestrator;
 pub mod problems;
 #[cfg(test)]
 mod recovery_tests;
+pub mod release_admission;
 pub mod releases;
 pub mod scheduler;
 mod task_text;

@@ -1,0 +1,52 @@
+//! Checks that the services of a release form one stack.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_model::labels::stack_of;
+use shoal_model::release::{Release, ReleaseService};
+use shoal_model::{Service, ServiceSpec};
+use shoal_state::store::State;
+
+use super::error::{Reason, Rejection, ReleaseError};
+
+pub(super) fn check(state: &State, release: &Release) -> Result<(), ReleaseError> {
+    if release.services.is_empty() {
+        return Err(ReleaseError::NoServices);
+    }
+
+    let mut keys = BTreeSet::new();
+    let mut names = BTreeSet::new();
+    let rejections = release.services.iter().filter_map(|service| {
+        let is_unique = keys.insert(&service.key) && names.insert(service.spec.name.to_ascii_lowercase());
+        let reason = if is_unique { fault(state, release, service)? } else { Reason::Duplicate };
+        Some(Rejection { key: service.key.clone(), step: None, reason: Box::new(reason) })
+    });
+    ReleaseError::unless_empty(rejections.collect())
+}
+
+/// Returns the stack's services that `release` does not have.
+pub fn omitted_services<'a>(
+    state: &'a State,
+    release: &'a Release,
+) -> impl Iterator<Item = &'a Arc<Service>> {
+    let of_stack = state.regular_services().filter(|service| is_in_stack(&service.spec, release));
+    of_stack.filter(|service| release.service_named(&service.spec.name).is_none())
+}
+
+fn fault(state: &State, release: &Release, service: &ReleaseService) -> Option<Reason> {
+    let name = &service.spec.name;
+    if !is_in_stack(&service.spec, release) {
+        return Some(Reason::OtherStack(release.stack.clone()));
+    }
+    if state.service_named(name).is_some_and(|existing| !is_in_stack(&existing.spec, release)) {
+        return Some(Reason::NameTaken(name.clone()));
+    }
+
+    let unknown = service.needs.keys().find(|key| release.service(key).is_none());
+    unknown.cloned().map(Reason::UnknownDependency)
+}
+
+fn is_in_stack(spec: &ServiceSpec, release: &Release) -> bool {
+    stack_of(&spec.labels) == Some(release.stack.as_str())
+}

@@ -1,0 +1,132 @@
+//! Builds the release that returns a stack to an earlier one.
+
+use std::sync::Arc;
+
+use rand::RngCore;
+use shoal_model::labels::SCALE;
+use shoal_model::release::{Condition, Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind};
+use shoal_model::{Author, Reference, ReleaseId, Service, ServiceId, ServiceSpec};
+use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
+use shoal_state::store::State;
+
+use super::definition::omitted_services;
+use super::error::RollbackError;
+use crate::releases::has_data;
+
+#[derive(Debug)]
+pub struct Rollback {
+    pub release: Release,
+    /// What the rollback does not undo.
+    pub warnings: Vec<String>,
+}
+
+/// Returns a release with the specs and images of release `to`, by default the last successful one
+/// before the latest. It keeps rotated secrets, registry credentials and autoscaled replica counts.
+///
+/// # Errors
+/// If that release is not retained, or has not succeeded: its migrations may not have run.
+pub fn rollback(
+    state: &State,
+    stack: &str,
+    to: Option<u32>,
+    author: Author,
+    rng: &mut dyn RngCore,
+) -> Result<Rollback, RollbackError> {
+    let target = target(state, stack, to)?;
+    let later: Vec<&Release> =
+        state.releases().of_stack(stack).filter(|it| it.number > target.number).map(Arc::as_ref).collect();
+
+    // A service that someone has added by other means, or that has data, is never removed.
+    let omitted: Vec<_> = omitted_services(state, target).collect();
+    let prune = !omitted.is_empty()
+        && omitted.iter().all(|it| !has_data(state, it) && later.iter().any(|by| has_created(by, it)));
+
+    let services = target.services.iter().map(|service| restored(state, service, rng)).collect();
+    let release = Release {
+        origin: Origin::Rollback { to: target.number },
+        commit: target.commit.clone(),
+        source: target.source.clone(),
+        prune,
+        ..Release::new(ReleaseId::random(rng), stack, author, services)
+    };
+
+    let number = target.number;
+    let outcome = if prune { "is removed" } else { "stays: remove it with `shoal service rm`" };
+    let mut warnings: Vec<_> = omitted
+        .iter()
+        .map(|it| format!("{} is not in release {number}, and {outcome}", it.spec.name))
+        .collect();
+    if later.iter().any(|it| has_migrations(it)) {
+        warnings.push(format!("migrations are not undone: release {number} must work with the current data"));
+    }
+    for (original, service) in target.services.iter().zip(&release.services) {
+        warnings.extend(kept_secrets_warning(&original.spec.task, &service.spec));
+        warnings.extend(older_image_warning(state, service));
+    }
+
+    Ok(Rollback { release, warnings })
+}
+
+fn target<'a>(state: &'a State, stack: &str, to: Option<u32>) -> Result<&'a Release, RollbackError> {
+    let releases = || state.releases().of_stack(stack).map(Arc::as_ref);
+    let has_succeeded = |release: &&Release| release.status.phase == ReleasePhase::Succeeded;
+
+    let Some(number) = to else {
+        let earlier = releases().rev().skip(1).find(has_succeeded);
+        return earlier.ok_or_else(|| RollbackError::NoEarlierRelease(stack.to_owned()));
+    };
+
+    releases().filter(has_succeeded).find(|it| it.number == number).ok_or_else(|| {
+        let successful = releases().filter(has_succeeded).map(|it| it.number).collect();
+        RollbackError::InvalidTarget { number, successful }
+    })
+}
+
+fn restored(state: &State, service: &ReleaseService, rng: &mut dyn RngCore) -> ReleaseService {
+    let current = state.service_named(&service.spec.name);
+
+    let mut spec = restored_spec(state, current.map(|it| &it.spec), &service.spec, Scope::Stack);
+    if let Some(current) = current {
+        keep_credentials(&current.spec, &mut spec);
+    }
+
+    ReleaseService {
+        id: current.map_or_else(|| ServiceId::random(rng), |it| it.id),
+        specifies_replicas: service.specifies_replicas && !SCALE.is_set(&spec.labels),
+        spec,
+        ..service.clone()
+    }
+}
+
+/// The credentials of an earlier release may have expired.
+fn keep_credentials(current: &ServiceSpec, restored: &mut ServiceSpec) {
+    let current = &current.task.container;
+    let is_same_registry = Reference::parse(&current.image).registry()
+        == Reference::parse(&restored.task.container.image).registry();
+
+    if is_same_registry && current.registry_auth.is_some() {
+        Arc::make_mut(&mut restored.task).container.registry_auth.clone_from(&current.registry_auth);
+    }
+}
+
+fn has_created(release: &Release, service: &Service) -> bool {
+    let step = release.status.step(&service.spec.name, StepKind::Deploy);
+    step.is_some_and(|step| step.change == StepChange::Created)
+}
+
+fn has_migrations(release: &Release) -> bool {
+    release.services.iter().any(|service| {
+        !service.pre_start.is_empty() || service.needs.values().any(|it| *it == Condition::Completed)
+    })
+}
+
+fn older_image_warning(state: &State, service: &ReleaseService) -> Option<String> {
+    let deployed = state.service_named(&service.spec.name)?;
+    let current = &deployed.spec.task.container;
+    let older = &service.spec.task.container;
+
+    let is_replaced = current.image != older.image || current.resolved_image != older.resolved_image;
+    (is_replaced && has_data(state, deployed)).then(|| {
+        format!("{} keeps its volumes, whose files the older image {} may not read", service.key, older.image)
+    })
+}

@@ -1,0 +1,193 @@
+use std::sync::Arc;
+
+use rand::SeedableRng as _;
+use rand_chacha::ChaCha8Rng;
+use shoal_model::labels::{ROTATED_BY, SCALE, STACK_LABEL};
+use shoal_model::one_off::Overrides;
+use shoal_model::release::{Condition, StepChange, StepKind, StepPhase, StepStatus};
+use shoal_model::{Author, Content, ContentId, ContentKind, ContentSpec, Meta, MountKind, ReleaseId, Secret};
+use shoal_state::releases::Progress;
+use shoal_state::testkit::catalog::port;
+use shoal_state::testkit::{self, Cluster, data_mount};
+
+use super::*;
+
+const NOW: Timestamp = Timestamp(1_000);
+
+fn service(id: u128, key: &str, image: &str) -> ReleaseService {
+    let mut service = testkit::service(id, &format!("shop_{key}"));
+    service.spec.labels.insert(STACK_LABEL.into(), "shop".into());
+    Arc::make_mut(&mut service.spec.task).container.image = image.into();
+    ReleaseService::new(key, service.id, service.spec)
+}
+
+fn published(mut service: ReleaseService) -> ReleaseService {
+    service.spec.endpoint.ports = vec![port(8080, 80)];
+    service
+}
+
+fn needing(key: &str, service: ReleaseService) -> ReleaseService {
+    ReleaseService { needs: [(key.to_owned(), Condition::Started)].into(), ..service }
+}
+
+fn author() -> Author {
+    Author::Client { name: "eva".into(), node: "h1".into() }
+}
+
+fn release(cluster: &mut Cluster, services: Vec<ReleaseService>) -> Release {
+    Release::new(ReleaseId::from_u128(cluster.next_id()), "shop", author(), services)
+}
+
+/// Stores a release that has written all of its services, and ended in `phase`.
+fn deploy(cluster: &mut Cluster, services: Vec<ReleaseService>, phase: ReleasePhase) {
+    let release = release(cluster, services);
+    cluster.write(ReleaseWrite::Submit(release.clone()).into());
+
+    let mut steps = Vec::new();
+    for service in &release.services {
+        let name = &service.spec.name;
+        let change = cluster.state.service_named(name).map_or(StepChange::Created, |_| StepChange::Updated);
+        steps.push(StepStatus::new(name, StepKind::Deploy, StepPhase::Succeeded, change));
+
+        let mut trial = Trial::new(&cluster.state, None, NOW);
+        trial.submit(service_request(&cluster.state, service)).unwrap();
+        cluster.state = trial.state;
+    }
+
+    let progress = Progress::of(cluster.state.releases().get(release.id).unwrap());
+    cluster.write(ReleaseWrite::Progress(Progress { phase: Some(phase), steps, ..progress }).into());
+}
+
+fn rejections(cluster: &mut Cluster, services: Vec<ReleaseService>, prune: bool) -> String {
+    let release = Release { prune, ..release(cluster, services) };
+    match admit_release(&cluster.state, None, &release, NOW, &mut ChaCha8Rng::seed_from_u64(1)) {
+        Ok(_) => String::new(),
+        Err(ReleaseError::Services(all)) => {
+            all.iter().map(|it| format!("{}: {}", it.key, it.reason)).collect::<Vec<_>>().join("\n")
+        }
+        Err(error) => error.to_string(),
+    }
+}
+
+fn roll_back(cluster: &Cluster, to: Option<u32>) -> Result<Rollback, RollbackError> {
+    rollback(&cluster.state, "shop", to, author(), &mut ChaCha8Rng::seed_from_u64(1))
+}
+
+#[test]
+fn inconsistent_definitions_are_rejected() {
+    let (web, db) = (service(1, "web", "a"), service(2, "db", "a"));
+    let foreign = ReleaseService::new("x", web.id, testkit::service(1, "x").spec);
+
+    for (services, expected) in [
+        (vec![], "expected at least one service"),
+        (vec![web.clone(), web.clone()], "web: Key: "),
+        (vec![foreign], "namespace: expected shop"),
+        (vec![needing("db", web.clone())], "web: DependsOn: invalid dependency \"db\""),
+        (
+            vec![needing("db", web.clone()), needing("web", db.clone())],
+            "services web, db wait for each other",
+        ),
+        (vec![published(web), published(db)], "8080"),
+    ] {
+        let found = rejections(&mut Cluster::at(NOW), services, true);
+        assert!(found.contains(expected), "{expected}: {found}");
+    }
+}
+
+#[test]
+fn service_outside_the_stack_is_not_taken_over() {
+    let mut cluster = Cluster::at(NOW);
+    cluster.write(Write::ServiceCreate(Box::new(testkit::service(9, "shop_web"))));
+
+    assert!(rejections(&mut cluster, vec![service(1, "web", "a")], false).contains("outside this stack"));
+}
+
+#[test]
+fn port_moves_only_if_its_owner_releases_it() {
+    let mut cluster = Cluster::at(NOW);
+    let (old, new) = (service(1, "old", "a"), published(service(2, "new", "a")));
+    deploy(&mut cluster, vec![published(old.clone())], ReleasePhase::Succeeded);
+
+    assert_eq!(rejections(&mut cluster, vec![new.clone(), old], false), "");
+    assert_eq!(rejections(&mut cluster, vec![new.clone()], true), "");
+    assert!(rejections(&mut cluster, vec![new], false).contains("8080"));
+}
+
+#[test]
+fn rollback_returns_only_to_successful_releases() {
+    let mut cluster = Cluster::at(NOW);
+    let mut default_after = |phase| {
+        deploy(&mut cluster, vec![service(1, "web", "a")], phase);
+        roll_back(&cluster, None).ok().map(|it| it.release.origin)
+    };
+
+    assert_eq!(default_after(ReleasePhase::Succeeded), None);
+    assert_eq!(default_after(ReleasePhase::Succeeded), Some(Origin::Rollback { to: 1 }));
+    assert_eq!(default_after(ReleasePhase::Failed), Some(Origin::Rollback { to: 2 }));
+    assert_eq!(default_after(ReleasePhase::Succeeded), Some(Origin::Rollback { to: 2 }));
+
+    let error = roll_back(&cluster, Some(3)).unwrap_err();
+    assert_eq!(error, RollbackError::InvalidTarget { number: 3, successful: vec![1, 2, 4] });
+}
+
+#[test]
+fn rollback_keeps_autoscaled_counts_and_warns_about_migrations() {
+    let mut cluster = Cluster::at(NOW);
+    let mut first = service(1, "web", "a:1");
+    first.spec.labels.insert(SCALE.key.into(), "1-5".into());
+    let pre_start = vec![Overrides { command: vec!["migrate".into()], ..Overrides::default() }];
+    deploy(&mut cluster, vec![first], ReleasePhase::Succeeded);
+    deploy(
+        &mut cluster,
+        vec![ReleaseService { pre_start, ..service(1, "web", "a:2") }],
+        ReleasePhase::Succeeded,
+    );
+
+    let Rollback { release, warnings } = roll_back(&cluster, None).unwrap();
+
+    assert_eq!(release.services[0].spec.task.container.image, "a:1");
+    assert!(!release.services[0].specifies_replicas);
+    assert_eq!(warnings, ["migrations are not undone: release 1 must work with the current data"]);
+}
+
+#[test]
+fn rollback_removes_added_services_unless_they_have_data() {
+    let prunes = |mounts| {
+        let mut cluster = Cluster::at(NOW);
+        let (web, mut added) = (service(1, "web", "a"), service(2, "added", "a"));
+        Arc::make_mut(&mut added.spec.task).container.mounts = mounts;
+        deploy(&mut cluster, vec![web.clone()], ReleasePhase::Succeeded);
+        deploy(&mut cluster, vec![web, added], ReleasePhase::Succeeded);
+        roll_back(&cluster, None).unwrap().release.prune
+    };
+
+    assert!(prunes(Vec::new()));
+    assert!(!prunes(vec![data_mount(MountKind::Volume, "shop_data")]));
+}
+
+#[test]
+fn rotated_secret_stays_until_the_file_changes() {
+    let secret = |name: &str, data: &str| ContentSpec {
+        kind: ContentKind::Secret,
+        name: name.into(),
+        labels: [].into(),
+        is_template: false,
+        data: Secret(data.into()),
+    };
+    let current_after = |cluster: &mut Cluster, data: &str| {
+        let id = ContentId::from_u128(cluster.next_id());
+        let choice = choose_version(&cluster.state, secret("key", data), id);
+        cluster.write_all(choice.write.into_iter().collect());
+        cluster.state.content_versions(ContentKind::Secret, "key")[0].spec.name.clone()
+    };
+    let mut cluster = Cluster::at(NOW);
+
+    assert_eq!(["a", "a", "b"].map(|data| current_after(&mut cluster, data)), ["key", "key", "key.2"]);
+
+    let spec =
+        ContentSpec { labels: [(ROTATED_BY.key.into(), "update".into())].into(), ..secret("key.3", "c") };
+    let rotated = Content { meta: Meta::default(), id: ContentId::from_u128(99), spec };
+    cluster.write(Write::ContentCreate(Box::new(rotated)));
+
+    assert_eq!(["b", "b", "d"].map(|data| current_after(&mut cluster, data)), ["key.3", "key.3", "key.4"]);
+}
