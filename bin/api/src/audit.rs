@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 
 use shoal_api_types::v1::{self, FieldChange};
+use shoal_model::release::{Origin, Release};
 use shoal_model::{
     AuditKind, AuditRecord, Author, MoveWrite, ObjectId, PinCause, PinChange, ServiceId, UpdateState,
 };
+use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{Command, EventKind, State, Write};
 
 use crate::convert::changes::{Audience, FORCE_UPDATE, HIDDEN, Settings};
 use crate::convert::dry_run::name_of;
+use crate::convert::release::pending_changes;
 use crate::convert::volume_move::move_json;
 
 /// Maximum number of changed fields listed per object.
@@ -23,9 +26,12 @@ pub(super) struct Client {
 }
 
 impl Client {
+    pub(super) fn author(&self) -> Author {
+        Author::Client { name: self.name.clone(), node: self.node.clone() }
+    }
+
     pub(super) fn record(&self, kind: AuditKind, object: String, description: String) -> AuditRecord {
-        let by = Author::Client { name: self.name.clone(), node: self.node.clone() };
-        AuditRecord { kind, object, ..AuditRecord::new(by, description) }.truncated()
+        AuditRecord { kind, object, ..AuditRecord::new(self.author(), description) }.truncated()
     }
 }
 
@@ -59,7 +65,8 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, reques
         Write::ServiceUpdate(_, Some(status)) => matches!(status.state, UpdateState::RollbackStarted(_)),
         _ => false,
     });
-    let audit_log = objects.into_iter().filter(|(object, _)| !matches!(object, ObjectId::Task(_)));
+    let audit_log =
+        objects.into_iter().filter(|(object, _)| !matches!(object, ObjectId::Task(_) | ObjectId::Release(_)));
     audit_log
         .map(|(object, kind)| {
             let description = match kind {
@@ -74,6 +81,7 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, reques
             Write::ServiceUpdate(id, None) if writes.len() == 1 => {
                 Some((ObjectId::Service(*id), "resumed the update".to_owned()))
             }
+            Write::Release(write) => release_changed(state, write),
             Write::VolumePin(change) => pin_changed(state, change),
             Write::VolumeMove(write) => move_changed(state, write),
             _ => None,
@@ -93,8 +101,40 @@ pub(super) fn created_name(write: &Write) -> Option<String> {
         Write::ServiceCreate(service) => Some(format!("service {}", service.spec.name)),
         Write::NetworkCreate(network) => Some(format!("network {}", network.spec.name)),
         Write::ContentCreate(content) => Some(format!("{} {}", content.spec.kind, content.spec.name)),
+        Write::Release(write) => match &**write {
+            ReleaseWrite::Submit(release) => Some(format!("a release of stack {}", release.stack)),
+            _ => None,
+        },
         _ => None,
     }
+}
+
+/// Returns the audit entry for a client's change to releases.
+fn release_changed(state: &State, write: &ReleaseWrite) -> Option<(ObjectId, String)> {
+    let description = match write {
+        ReleaseWrite::Submit(release) => submitted(state, release),
+        ReleaseWrite::Cancel { id, .. } => {
+            let release = state.releases().get(*id)?;
+            format!("canceled release {} of stack {}", release.number, release.stack)
+        }
+        ReleaseWrite::RemoveAll { stack } => format!("removed the releases of stack {stack}"),
+        ReleaseWrite::Progress(_) => return None,
+    };
+    Some((ObjectId::Cluster, description))
+}
+
+/// Describes a new release, which gets its number only when it is committed.
+fn submitted(state: &State, release: &Release) -> String {
+    let mut parts = vec![match release.origin {
+        Origin::Deploy => format!("submitted a release of stack {}", release.stack),
+        Origin::Rollback { to } => format!("submitted a rollback of stack {} to release {to}", release.stack),
+    }];
+
+    for service in pending_changes(state, release, Audience::Everyone) {
+        let fields: Vec<_> = service.fields.iter().map(difference).collect();
+        parts.push(format!("{}: {}", service.name, fields.join(", ")));
+    }
+    parts.join("; ")
 }
 
 /// Returns the audit entry for a change of a volume pin. The entry belongs to the pin's service, or

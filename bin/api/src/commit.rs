@@ -1,13 +1,20 @@
 //! Audits and proposes changes to the cluster state. The state machine authorizes them.
 
+use std::sync::Arc;
+
 use shoal_actors::api::ApiError;
-use shoal_model::{AuditKind, ObjectId};
+use shoal_model::release::Release;
+use shoal_model::{AuditKind, ObjectId, ReleaseId};
 use shoal_state::auth::Permission;
+use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{ApplyError, Expect, State, Write};
 
 use crate::context::{Context, WRITE_TIMEOUT};
 use crate::http::error::HttpError;
 use crate::{audit, permissions};
+
+/// Maximum encoded size of an atomic change, slightly below the Raft log's limit per command.
+pub(crate) const CHANGE_BYTES_MAX: usize = 1_000 << 10;
 
 impl Context {
     /// Commits `writes` if the preconditions in `expects` hold.
@@ -91,6 +98,19 @@ impl Context {
         Ok(done)
     }
 
+    /// Returns a release that this request has committed, and the state that has it.
+    pub(crate) async fn committed_release(&self, id: ReleaseId) -> Result<(State, Arc<Release>), HttpError> {
+        let mut state = self.api.state()?;
+        if state.releases().get(id).is_none() {
+            state = self.read().await?.state;
+        }
+
+        let release = state.releases().get(id).cloned().ok_or_else(|| {
+            HttpError::unavailable("the release was accepted, but cannot be read: run `shoal stack history`")
+        })?;
+        Ok((state, release))
+    }
+
     /// Returns the state and the author of changes, or `None` if this request's are not audited.
     async fn author(&self) -> Option<(State, audit::Client)> {
         let state = self.server.node.state().ok().filter(|_| self.dry_run.is_none())?;
@@ -112,6 +132,7 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
                 || state.retired_networks().any(|it| it.id.bridge() == bridge)
         }
         Write::ContentCreate(new) => state.content(new.id).is_some(),
+        Write::Release(write) => matches!(&**write, ReleaseWrite::Submit(new) if reuses_id(state, new)),
         _ => false,
     });
     match reused.and_then(audit::created_name) {
@@ -120,4 +141,11 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
         ))),
         None => Ok(()),
     }
+}
+
+fn reuses_id(state: &State, release: &Release) -> bool {
+    release.services.iter().any(|new| match state.service(new.id) {
+        Some(existing) => existing.spec.name != new.spec.name,
+        None => state.tasks_of_service(new.id).next().is_some(),
+    })
 }

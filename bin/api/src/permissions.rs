@@ -3,6 +3,9 @@
 use hyper::Uri;
 use shoal_model::ServiceSpec;
 use shoal_model::labels::{LOCAL_URLS, NotAllowed, Permissions, URL_LABELS};
+use shoal_model::one_off::{Purpose, derive};
+use shoal_model::release::Release;
+use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{State, Write};
 
 use crate::http::error::HttpError;
@@ -20,7 +23,23 @@ pub(super) fn check(state: &State, writes: &[Write]) -> Result<(), HttpError> {
             Write::Cluster(cluster) => permissions = Permissions::from_labels(&cluster.spec.labels),
             Write::ServiceCreate(service) => check_service(permissions, &service.spec)?,
             Write::ServiceSpec(_, spec) => check_service(permissions, spec)?,
+            Write::Release(write) => {
+                if let ReleaseWrite::Submit(release) = &**write {
+                    check_release(permissions, release)?;
+                }
+            }
             _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks the services of a release, which the leader writes later.
+fn check_release(permissions: Permissions<'_>, release: &Release) -> Result<(), HttpError> {
+    for service in &release.services {
+        check_service(permissions, &service.spec)?;
+        for command in &service.pre_start {
+            check_service(permissions, &derive(service.id, &service.spec, Purpose::PreStart, command).spec)?;
         }
     }
     Ok(())

@@ -32,7 +32,7 @@ responses! {
         /// Its steps, with each service after its `pre_start` commands.
         pub steps: Vec<ReleaseStep>,
         /// The services that differ from the last successful release before it, by key. Fields are
-        /// named as in a stack file. Empty if that release is no longer retained.
+        /// named as in a stack file, and omitted if that release is no longer retained.
         pub changes: Vec<ObjectChange>,
         /// How the stack's services now differ from this release. Only the current release has
         /// drift, and only while no other is active.
@@ -67,14 +67,14 @@ responses! {
         #[serde(rename = "ServiceID")]
         pub service_id: String,
         /// `waiting`, `running`, `awaiting_promotion`, `succeeded`, `unchanged`, `skipped`, `failed`,
-        /// `rolling_back`, `rolled_back`, or `kept` if its data volumes prevented a rollback.
+        /// `canceled`, `rolling_back`, `rolled_back`, or `kept` if its data prevented a rollback.
         pub phase: String,
         /// Whether the release creates the service.
         pub is_new: bool,
         /// The newest release whose spec the service has now. Null until this release has ended, or
         /// if the service does not exist or matches no retained release.
         pub release: Option<u32>,
-        /// What the step is doing or waiting for, such as `1 of 2 tasks updated`. May be empty.
+        /// What the step is doing or waiting for, such as `1 of 2 tasks ready`. May be empty.
         pub progress: String,
         /// The time at which it started, or null.
         pub started_at: Option<String>,

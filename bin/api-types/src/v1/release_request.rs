@@ -71,6 +71,8 @@ object! {
         working_dir: String,
         /// Additional variables, as `NAME=value`.
         env: Vec<String>,
+        /// Run with extended privileges, if the cluster allows that.
+        privileged: bool,
     }
 }
 

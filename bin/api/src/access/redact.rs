@@ -17,6 +17,7 @@ use shoal_state::store::State;
 
 use super::engine_view;
 use crate::context::Context;
+use crate::convert::changes::Audience;
 use crate::convert::redact::{labels, service_spec, variable};
 use crate::engine::remote;
 use crate::http::body::{self, ENGINE_BYTES_MAX, HttpResponse};
@@ -32,6 +33,10 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 /// Returns whether the client may not see confidential values.
 pub(crate) fn is_needed(context: &Context) -> bool {
     !context.allows(Permission::Deploy)
+}
+
+pub(crate) fn audience(context: &Context) -> Audience {
+    if is_needed(context) { Audience::Everyone } else { Audience::Owners }
 }
 
 /// Returns a service's labels as the client sees them. Filters must use these, or they would

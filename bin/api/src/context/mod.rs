@@ -204,6 +204,20 @@ impl Context {
         stale.map_or(Ok(()), |reason| Err(HttpError::unavailable(reason)))
     }
 
+    /// Reads the state with linearizable consistency, and waits for a leader if necessary.
+    ///
+    /// # Errors
+    /// 503 if there is no leader.
+    pub(crate) async fn read_fresh(&self) -> Result<State, HttpError> {
+        let snapshot = self.read().await?;
+        if snapshot.is_fresh() {
+            return Ok(snapshot.state);
+        }
+
+        self.await_leader(&snapshot).await?;
+        Ok(self.api.state()?)
+    }
+
     /// Resolves when the server stops.
     pub async fn stopped(&self) {
         crate::http::shutdown::stopped(&mut self.stop.clone()).await;

@@ -24,6 +24,8 @@ mod ports;
 mod privileges;
 pub(crate) mod protection;
 pub(crate) mod redact;
+pub(crate) mod release;
+pub(crate) mod release_request;
 mod resources;
 pub(crate) mod run;
 mod service;
@@ -40,7 +42,8 @@ pub(super) use ports::port_json;
 #[cfg(any(test, fuzzing))]
 pub(super) use service::service_spec;
 pub(super) use service::{
-    check_restored, insert_defaults, service_json, service_spec_with_warnings, written_spec_json,
+    check_restored, insert_defaults, registry_auth, service_json, service_spec_with_warnings,
+    written_spec_json,
 };
 pub(super) use swarm::{
     address_pools, cluster_info, ignored_settings, set_data_path_port, swarm_json, swarm_spec,

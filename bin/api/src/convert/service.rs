@@ -7,8 +7,8 @@ use shoal_model::limits::{
     SERVICE_BYTES_MAX,
 };
 use shoal_model::{
-    LogDriver, Notation, PortMode, ResolvedImage, RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec,
-    UpdateConfig, UpdateState, UpdateStatus,
+    LogDriver, Notation, PortMode, RegistryAuth, ResolvedImage, RestartPolicy, Secret, Service, ServiceMode,
+    ServiceSpec, TaskSpec, UpdateConfig, UpdateState, UpdateStatus,
 };
 
 use shoal_model::has_latest_spec;
@@ -24,6 +24,9 @@ use crate::http::error::HttpError;
 use crate::{clock, permissions};
 use shoal_api_types as types;
 use shoal_api_types::{Driver, Empty, Endpoint, Replicated, ReplicatedJob, ServiceStatus, version};
+
+/// Maximum size of encoded registry credentials.
+const REGISTRY_AUTH_BYTES_MAX: usize = 64 << 10;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) fn service_spec(json: types::ServiceSpec, state: &State) -> Result<ServiceSpec, HttpError> {
@@ -92,6 +95,22 @@ pub(crate) fn service_spec_with_warnings(
     small("Spec", &spec, SERVICE_BYTES_MAX)?;
     check_total_limits(&spec)?;
     Ok((spec, warnings))
+}
+
+/// Converts registry credentials, which keep the client's encoding.
+pub(crate) fn registry_auth(path: &str, encoded: Option<&[u8]>) -> Result<Option<RegistryAuth>, HttpError> {
+    let bytes = encoded.unwrap_or_default();
+    if bytes.len() > REGISTRY_AUTH_BYTES_MAX {
+        return Err(HttpError::field(path, "too long"));
+    }
+    // Nodes send them to their engines in a header.
+    if bytes.iter().any(u8::is_ascii_control) {
+        return Err(HttpError::field(path, "invalid credentials: expected base64"));
+    }
+
+    // Some clients send empty credentials: `e30=` is `{}` in base64.
+    let is_empty = bytes.is_empty() || bytes == b"e30=" || bytes == b"e30";
+    Ok((!is_empty).then(|| RegistryAuth::Header(Secret(bytes.to_vec()))))
 }
 
 /// Checks the limits of a service that would have the tasks of a retained revision. A revision that

@@ -31,6 +31,7 @@ pub(super) mod plans;
 pub(crate) mod port_forward;
 pub(super) mod ports;
 pub(super) mod prune;
+pub(super) mod releases;
 pub(super) mod remote;
 pub(crate) mod runs;
 pub(super) mod schedules;

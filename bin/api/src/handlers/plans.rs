@@ -15,9 +15,11 @@ use shoal_api_types::v1::operations::{ApplyPlan, CreatePlan};
 use shoal_api_types::v1::{self, Operation, PlannedCall};
 use shoal_control::autoscale::{Decision, preview, urls};
 use shoal_control::dry_run::{Prediction, lose_nodes, object_of, prediction};
+use shoal_model::release::Release;
 use shoal_model::{Availability, NodeId, ObjectId, Service, Timestamp};
 use shoal_state::auth::Permission;
 use shoal_state::protection::{loss_with_node, mounts_lost_with};
+use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 use shoal_wire::codec;
 use tokio::sync::Semaphore;
@@ -27,6 +29,7 @@ use super::dry_run_cluster::{Changes, PlannedCluster};
 use super::nodes;
 use super::plan_file::{self, Content};
 use crate::clock;
+use crate::commit::CHANGE_BYTES_MAX;
 use crate::context::Context;
 use crate::convert::dry_run::{dry_run_json, name_of};
 use crate::engine::remote;
@@ -38,8 +41,6 @@ use crate::status::node_name;
 
 const CALLS_MAX: usize = 1_000;
 const LOST_MAX: usize = 1_000;
-/// Maximum encoded size of an atomic change, slightly below the Raft log's limit per command.
-const CHANGE_BYTES_MAX: usize = 1_000 << 10;
 /// Maximum number of objects listed in one error message.
 const NAMED_MAX: usize = 8;
 /// Maximum size of all responses in a deployer's plan. A short request can ask for large ones.
@@ -63,22 +64,29 @@ pub(crate) async fn make(context: &Context, call: Deferred<CreatePlan>) -> Handl
     })
 }
 
-/// Waits until a deployer's request may be read. Returns `None` for an administrator.
-async fn deployer_turn(context: &Context) -> Option<impl Sized> {
-    context.server.plan_queue.enter(context.restricted_user()?).await
+/// Waits until a deployer's request may be read. Returns `None` for an administrator, and for
+/// the calls of a plan, which has the turn.
+pub(super) async fn deployer_turn(context: &Context) -> Option<impl Sized> {
+    context.server.plan_queue.enter(context.restricted_user().filter(|_| context.dry_run.is_none())?).await
 }
 
-/// Reads a plan or apply request.
-async fn read<O: Operation>(context: &Context, mut call: Deferred<O>) -> Result<O, HttpError> {
-    let bytes = body::read_within(call.take_body(), v1::PLAN_BYTES_MAX).await?;
+/// Reads a request that may exceed the usual size limit.
+pub(super) async fn read<O: Operation>(
+    context: &Context,
+    mut call: Deferred<O>,
+    bytes_max: usize,
+) -> Result<O, HttpError> {
+    let bytes = body::read_within(call.take_body(), bytes_max).await?;
     if !context.allows(Permission::Administer) && remote::has_more_values(&bytes, VALUES_MAX) {
-        return Err(HttpError::invalid(format!("invalid plan: expected at most {VALUES_MAX} JSON values")));
+        return Err(HttpError::invalid(format!(
+            "invalid request: expected at most {VALUES_MAX} JSON values"
+        )));
     }
     call.decode(bytes)
 }
 
 async fn run(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanResponse> {
-    let CreatePlan { forecast, validate, request: wanted } = read(context, call).await?;
+    let CreatePlan { forecast, validate, request: wanted } = read(context, call, v1::PLAN_BYTES_MAX).await?;
     let (calls, lost) = (wanted.calls.unwrap_or_default(), wanted.lost.unwrap_or_default());
     for (field, count, most) in [("Calls", calls.len(), CALLS_MAX), ("Lost", lost.len(), LOST_MAX)] {
         if count > most {
@@ -96,8 +104,9 @@ async fn run(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanR
     let is_validating = validate && !forecast;
     let planning = context.planning(cluster.clone(), seed, is_validating);
     if let Some(plan) = &wanted.plan {
-        let Content { command, names } = plan_file::open(state, plan)?;
+        let Content { mut command, names } = plan_file::open(state, plan)?;
         check_unchanged(state, &command.expects, &names)?;
+        submissions(&mut command).try_for_each(|release| check_is_next(state, release))?;
         planning.commit(command.expects, command.writes).await??;
     }
     let mut bytes_left = if is_trusted { usize::MAX } else { RESPONSE_BYTES_MAX };
@@ -275,18 +284,29 @@ fn check_unchanged(
     let more = problems.len().saturating_sub(NAMED_MAX);
     let more = if more > 0 { format!(", and {more} more") } else { String::new() };
     let problems = problems[..problems.len().min(NAMED_MAX)].join(", ");
-    Err(HttpError::conflict(format!(
-        "the plan is out of date ({problems}{more}): nothing was applied, create a new plan"
-    )))
+    Err(out_of_date(&format!("{problems}{more}")))
+}
+
+fn out_of_date(reason: &str) -> HttpError {
+    HttpError::conflict(format!("the plan is out of date ({reason}): nothing was applied, create a new plan"))
 }
 
 /// Applies a saved plan atomically.
 pub(crate) async fn apply(context: &Context, call: Deferred<ApplyPlan>) -> Handled<v1::ApplyResponse> {
     let _turn = deployer_turn(context).await;
-    let plan = read(context, call).await?.request;
+    let plan = read(context, call, v1::PLAN_BYTES_MAX).await?.request;
     let state = context.read().await?.state;
-    let Content { command, names } = plan_file::open(&state, &plan)?;
+    let Content { mut command, names } = plan_file::open(&state, &plan)?;
     check_unchanged(&state, &command.expects, &names)?;
+
+    let author = context.client().await.author();
+    let mut submitted = Vec::new();
+    for release in submissions(&mut command) {
+        check_is_next(&state, release)?;
+        release.author.clone_from(&author);
+        submitted.push(release.id);
+    }
+
     let services = command.writes.iter().filter_map(|write| service_json(write, &state)).collect();
     let drained_nodes = command.writes.iter().filter_map(|write| drained_json(write, &state)).collect();
     let expects = command.expects.clone();
@@ -295,7 +315,31 @@ pub(crate) async fn apply(context: &Context, call: Deferred<ApplyPlan>) -> Handl
         check_unchanged(&context.read().await?.state, &expects, &names)?;
         return Err(error);
     }
-    Ok(Reply::json(&v1::ApplyResponse { services, drained_nodes, releases: Vec::new() }))
+
+    let mut releases = Vec::new();
+    for id in submitted {
+        let (_, release) = context.committed_release(id).await?;
+        releases.push(v1::AppliedRelease { stack: release.stack.clone(), number: release.number });
+    }
+    Ok(Reply::json(&v1::ApplyResponse { services, drained_nodes, releases }))
+}
+
+fn submissions(command: &mut Command) -> impl Iterator<Item = &mut Release> {
+    command.writes.iter_mut().filter_map(|write| {
+        let Write::Release(write) = write else { return None };
+        if let ReleaseWrite::Submit(release) = &mut **write { Some(release) } else { None }
+    })
+}
+
+/// Rejects a planned release if another was submitted since, which may not have changed a service
+/// yet.
+fn check_is_next(state: &State, planned: &Release) -> Result<(), HttpError> {
+    match state.releases().latest(&planned.stack) {
+        Some(latest) if latest.number >= planned.number => {
+            Err(out_of_date(&format!("stack {} has the newer release {}", latest.stack, latest.number)))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The node that a write drains, if any.

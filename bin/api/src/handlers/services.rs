@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hyper::header::HeaderValue;
 use hyper::{HeaderMap, StatusCode};
 use shoal_api_types as types;
 use shoal_api_types::{ServiceCreated, ServiceStatus, ServiceUpdated};
@@ -11,7 +12,7 @@ use shoal_control::admission::{
 use shoal_control::orchestrator::{TaskCounts, task_counts};
 use shoal_model::labels::UPDATE_PROMOTE;
 use shoal_model::{
-    EngineNetwork, ObjectId, Promote, RegistryAuth, Secret, Service, ServiceId, ServiceMode, ServiceSpec,
+    EngineNetwork, ObjectId, Promote, RegistryAuth, Service, ServiceId, ServiceMode, ServiceSpec,
 };
 use shoal_state::auth::Permission;
 use shoal_state::store::{Expect, State, Write};
@@ -20,7 +21,9 @@ use super::networks::inspect_engine_network;
 use crate::access::redact;
 use crate::context::{Context, Snapshot};
 use crate::convert::network::INGRESS;
-use crate::convert::{check_restored, insert_defaults, service_json, service_spec_with_warnings};
+use crate::convert::{
+    check_restored, insert_defaults, registry_auth, service_json, service_spec_with_warnings,
+};
 use crate::engine::identities::Identity;
 use crate::engine::images::{self, REGISTRY_AUTH};
 use crate::engine::swarm_conflicts;
@@ -34,8 +37,6 @@ use crate::{clock, names};
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 /// Maximum number of attempts to generate an unused service name.
 const NAME_ATTEMPTS_MAX: u32 = 16;
-/// Maximum size of the `X-Registry-Auth` header.
-const REGISTRY_AUTH_BYTES_MAX: usize = 64 << 10;
 
 /// Finds a service by ID, name or ID prefix.
 ///
@@ -124,7 +125,7 @@ pub(crate) async fn create(
     swarm_conflicts::check_service(context, &json, None).await?;
     let snapshot = context.read().await?;
     check_network_scopes(context, &json, &snapshot.state).await?;
-    let (mut spec, mut warnings) = convert_spec(context, json, headers, &snapshot.state)?;
+    let (mut spec, mut warnings) = convert_spec(context, json, credentials(headers)?, &snapshot.state)?;
     if spec.name.is_empty() {
         spec.name = generate_name(context, &snapshot.state)?;
     }
@@ -170,7 +171,7 @@ pub(crate) async fn update(
         swarm_conflicts::check_service(context, &json, Some(&service.spec)).await?;
     }
     check_network_scopes(context, &json, &snapshot.state).await?;
-    let (spec, mut warnings) = convert_spec(context, json, headers, &snapshot.state)?;
+    let (spec, mut warnings) = convert_spec(context, json, credentials(headers)?, &snapshot.state)?;
     let target = Target { id: service?.id, version };
     let skips_unchanged = query.flag("ifChanged");
     let update = Update { spec, base, refresh, specifies_replicas, skips_unchanged };
@@ -186,7 +187,7 @@ pub(crate) async fn update(
 
 /// Rejects a network that only this node's engine has, with the message of Swarm. The Docker CLI
 /// creates one for `driver: bridge` in a stack file.
-async fn check_network_scopes(
+pub(super) async fn check_network_scopes(
     context: &Context,
     json: &types::ServiceSpec,
     state: &State,
@@ -247,17 +248,17 @@ fn if_any(warnings: Vec<String>) -> Option<Vec<String>> {
 
 /// Converts a spec and adds the request's registry credentials. Host access that the cluster does
 /// not allow also counts as a denial by role.
-fn convert_spec(
+pub(super) fn convert_spec(
     context: &Context,
     json: types::ServiceSpec,
-    headers: &HeaderMap,
+    credentials: Option<RegistryAuth>,
     state: &State,
 ) -> Result<(ServiceSpec, Vec<String>), HttpError> {
     let (mut spec, warnings) = service_spec_with_warnings(json, state).map_err(|error| {
         let is_denial = error.status == StatusCode::FORBIDDEN && !context.allows(Permission::Administer);
         if is_denial { context.deny(Permission::Administer, error) } else { error }
     })?;
-    Arc::make_mut(&mut spec.task).container.registry_auth = registry_auth(headers)?;
+    Arc::make_mut(&mut spec.task).container.registry_auth = credentials;
     Ok((spec, warnings))
 }
 
@@ -268,16 +269,8 @@ fn generate_name(context: &Context, state: &State) -> Result<String, HttpError> 
         .ok_or_else(|| HttpError::field("Spec.Name", "failed to generate an unused name: specify one"))
 }
 
-/// Returns the request's registry credentials, still in the client's encoding.
-fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, HttpError> {
-    let Some(value) = headers.get(REGISTRY_AUTH) else { return Ok(None) };
-    let bytes = value.as_bytes();
-    if bytes.len() > REGISTRY_AUTH_BYTES_MAX {
-        return Err(HttpError::field("X-Registry-Auth", "too long"));
-    }
-    // Some clients send empty credentials: `e30=` is `{}` in base64.
-    let is_empty_auth = bytes.is_empty() || bytes == b"e30=" || bytes == b"e30";
-    Ok((!is_empty_auth).then(|| RegistryAuth::Header(Secret(bytes.to_vec()))))
+fn credentials(headers: &HeaderMap) -> Result<Option<RegistryAuth>, HttpError> {
+    registry_auth("X-Registry-Auth", headers.get(REGISTRY_AUTH).map(HeaderValue::as_bytes))
 }
 
 fn base(query: &Query) -> Result<Base, HttpError> {
@@ -293,7 +286,7 @@ fn base(query: &Query) -> Result<Base, HttpError> {
 
 /// Returns `false` if a replicated service omits its replica count. Docker clients omit it when the
 /// stack file does.
-fn specifies_replicas(json: &types::ServiceSpec) -> bool {
+pub(super) fn specifies_replicas(json: &types::ServiceSpec) -> bool {
     let replicated = json.mode.as_ref().and_then(|mode| mode.replicated.as_ref());
     replicated.is_none_or(|replicated| replicated.replicas.is_some())
 }

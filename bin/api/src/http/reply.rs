@@ -7,7 +7,9 @@ use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::{HeaderMap, StatusCode};
 use serde::Serialize;
 use shoal_api_types::Empty;
-use shoal_api_types::v1::{Created, Lines, OneOf, Streamed, Tunnel};
+use shoal_api_types::v1::{
+    Created, ErrorResponse, Lines, OneOf, Rejection, ReleaseAccepted, Streamed, Tunnel,
+};
 
 use super::body::{self, HttpResponse};
 use super::error::HttpError;
@@ -73,6 +75,16 @@ impl<T: Streamed> Reply<T> {
 impl Reply<Empty> {
     pub(crate) fn empty_object() -> Self {
         Self::json(&Empty {})
+    }
+}
+
+impl Reply<ReleaseAccepted> {
+    /// Returns the response of `error`, with the reason for each object.
+    pub(crate) fn rejected(error: HttpError, rejections: Vec<Rejection>) -> Self {
+        let mut response =
+            body::json(error.status, &ErrorResponse { message: error.message.clone(), rejections });
+        response.extensions_mut().insert(error);
+        Self::new(response)
     }
 }
 

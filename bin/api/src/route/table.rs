@@ -201,7 +201,7 @@ async fn unmatched_in_dry_run(path: RequestPath, request: Request) -> Result<Htt
         return not_found(request).await;
     }
     Err(HttpError::invalid(format!(
-        "{} {} cannot be planned: only changes to services, nodes, networks, secrets and \
+        "{} {} cannot be planned: only changes to stacks, services, nodes, networks, secrets and \
          configs are supported",
         request.method(),
         request.uri().path()

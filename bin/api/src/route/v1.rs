@@ -4,21 +4,29 @@
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, remote, runs,
-    schedules, swarm, tenants, tokens, users, volume_drills, volume_moves, volume_protection, volume_removal,
-    volumes,
+    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, releases, remote,
+    runs, schedules, swarm, tenants, tokens, users, volume_drills, volume_moves, volume_protection,
+    volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
 /// Adds the operations that also work in dry runs, because they only use the cluster state.
 pub(super) fn plannable(routes: Routes) -> Routes {
-    routes.operation(schedules::list)
+    routes
+        .operation(schedules::list)
+        .operation(releases::submit::release)
+        .operation(releases::roll_back)
+        .operation(releases::remove)
+        .operation(releases::list)
+        .operation(releases::list_stacks)
+        .operation(releases::inspect)
 }
 
 /// Adds all other operations.
 pub(super) fn others(routes: Routes) -> Routes {
     let groups = [
         cluster_routes,
+        releases_routes,
         volumes_routes,
         peers_routes,
         access_routes,
@@ -47,6 +55,10 @@ fn cluster_routes(routes: Routes) -> Routes {
         .operation(swarm::set_managers)
         .operation(explain_scheduling)
         .operation(explain_request)
+}
+
+fn releases_routes(routes: Routes) -> Routes {
+    routes.operation(releases::source).operation(releases::cancel)
 }
 
 fn volumes_routes(routes: Routes) -> Routes {

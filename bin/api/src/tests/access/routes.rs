@@ -23,11 +23,15 @@ const VIEWER: &str = "HEAD /_ping, GET /_ping, GET /version, GET /info, GET /eve
     GET /shoal/v1/remote, GET /shoal/v1/schedules, GET /shoal/v1/volume-moves, GET /shoal/v1/volumes, \
     GET /shoal/v1/volumes/{name}, GET /shoal/v1/whoami, GET /shoal/v1/tenants, \
     GET /shoal/v1/tenants/{name}, GET /shoal/v1/ingress, GET /shoal/v1/routes, GET /shoal/v1/certificates, \
-    GET /shoal/v1/logs";
+    GET /shoal/v1/logs, GET /shoal/v1/stacks, GET /shoal/v1/stacks/{name}/releases, \
+    GET /shoal/v1/stacks/{name}/releases/{number}";
 /// The routes of a viewer that cannot be limited to one tenant.
 const UNFILTERED: &str = "GET /shoal/v1/engines";
 /// The additional routes of a deployer. The state machine checks the object's owner.
 const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
+    POST /shoal/v1/stacks/{name}/releases, DELETE /shoal/v1/stacks/{name}/releases, \
+    POST /shoal/v1/stacks/{name}/rollback, POST /shoal/v1/stacks/{name}/cancel, \
+    GET /shoal/v1/stacks/{name}/releases/{number}/source, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
     POST /shoal/v1/services/{name}/runs, POST /shoal/v1/runs/{name}/wait, \
     POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id}, DELETE /secrets/create, \
@@ -58,7 +62,7 @@ fn routes() -> Vec<String> {
 
 fn example(route: &str) -> (&str, String) {
     let (method, pattern) = route.split_once(' ').unwrap();
-    (method, pattern.replace("{id}", "x").replace("{name}", "x"))
+    (method, pattern.replace("{id}", "x").replace("{name}", "x").replace("{number}", "1"))
 }
 
 fn lists(list: &str, route: &str) -> bool {

@@ -1,0 +1,126 @@
+//! Compares a release with the previous one, and with the deployed services.
+
+use std::sync::Arc;
+
+use shoal_api_types::v1::{FieldChange, ObjectChange};
+use shoal_control::release_admission::omitted_services;
+use shoal_control::releases::merged;
+use shoal_model::labels::SCALE;
+use shoal_model::release::{Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase};
+use shoal_model::{Service, ServiceSpec};
+use shoal_state::rollback::with_manual_rotations;
+use shoal_state::store::State;
+use shoal_state::tenancy;
+
+use super::steps::key_of;
+use crate::convert::changes::{Audience, HIDDEN, Settings};
+
+/// Compares a release with the last successful one before it. If that is not retained, the steps
+/// show which services have changed, but not how.
+pub(super) fn since_previous(state: &State, release: &Release, audience: Audience) -> Vec<ObjectChange> {
+    let mut earlier = state.releases().of_stack(&release.stack).filter(|it| it.number < release.number);
+    let previous = earlier.rfind(|it| it.status.phase == ReleasePhase::Succeeded);
+
+    let change = |new: &Arc<ReleaseService>| {
+        let name = &new.spec.name;
+        let old = previous.and_then(|it| it.service_named(name));
+        let fields = old.map(|old| definition_fields(state, old, new, audience)).unwrap_or_default();
+
+        let action = match release.status.step(name, StepKind::Deploy).map(|step| step.change) {
+            Some(StepChange::Created) => "create",
+            None if old.is_none() && state.service_named(name).is_none() => "create",
+            Some(StepChange::Updated) if old.is_none() || !new.spec.mode.is_job() => "change",
+            _ if fields.is_empty() => return None,
+            _ => "change",
+        };
+        Some(object(&new.key, action, fields))
+    };
+
+    let removals = release.status.steps.iter().filter(|step| step.kind == StepKind::Remove);
+    let removals = removals.map(|step| object(key_of(release, &step.service), "remove", Vec::new()));
+    release.services.iter().filter_map(change).chain(removals).collect()
+}
+
+/// Returns what has happened to the stack's services since `release`. Autoscaling and the rotation
+/// of secrets are not drift.
+pub(super) fn drift(state: &State, release: &Release, audience: Audience) -> Vec<ObjectChange> {
+    let change = |wanted: &Arc<ReleaseService>| {
+        // A rollback leaves jobs as they are.
+        let step = release.status.step(&wanted.spec.name, StepKind::Deploy);
+        if step.is_some_and(|step| step.phase == StepPhase::Skipped) {
+            return None;
+        }
+        let Some(service) = state.service_named(&wanted.spec.name) else {
+            return Some(object(&wanted.key, "remove", Vec::new()));
+        };
+
+        let written = as_written(state, service, wanted);
+        let mut expected = with_manual_rotations(state, Some(&service.spec), &written);
+        if SCALE.is_set(&expected.labels) {
+            expected.mode = service.spec.mode.clone();
+        }
+        changed(&wanted.key, spec_fields(state, &expected, &service.spec, audience))
+    };
+
+    let added = omitted_services(state, release)
+        .map(|it| object(key_of(release, &it.spec.name), "create", Vec::new()));
+    release.services.iter().filter_map(change).chain(added).collect()
+}
+
+/// Returns how `release` would change the existing services if it started now.
+pub(crate) fn pending_changes(state: &State, release: &Release, audience: Audience) -> Vec<ObjectChange> {
+    let change = |wanted: &Arc<ReleaseService>| {
+        let service = state.service_named(&wanted.spec.name)?;
+        changed(&wanted.key, spec_fields(state, &service.spec, &as_written(state, service, wanted), audience))
+    };
+    release.services.iter().filter_map(change).collect()
+}
+
+/// Returns the spec that deploying `wanted` gives to `service`.
+fn as_written(state: &State, service: &Service, wanted: &ReleaseService) -> ServiceSpec {
+    let mut spec = merged(service, wanted);
+    spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
+    tenancy::confine(state, Some(service), &mut spec);
+    spec
+}
+
+fn definition_fields(
+    state: &State,
+    old: &ReleaseService,
+    new: &ReleaseService,
+    audience: Audience,
+) -> Vec<FieldChange> {
+    let mut fields = spec_fields(state, &old.spec, &new.spec, audience);
+    fields.retain(|change| new.specifies_replicas || change.field != "deploy.replicas");
+
+    if old.needs != new.needs {
+        let keys = |it: &ReleaseService| it.needs.keys().cloned().collect::<Vec<_>>().join(" ");
+        fields.push(FieldChange { field: "depends_on".to_owned(), from: keys(old), to: keys(new) });
+    }
+    if old.pre_start != new.pre_start {
+        let shown = |it: &ReleaseService| if it.pre_start.is_empty() { "" } else { HIDDEN }.to_owned();
+        fields.push(FieldChange { field: "pre_start".to_owned(), from: shown(old), to: shown(new) });
+    }
+    fields
+}
+
+fn spec_fields(state: &State, old: &ServiceSpec, new: &ServiceSpec, audience: Audience) -> Vec<FieldChange> {
+    if old == new {
+        return Vec::new();
+    }
+    Settings::of_service(old, state).changes(&Settings::of_service(new, state), audience)
+}
+
+fn changed(key: &str, fields: Vec<FieldChange>) -> Option<ObjectChange> {
+    (!fields.is_empty()).then(|| object(key, "change", fields))
+}
+
+fn object(key: &str, action: &str, fields: Vec<FieldChange>) -> ObjectChange {
+    ObjectChange {
+        kind: "service".to_owned(),
+        name: key.to_owned(),
+        action: action.to_owned(),
+        fields,
+        allocations: Vec::new(),
+    }
+}

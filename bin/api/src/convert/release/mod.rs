@@ -1,0 +1,51 @@
+//! Converts releases to JSON.
+
+mod changes;
+mod steps;
+
+use shoal_api_types::v1;
+use shoal_model::release::{FailureCause, Origin, Release, ReleaseFailure};
+use shoal_state::store::State;
+
+pub(crate) use self::changes::pending_changes;
+use self::steps::key_of;
+use super::changes::Audience;
+use crate::clock;
+
+pub(crate) fn release_json(state: &State, release: &Release, audience: Audience) -> v1::Release {
+    let releases = state.releases();
+    let is_current = releases.last_successful(&release.stack).is_some_and(|it| it.id == release.id);
+    let can_drift = is_current && releases.active(&release.stack).is_none();
+
+    v1::Release {
+        stack: release.stack.clone(),
+        number: release.number,
+        author: release.author.to_string(),
+        created_at: clock::text(release.meta.created_at),
+        finished_at: release.status.ended_at.map(clock::text),
+        rollback_to: match release.origin {
+            Origin::Deploy => None,
+            Origin::Rollback { to } => Some(to),
+        },
+        commit: release.commit.clone().unwrap_or_default(),
+        has_source: release.source.is_some(),
+        is_current,
+        phase: release.status.phase.as_str().to_owned(),
+        failure: release.status.failure.as_ref().map(|failure| failure_json(release, failure)),
+        steps: steps::of(state, release),
+        changes: changes::since_previous(state, release, audience),
+        drift: if can_drift { changes::drift(state, release, audience) } else { Vec::new() },
+    }
+}
+
+fn failure_json(release: &Release, failure: &ReleaseFailure) -> v1::ReleaseFailure {
+    v1::ReleaseFailure {
+        key: key_of(release, &failure.service).to_owned(),
+        is_stuck: matches!(
+            failure.cause,
+            FailureCause::Migration(_) | FailureCause::Tasks(_) | FailureCause::NoProgress(_)
+        ),
+        message: failure.to_string(),
+        task_id: failure.task.map(|id| id.to_string()).unwrap_or_default(),
+    }
+}

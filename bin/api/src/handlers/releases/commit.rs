@@ -1,0 +1,147 @@
+//! Admits a converted release, and commits it with its networks, secrets and configs.
+
+use hyper::StatusCode;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use shoal_api_types::v1;
+use shoal_control::release_admission::{AdmittedRelease, admit_release, unchanged_release};
+use shoal_model::labels::SCALE;
+use shoal_model::release::Release;
+use shoal_model::{ObjectId, ReleaseId};
+use shoal_state::releases::ReleaseWrite;
+use shoal_state::store::{Expect, State, Write};
+use shoal_wire::codec;
+
+use super::error::SubmitError;
+use crate::access::redact::audience;
+use crate::commit::CHANGE_BYTES_MAX;
+use crate::context::Context;
+use crate::convert::release::release_json;
+use crate::http::error::HttpError;
+use crate::{audit, clock};
+
+/// Space that is reserved for the audit record of each write.
+const RECORD_BYTES: usize = 1 << 10;
+
+/// An admitted release whose images are resolved.
+pub(super) struct Prepared {
+    pub(super) release: Release,
+    /// The writes of its networks, secrets and configs.
+    pub(super) setup: Vec<Write>,
+    /// The client's view of the state after `setup`.
+    pub(super) state: State,
+    pub(super) warnings: Vec<String>,
+}
+
+/// Runs [`admit_release`] on a blocking thread, and records a denial.
+pub(super) async fn admit(
+    context: &Context,
+    state: &State,
+    release: &Release,
+) -> Result<AdmittedRelease, SubmitError> {
+    let tenant = context.tenant().map(str::to_owned);
+    let mut rng = StdRng::seed_from_u64(context.with_rng(|rng| rng.next_u64()));
+    let (copy, tried) = (state.clone(), release.clone());
+
+    let work = move || admit_release(&copy, tenant.as_deref(), &tried, clock::now(), &mut rng);
+    let decided = tokio::task::spawn_blocking(work).await;
+    let decided =
+        decided.map_err(|error| HttpError::internal(format!("failed to check the release: {error}")))?;
+
+    decided.map_err(SubmitError::from).inspect_err(|error| {
+        let HttpError { status, message } = error.summary();
+        if status == StatusCode::FORBIDDEN {
+            context.record_denial(message);
+        }
+    })
+}
+
+impl Prepared {
+    /// Commits the release, unless the stack already matches it.
+    pub(super) async fn commit(self, context: &Context) -> Result<v1::ReleaseAccepted, SubmitError> {
+        let unchanged = unchanged_release(&self.state, &self.release);
+
+        let mut writes = self.setup.clone();
+        if unchanged.is_none() {
+            self.check_other_owners(context).await?;
+            writes.push(self.submission());
+        }
+        for batch in batches(writes)? {
+            context.propose(self.plan_preconditions(context), batch).await?;
+        }
+
+        let release = match unchanged {
+            Some(release) => release_json(&self.state, release, audience(context)),
+            None => read_back(context, self.release.id).await?,
+        };
+        Ok(v1::ReleaseAccepted {
+            release,
+            is_unchanged: unchanged.is_some(),
+            created: self.setup.iter().filter_map(audit::created_name).collect(),
+            warnings: self.warnings,
+        })
+    }
+
+    /// The state machine assigns the number. A saved plan uses the expected one to detect that
+    /// another release came first.
+    fn submission(&self) -> Write {
+        let number = self.state.releases().latest(&self.release.stack).map_or(1, |it| it.number + 1);
+        ReleaseWrite::Submit(Release { number, ..self.release.clone() }).into()
+    }
+
+    /// Repeats the admission of a deployer's release on the whole state, because its view has
+    /// neither the ports of other owners nor the state's size.
+    async fn check_other_owners(&self, context: &Context) -> Result<(), SubmitError> {
+        if context.tenant().is_none() || context.dry_run.is_some() {
+            return Ok(());
+        }
+
+        let mut whole = context.server.node.state().map_err(HttpError::from)?;
+        let setup = context.command(Vec::new(), self.setup.clone());
+        whole.apply(whole.applied() + 1, 0, setup).map_err(HttpError::from)?;
+        admit(context, &whole, &self.release).await.map(drop)
+    }
+
+    /// Makes a saved plan depend on the services that it would leave alone, whose later changes it
+    /// would undo unseen. The cluster itself keeps changing autoscaled and scheduled ones.
+    fn plan_preconditions(&self, context: &Context) -> Vec<Expect> {
+        if context.dry_run.is_none() {
+            return Vec::new();
+        }
+
+        let existing = self.release.services.iter().filter_map(|it| self.state.service_named(&it.spec.name));
+        let stable = existing.filter(|it| !it.spec.is_scheduled() && !SCALE.is_set(&it.spec.labels));
+        stable.map(|service| Expect::Exists(ObjectId::Service(service.id))).collect()
+    }
+}
+
+/// Splits the writes into as few commands as the Raft log allows.
+fn batches(writes: Vec<Write>) -> Result<Vec<Vec<Write>>, HttpError> {
+    let mut batches: Vec<Vec<Write>> = Vec::new();
+    let mut used = 0;
+
+    for write in writes {
+        let bytes = codec::size(&write).map_err(|error| HttpError::internal(error.to_string()))?;
+        if bytes > CHANGE_BYTES_MAX && matches!(write, Write::Release(_)) {
+            return Err(HttpError::invalid(format!(
+                "invalid release of {bytes} bytes: expected at most {CHANGE_BYTES_MAX} without its secrets and \
+                 configs. Split the stack"
+            )));
+        }
+
+        used += bytes + RECORD_BYTES;
+        match batches.last_mut() {
+            Some(batch) if used <= CHANGE_BYTES_MAX => batch.push(write),
+            _ => {
+                batches.push(vec![write]);
+                used = bytes + RECORD_BYTES;
+            }
+        }
+    }
+    Ok(batches)
+}
+
+async fn read_back(context: &Context, id: ReleaseId) -> Result<v1::Release, HttpError> {
+    let (state, release) = context.committed_release(id).await?;
+    Ok(release_json(&state, &release, audience(context)))
+}

@@ -1,0 +1,171 @@
+//! Converts a request to a release. Its networks, secrets and configs go to a copy of the state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde_json::json;
+use shoal_api_types::{self as types, Map, v1};
+use shoal_control::release_admission::choose_version;
+use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::release::{Release, ReleaseService};
+use shoal_model::{ContentId, ContentKind, ReleaseId, ServiceId};
+use shoal_state::store::{State, Write};
+
+use super::error::{Rejections, SubmitError};
+use crate::context::Context;
+use crate::convert::content::{content_spec, content_warning};
+use crate::convert::release_request::{bind_contents, check_key, needs, pre_start};
+use crate::convert::{network, registry_auth};
+use crate::engine::swarm_conflicts;
+use crate::handlers::dry_run_cluster::PlannedCluster;
+use crate::handlers::{networks, services};
+use crate::http::error::HttpError;
+use crate::lookup;
+
+pub(super) struct Draft<'a> {
+    stack: &'a str,
+    cluster: Arc<PlannedCluster>,
+    /// The client's context, which reads and writes the copy.
+    pub(super) planning: Context,
+    pub(super) warnings: Vec<String>,
+}
+
+impl<'a> Draft<'a> {
+    pub(super) fn new(context: &Context, state: State, stack: &'a str) -> Self {
+        let cluster = Arc::new(PlannedCluster::new(Arc::clone(&context.api), state));
+        let is_validating = context.dry_run.as_ref().is_some_and(|it| it.is_validating);
+        let seed = context.with_rng(|rng| rng.next_u64());
+        let planning = context.planning(cluster.clone(), seed, is_validating);
+
+        Self { stack, cluster, planning, warnings: Vec::new() }
+    }
+
+    pub(super) fn state(&self) -> Result<State, HttpError> {
+        Ok(self.planning.api.state()?)
+    }
+
+    /// Returns the writes of the networks, secrets and configs.
+    pub(super) fn setup(&self) -> Vec<Write> {
+        self.cluster.changes().writes
+    }
+
+    pub(super) async fn convert(&mut self, request: &v1::ReleaseRequest) -> Result<Release, SubmitError> {
+        self.add_objects(request).await?;
+
+        let mut rejections = Rejections::default();
+        let mut services = Vec::new();
+        for json in request.services.as_deref().unwrap_or_default() {
+            let key = json.key.as_deref().unwrap_or_default();
+            match self.service(key, json).await {
+                Ok(service) => services.push(service),
+                Err(error) => rejections.add_service(key, None, error),
+            }
+            // A large stack must not block the thread's other requests.
+            tokio::task::yield_now().await;
+        }
+        rejections.finish()?;
+
+        let author = self.planning.client().await.author();
+        let id = self.planning.with_rng(|rng| ReleaseId::random(rng));
+        Ok(Release {
+            request_id: request.request_id,
+            commit: request.commit.clone(),
+            source: request.source.as_deref().map(Arc::from),
+            prune: request.prune.unwrap_or_default(),
+            ..Release::new(id, self.stack, author, services)
+        })
+    }
+
+    async fn add_objects(&mut self, request: &v1::ReleaseRequest) -> Result<(), SubmitError> {
+        let mut rejections = Rejections::default();
+
+        for json in request.networks.as_deref().unwrap_or_default() {
+            let name = json.name.as_deref().unwrap_or_default();
+            if let Err(error) = self.add_network(name, json).await {
+                rejections.add("network", name, error);
+            }
+        }
+
+        for (kind, contents) in
+            [(ContentKind::Secret, &request.secrets), (ContentKind::Config, &request.configs)]
+        {
+            let mut names = BTreeSet::new();
+            for json in contents.as_deref().unwrap_or_default() {
+                let name = json.name.as_deref().unwrap_or_default();
+                let added = if names.insert(name) {
+                    self.add_content(kind, json).await
+                } else {
+                    Err(HttpError::field("Spec.Name", format!("another {kind} of the release has this name")))
+                };
+                if let Err(error) = added {
+                    rejections.add(&kind.to_string(), name, error);
+                }
+            }
+        }
+        rejections.finish()
+    }
+
+    async fn add_network(&mut self, name: &str, json: &types::NetworkCreate) -> Result<(), HttpError> {
+        let is_own = |labels: &Map| stack_of(labels) == Some(self.stack);
+        if lookup::network(&self.state()?, name)
+            .is_ok_and(|it| it.spec.name == name && is_own(&it.spec.labels))
+        {
+            return Ok(());
+        }
+
+        self.check_label("Labels", json.labels.as_ref())?;
+        let body = json!(json).to_string();
+        networks::create_cluster_network(&self.planning, body.as_bytes()).await?;
+        self.warnings.extend(network::warning(json).into_iter().map(|it| format!("network {name}: {it}")));
+        Ok(())
+    }
+
+    async fn add_content(&mut self, kind: ContentKind, json: &types::ContentSpec) -> Result<(), HttpError> {
+        self.check_label("Spec.Labels", json.labels.as_ref())?;
+        let spec = content_spec(kind, json.clone())?;
+
+        let id = self.planning.with_rng(|rng| ContentId::random(rng));
+        let choice = choose_version(&self.state()?, spec, id);
+        if let Some(write) = choice.write {
+            self.planning.propose(Vec::new(), vec![write]).await?;
+        }
+
+        self.warnings.extend(content_warning(json).into_iter().chain(choice.warning));
+        Ok(())
+    }
+
+    /// Without the label, the object would outlive its stack.
+    fn check_label(&self, path: &str, labels: Option<&Map>) -> Result<(), HttpError> {
+        if labels.and_then(stack_of) == Some(self.stack) {
+            return Ok(());
+        }
+        Err(HttpError::field(&format!("{path}.{STACK_LABEL}"), format!("expected {}", self.stack)))
+    }
+
+    async fn service(&mut self, key: &str, json: &v1::ReleaseService) -> Result<ReleaseService, HttpError> {
+        check_key(key)?;
+        let state = self.state()?;
+
+        let mut written = json.spec.clone().unwrap_or_default();
+        let name = written.name.take().filter(|it| !it.is_empty());
+        let name = written.name.insert(name.unwrap_or_else(|| format!("{}_{key}", self.stack)));
+        let existing = state.service_named(name);
+        bind_contents(&mut written, &state)?;
+
+        swarm_conflicts::check_service(&self.planning, &written, existing.map(|it| &it.spec)).await?;
+        services::check_network_scopes(&self.planning, &written, &state).await?;
+
+        let credentials = registry_auth("RegistryAuth", json.registry_auth.as_deref().map(str::as_bytes))?;
+        let (spec, warnings) = services::convert_spec(&self.planning, written.clone(), credentials, &state)?;
+        self.warnings.extend(warnings.iter().map(|warning| format!("{key}: {warning}")));
+
+        Ok(ReleaseService {
+            key: key.to_owned(),
+            id: existing.map_or_else(|| self.planning.with_rng(|rng| ServiceId::random(rng)), |it| it.id),
+            spec,
+            specifies_replicas: written.mode.is_some() && services::specifies_replicas(&written),
+            needs: needs(json)?,
+            pre_start: pre_start(json.pre_start.as_deref().unwrap_or_default(), &written, &state)?,
+        })
+    }
+}

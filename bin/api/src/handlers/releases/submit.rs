@@ -1,0 +1,106 @@
+//! Accepts releases and rollbacks.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
+use shoal_api_types::v1::{RELEASE_BYTES_MAX, ReleaseAccepted};
+use shoal_control::release_admission::{Rollback, rollback};
+use shoal_state::store::State;
+
+use super::commit::{Prepared, admit};
+use super::draft::Draft;
+use super::error::SubmitError;
+use super::images;
+use crate::access::redact::audience;
+use crate::context::Context;
+use crate::convert::release::release_json;
+use crate::convert::release_request::check_request;
+use crate::handlers::plans;
+use crate::http::error::HttpError;
+use crate::http::input::Deferred;
+use crate::http::reply::{Handled, Reply};
+
+/// Concurrent releases compete for the names of new networks and versions. One wins each round.
+const ATTEMPTS_MAX: u32 = 16;
+/// The delay before another attempt grows by this much.
+const RETRY_DELAY_STEP: Duration = Duration::from_millis(10);
+/// Timeout for the checks and image lookups, during which a deployer holds its turn.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
+
+type Submitted = Result<Reply<ReleaseAccepted>, SubmitError>;
+
+pub(crate) async fn release(context: &Context, call: Deferred<SubmitRelease>) -> Handled<ReleaseAccepted> {
+    let _turn = plans::deployer_turn(context).await;
+    let call = plans::read(context, call, RELEASE_BYTES_MAX).await?;
+    check_request(&call.name, &call.request)?;
+
+    Box::pin(deploy(context, &call)).await.or_else(SubmitError::into_reply)
+}
+
+async fn deploy(context: &Context, call: &SubmitRelease) -> Submitted {
+    let mut attempt = 1;
+    loop {
+        let state = context.read_fresh().await?;
+        if let Some(reply) = repeated(context, &state, &call.name, call.request.request_id) {
+            return Ok(reply);
+        }
+
+        let prepared = tokio::time::timeout(PREPARE_TIMEOUT, prepare(context, state, call)).await;
+        let prepared = prepared.map_err(|_| {
+            HttpError::unavailable("failed to check the release in time: check that its registries respond")
+        })??;
+
+        match prepared.commit(context).await {
+            Err(SubmitError::Request(error)) if is_race(&error) && attempt < ATTEMPTS_MAX => {}
+            result => return Ok(Reply::json(&result?)),
+        }
+        tokio::time::sleep(RETRY_DELAY_STEP * attempt).await;
+        attempt += 1;
+    }
+}
+
+/// Returns whether a commit failed because an object was created or removed after the admission.
+fn is_race(error: &HttpError) -> bool {
+    matches!(error.status, StatusCode::CONFLICT | StatusCode::NOT_FOUND)
+}
+
+async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Result<Prepared, SubmitError> {
+    let mut draft = Draft::new(context, state, &call.name);
+    let mut release = draft.convert(&call.request).await?;
+
+    let state = draft.state()?;
+    let admitted = admit(context, &state, &release).await?;
+    let image_warnings = images::resolve(&draft.planning, &mut release, admitted.images).await?;
+
+    let setup = draft.setup();
+    let warnings = [draft.warnings, admitted.warnings, image_warnings].concat();
+    Ok(Prepared { release, setup, state, warnings })
+}
+
+pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackStack) -> Submitted {
+    if let Some(reply) = repeated(context, state, &call.name, call.request.request_id) {
+        return Ok(reply);
+    }
+
+    let author = context.client().await.author();
+    let Rollback { mut release, mut warnings } = context
+        .with_rng(|rng| rollback(state, &call.name, call.request.to, author, rng))
+        .map_err(|error| HttpError::conflict(error.to_string()))?;
+    release.request_id = call.request.request_id;
+    warnings.extend(admit(context, state, &release).await?.warnings);
+
+    let prepared = Prepared { release, setup: Vec::new(), state: state.clone(), warnings };
+    Ok(Reply::json(&prepared.commit(context).await?))
+}
+
+/// Returns the response for a request that has already been accepted.
+fn repeated(
+    context: &Context,
+    state: &State,
+    stack: &str,
+    request_id: Option<u64>,
+) -> Option<Reply<ReleaseAccepted>> {
+    let release = release_json(state, state.releases().requested(stack, request_id?)?, audience(context));
+    Some(Reply::json(&ReleaseAccepted { release, ..ReleaseAccepted::default() }))
+}
