@@ -10,6 +10,7 @@ use tokio::net::UnixListener;
 
 use super::fake::{Fake, OWN};
 use super::harness::{Reply, Server};
+use super::releases;
 
 const IMAGE: &str = "registry.example/app:latest";
 const WORKER: NodeId = NodeId::from_u128(2);
@@ -169,4 +170,25 @@ async fn repeated_dry_runs_share_one_registry_lookup() {
         );
     }
     assert_eq!(setup.lookups(), 1);
+}
+
+#[tokio::test]
+async fn release_looks_up_each_image_once_and_its_rollback_none() {
+    let Setup { fake, server, registry, .. } = &Setup::new(None).await;
+    let mut request = releases::request(IMAGE, "one");
+    request["Services"][1]["RegistryAuth"] = "c2VjcmV0".into();
+
+    for latest in [1, 2] {
+        registry.lock().latest = Some(latest);
+        releases::post(server, releases::RELEASES, &request).await;
+        releases::complete(fake);
+    }
+    releases::post(server, releases::ROLLBACK, &json!({})).await;
+    releases::complete(fake);
+
+    let web = server.call("GET", "/services/shop_web", "").await.json();
+    assert_eq!(web["ResolvedImage"]["Digest"], digest(1));
+    let requests = registry.lock().requests.clone();
+    let lookups = requests.iter().filter(|it| it.contains("/distribution/"));
+    assert_eq!(lookups.map(|it| it.contains("x-registry-auth")).collect::<Vec<_>>(), [true, true]);
 }

@@ -28,6 +28,7 @@ mod proxying;
 mod read_back;
 mod read_only;
 mod recorded_session;
+mod releases;
 mod remote;
 mod rollouts;
 mod routing;

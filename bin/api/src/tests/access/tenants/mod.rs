@@ -7,6 +7,7 @@ mod plans;
 mod profile;
 mod quotas;
 mod races;
+mod releases;
 mod runs;
 mod view;
 
