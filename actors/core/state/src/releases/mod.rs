@@ -1,5 +1,8 @@
 //! The releases of stacks, and the objects that they need.
 
+#[cfg(test)]
+mod tests;
+
 use shoal_model::release::Release;
 use shoal_model::{ObjectId, TaskSpec};
 

@@ -1,0 +1,53 @@
+//! Samples of stack releases.
+
+use shoal_model::one_off::Overrides;
+use shoal_model::release::{
+    Condition, FailureCause, Origin, Release, ReleaseFailure, ReleasePhase, ReleaseService, StepChange,
+    StepKind, StepPhase, StepStatus,
+};
+use shoal_model::{Author, ObjectId, ReleaseId, TaskId};
+use shoal_state::releases::{Progress, ReleaseRecord, ReleaseWrite, Releases};
+use shoal_state::store::{Record, Write};
+use shoal_wire::codec;
+
+use crate::objects::service;
+
+pub(crate) fn releases() -> Vec<u8> {
+    let id = ReleaseId::from_u128(1);
+    let web = ReleaseService {
+        needs: [("db".into(), Condition::Healthy)].into(),
+        pre_start: vec![Overrides { command: vec!["migrate".into()], ..Overrides::default() }],
+        ..ReleaseService::new("web", service().id, service().spec)
+    };
+    let release = Release {
+        request_id: Some(2),
+        origin: Origin::Rollback { to: 3 },
+        commit: Some("c".into()),
+        source: Some("s".into()),
+        ..Release::new(id, "shop", Author::Cluster, vec![web.clone()])
+    };
+
+    let cause = FailureCause::Migration("m".into());
+    let progress = Progress {
+        phase: Some(ReleasePhase::RollingBack),
+        failure: Some(ReleaseFailure { service: "web".into(), cause, task: Some(TaskId::from_u128(4)) }),
+        steps: vec![StepStatus::new("web", StepKind::PreStart(5), StepPhase::Failed, StepChange::Created)],
+        ..Progress::of(&release)
+    };
+
+    let writes = [
+        ReleaseWrite::Submit(release.clone()),
+        ReleaseWrite::Progress(progress),
+        ReleaseWrite::Cancel { id, by: Author::Cluster },
+        ReleaseWrite::RemoveAll { stack: "shop".into() },
+    ];
+    let records = [
+        ReleaseRecord::Service { stack: "shop".into(), service: web.into() },
+        ReleaseRecord::Release {
+            release: Box::new(Release { services: Vec::new(), ..release }),
+            services: vec![0],
+        },
+    ];
+    let all = (writes.map(Write::from), records.map(Record::Release), ObjectId::Release(id));
+    codec::encode(&all, Releases::SINCE).unwrap()
+}
