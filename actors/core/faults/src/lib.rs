@@ -139,6 +139,9 @@ bugs! {
     PlanForOldVersion = "plan-for-old-version",
     /// A global service gets no task on a node that becomes ready later.
     GlobalMissesNodes = "global-misses-nodes",
+    // Stack releases.
+    /// A service is deployed as soon as its dependencies have been written.
+    ReleaseDependencyNotAwaited = "release-dependency-not-awaited",
     // The dispatcher.
     /// A delayed request from before a node's restart takes over its session.
     StaleSessionTakesOver = "stale-session-takes-over",
