@@ -74,6 +74,12 @@ fn normalize_service(service: &mut Node, resolve: Resolve<'_>) {
             }
         });
     }
+    change(service, "pre_start", |steps| {
+        let Data::List(steps) = &mut steps.data else { return };
+        for step in steps {
+            change(step, "environment", |node| to_map(node, "="));
+        }
+    });
     change(service, "extends", |base| change(base, "file", |file| whole_path(file, resolve)));
     change(service, "deploy", |deploy| change(deploy, "labels", |labels| to_map(labels, "=")));
     change(service, "volumes", |volumes| {

@@ -8,8 +8,8 @@ use super::fields::{At, Fields};
 use crate::json::{edit_list, edit_map, object, put};
 use crate::parse;
 
-/// Applies `deploy` to a service specification. Returns whether it sets `replicas`.
-pub(super) fn deploy(spec: &mut Value, at: &At<'_>, warnings: &mut Vec<String>) -> Result<bool> {
+/// Applies `deploy` to a service specification.
+pub(super) fn deploy(spec: &mut Value, at: &At<'_>, warnings: &mut Vec<String>) -> Result<()> {
     let mut fields = at.fields()?;
     let mode = fields.take("mode");
     let replicas = fields.take("replicas");
@@ -64,8 +64,7 @@ pub(super) fn deploy(spec: &mut Value, at: &At<'_>, warnings: &mut Vec<String>) 
         }
         resources.finish()?;
     }
-    fields.finish()?;
-    Ok(replicas.is_some())
+    fields.finish()
 }
 
 fn update(at: &At<'_>) -> Result<Value> {

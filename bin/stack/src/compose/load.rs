@@ -16,8 +16,7 @@ use super::variables::{Variables, read_file};
 
 /// Maximum nesting depth of `include` and `extends`.
 const DEPTH_MAX: usize = 16;
-/// Maximum number of services in a stack. It matches the node's limit on the requests in one dry
-/// run, which validates the stack.
+/// Maximum number of services in a stack.
 const SERVICES_MAX: usize = 1_000;
 /// Default Compose file names. The first one that exists is used.
 const DEFAULT_FILES: [&str; 5] =

@@ -6,6 +6,7 @@
 
 mod budget;
 mod canonical;
+mod dependencies;
 mod deploy;
 mod error;
 mod export;
@@ -14,6 +15,7 @@ mod host;
 mod load;
 mod merge;
 mod mounts;
+mod pre_start;
 mod project;
 mod rejection;
 mod scalar;
@@ -66,9 +68,7 @@ pub use error::{ComposeError, Location, SourcePosition};
 pub use export::{Export, export};
 pub use host::Host;
 pub use load::{LoadedProject, Sources, load, load_untrusted};
-pub(crate) use project::blocked_by_cycles;
 pub use project::{
     Condition, Content, ContentSource, Grant, Kind, Network, Project, STACK_LABEL, Service, project,
 };
-pub(crate) use service::familiar_image;
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};

@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+use shoal_api_types::v1::PreStart;
 pub use shoal_model::labels::STACK_LABEL;
+pub use shoal_model::release::Condition;
 
 use super::budget::Budget;
+use super::dependencies;
 use super::error::{ComposeError, Location, Result};
 use super::fields::{At, Fields};
 use super::host::Host;
@@ -30,6 +33,8 @@ pub struct Project {
     /// Warnings about valid settings that are ignored or behave differently than in Docker.
     pub warnings: Vec<String>,
     pub(crate) host: Host,
+    /// The key `services`.
+    pub(crate) location: Location,
 }
 
 #[derive(Debug)]
@@ -43,8 +48,8 @@ pub struct Service {
     pub grants: Vec<Grant>,
     /// Dependencies from `depends_on`, by service key.
     pub needs: BTreeMap<String, Condition>,
-    /// Whether the file sets the number of replicas.
-    pub specifies_replicas: bool,
+    /// Commands that run once before the service gets new containers.
+    pub pre_start: Vec<PreStart>,
     /// Keys such as `privileged` that take effect only if the cluster allows them.
     pub host_access: Vec<(&'static str, Location)>,
     /// Registry credentials to send with the service. Loading a file never sets them.
@@ -53,12 +58,20 @@ pub struct Service {
     pub(super) source: Node,
 }
 
-/// State that a dependency must reach before its dependents are deployed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Condition {
-    Started,
-    Healthy,
-    Completed,
+impl Service {
+    /// Returns the service's definition, for errors.
+    pub(super) fn at(&self) -> At<'_> {
+        At::new(format!("services.{}", self.key), &self.source)
+    }
+
+    /// Returns one key of the definition, or all of it if the key is missing.
+    pub(super) fn at_key(&self, key: &str) -> At<'_> {
+        let at = self.at();
+        match self.source.get(key) {
+            Some(node) => At::new(format!("{}.{key}", at.path), node),
+            None => at,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -172,9 +185,11 @@ impl Context<'_> {
     }
 }
 
-/// Converts a loaded tree into a project. Skips services whose profiles are not in `profiles`.
+/// Converts a loaded tree into a project. Skips services whose profiles are not in `profiles`, which
+/// default to the variable `COMPOSE_PROFILES`.
 pub fn project(loaded: &mut LoadedProject, stack: &str, profiles: &BTreeSet<String>) -> Result<Project> {
     let LoadedProject { root, variables, budget, host } = loaded;
+    let profiles = active_profiles(profiles, variables);
     let mut context = Context {
         stack,
         host: *host,
@@ -205,41 +220,20 @@ pub fn project(loaded: &mut LoadedProject, stack: &str, profiles: &BTreeSet<Stri
             contents.push(content);
         }
     }
-    let services = all(&mut top, "services")?;
+    let defined = all(&mut top, "services")?;
     top.finish()?;
-    let mut found = Vec::new();
+    let mut services = Vec::new();
     let mut omitted = BTreeSet::new();
-    for (key, at) in services {
+    for (key, at) in defined {
         let wanted = at.node.get("profiles").map(|node| At::new("profiles", node).texts()).transpose()?;
         let wanted = wanted.unwrap_or_default();
         if wanted.is_empty() || profiles.contains("*") || wanted.iter().any(|one| profiles.contains(one)) {
-            found.push((service(&mut context, key, &at)?, at));
+            services.push(service(&mut context, key, &at)?);
         } else {
             omitted.insert(key);
         }
     }
-    let keys: BTreeSet<String> = found.iter().map(|(service, _)| service.key.clone()).collect();
-    for (service, at) in &mut found {
-        for (needed, is_required) in needs(at)? {
-            if !keys.contains(&needed) && is_required {
-                let why = if omitted.contains(needed.as_str()) {
-                    "is not in an active profile"
-                } else {
-                    "is not defined"
-                };
-                context.warn(at, &format!("ignoring the dependency on {needed}, which {why}"));
-            }
-        }
-        service.needs.retain(|needed, _| keys.contains(needed));
-    }
-    // Docker's client ignores depends_on, so files that work with it can have cycles.
-    let blocked =
-        blocked_by_cycles(found.iter().map(|(it, _)| (&it.key, it.needs.keys().collect())).collect());
-    for (service, at) in found.iter_mut().filter(|(service, _)| blocked.contains(&service.key)) {
-        context.warn(at, "ignoring dependencies that are part of a cycle or depend on one");
-        service.needs.retain(|needed, _| !blocked.contains(needed));
-    }
-    let services: Vec<Service> = found.into_iter().map(|(service, _)| service).collect();
+    dependencies::resolve(&mut services, &omitted, &mut context.warnings)?;
     let used = used_networks(&services);
     if used.contains(&context.own("default")) && !networks.contains_key("default") {
         let name = context.own("default");
@@ -255,7 +249,15 @@ pub fn project(loaded: &mut LoadedProject, stack: &str, profiles: &BTreeSet<Stri
     let granted: BTreeSet<_> =
         services.iter().flat_map(|it| &it.grants).map(|it| (it.kind, &it.key)).collect();
     contents.retain(|it| it.source != ContentSource::External || granted.contains(&(it.kind, &it.key)));
-    Ok(Project { services, networks, contents, warnings: context.warnings, host: context.host })
+    let location = At::new("services", root.get("services").unwrap_or(root)).location();
+    Ok(Project { services, networks, contents, warnings: context.warnings, host: context.host, location })
+}
+
+fn active_profiles(requested: &BTreeSet<String>, variables: &Variables) -> BTreeSet<String> {
+    match variables.get("COMPOSE_PROFILES") {
+        Some(names) if requested.is_empty() => names.split(',').map(|name| name.trim().to_owned()).collect(),
+        _ => requested.clone(),
+    }
 }
 
 fn all<'a>(top: &mut Fields<'a>, key: &'static str) -> Result<Vec<(&'a str, At<'a>)>> {
@@ -275,26 +277,6 @@ fn used_networks(services: &[Service]) -> BTreeSet<String> {
     let targets = services.iter().filter_map(|service| service.spec.pointer("/TaskTemplate/Networks"));
     let targets = targets.filter_map(Value::as_array).flatten();
     targets.filter_map(|network| network["Target"].as_str().map(str::to_owned)).collect()
-}
-
-/// Returns the keys in `depends_on`, each with whether the dependency is required.
-fn needs(service: &At<'_>) -> Result<Vec<(String, bool)>> {
-    let Some(needs) = service.node.get("depends_on") else { return Ok(Vec::new()) };
-    let needs = At::new("depends_on", needs).entries()?;
-    let is_required = |at: &At<'_>| at.node.get("required").and_then(|node| node.as_text()) != Some("false");
-    Ok(needs.into_iter().map(|(key, at)| (key.to_owned(), is_required(&at))).collect())
-}
-
-/// Returns the services that would wait forever because of a dependency cycle. `waiting` maps each
-/// service key to its dependencies.
-pub(crate) fn blocked_by_cycles(mut waiting: BTreeMap<&String, BTreeSet<&String>>) -> BTreeSet<String> {
-    while let Some(ready) = waiting.iter().find_map(|(key, needs)| needs.is_empty().then_some(*key)) {
-        waiting.remove(ready);
-        for needs in waiting.values_mut() {
-            needs.remove(ready);
-        }
-    }
-    waiting.into_keys().cloned().collect()
 }
 
 /// Returns an object's name and whether it is external (`external: true`, or the legacy `external:

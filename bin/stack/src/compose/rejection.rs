@@ -43,6 +43,16 @@ impl Service {
     /// Converts an API error message into an error with the file, line and key that caused it.
     pub(crate) fn rejection(&self, message: &str) -> ComposeError {
         let (field, problem) = message.split_once(": ").unwrap_or_default();
+        if field == "DependsOn" {
+            return self.at_key("depends_on").error(problem);
+        }
+        if let Some(rest) = field.strip_prefix("PreStart") {
+            let steps = self.at_key("pre_start");
+            let index = rest.split('.').nth(1).and_then(|index| index.parse::<usize>().ok());
+            let step = index.and_then(|index| steps.items().ok()?.into_iter().nth(index));
+            return step.unwrap_or(steps).error(problem);
+        }
+
         let field = field.strip_prefix("Spec.").unwrap_or_default();
         let field = field.strip_prefix("TaskTemplate.").unwrap_or(field);
         let found = KEYS.iter().find_map(|(prefix, key)| Some((*key, field.strip_prefix(prefix)?)));
@@ -51,7 +61,7 @@ impl Service {
         let (keys, rest) = found.unwrap_or_default();
         let rest = rest.trim_start_matches('.');
 
-        let mut at = At::new(format!("services.{}", self.key), &self.source);
+        let mut at = self.at();
         let label = keys.ends_with("labels").then_some(rest);
         for key in keys.split('.').chain(label) {
             let Data::Map(entries) = &at.node.data else { return at.error(message) };
@@ -62,7 +72,7 @@ impl Service {
         let item = index
             .filter(|_| ORDER_PRESERVING_KEYS.contains(&keys))
             .and_then(|index| at.items().ok()?.into_iter().nth(index));
-        let is_exact = label.is_some() || item.is_some();
+        let is_exact = label.is_some() || item.is_some() || (rest.is_empty() && !field.is_empty());
         item.unwrap_or(at).error(if is_exact { problem } else { message })
     }
 }

@@ -13,7 +13,7 @@ use super::fields::{At, Fields};
 use super::project::{Condition, Context, EXTENSION, Grant, Kind, STACK_LABEL, Service, unreadable};
 use super::tree::Data;
 use super::variables::{EnvEntries, read_raw_file};
-use super::{deploy, mounts};
+use super::{deploy, mounts, pre_start};
 use crate::json::{edit_list, edit_map, object, put};
 use crate::{parse, placement};
 
@@ -108,16 +108,17 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
     if let Some(at) = fields.take("restart").filter(|_| !has_policy) {
         restart(context, &mut spec, &at)?;
     }
-    let scale = fields.take("scale");
-    if let Some(scale) = &scale {
+    if let Some(scale) = fields.take("scale") {
         put(&mut spec, "Mode/Replicated/Replicas", scale.number()?);
     }
-    let deployed =
-        fields.take("deploy").map(|at| deploy::deploy(&mut spec, &at, &mut context.warnings)).transpose()?;
+    if let Some(at) = fields.take("deploy") {
+        deploy::deploy(&mut spec, &at, &mut context.warnings)?;
+    }
     let grants = [(Kind::Secret, "secrets"), (Kind::Config, "configs")];
     let grants = grants.map(|(kind, noun)| granted(context, kind, fields.take(noun)));
     let [secrets, configs] = grants;
     let needs = needs(&mut fields)?;
+    let pre_start = pre_start::steps(context, &mut fields)?;
     for key in LOCAL_ONLY_KEYS {
         let _ = fields.take(key);
     }
@@ -147,7 +148,7 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
         spec,
         grants: secrets?.into_iter().chain(configs?).collect(),
         needs,
-        specifies_replicas: scale.is_some() || deployed == Some(true),
+        pre_start,
         host_access,
         registry_auth: None,
         source: at.node.clone(),
@@ -156,7 +157,7 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
 
 /// Normalizes an image reference like the Docker CLI: strips Docker Hub's prefixes and adds
 /// `:latest` if there is no tag or digest.
-pub(crate) fn familiar_image(image: &str) -> String {
+pub(super) fn familiar_image(image: &str) -> String {
     let is_id = image.len() == 64 && image.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id || image.is_empty() {
         return image.to_owned();
@@ -194,7 +195,7 @@ fn capabilities(spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
 }
 
 /// Reads a command from a list, or from a string that is split as by a shell.
-fn words(at: &At<'_>) -> Result<Vec<String>> {
+pub(super) fn words(at: &At<'_>) -> Result<Vec<String>> {
     if at.node.as_text().is_some() { at.read(parse::shell_words) } else { at.texts() }
 }
 

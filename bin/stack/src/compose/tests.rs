@@ -106,7 +106,7 @@ secrets: {key: {file: ./key.txt}}
     let names: Vec<&str> = project.networks.iter().map(|network| network.name.as_str()).collect();
     assert_eq!(names, ["app_default", "app_front"]);
     assert_eq!(at(&project, "db", "/TaskTemplate/RestartPolicy/Condition"), "any");
-    assert!(!project.services[1].specifies_replicas && project.services[0].specifies_replicas);
+    assert_eq!(at(&project, "db", "/Mode"), &json!({"Replicated": {}}));
 }
 
 #[test]
@@ -177,6 +177,82 @@ fn missing_and_cyclic_dependencies_are_ignored_with_a_warning() {
     assert_eq!(needs, [vec!["c"], vec![], vec![]]);
     let warnings = project.warnings.join("\n");
     assert!(warnings.contains("dependency on x") && warnings.contains("cycle"), "{warnings}");
+}
+
+#[test]
+fn cycle_is_named_once_and_its_dependents_still_wait() {
+    let text = "services:
+  c: {image: c, depends_on: [a]}
+  a: {image: a, depends_on: [b]}
+  b: {image: b, depends_on: [a]}
+  d: {image: d, depends_on: [d, c]}";
+    let project = read(&[("stack.yml", text)]);
+
+    let needs: Vec<Vec<_>> = project.services.iter().map(|it| it.needs.keys().collect()).collect();
+    assert_eq!(needs, [vec!["a"], vec![], vec![], vec!["c"]]);
+    let [pair, single] = &project.warnings[..] else { panic!("{:?}", project.warnings) };
+    assert!(pair.ends_with(":3: services.a.depends_on: ignoring the dependency cycle of a, b"), "{pair}");
+    assert!(single.ends_with("cycle of d"), "{single}");
+}
+
+#[test]
+fn profiles_default_to_the_variable_in_the_env_file() {
+    let text = "services: {a: {image: a, profiles: [x]}, b: {image: b, profiles: [y]}}";
+    let keys = |profiles: &[&str]| -> Vec<String> {
+        let files = [("stack.yml", text), (".env", "COMPOSE_PROFILES=z, x")];
+        try_read(&files, profiles).unwrap().0.services.into_iter().map(|it| it.key).collect()
+    };
+
+    assert_eq!(keys(&[]), ["a"]);
+    assert_eq!(keys(&["y"]), ["b"]);
+}
+
+#[test]
+fn awaited_service_is_a_job_with_one_attempt_unless_it_asks_for_restarts() {
+    for (keys, mode, condition, warnings) in [
+        ("deploy: {update_config: {order: start-first}}", "ReplicatedJob", json!("none"), 0),
+        ("restart: 'no'", "ReplicatedJob", json!("none"), 0),
+        ("deploy: {mode: global}", "GlobalJob", json!("none"), 0),
+        ("restart: on-failure, deploy: {mode: replicated-job}", "ReplicatedJob", json!("none"), 0),
+        ("deploy: {restart_policy: {max_attempts: 2}}", "ReplicatedJob", Value::Null, 0),
+        ("restart: on-failure", "Replicated", json!("on-failure"), 0),
+        ("restart: always", "Replicated", json!("any"), 1),
+    ] {
+        let web = "web: {image: a, depends_on: {job: {condition: service_completed_successfully}}}";
+        let project = read(&[("stack.yml", &format!("services: {{{web}, job: {{image: a, {keys}}}}}"))]);
+
+        assert!(at(&project, "job", "/Mode")[mode].is_object(), "{keys}");
+        assert_eq!(at(&project, "job", "/TaskTemplate/RestartPolicy/Condition"), &condition, "{keys}");
+        assert!(at(&project, "job", "/UpdateConfig").is_null(), "{keys}");
+        assert!(at(&project, "web", "/Mode/Replicated").is_object(), "{keys}");
+        assert_eq!(project.warnings.len(), warnings, "{keys}");
+    }
+}
+
+#[test]
+fn pre_start_steps_keep_their_order_across_files() {
+    let base = "services: {a: {image: a, pre_start: [{command: up 'a b', user: root, working_dir: /app, \
+                environment: [A=1, SHELL_SET, UNSET], per_replica: false}]}}";
+    let project = read(&[("stack.yml", base), ("stack2.yml", "services: {a: {pre_start: [{image: b}]}}")]);
+
+    let expected = json!([
+        {"Command": ["up", "a b"], "User": "root", "WorkingDir": "/app", "Env": ["A=1", "SHELL_SET=yes"]},
+        {"Image": "b:latest"},
+    ]);
+    assert_eq!(json!(project.services[0].pre_start), expected);
+}
+
+#[test]
+fn invalid_pre_start_step_is_rejected_at_its_line() {
+    for (step, expected) in [
+        ("{command: a, per_replica: true}", ".per_replica: this is not supported"),
+        ("{comand: a}", ".comand: unknown key; did you mean command?"),
+        ("{user: a}", ": expected command or image"),
+        ("migrate", ": expected a map"),
+    ] {
+        let error = rejected(&format!("services:\n  a:\n    image: a\n    pre_start:\n      - {step}"));
+        assert!(error.starts_with(&format!("stack.yml:5: services.a.pre_start[0]{expected}")), "{error}");
+    }
 }
 
 #[test]

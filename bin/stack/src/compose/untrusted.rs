@@ -53,6 +53,9 @@ pub(super) fn check(root: &Node) -> Result<()> {
     }
     let problem = format!("{NO_VARIABLES} to take the value from: write a value, or \"\" for an empty one");
     reject(find(root, "services.*.environment.*"), |node| node.data == Data::Null, &problem)?;
+    for step in items(root, "services.*.pre_start") {
+        reject(find(step.node, "environment.*"), |node| node.data == Data::Null, &problem)?;
+    }
     let problem =
         "the dashboard has no directory to resolve this path in: use a named volume or an absolute path";
     reject(items(root, "services.*.volumes"), is_relative_bind, problem)?;

@@ -1,0 +1,144 @@
+//! Interprets `depends_on` across the services of a project.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use shoal_model::labels::SCHEDULE;
+
+use super::error::Result;
+use super::fields::At;
+use super::project::{Condition, EXTENSION, Service};
+use crate::json::{number, object, put, text};
+
+const RESTART_CONDITION: &str = "/TaskTemplate/RestartPolicy/Condition";
+
+/// Drops missing and cyclic dependencies, which Docker's client accepts because it ignores
+/// `depends_on`, and turns awaited services into jobs. `inactive` has the keys of the services whose
+/// profiles are not active.
+pub(super) fn resolve(
+    services: &mut [Service],
+    inactive: &BTreeSet<&str>,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    drop_missing(services, inactive, warnings)?;
+    drop_cycles(services, warnings);
+
+    let needs = services.iter().flat_map(|service| &service.needs);
+    let awaited: BTreeSet<String> = needs
+        .filter(|(_, condition)| **condition == Condition::Completed)
+        .map(|(key, _)| key.clone())
+        .collect();
+    for service in services.iter_mut().filter(|service| awaited.contains(&service.key)) {
+        run_once(service, warnings);
+    }
+    Ok(())
+}
+
+fn drop_missing(
+    services: &mut [Service],
+    inactive: &BTreeSet<&str>,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
+    let keys: BTreeSet<String> = services.iter().map(|service| service.key.clone()).collect();
+    for service in services {
+        service.needs.retain(|needed, _| keys.contains(needed));
+
+        let Some(needs) = service.source.get("depends_on") else { continue };
+        for (needed, at) in At::new("depends_on", needs).entries()? {
+            let is_required = at.node.get("required").and_then(|node| node.as_text()) != Some("false");
+            if is_required && !keys.contains(needed) {
+                let why =
+                    if inactive.contains(needed) { "is not in an active profile" } else { "is not defined" };
+                let problem = format!("ignoring the dependency on {needed}, which {why}");
+                warnings.push(service.at().error(problem).to_string());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Drops the dependencies among the services of each cycle. Other services still wait for them.
+fn drop_cycles(services: &mut [Service], warnings: &mut Vec<String>) {
+    let reaches = reachability(services);
+    for first in 0..services.len() {
+        let cycle: Vec<usize> =
+            (0..services.len()).filter(|&other| reaches[first][other] && reaches[other][first]).collect();
+        if cycle.first() != Some(&first) {
+            continue;
+        }
+
+        let keys: BTreeSet<String> = cycle.iter().map(|&member| services[member].key.clone()).collect();
+        for member in cycle {
+            services[member].needs.retain(|needed, _| !keys.contains(needed));
+        }
+        let problem = format!("ignoring the dependency cycle of {}", Vec::from_iter(keys).join(", "));
+        warnings.push(services[first].at_key("depends_on").error(problem).to_string());
+    }
+}
+
+/// Returns, by index, whether one service depends on another directly or indirectly.
+fn reachability(services: &[Service]) -> Vec<Vec<bool>> {
+    let indexes: BTreeMap<&String, usize> = services.iter().map(|service| &service.key).zip(0..).collect();
+    let edges: Vec<Vec<usize>> = services
+        .iter()
+        .map(|service| service.needs.keys().filter_map(|key| indexes.get(key).copied()).collect())
+        .collect();
+
+    let reachable_from = |start: usize| {
+        let mut is_reached = vec![false; edges.len()];
+        let mut pending = edges[start].clone();
+        while let Some(next) = pending.pop() {
+            if !std::mem::replace(&mut is_reached[next], true) {
+                pending.extend_from_slice(&edges[next]);
+            }
+        }
+        is_reached
+    };
+    (0..edges.len()).map(reachable_from).collect()
+}
+
+/// Makes an awaited service a job with one attempt, unless the file asks for restarts.
+fn run_once(service: &mut Service, warnings: &mut Vec<String>) {
+    if service.spec["Labels"].get(SCHEDULE.key).is_some() {
+        return;
+    }
+
+    if let Some(mode) = job_mode(&service.spec) {
+        match text(&service.spec, RESTART_CONDITION) {
+            "" | "none" => convert_to_job(&mut service.spec, mode),
+            "any" => {
+                let problem = "another service waits for this one to complete, but it is always restarted: \
+                               remove its restart policy";
+                warnings.push(service.at_key("restart").error(problem).to_string());
+                return;
+            }
+            _ => return,
+        }
+    }
+    if number(&service.spec, "/TaskTemplate/RestartPolicy/MaxAttempts").unwrap_or(0) == 0 {
+        put(&mut service.spec, RESTART_CONDITION, "none");
+    }
+
+    // Docker's client rejects conditions in `depends_on`, so it cannot undo `restart: "no"` here.
+    let needless = service.at_key("restart").error(EXTENSION).to_string();
+    warnings.retain(|warning| *warning != needless);
+}
+
+/// Returns the job mode with the same number of tasks, or `None` if `spec` is a job.
+fn job_mode(spec: &Value) -> Option<Value> {
+    if spec["Mode"].get("Global").is_some() {
+        return Some(json!({"GlobalJob": {}}));
+    }
+    let count = spec["Mode"].get("Replicated")?["Replicas"].as_i64().unwrap_or(1);
+    Some(json!({"ReplicatedJob": {"TotalCompletions": count, "MaxConcurrent": count}}))
+}
+
+/// A migration often shares its image and settings with the application. A job cannot have their
+/// update policy, and their health check would stop it halfway.
+fn convert_to_job(spec: &mut Value, mode: Value) {
+    put(spec, "Mode", mode);
+    put(spec, "TaskTemplate/ContainerSpec/Healthcheck", json!({"Test": ["NONE"]}));
+    for policy in ["UpdateConfig", "RollbackConfig"] {
+        object(spec, "").remove(policy);
+    }
+}

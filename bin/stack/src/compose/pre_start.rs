@@ -1,0 +1,62 @@
+//! Converts a service's `pre_start` steps.
+
+use shoal_api_types::v1::PreStart;
+
+use super::error::Result;
+use super::fields::{At, Fields};
+use super::project::Context;
+use super::service::{familiar_image, words};
+use super::tree::Data;
+
+pub(super) fn steps(context: &mut Context<'_>, service: &mut Fields<'_>) -> Result<Vec<PreStart>> {
+    let Some(at) = service.take("pre_start") else { return Ok(Vec::new()) };
+    at.items()?.iter().map(|at| step(context, at)).collect()
+}
+
+fn step(context: &mut Context<'_>, at: &At<'_>) -> Result<PreStart> {
+    let mut fields = at.fields()?;
+    if let Some(at) = fields.take("per_replica")
+        && at.flag()?
+    {
+        return Err(at.error("this is not supported: remove it to run the step once for the whole service"));
+    }
+
+    let command = fields.take("command").map(|at| words(&at)).transpose()?.unwrap_or_default();
+    context.spend(at, command.len() * size_of::<String>())?;
+    let step = PreStart {
+        command: (!command.is_empty()).then_some(command),
+        image: optional_text(&mut fields, "image")?.map(familiar_image),
+        user: optional_text(&mut fields, "user")?.map(str::to_owned),
+        working_dir: optional_text(&mut fields, "working_dir")?.map(str::to_owned),
+        env: fields.take("environment").map(|at| environment(context, &at)).transpose()?,
+        privileged: fields.take("privileged").map(|at| at.flag()).transpose()?,
+        registry_auth: None,
+    };
+    fields.finish()?;
+
+    // The step would start a second copy of the service itself.
+    if step.command.is_none() && step.image.is_none() {
+        return Err(at.error("expected command or image"));
+    }
+    Ok(step)
+}
+
+fn optional_text<'a>(fields: &mut Fields<'a>, key: &'static str) -> Result<Option<&'a str>> {
+    fields.take(key).filter(|at| !at.is_empty()).map(|at| at.text()).transpose()
+}
+
+/// Returns `NAME=value` lines. A name without a value takes that of the project's variable, if any.
+fn environment(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for (name, at) in at.entries()? {
+        let value = match at.node.data {
+            Data::Null => context.variables.get(name).map(str::to_owned),
+            _ => Some(at.value(&mut context.warnings)?),
+        };
+        if let Some(value) = value {
+            context.spend(&at, value.len())?;
+            lines.push(format!("{name}={value}"));
+        }
+    }
+    Ok(lines)
+}
