@@ -29,8 +29,6 @@ pub trait Transport: Sync {
 pub struct Request {
     pub method: Method,
     pub path: String,
-    /// The value of the `X-Registry-Auth` header.
-    pub registry_auth: Option<String>,
     /// Null for a request without a body.
     pub body: Value,
 }
@@ -39,11 +37,11 @@ impl Request {
     /// Returns the request for one of Shoal's operations, which must not have header parameters.
     pub fn of(operation: &impl Operation<Upload = ()>) -> Self {
         let Encoded { method, target, body, .. } = operation.encode();
-        Self { method: http_method(method), path: target, registry_auth: None, body }
+        Self { method: http_method(method), path: target, body }
     }
 
     pub fn post(path: impl Into<String>, body: Value) -> Self {
-        Self { method: Method::POST, path: path.into(), registry_auth: None, body }
+        Self { method: Method::POST, path: path.into(), body }
     }
 
     pub fn get(path: impl Into<String>) -> Self {
@@ -63,7 +61,7 @@ impl Request {
         PlannedCall {
             method: Some(self.method.to_string()),
             path: Some(self.path.clone()),
-            registry_auth: self.registry_auth.clone(),
+            registry_auth: None,
             body: Some(self.body.clone()),
         }
     }
@@ -111,16 +109,11 @@ pub async fn dry_run(api: &dyn Transport, seed: u64, requests: &[Request]) -> Re
     Ok(plan.responses.into_iter().map(outcome).collect())
 }
 
-/// Predicts the effects of the requests, and returns a plan that applies them atomically. Fails if
-/// one of them would be rejected.
-pub(crate) async fn forecast(api: &dyn Transport, seed: u64, requests: &[Request]) -> Result<PlanResponse> {
-    let plan =
-        call(api, CreatePlan { validate: false, forecast: true, request: plan_request(seed, requests) })
-            .await?;
-    for response in &plan.responses {
-        outcome(response.clone())?;
-    }
-    Ok(plan)
+/// Predicts the effects of a request, and returns a plan that applies it. The caller checks the
+/// request's response.
+pub(crate) async fn forecast(api: &dyn Transport, request: Request) -> Result<PlanResponse> {
+    let request = plan_request(rand::random(), &[request]);
+    call(api, CreatePlan { validate: false, forecast: true, request }).await
 }
 
 fn plan_request(seed: u64, requests: &[Request]) -> PlanRequest {
@@ -128,7 +121,7 @@ fn plan_request(seed: u64, requests: &[Request]) -> PlanRequest {
     PlanRequest { seed: Some(seed), calls: Some(calls), ..PlanRequest::default() }
 }
 
-fn outcome(CallResponse { status, body }: CallResponse) -> Result<Value> {
+pub(crate) fn outcome(CallResponse { status, body }: CallResponse) -> Result<Value> {
     if StatusCode::from_u16(status).is_ok_and(|status| status.is_success()) {
         return Ok(body);
     }

@@ -30,16 +30,18 @@ pub enum Cause {
     Invalid,
 }
 
-impl Error {
-    /// Returns the cause to report if this error concerns a part of the stack file.
-    pub(crate) fn file_cause(&self) -> Cause {
-        match self {
-            Self::Rejected { status: 400, .. } => Cause::Invalid,
-            Self::Rejected { status: 403, .. } => Cause::Denied,
-            _ => Cause::Conflict,
+impl Cause {
+    /// Classifies the HTTP status with which a part of the stack file was rejected.
+    pub(crate) fn of_status(status: u16) -> Self {
+        match status {
+            400 => Self::Invalid,
+            403 => Self::Denied,
+            _ => Self::Conflict,
         }
     }
+}
 
+impl Error {
     /// A part of the stack file that conflicts with the cluster's state.
     pub(crate) fn conflict(error: ComposeError) -> Self {
         Self::File { errors: vec![error], cause: Cause::Conflict }

@@ -1,6 +1,6 @@
 //! Loads stack files and turns them into API requests. The CLI and the dashboard share this package.
 //!
-//! [`compose`] converts a file into a project, and [`changes`] compares the project with the cluster.
+//! [`compose`] converts a file into a project, and [`submission`] turns that into a release.
 //! Requests go through an [`api::Transport`], which the caller implements. Nothing here prints.
 //!
 //! # Layers
@@ -10,7 +10,7 @@
 //! 1. `json`, `parse`, `placement`, `ports` and `references` edit specifications.
 //! 2. `compose` loads stack files.
 //! 3. `error` and `api` send requests, which `objects` and `versions` use.
-//! 4. `changes` plans a deployment.
+//! 4. `submission` builds the request for a release.
 //!
 //! # Example
 //!
@@ -26,7 +26,6 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
-pub mod changes;
 pub mod compose;
 mod error;
 pub mod json;
@@ -35,6 +34,7 @@ pub mod parse;
 pub mod placement;
 pub mod ports;
 pub mod references;
+pub mod submission;
 pub mod versions;
 
 pub use error::{Cause, Error, Result};

@@ -1,6 +1,7 @@
 //! The objects that make up a deployed stack.
 
 use serde::de::DeserializeOwned;
+use shoal_api_types::v1::operations::RemoveReleases;
 use shoal_api_types::{Content, Network, Service};
 
 use crate::api::{Request, Transport, encode, filters, get_list};
@@ -26,6 +27,16 @@ pub async fn list_in_stack<T: DeserializeOwned>(
 ) -> Result<Vec<T>> {
     let label = format!("{STACK_LABEL}={stack}");
     get_list(api, &format!("{path}{}", filters(&[("label", &[&label])]))).await
+}
+
+/// Stops and removes a stack's releases, and returns whether it had any. Call this before listing
+/// the objects to remove, because an active release creates more.
+pub async fn remove_releases(api: &dyn Transport, stack: &str) -> Result<bool> {
+    match Request::of(&RemoveReleases { name: stack.to_owned() }).send(api).await {
+        Ok(_) => Ok(true),
+        Err(Error::Rejected { status: 404, .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// A service, secret, config or network of a stack.

@@ -14,22 +14,8 @@ use crate::json::put;
 use crate::references::{Names, names};
 use crate::{Error, Result};
 
-/// The command that creates a version of a secret or config.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// `shoal secret update` or `shoal config update`.
-    Update,
-    Stack,
-}
-
-impl Origin {
-    fn label(self) -> &'static str {
-        match self {
-            Self::Update => "update",
-            Self::Stack => "stack",
-        }
-    }
-}
+/// The `ROTATED_BY` label of a version from `shoal secret update` or `shoal config update`.
+const BY_UPDATE: &str = "update";
 
 /// One version of a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,43 +28,6 @@ impl Version {
     fn of(object: &Content) -> Self {
         Self { id: object.id().to_owned(), name: object.name().to_owned() }
     }
-}
-
-/// The action needed to get a version with the desired data.
-pub enum Step {
-    Keep {
-        version: Version,
-        /// Request that updates the version's labels, if they differ.
-        relabel: Option<Request>,
-        /// Whether the version's data differs from the stack file, because a user rotated it after
-        /// the stack was deployed.
-        is_rotated: bool,
-    },
-    Create(Request),
-}
-
-impl Step {
-    pub async fn perform(&self, api: &dyn Transport) -> Result<Version> {
-        match self {
-            Self::Keep { version, relabel, .. } => {
-                if let Some(request) = relabel {
-                    request.send(api).await?;
-                }
-                Ok(version.clone())
-            }
-            Self::Create(request) => {
-                let response = request.send(api).await?;
-                warnings(&response).for_each(|warning| api.warn(warning));
-                created(request, &response)
-            }
-        }
-    }
-}
-
-/// Returns the version created by `request`, given its response.
-pub(crate) fn created(request: &Request, response: &Value) -> Result<Version> {
-    let name = decode::<ContentSpec>(&request.body)?.name.unwrap_or_default();
-    Ok(Version { id: decode::<ContentCreated>(response)?.id, name })
 }
 
 /// Returns the version number in `name`: 1 for `base` itself, and N for `base.N`.
@@ -143,16 +92,15 @@ pub async fn current(api: &dyn Transport, noun: &str, base: &str) -> Result<Vers
     Ok(current)
 }
 
-/// Decides whether an existing version of `base` has `data` or a new one is needed, without
-/// changing anything. `body` has the labels and the template driver.
-pub(crate) async fn prepare(
+/// Returns a version of `base` that has `data`, and creates it unless it is the current one. `body`
+/// has the labels and the template driver.
+async fn find_or_create(
     api: &dyn Transport,
     noun: &str,
     base: &str,
     data: &[u8],
     mut body: ContentSpec,
-    by: Origin,
-) -> Result<Step> {
+) -> Result<Version> {
     let versions = all(api, noun, base).await?;
     body.data = Some(STANDARD.encode(data));
     let spec = |name: &str, marker: Option<&str>| {
@@ -164,36 +112,30 @@ pub(crate) async fn prepare(
     let current = versions.iter().find(|it| is_version(it, base));
     let stack = body.labels.as_ref().and_then(|labels| labels.get(STACK_LABEL));
     let unmarked = versions.first().filter(|it| !is_version(it, base) && !is_in_other_stack(it, stack));
-    // Each candidate is an existing version, with the name and label to send in a dry-run update.
-    // After a manual rotation, the node accepts the data of the last stack deployment only under
-    // the name `base`.
-    let mut candidates = Vec::new();
-    for version in current.into_iter().chain(unmarked) {
-        let name = version.name();
-        let kept = origin(version).filter(|_| by == Origin::Update);
-        candidates.push((version, name, (name != base).then(|| kept.unwrap_or_else(|| by.label()))));
-        if by == Origin::Stack && origin(version) == Some(Origin::Update.label()) {
-            candidates.push((version, base, origin(version)));
-        }
-    }
-    for (object, name, marker) in candidates {
+
+    for object in current.into_iter().chain(unmarked) {
         let version = Version::of(object);
-        let wanted = spec(name, marker);
+        let wanted = spec(&version.name, (version.name != base).then(|| origin(object).unwrap_or(BY_UPDATE)));
         let path = format!("/{noun}/{}/update?version={}", encode(&version.id), object.version_index());
         let update = Request::post(path, json!(wanted));
         // The node never returns secret data, so compare it with a dry-run update, which is
         // rejected if the data differs.
         let is_same_driver = object.template_driver() == wanted.template_driver();
         if is_same_driver && !data.is_empty() && is_valid(api, &update).await? {
-            let relabel = (wanted.labels.as_ref() != Some(object.labels())).then_some(update);
-            return Ok(Step::Keep { is_rotated: name != version.name, version, relabel });
+            if wanted.labels.as_ref() != Some(object.labels()) {
+                update.send(api).await?;
+            }
+            return Ok(version);
         }
     }
+
     let new = match versions.first().and_then(|version| number_of(version.name(), base)) {
-        Some(newest) => spec(&format!("{base}.{}", newest.saturating_add(1)), Some(by.label())),
+        Some(newest) => spec(&format!("{base}.{}", newest.saturating_add(1)), Some(BY_UPDATE)),
         None => spec(base, None),
     };
-    Ok(Step::Create(Request::post(format!("/{noun}/create"), json!(new))))
+    let response = Request::post(format!("/{noun}/create"), json!(new)).send(api).await?;
+    warnings(&response).for_each(|warning| api.warn(warning));
+    Ok(Version { id: decode::<ContentCreated>(&response)?.id, name: new.name.unwrap_or_default() })
 }
 
 /// A new version of a secret or config.
@@ -213,7 +155,7 @@ pub async fn rotate(api: &dyn Transport, noun: &str, base: &str, data: &[u8]) ->
     let stack = current.labels().get(STACK_LABEL).cloned();
     before.retain(|it| !is_in_other_stack(it, stack.as_ref()));
     let body = ContentSpec { labels, templating, ..ContentSpec::default() };
-    let version = prepare(api, noun, base, data, body, Origin::Update).await?.perform(api).await?;
+    let version = find_or_create(api, noun, base, data, body).await?;
     let mut updates = Vec::new();
     for service in get_list::<WithJson<Service>>(api, "/services").await? {
         let mut spec = service.spec_json().clone();
@@ -232,30 +174,6 @@ async fn is_valid(api: &dyn Transport, request: &Request) -> Result<bool> {
         Err(Error::Rejected { status: 400, .. }) => Ok(false),
         Err(error) => Err(error),
     }
-}
-
-/// Removes the versions of `base` that no service uses or would roll back to. Keeps the newest
-/// version. Also keeps the one from a stack file, so that the node can detect that the file is
-/// unchanged.
-pub async fn prune(api: &dyn Transport, noun: &str, base: &str, services: &[Service]) -> Result {
-    let mut versions = all(api, noun, base).await?;
-    versions.retain(|it| is_version(it, base));
-    let deployed = versions.iter().find(|it| origin(it) != Some(Origin::Update.label()));
-    let deployed = deployed.filter(|it| it.labels().contains_key(STACK_LABEL));
-    let used = |id: &str| {
-        let specs = services.iter().flat_map(|service| [&service.spec, &service.previous_spec]);
-        specs.flatten().any(|spec| spec.uses_content(id))
-    };
-    let unused: Vec<_> =
-        versions.iter().skip(1).filter(|it| !used(it.id()) && Some(*it) != deployed).collect();
-    for version in unused {
-        match Request::delete(format!("/{noun}/{}", encode(version.id()))).send(api).await {
-            // Ignore rejections: the version may have just been removed or come into use.
-            Err(Error::Rejected { .. }) | Ok(_) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
 }
 
 /// Builds a service's reference to a version. The reference keeps the name `base`, because the

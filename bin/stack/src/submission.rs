@@ -1,0 +1,294 @@
+//! The request that submits a project as a release, and the location of its rejections in the file.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use shoal_api_types::v1::operations::SubmitRelease;
+use shoal_api_types::v1::{ErrorResponse, PlanResponse, Rejection, ReleaseRequest, ReleaseService};
+use shoal_api_types::{self as types, ContentSpec, Swarm};
+use shoal_model::labels::ALLOW;
+
+use crate::api::{Request, Transport, decode, encode, forecast, get, outcome, plain, warnings};
+use crate::compose::{ComposeError, Content, ContentSource, Kind, Location, Network, Project, Service};
+use crate::json::edit_list;
+use crate::objects::list_in_stack;
+use crate::{Cause, Error, Result, references, versions};
+
+/// The parts of a release that do not come from the project.
+#[derive(Default)]
+pub struct Options {
+    /// Remove the stack's services that are not in the project.
+    pub prune: bool,
+    /// The text of the stack file, to store with the release.
+    pub source: Option<String>,
+    pub commit: Option<String>,
+}
+
+/// A release that is ready to be submitted or planned.
+pub struct Submission {
+    project: Project,
+    operation: SubmitRelease,
+}
+
+impl Submission {
+    /// Reads the project's secrets and configs, and checks its external objects. Writes nothing.
+    pub async fn prepare(
+        api: &dyn Transport,
+        stack: &str,
+        mut project: Project,
+        options: Options,
+    ) -> Result<Self> {
+        if project.services.is_empty() {
+            let problem = format!(
+                "no services to deploy: add one, or activate a profile with --profile. To remove the stack, \
+                 run `shoal stack rm {stack}`"
+            );
+            return Err(project.location.error(problem).into());
+        }
+
+        drop_forbidden_host_access(api, &mut project.services).await?;
+        check_networks(api, stack, &project.networks).await?;
+        for content in project.contents.iter().filter(|it| it.source == ContentSource::External) {
+            let found = versions::current(api, content.kind.noun(), &content.name).await;
+            found.map_err(|error| locate(error, &content.location))?;
+        }
+
+        let operation = SubmitRelease { name: stack.to_owned(), request: request(&project, options)? };
+        Ok(Self { project, operation })
+    }
+
+    /// Returns the operation that submits the release. Repeating it adds no second release.
+    pub fn operation(&self) -> &SubmitRelease {
+        &self.operation
+    }
+
+    /// Validates the release and predicts its effects. The returned plan submits it.
+    pub async fn plan(&self, api: &dyn Transport) -> Result<PlanResponse> {
+        let plan = forecast(api, Request::of(&self.operation)).await?;
+        for response in &plan.responses {
+            let rejections = decode::<ErrorResponse>(&response.body).unwrap_or_default().rejections;
+            if !rejections.is_empty() {
+                return Err(self.rejected(&rejections));
+            }
+            warnings(&outcome(response.clone())?).for_each(|warning| api.warn(warning));
+        }
+        Ok(plan)
+    }
+
+    /// Returns an error with the file, line and key of each of the cluster's rejections.
+    pub fn rejected(&self, rejections: &[Rejection]) -> Error {
+        Error::File {
+            errors: rejections.iter().map(|rejection| self.trace(rejection)).collect(),
+            cause: rejections.iter().map(|it| Cause::of_status(it.status)).max().unwrap_or_default(),
+        }
+    }
+
+    fn trace(&self, Rejection { kind, name, message, .. }: &Rejection) -> ComposeError {
+        let Project { services, networks, contents, location, .. } = &self.project;
+        let message = plain(message);
+        let found = match kind.as_str() {
+            "service" => services.iter().find(|it| it.key == *name).map(|it| it.rejection(message)),
+            "network" => networks.iter().find(|it| it.name == *name).map(|it| it.location.error(message)),
+            kind => contents
+                .iter()
+                .find(|it| it.kind.singular() == kind && it.name == *name)
+                .map(|it| it.location.error(message)),
+        };
+        found.unwrap_or_else(|| location.error(format!("{kind} {name}: {message}")))
+    }
+}
+
+fn request(project: &Project, Options { prune, source, commit }: Options) -> Result<ReleaseRequest> {
+    let services = project.services.iter().map(|service| release_service(service, &project.contents));
+    let networks = project.networks.iter().filter_map(|it| Some(decode_at(it.body.as_ref()?, &it.location)));
+    Ok(ReleaseRequest {
+        request_id: Some(rand::random()),
+        services: Some(services.collect::<Result<_>>()?),
+        networks: Some(networks.collect::<Result<_>>()?),
+        secrets: Some(content_specs(project, Kind::Secret)?),
+        configs: Some(content_specs(project, Kind::Config)?),
+        prune: Some(prune),
+        commit,
+        source,
+    })
+}
+
+/// Refers to secrets and configs by name, because the cluster chooses their versions.
+fn release_service(service: &Service, contents: &[Content]) -> Result<ReleaseService> {
+    let mut spec = service.spec.clone();
+    for kind in [Kind::Secret, Kind::Config] {
+        let names = references::names(kind.noun());
+        let grants = service.grants.iter().filter(|grant| grant.kind == kind).filter_map(|grant| {
+            let content = contents.iter().find(|it| it.kind == kind && it.key == grant.key)?;
+            Some(json!({(names.name): content.name, "File": grant.file}))
+        });
+        edit_list(&mut spec, names.list, |list| list.extend(grants));
+    }
+
+    let spec = serde_path_to_error::deserialize(&spec)
+        .map_err(|error| service.rejection(&format!("Spec.{}: {}", error.path(), error.inner())))?;
+    let needs = service.needs.iter().map(|(key, condition)| (key.clone(), condition.as_str().to_owned()));
+    Ok(ReleaseService {
+        key: Some(service.key.clone()),
+        spec: Some(spec),
+        registry_auth: service.registry_auth.clone(),
+        depends_on: Some(needs.collect()),
+        pre_start: Some(service.pre_start.clone()),
+    })
+}
+
+/// Returns the project's own secrets or configs, with their data.
+fn content_specs(project: &Project, kind: Kind) -> Result<Vec<ContentSpec>> {
+    let mut specs = Vec::new();
+    for content in project.contents.iter().filter(|content| content.kind == kind) {
+        let data = match &content.source {
+            ContentSource::External => continue,
+            ContentSource::File(path) => project
+                .host
+                .read_data(path)
+                .map_err(|error| content.location.error(format!("{}: {error}", path.display())))?,
+            ContentSource::Text(text) => text.clone().into_bytes(),
+        };
+        specs.push(ContentSpec {
+            name: Some(content.name.clone()),
+            data: Some(STANDARD.encode(data)),
+            ..decode_at(&content.body, &content.location)?
+        });
+    }
+    Ok(specs)
+}
+
+fn decode_at<T: DeserializeOwned>(body: &Value, location: &Location) -> Result<T> {
+    T::deserialize(body).map_err(|error| location.error(error).into())
+}
+
+/// Removes host access such as `privileged` from the services, with a warning, unless the cluster
+/// allows it.
+async fn drop_forbidden_host_access(api: &dyn Transport, services: &mut [Service]) -> Result {
+    if services.iter().all(|service| service.host_access.is_empty()) {
+        return Ok(());
+    }
+    let cluster: Swarm = get(api, "/swarm").await?;
+    let allowed = cluster.spec.labels().get(ALLOW.key).map_or("", String::as_str);
+    let allowed: Vec<&str> = allowed.split(',').map(str::trim).collect();
+    for warning in services.iter_mut().flat_map(|service| service.restrict_host_access(&allowed)) {
+        api.warn(warning);
+    }
+    Ok(())
+}
+
+/// Fails if an external network is missing, and warns if an existing one has other settings.
+async fn check_networks(api: &dyn Transport, stack: &str, wanted: &[Network]) -> Result {
+    let existing: Vec<types::Network> = list_in_stack(api, "/networks?", stack).await?;
+    for network in wanted {
+        let name = &network.name;
+        match (&network.body, existing.iter().find(|it| it.name() == name)) {
+            (Some(body), Some(existing)) if network_differs(&decode(body)?, existing) => {
+                let problem = "the existing network has other settings and is kept: remove the stack \
+                               and deploy it again to apply them";
+                api.warn(network.location.error(problem).to_string());
+            }
+            (Some(_), _) => {}
+            // These networks are predefined on every Docker engine.
+            (None, _) if matches!(name.as_str(), "host" | "bridge" | "none") => {}
+            (None, _) => match get::<Value>(api, &format!("/networks/{}", encode(name))).await {
+                Err(Error::Rejected { status: 404, .. }) => {
+                    let problem = format!(
+                        "external network {name} not found: create it with `shoal network create {name}`"
+                    );
+                    return Err(Error::conflict(network.location.error(problem)));
+                }
+                found => drop(found.map_err(|error| locate(error, &network.location))?),
+            },
+        }
+    }
+    Ok(())
+}
+
+/// Attributes a missing object or a missing permission to a key of the stack file.
+fn locate(error: Error, location: &Location) -> Error {
+    match error {
+        Error::Failed(message) => Error::conflict(location.error(message)),
+        Error::Rejected { status: 403, message } => {
+            Error::File { errors: vec![location.error(message)], cause: Cause::Denied }
+        }
+        other => other,
+    }
+}
+
+fn network_differs(wanted: &types::Network, existing: &types::Network) -> bool {
+    let flags = |it: &types::Network| (it.is_attachable(), it.is_internal(), it.has_ipv6());
+    let has_subnet = |subnet: &str| existing.subnets().iter().any(|it| it.subnet() == subnet);
+    flags(wanted) != flags(existing) || !wanted.subnets().iter().all(|it| has_subnet(it.subnet()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::{load_untrusted, project};
+
+    const FILE: &str = "services:
+  db: {image: db}
+  web:
+    image: web
+    depends_on: [db]
+    configs: [conf]
+    pre_start:
+      - command: first
+      - command: second
+configs:
+  conf: {content: x}
+";
+
+    fn submission(text: &str) -> Result<Submission> {
+        let project = project(&mut load_untrusted(text)?, "app", &Default::default())?;
+        let operation = SubmitRelease { name: "app".into(), request: request(&project, Options::default())? };
+        Ok(Submission { project, operation })
+    }
+
+    #[test]
+    fn request_leaves_versions_and_replica_counts_to_the_cluster() {
+        let request = json!(submission(FILE).unwrap().operation.request);
+
+        let web = &request["Services"][1];
+        let grant = &web["Spec"]["TaskTemplate"]["ContainerSpec"]["Configs"][0];
+        assert_eq!((&grant["ConfigName"], &grant["ConfigID"]), (&json!("app_conf"), &Value::Null));
+        assert_eq!(web["Spec"]["Mode"], json!({"Replicated": {}}));
+        assert_eq!(web["DependsOn"], json!({"db": "service_started"}));
+        assert_eq!(request["Configs"][0]["Data"], "eA==");
+        assert_eq!(request["Networks"][0]["Name"], "app_default");
+    }
+
+    #[test]
+    fn rejections_name_file_line_and_key() {
+        let rejections = [
+            ("service", "web", 409, "Spec.TaskTemplate.ContainerSpec.Image: a"),
+            ("service", "web", 400, "DependsOn: b"),
+            ("service", "web", 403, "PreStart.1: c"),
+            ("config", "app_conf", 409, "d"),
+        ]
+        .map(|(kind, name, status, message)| Rejection {
+            kind: kind.into(),
+            name: name.into(),
+            status,
+            message: message.into(),
+        });
+        let error = submission(FILE).unwrap().rejected(&rejections);
+
+        let expected = "stack.yml:4: services.web.image: a\n\
+                        stack.yml:5: services.web.depends_on: b\n\
+                        stack.yml:9: services.web.pre_start[1]: c\n\
+                        stack.yml:11: configs.conf: d\n\
+                        Nothing was changed.";
+        assert_eq!(error.to_string(), expected);
+        assert!(matches!(error, Error::File { cause: Cause::Invalid, .. }));
+    }
+
+    #[test]
+    fn negative_file_mode_is_rejected_at_its_key() {
+        let error =
+            submission(&FILE.replace("[conf]", "[{source: conf, mode: -1}]")).err().unwrap().to_string();
+        assert!(error.starts_with("stack.yml:6: services.web.configs: "), "{error}");
+    }
+}
