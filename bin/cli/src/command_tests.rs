@@ -19,7 +19,7 @@ use crate::{Outcome, run_quietly};
 /// Runs a command and returns its outcome and the paths that it requested.
 ///
 /// `respond` gets the path and the number of earlier requests for it. It returns `None` for status
-/// 404, and `Value::Null` for an empty body.
+/// 404, and `Value::Null` for an empty body. A number is returned as the status.
 async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outcome, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("node.sock");
@@ -30,7 +30,8 @@ async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outco
         let (path, mut seen) = (request.uri().path(), seen.lock());
         let body = respond(path, seen.iter().filter(|earlier| *earlier == path).count());
         seen.push(path.to_owned());
-        let response = Response::builder().status(if body.is_some() { 200 } else { 404 });
+        let status = body.as_ref().map_or(404, |body| body.as_u64().unwrap_or(200));
+        let response = Response::builder().status(u16::try_from(status).unwrap());
         let body = body.filter(|body| !body.is_null()).map(|body| Bytes::from(format!("{body}\n")));
         std::future::ready(Ok::<_, Infallible>(response.body(Full::new(body.unwrap_or_default())).unwrap()))
     });
@@ -151,4 +152,79 @@ async fn kv_commands_fail_on_a_missing_key_or_a_false_condition() {
     assert!(outcome.unwrap_err().to_string().contains("modify index is not 3"));
     let (outcome, _) = run("kv put --cas 0 a 1", |_, _| Some(json!(false))).await;
     assert_eq!(outcome.unwrap_err().to_string(), "failed to change key a: it already exists");
+}
+
+fn release(phase: &str) -> Value {
+    json!({"Stack": "shop", "Number": 2, "Phase": phase, "FinishedAt": (phase != "running").then_some("then")})
+}
+
+/// Accepts a rollback of `shop` as release 2, and then reports it as `watched`.
+fn rollback_response(path: &str, watched: Value) -> Option<Value> {
+    match path.strip_prefix("/shoal/v1/stacks/shop/")? {
+        "releases" => Some(json!([])),
+        "rollback" => Some(json!({"Release": release("running")})),
+        "releases/2" => Some(watched),
+        _ => None,
+    }
+}
+
+#[tokio::test]
+async fn release_is_submitted_and_watched_across_elections() {
+    let (outcome, paths) = run("stack rollback --quiet shop", |path, earlier| match earlier {
+        0 if !path.ends_with("releases") => Some(json!(503)),
+        _ => rollback_response(path, release("succeeded")),
+    })
+    .await;
+
+    outcome.unwrap();
+    assert_eq!(paths.len(), 5, "{paths:?}");
+}
+
+#[tokio::test]
+async fn exit_code_follows_the_result_of_the_release() {
+    let code = async |flags: &str, respond: fn(&str, usize) -> Option<Value>| {
+        run(&format!("stack rollback {flags} shop"), respond).await.0.map_err(|error| error.code())
+    };
+
+    assert_eq!(code("--detach", |path, _| rollback_response(path, release("failed"))).await, Ok(()));
+    assert_eq!(code("-q", |path, _| rollback_response(path, release("rolled_back"))).await, Err(1));
+    assert_eq!(code("-q", |path, _| rollback_response(path, release("superseded"))).await, Err(1));
+    assert_eq!(code("--timeout 10ms", |path, _| rollback_response(path, release("running"))).await, Err(3));
+    let stuck = |path: &str, _| {
+        rollback_response(
+            path,
+            json!({"Phase": "failed", "FinishedAt": "then", "Failure": {"IsStuck": true}}),
+        )
+    };
+    assert_eq!(code("-q", stuck).await, Err(4));
+}
+
+#[tokio::test]
+async fn detach_waits_only_for_services_that_can_start() {
+    let (outcome, paths) = run("stack rollback --detach shop", |path, earlier| {
+        let db = json!({"Key": "db", "Phase": if earlier == 0 { "waiting" } else { "running" }});
+        let web = json!({"Key": "web", "Phase": "waiting", "Progress": "waiting for db"});
+        rollback_response(path, json!({"Phase": "running", "Steps": [db, web]}))
+    })
+    .await;
+
+    outcome.unwrap();
+    assert_eq!(paths.len(), 4, "{paths:?}");
+}
+
+#[tokio::test]
+async fn prune_without_an_active_service_sends_no_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("compose.yaml");
+    std::fs::write(&file, "services: {web: {image: web, profiles: [production]}}").unwrap();
+
+    let (outcome, paths) =
+        run(&format!("stack deploy --prune -c {} shop", file.display()), |_, _| None).await;
+    assert!(outcome.unwrap_err().to_string().contains("compose.yaml:1: services: no services to deploy"));
+    assert!(paths.is_empty(), "{paths:?}");
+}
+
+#[tokio::test]
+async fn stacks_are_listed_by_a_node_without_releases() {
+    run("stack ls", |path, _| (path == "/services").then(|| json!([]))).await.0.unwrap();
 }

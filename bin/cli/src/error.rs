@@ -1,7 +1,7 @@
 //! CLI errors and their exit codes.
 
 use hyper::StatusCode;
-use serde_json::Value;
+use shoal_api_types::v1::{ErrorResponse, Rejection};
 use shoal_stack::api::plain;
 
 /// Error returned by a CLI command.
@@ -62,6 +62,9 @@ pub enum ClientError {
         status: u16,
         message: String,
     },
+    /// The node rejected a release, with a reason for each object.
+    #[error("{message}")]
+    ReleaseRejected { message: String, rejections: Vec<Rejection> },
     #[error("unexpected response from the node at {host}: {why}")]
     InvalidResponse { host: String, why: String },
 }
@@ -78,9 +81,12 @@ impl ClientError {
 }
 
 pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> ClientError {
-    let message =
-        serde_json::from_slice::<Value>(body).ok().and_then(|v| v["message"].as_str().map(str::to_owned));
-    let message = message.unwrap_or_else(|| {
+    let ErrorResponse { message, rejections } = serde_json::from_slice(body).unwrap_or_default();
+    if !rejections.is_empty() {
+        return ClientError::ReleaseRejected { message, rejections };
+    }
+
+    let message = Some(message).filter(|message| !message.is_empty()).unwrap_or_else(|| {
         let text = String::from_utf8_lossy(body);
         let text: String = text.trim().chars().take(400).collect();
         if text.is_empty() { format!("the node returned {status}") } else { text }

@@ -5,6 +5,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use shoal_api_types::v1::FieldChange;
 pub(crate) use shoal_stack::json::{items, number, text};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -54,6 +55,12 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 pub(crate) fn fields(lines: &[(&str, String)]) -> String {
     let width = lines.iter().map(|(name, _)| name.len() + 1).fold(12, usize::max);
     lines.iter().map(|(name, value)| format!("{name:<width$}{}\n", sanitize(value))).collect()
+}
+
+/// Formats a changed setting. Hidden values are equal.
+pub(crate) fn field_change(FieldChange { field, from, to }: &FieldChange) -> String {
+    let [from, to] = [from, to].map(|value| if value.is_empty() { "none" } else { value.as_str() });
+    if from == to { format!("{field}: changed") } else { format!("{field}: {from} -> {to}") }
 }
 
 /// Number of spaces between columns.

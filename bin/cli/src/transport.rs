@@ -12,12 +12,11 @@ use crate::error::{CliError, ClientError};
 #[async_trait]
 impl Transport for Client {
     async fn request(&self, request: &Request) -> Result<Value, Error> {
-        let Request { method, path, registry_auth, body } = request;
-        let headers: Vec<_> = registry_auth.iter().map(|auth| ("x-registry-auth", auth.clone())).collect();
+        let Request { method, path, body } = request;
         let response = match *method {
             Method::GET => self.get(path).await,
             Method::DELETE => self.delete(path).await.map(|()| Value::Null),
-            _ => self.post_with(path, &headers, body).await,
+            _ => self.post(path, body).await,
         };
         response.map_err(|error| match error {
             ClientError::Rejected { status, message } => Error::Rejected { status, message },

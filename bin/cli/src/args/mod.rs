@@ -59,7 +59,7 @@ pub use service::{
 pub(crate) use settings::SettingChange;
 pub use settings::SettingsArgs;
 pub use shared::{EndpointMode, FailureAction, RestartCondition, SharedArgs, UpdateOrder};
-pub use stack::{ProjectArgs, StackCommand, StackDeploy};
+pub use stack::{ProjectArgs, StackCommand, StackDeploy, StackRollback};
 pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
 pub use volume::{
     VolumeCommand, VolumeDrill, VolumeFiles, VolumePin, VolumePromote, VolumeRestore, VolumeStore,

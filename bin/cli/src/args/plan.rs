@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 
-use super::{ConvergeArgs, CreateArgs, PlanContainerCommand, StackDeploy, UpdateArgs};
+use super::{ConvergeArgs, CreateArgs, PlanContainerCommand, StackDeploy, StackRollback, UpdateArgs};
 use crate::args::values;
 use crate::completion;
 use crate::output::Format;
@@ -100,6 +100,8 @@ pub enum PlanServiceCommand {
 pub enum PlanStackCommand {
     /// Preview deploying or updating a stack.
     Deploy(Box<StackDeploy>),
+    /// Preview rolling back a stack.
+    Rollback(StackRollback),
     /// Preview removing stacks.
     Rm {
         /// Stack names.

@@ -11,9 +11,39 @@ use crate::completion;
 /// Subcommands of `stack`.
 #[derive(Debug, Subcommand)]
 pub enum StackCommand {
-    /// Deploy a new stack or update an existing one. Unchanged services are left alone.
+    /// Create or update a stack as one release. Unchanged services are left alone.
     #[command(visible_alias = "up")]
     Deploy(Box<StackDeploy>),
+    /// List the releases of a stack, or show the steps and changes of one.
+    History {
+        /// Stack name.
+        #[arg(add = ArgValueCandidates::new(completion::stacks))]
+        stack: String,
+        /// Number of the release to show.
+        #[arg(conflicts_with = "quiet")]
+        release: Option<u32>,
+        /// Output options.
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Return all services of a stack to an earlier release. Migrations are neither run nor undone.
+    Rollback {
+        /// The release to return to.
+        #[command(flatten)]
+        target: StackRollback,
+        /// Wait options.
+        #[command(flatten)]
+        converge: ConvergeArgs,
+    },
+    /// Stop the release that is in progress, and any that waits for it.
+    Cancel {
+        /// Stack name.
+        #[arg(add = ArgValueCandidates::new(completion::stacks))]
+        stack: String,
+        /// Wait options.
+        #[command(flatten)]
+        converge: ConvergeArgs,
+    },
     /// Validate Compose files and print the merged result with variables substituted.
     Config {
         /// Compose file options.
@@ -105,4 +135,15 @@ pub struct StackDeploy {
     /// Wait options.
     #[command(flatten)]
     pub converge: ConvergeArgs,
+}
+
+/// Arguments of `stack rollback`.
+#[derive(Debug, Clone, Args)]
+pub struct StackRollback {
+    /// Stack name.
+    #[arg(add = ArgValueCandidates::new(completion::stacks))]
+    pub stack: String,
+    /// Release number from `shoal stack history` [default: the previous successful release].
+    #[arg(long, value_name = "RELEASE")]
+    pub to: Option<u32>,
 }

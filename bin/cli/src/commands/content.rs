@@ -74,8 +74,7 @@ async fn update(client: &Client, noun: &str, name: &str, content: &[u8], flags: 
         output::print(&format!("changed service {}", service.name()));
         changed.push((service.id().to_owned(), service.name().to_owned()));
     }
-    watch_all(client, &changed, flags, Goal::Stable).await?;
-    Ok(versions::prune(client, noun, name, &get_list(client, "/services").await?).await?)
+    watch_all(client, &changed, flags, Goal::Stable).await
 }
 
 fn body(flags: &ContentCreate, content: &[u8]) -> Value {

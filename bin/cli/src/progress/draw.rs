@@ -75,8 +75,19 @@ impl ProgressDisplay {
 
     fn set(&self, row: usize, line: String) {
         let mut rows = self.0.borrow_mut();
-        rows.lines[row] = line;
-        rows.draw();
+        if rows.lines[row] != line {
+            rows.lines[row] = line;
+            rows.draw();
+        }
+    }
+
+    /// Erases all rows.
+    pub(super) fn clear(&self) {
+        let mut rows = self.0.borrow_mut();
+        rows.lines.fill(String::new());
+        if rows.drawn > 0 {
+            rows.draw();
+        }
     }
 
     /// Prints a line to stderr, above the progress display if there is one.
@@ -113,10 +124,16 @@ impl ProgressOutput {
                 let lines = lines(name, view);
                 *before = redraw(*before, &lines);
             }
-            Self::Plain(_) => self.print_status(&format!("{name}: {}", view.line())),
-            Self::Row(progress_display, row) => {
-                progress_display.set(*row, format!("{name:<24} {}", view.line()))
-            }
+            Self::Plain(_) | Self::Row(..) => self.show_line(name, Some(&view.line())),
+        }
+    }
+
+    /// Shows progress that has one line. Without `text`, a row is hidden.
+    pub(super) fn show_line(&mut self, name: &str, text: Option<&str>) {
+        if let Self::Row(progress_display, row) = self {
+            progress_display.set(*row, text.map(|text| format!("{name:<24} {text}")).unwrap_or_default());
+        } else if let Some(text) = text {
+            self.print_status(&format!("{name}: {text}"));
         }
     }
 

@@ -65,41 +65,6 @@ pub(crate) struct View {
     pub(crate) restarts_max: Option<u64>,
 }
 
-/// Deployment stage of a service. The variants are ordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stage {
-    /// The service has not been created or updated yet.
-    Waiting,
-    Submitted,
-    /// A container with the latest specification has started.
-    Started,
-    /// The desired number of tasks are running, and healthy if they have a health check.
-    Healthy,
-    /// All tasks have completed.
-    Completed,
-    /// The deployment failed. This sorts last, so that it ends the wait for any other stage.
-    Failed,
-}
-
-impl Stage {
-    pub(super) fn of(view: &View) -> Self {
-        let has_container =
-            |slot: &SlotView| matches!(slot.state.as_str(), "starting" | "running" | "complete");
-        if view.finished == view.wanted && (view.wanted > 0 || view.is_empty_job) {
-            Self::Completed
-        } else if view.awaits.is_some() {
-            // While the rollout awaits promotion, the old tasks keep serving.
-            Self::Healthy
-        } else if view.is_converged() && (view.wanted > 0 || !view.slots.is_empty()) {
-            Self::Healthy
-        } else if view.slots.iter().any(has_container) {
-            Self::Started
-        } else {
-            Self::Submitted
-        }
-    }
-}
-
 impl View {
     /// Returns whether the desired number of tasks are running or finished, and none is stopping.
     pub(crate) fn has_desired_tasks(&self) -> bool {
@@ -128,10 +93,9 @@ impl View {
         self.has_desired_tasks() && !self.updating
     }
 
-    /// Returns whether the service has converged, no older task is running and no current task has
-    /// exited.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.is_converged() && self.former == 0 && self.ends.is_empty()
+    /// Returns whether all tasks have completed.
+    pub(crate) fn is_completed(&self) -> bool {
+        self.finished == self.wanted && (self.wanted > 0 || self.is_empty_job)
     }
 
     /// Returns the reasons why tasks are waiting, with their counts, most frequent first.
@@ -542,7 +506,7 @@ mod tests {
         service["UpdateStatus"] =
             json!({"State": "completed", "Awaits": "promotion", "Message": "canaries run"});
         let waiting = evaluate(&service, &[task("old", 1, "running", "running", "")]);
-        assert_eq!((waiting.awaits.as_deref(), Stage::of(&waiting)), (Some("canaries run"), Stage::Healthy));
+        assert_eq!(waiting.awaits.as_deref(), Some("canaries run"));
         service["UpdateStatus"] = json!({"State": "updating"});
         assert!(evaluate(&service, &[task("a", 1, "running", "running", "")]).updating);
     }

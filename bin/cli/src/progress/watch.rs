@@ -6,18 +6,17 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use shoal_api_types::Service;
 use shoal_api_types::v1::operations::ListPorts;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::draw::{ProgressDisplay, ProgressOutput};
-use super::view::{Stage, View, leftovers, view};
+use super::view::{View, leftovers, view};
 use crate::args::ConvergeArgs;
 use crate::client::{Client, encode};
 use crate::error::{CliError, ClientError, Outcome};
 use crate::objects::{get_list, get_tasks};
 
 /// Initial polling interval. It grows to `POLL_MAX`.
-const POLL_MIN: Duration = Duration::from_millis(50);
+pub(super) const POLL_MIN: Duration = Duration::from_millis(50);
 pub(crate) const POLL_MAX: Duration = Duration::from_millis(500);
 /// How long to keep retrying while the API is unavailable, for example during a leader election.
 pub(crate) const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,28 +59,21 @@ pub(crate) struct Watch<'a> {
     before: Option<BTreeSet<String>>,
     /// Fingerprint of the blocked state at the last poll, and when it last changed.
     blocked: (String, Instant),
-    /// Channel that is notified when the service reaches a later stage.
-    listener: Option<&'a watch::Sender<Stage>>,
-    /// Whether the request changed nothing. Cleared by the first successful poll.
-    is_unchanged: bool,
     /// The warnings about the mounts of the up-to-date tasks, as of the last poll.
     unprotected_mounts: BTreeSet<String>,
 }
 
 impl<'a> Watch<'a> {
     pub(crate) fn new(client: &'a Client, id: &'a str, name: &'a str, flags: &ConvergeArgs) -> Self {
-        let timeout = flags.timeout.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
         Self {
             client,
             id,
             name,
             draw: ProgressOutput::new(flags.quiet),
-            timeout: timeout.filter(|t| !t.is_zero()),
+            timeout: time_limit(flags),
             ends: BTreeMap::new(),
             before: None,
             blocked: (String::new(), Instant::now()),
-            listener: None,
-            is_unchanged: false,
             unprotected_mounts: BTreeSet::new(),
         }
     }
@@ -91,21 +83,9 @@ impl<'a> Watch<'a> {
         Self { draw: progress_display.row(), ..self }
     }
 
-    /// Sends each new stage of the service to `listener`.
-    pub(crate) fn notifying(self, listener: &'a watch::Sender<Stage>) -> Self {
-        Self { listener: Some(listener), ..self }
-    }
-
     /// Marks the service as newly created, so that all ended tasks count as failures.
     pub(crate) fn for_new_service(self) -> Self {
         Self { before: Some(BTreeSet::new()), ..self }
-    }
-
-    /// Marks the service as unchanged by the request. [`Goal::Stable`] then skips the monitor
-    /// period if the service has converged and none of its current tasks has exited. Repeating a
-    /// failed deployment therefore fails again.
-    pub(crate) fn of_unchanged_service(self) -> Self {
-        Self { is_unchanged: true, ..self }
     }
 
     /// Waits until `goal` is reached. Ctrl-C and the timeout stop the wait but not the rollout.
@@ -136,7 +116,7 @@ impl<'a> Watch<'a> {
         )
     }
 
-    async fn poll(&mut self, mut goal: Goal) -> Outcome {
+    async fn poll(&mut self, goal: Goal) -> Outcome {
         let started = Instant::now();
         let (mut pause, mut last_response, mut converged_at) = (POLL_MIN, started, None);
         let mut last = String::new();
@@ -144,11 +124,7 @@ impl<'a> Watch<'a> {
             match self.fetch_view(goal).await {
                 Ok(view) => {
                     last_response = Instant::now();
-                    if std::mem::take(&mut self.is_unchanged) && goal == Goal::Stable && view.is_settled() {
-                        goal = Goal::Reached;
-                    }
                     self.draw.show(self.name, &view);
-                    self.publish_stage(&view);
                     last = format!(" ({})", view.line());
                     let no_node = view.has_no_node() && started.elapsed() < NO_NODE_AFTER;
                     let awaits_first_task = goal != Goal::Gone && no_node && self.is_global().await;
@@ -174,7 +150,7 @@ impl<'a> Watch<'a> {
                     }
                     let converged = match goal {
                         Goal::Reached => view.has_desired_tasks(),
-                        Goal::Finished => Stage::of(&view) == Stage::Completed,
+                        Goal::Finished => view.is_completed(),
                         Goal::Stable | Goal::RolledBack | Goal::Gone => view.is_converged(),
                     };
                     if !converged || awaits_first_task {
@@ -207,17 +183,6 @@ impl<'a> Watch<'a> {
             let left = self.timeout.map_or(pause, |limit| limit.saturating_sub(started.elapsed()));
             sleep(pause.min(left)).await;
             pause = (pause * 5 / 4).min(POLL_MAX);
-        }
-    }
-
-    fn publish_stage(&self, view: &View) {
-        let stage = Stage::of(view);
-        if let Some(listener) = self.listener {
-            listener.send_if_modified(|last_stage| {
-                let has_advanced = stage > *last_stage;
-                *last_stage = stage.max(*last_stage);
-                has_advanced
-            });
         }
     }
 
@@ -350,6 +315,11 @@ pub(crate) async fn watch_all(
     join_all(services.iter().map(|(id, name)| watch((id, name)))).await.into_iter().collect()
 }
 
+/// Returns the value of `--timeout`, where zero means no limit.
+pub(super) fn time_limit(flags: &ConvergeArgs) -> Option<Duration> {
+    u64::try_from(flags.timeout?).ok().filter(|nanos| *nanos > 0).map(Duration::from_nanos)
+}
+
 /// Formats an ordinal such as `3rd`.
 fn ordinal(number: usize) -> String {
     let ending = match (number % 10, number % 100) {
@@ -376,12 +346,12 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } => true,
         ClientError::Rejected { status, .. } => *status >= 500,
-        ClientError::InvalidResponse { .. } => false,
+        ClientError::ReleaseRejected { .. } | ClientError::InvalidResponse { .. } => false,
     }
 }
 
 /// Returns the problems of a service's published ports on all nodes. Empty if the request fails.
-async fn port_problems(client: &Client, service: &str) -> Vec<String> {
+pub(super) async fn port_problems(client: &Client, service: &str) -> Vec<String> {
     client.call(ListPorts { service: Some(service.to_owned()) }).await.unwrap_or_default().problems
 }
 

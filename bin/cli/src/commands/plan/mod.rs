@@ -23,7 +23,7 @@ use crate::commands::{container, drain, node, service, stack};
 use crate::draft::{Draft, PRIVATE};
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
-use crate::progress::{Goal, is_scheduled, watch_all};
+use crate::progress::{Goal, ReleaseWatch, is_scheduled, watch_all};
 
 /// Runs `shoal plan`, which previews a change.
 pub(crate) async fn run(client: &Client, args: PlanArgs) -> Outcome {
@@ -113,6 +113,9 @@ async fn perform(client: &Client, subcommand: PlanCommand) -> Outcome {
             flags.converge = converge;
             stack::run(client, StackCommand::Deploy(flags)).await
         }
+        PlanCommand::Stack(PlanStackCommand::Rollback(target)) => {
+            stack::run(client, StackCommand::Rollback { target, converge }).await
+        }
         PlanCommand::Stack(PlanStackCommand::Rm { stacks }) => {
             stack::run(client, StackCommand::Rm { stacks, volumes: false, yes: false, converge }).await
         }
@@ -178,6 +181,10 @@ pub(crate) async fn apply(client: &Client, args: &ApplyArgs) -> Outcome {
     output::print(&format!("applied {}", args.file.display()));
     for node in &done.drained_nodes {
         drain::watch(client, &node.id, &node.name, &args.converge).await?;
+    }
+    for release in &done.releases {
+        output::print(&format!("accepted release {} of {}", release.number, release.stack));
+        ReleaseWatch::new(client, &release.stack, release.number, &args.converge).until_deployed().await?;
     }
     if args.converge.detach {
         return Ok(());

@@ -94,22 +94,11 @@ fn show_object(page: &mut Page, object: &ObjectChange) {
     page.line(0, &object.action, &line);
     let fields = &object.fields;
     for field in fields.iter().take(FIELDS_MAX) {
-        let name = field.field.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
-        let (from, to) = (&field.from, &field.to);
-        let change = if from == to {
-            "changed".to_owned()
-        } else {
-            format!("{} -> {}", display_value(from), display_value(to))
-        };
-        page.line(1, "keep", &format!("{name}: {change}"));
+        page.line(1, "keep", &crate::output::field_change(field));
     }
     if fields.len() > FIELDS_MAX {
         page.line(1, "keep", &format!("{} more fields", fields.len() - FIELDS_MAX));
     }
-}
-
-fn display_value(value: &str) -> &str {
-    if value.is_empty() { "none" } else { value }
 }
 
 /// Formats the nodes that a task or container leaves and moves to, or the reason why it cannot.
@@ -250,7 +239,7 @@ mod tests {
 
     fn prediction(tasks: &[Value]) -> Value {
         let counts = |does: &str| tasks.iter().filter(|task| task["Does"] == does).count();
-        let image = json!({"Field": "TaskTemplate.ContainerSpec.Image", "From": "a:1", "To": "a:2"});
+        let image = json!({"Field": "image", "From": "a:1", "To": "a:2"});
         json!({
             "Changes": true, "Seconds": 10.0, "IsWhole": true,
             "Objects": [
@@ -271,7 +260,7 @@ mod tests {
             task("web.2", "move", "h1", "h2", ""),
             task("web.3", "wait", "h3", "", "no suitable node"),
         ];
-        let expected = "+ network back  10.128.0.0/20\n~ service web\n      Image: a:1 -> a:2\n    ~ web.1  \
+        let expected = "+ network back  10.128.0.0/20\n~ service web\n      image: a:1 -> a:2\n    ~ web.1  \
              h1\n    > web.2  h1 -> h2\n    ! web.3  h3 -> waiting: no suitable node\n      in 2 \
              batches of at most 2; 1 of 3 running at the lowest point\n\nPlan: 2 objects change; \
              tasks: 1 replaced, 1 move, 1 wait; takes at least 10 s with the services' settings.\n";

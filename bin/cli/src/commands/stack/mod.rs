@@ -1,15 +1,19 @@
 //! The `shoal stack` commands.
 
 mod deploy;
+mod history;
+mod releases;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_api_types::Service;
-use shoal_stack::objects::{Object, list_in_stack};
+use shoal_api_types::v1::StackSummary;
+use shoal_api_types::v1::operations::ListStacks;
+use shoal_stack::objects::{Object, list_in_stack, remove_releases};
 
 use crate::args::{ConvergeArgs, ListArgs, ProjectArgs, StackCommand};
-use crate::client::{Client, filters};
+use crate::client::Client;
 use crate::commands::up::volumes;
 use crate::commands::volume_removal::Removal;
 use crate::commands::{logs, service};
@@ -17,7 +21,7 @@ use crate::compose::{self, LoadedProject, STACK_LABEL, Sources};
 use crate::error::{CliError, Outcome};
 use crate::objects::get_list;
 use crate::output::{self, Format};
-use crate::progress::{Goal, watch_all};
+use crate::progress::{Goal, phase_text, watch_all};
 use crate::tasks;
 
 /// Runs `shoal stack config`, which does not contact a node.
@@ -32,7 +36,13 @@ pub(crate) fn config(files: &ProjectArgs) -> Outcome {
 
 pub(crate) async fn run(client: &Client, subcommand: StackCommand) -> Outcome {
     match subcommand {
-        StackCommand::Deploy(flags) => deploy::deploy(client, &flags).await,
+        StackCommand::Deploy(flags) => Box::pin(deploy::deploy(client, &flags)).await,
+        StackCommand::History { stack, release: None, list } => history::list(client, stack, list).await,
+        StackCommand::History { stack, release: Some(number), list } => {
+            history::show(client, stack, number, list.format).await
+        }
+        StackCommand::Rollback { target, converge } => releases::rollback(client, target, &converge).await,
+        StackCommand::Cancel { stack, converge } => releases::cancel(client, &stack, &converge).await,
         StackCommand::Config { files } => config(&files),
         StackCommand::Ls { list } => ls(client, list).await,
         StackCommand::Services { stack, list } => {
@@ -86,25 +96,36 @@ fn known<T>(stack: &str, found: Vec<T>) -> Outcome<Vec<T>> {
 }
 
 async fn ls(client: &Client, list: ListArgs) -> Outcome {
-    let services: Vec<Service> =
-        get_list(client, &format!("/services?{}", filters(&[("label", &[STACK_LABEL])]))).await?;
-    let mut stacks: BTreeMap<&str, usize> = BTreeMap::new();
-    for service in &services {
-        if let Some(stack) = service.spec().labels().get(STACK_LABEL) {
-            *stacks.entry(stack).or_default() += 1;
-        }
-    }
+    let stacks = match client.call(ListStacks {}).await {
+        Err(CliError::Client(error)) if error.is_not_found() => stacks_by_label(client).await?,
+        stacks => stacks?,
+    };
     if list.quiet {
-        stacks.keys().for_each(|stack| output::print(stack));
+        stacks.iter().for_each(|stack| output::print(&stack.name));
     } else if list.format == Format::Json {
-        let one = |(name, services): (&&str, &usize)| json!({"Name": name, "Services": services});
-        output::print(&output::json(&Value::Array(stacks.iter().map(one).collect())));
+        output::print(&output::json(&stacks));
     } else {
-        let rows: Vec<Vec<String>> =
-            stacks.iter().map(|(name, services)| vec![(*name).to_owned(), services.to_string()]).collect();
-        output::print(&output::table(&["NAME", "SERVICES"], &rows));
+        let rows = stacks.iter().map(|stack| {
+            let release = stack.release.map(|number| number.to_string()).unwrap_or_default();
+            vec![stack.name.clone(), stack.services.to_string(), release, phase_text(&stack.phase)]
+        });
+        output::print(&output::table(&["NAME", "SERVICES", "RELEASE", "STATUS"], &rows.collect::<Vec<_>>()));
     }
     Ok(())
+}
+
+/// Lists the stacks of a node that has no releases, such as one of version 0.3.
+async fn stacks_by_label(client: &Client) -> Outcome<Vec<StackSummary>> {
+    let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+    for service in get_list::<Service>(client, "/services").await? {
+        if let Some(stack) = service.spec().labels().get(STACK_LABEL) {
+            *counts.entry(stack.clone()).or_default() += 1;
+        }
+    }
+    Ok(counts
+        .into_iter()
+        .map(|(name, services)| StackSummary { name, services, ..StackSummary::default() })
+        .collect())
 }
 
 /// Removes all objects of the stacks.
@@ -143,7 +164,10 @@ async fn rm_with_volumes(client: &Client, stacks: &[String], yes: bool, flags: &
 async fn remove_objects(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome {
     let mut started = Vec::new();
     for stack in stacks {
-        for object in known(stack, Object::all(client, stack).await?)? {
+        let had_releases = remove_releases(client, stack).await?;
+        let objects = Object::all(client, stack).await?;
+        let objects = if had_releases { objects } else { known(stack, objects)? };
+        for object in objects {
             object.remove(client).await?;
             output::print(&format!("removed {} {}", object.kind, object.name));
             if object.kind == "service" {
