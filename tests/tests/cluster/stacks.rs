@@ -154,7 +154,7 @@ fn repeated_failure(lab: &mut Lab, peer: Peer) -> Result<()> {
     for _ in 0..2 {
         let output = deploy_inline(&cluster, &[("web", keys)])?;
         ensure!(output.code != Some(0), "deploying a failing stack succeeded: {output:?}");
-        ensure_contains(&output.text(), "gave up waiting")?;
+        ensure_contains(&output.text(), "the tasks of app_web keep failing")?;
     }
     Ok(())
 }
@@ -168,7 +168,9 @@ fn port_handover(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     let waiting = &format!("{idle}, depends_on: [proxy]");
     let output = deploy_inline(&cluster, &[("web", waiting), ("proxy", published)])?;
-    ensure_contains(&output.text(), "still published by web")?;
+    for expected in ["wait for each other", "proxy", "web", "Nothing was changed"] {
+        ensure_contains(&output.text(), expected)?;
+    }
     cluster.docker(1, &["service", "inspect", "app_old"])?;
 
     let waiting = &format!("{idle}, depends_on: [db]");
