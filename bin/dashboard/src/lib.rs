@@ -15,7 +15,7 @@
 //!
 //! A module imports only from its own layer, without cycles, and from the layers before it:
 //!
-//! 1. `visit` is one request, and `api`, `input`, `links` and `sse` are helpers.
+//! 1. `visit` is one request, and `api`, `input`, `links`, `problems` and `sse` are helpers.
 //! 2. `ui` has the components, and `terminal` and `emulator` render a shell.
 //! 3. `revisions`, `charts`, `logs` and `shell` are features that pages embed.
 //! 4. `pages` and `login`.
@@ -35,6 +35,7 @@ mod live;
 mod login;
 mod logs;
 mod pages;
+mod problems;
 mod revisions;
 mod routes;
 mod shell;

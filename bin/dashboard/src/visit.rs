@@ -1,12 +1,14 @@
 //! A request for a page, with everything that is needed to render it or to perform its action.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use shoal_agent::logs::LogLine;
-use shoal_api::extension::{Context, HttpError, Query, RequestPath, escape, unescape};
+use shoal_api::extension::{Context, HttpError, Query, RequestPath, escape, now, unescape};
 use shoal_model::TaskId;
 use shoal_state::store::State;
+
+use crate::problems::Problems;
 
 /// A failed task with its last output.
 pub(crate) type LastLines = Arc<Mutex<Option<(TaskId, Vec<LogLine>)>>>;
@@ -24,6 +26,7 @@ pub(crate) struct Visit {
     pub(crate) error: Option<HttpError>,
     /// Shared by the renderings of a live page, so that they search the logs only once.
     pub(crate) last_lines: LastLines,
+    problems: OnceLock<Problems>,
     path: RequestPath,
     query_text: String,
 }
@@ -42,9 +45,16 @@ impl Visit {
             form: Query::default(),
             error: None,
             last_lines: LastLines::default(),
+            problems: OnceLock::new(),
             path: RequestPath::parse(path)?,
             query_text: query_text.to_owned(),
         })
+    }
+
+    /// Returns the problems that the user may see.
+    pub(crate) fn problems(&self) -> &Problems {
+        self.problems
+            .get_or_init(|| Problems::new(&self.state, self.context.api.problems(&self.state, now())))
     }
 
     /// Returns the decoded path segments after `/ui`.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::links;
-use crate::ui::{Cell, Html, link, markup, muted};
+use crate::ui::{Cell, Html, link, muted, time_of_text};
 
 /// Maximum number of names in a cell.
 const NAMES_MAX: usize = 5;
@@ -13,7 +13,7 @@ pub(super) fn time(text: &str) -> Cell {
     if text.is_empty() {
         return Cell::default();
     }
-    Cell::html(markup!(r#"<time datetime="{0}">{0}</time>"#, text)).matching(text)
+    Cell::html(time_of_text(text)).matching(text)
 }
 
 /// Returns a sorted and shortened list of names.

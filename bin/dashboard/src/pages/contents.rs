@@ -10,11 +10,11 @@ use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api_types::{self as types, ContentCreated, ContentSpec};
 use shoal_model::labels::{STACK_LABEL, stack_of};
 use shoal_model::{Content, ContentId, ContentKind, Service};
-use shoal_stack::api::{Transport as _, get_list};
+use shoal_stack::api::Transport as _;
 use shoal_stack::versions::{self, Rotation};
 use shoal_state::store::State;
 
-use super::{cells, stacks};
+use super::cells;
 use crate::api::{Client, http_error};
 use crate::input::{BASE, editable};
 use crate::links;
@@ -51,7 +51,7 @@ impl Item<'_> {
 /// Returns the names of the services that use each version.
 fn users(state: &State) -> BTreeMap<ContentId, Vec<&String>> {
     let mut users: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for service in state.services() {
+    for service in state.regular_services() {
         for grant in &service.spec.task.container.grants {
             users.entry(grant.content).or_default().push(&service.spec.name);
         }
@@ -62,7 +62,7 @@ fn users(state: &State) -> BTreeMap<ContentId, Vec<&String>> {
 /// Returns the secrets or configs by name, without the files that the stack editor saved.
 pub(super) fn items(state: &State, kind: ContentKind) -> Vec<Item<'_>> {
     let (mut users, mut items) = (users(state), BTreeMap::new());
-    for content in state.contents(kind).filter(|content| !stacks::is_source(content)) {
+    for content in state.contents(kind) {
         let (name, number) = content.spec.version();
         let item = items.entry(name).or_insert_with(|| Item { newest: content, users: Vec::new() });
         item.users.extend(users.remove(&content.id).unwrap_or_default());
@@ -236,13 +236,5 @@ async fn rotate(client: &Client<'_>, noun: &str, name: &str, data: &str) -> shoa
             client.warn(format!("failed to switch {} to {}: {error}", service.name(), version.name));
         }
     }
-    if let Err(error) = prune(client, noun, name).await {
-        client.warn(format!("failed to remove unused versions: {error}"));
-    }
     Ok(())
-}
-
-/// Removes the versions that are no longer needed.
-pub(super) async fn prune(client: &Client<'_>, noun: &str, name: &str) -> shoal_stack::Result {
-    versions::prune(client, noun, name, &get_list(client, "/services").await?).await
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_api::extension::now;
+use shoal_control::problems::failed_job_task;
 use shoal_model::{Service, Slot, Task, TaskState, Timestamp, units};
 use shoal_state::store::State;
 
@@ -32,18 +33,30 @@ impl Run<'_> {
         (slots.values().filter(|is_complete| **is_complete).count(), slots.len())
     }
 
+    fn is_active(&self) -> bool {
+        self.tasks.iter().any(|task| task.is_live())
+    }
+
+    fn failed_task(&self) -> Option<&Arc<Task>> {
+        self.tasks
+            .iter()
+            .copied()
+            .rfind(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected))
+    }
+
     fn result(&self) -> &'static str {
         let (completed, slots) = self.progress();
         match completed == slots {
             true => "succeeded",
-            false if self.tasks.iter().any(|task| task.is_live()) => "running",
+            false if self.is_active() && self.failed_task().is_some() => "restarting",
+            false if self.is_active() => "running",
             false => "failed",
         }
     }
 
     fn duration(&self) -> Cell {
         // `meta.updated_at` is not the end, because it changes again when the next run starts.
-        let end = self.tasks.iter().map(|task| task.status.at).max().filter(|_| self.result() != "running");
+        let end = self.tasks.iter().map(|task| task.status.at).max().filter(|_| !self.is_active());
         let duration = end.map(|end| end.since(self.started_at()));
         let cell = |duration| Cell::text(units::format_duration(duration)).sorted_by(duration.as_secs());
         duration.map(cell).unwrap_or_default()
@@ -51,11 +64,7 @@ impl Run<'_> {
 
     /// Links to the task that explains the result: the last one that failed, or else the last one.
     fn log_link(&self) -> Cell {
-        let failed = self
-            .tasks
-            .iter()
-            .rfind(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected));
-        let task = failed.or_else(|| self.tasks.last());
+        let task = self.failed_task().or_else(|| self.tasks.last().copied());
         task.map(|task| Cell::link(tasks::name(task), links::task(task.id))).unwrap_or_default()
     }
 }
@@ -71,8 +80,12 @@ fn runs<'a>(state: &'a State, job: &Service) -> Vec<Run<'a>> {
     runs.into_values().rev().map(|tasks| Run { tasks }).collect()
 }
 
-/// Returns the result of the latest run as a status word.
+/// Returns the result of the latest run as a status word. A job stays failed until it succeeds.
 pub(super) fn health(state: &State, job: &Service) -> &'static str {
+    if failed_job_task(state, job).is_some() {
+        return "failed";
+    }
+
     let without_runs = if job.spec.is_scheduled() { "scheduled" } else { "no runs" };
     runs(state, job).first().map_or(without_runs, Run::result)
 }
@@ -100,7 +113,7 @@ pub(super) fn run_button(job: &Service) -> Button {
 
 pub(crate) fn show(visit: &Visit) -> Page {
     let state = &visit.state;
-    let mut jobs: Vec<_> = state.services().filter(|service| service.spec.mode.is_job()).collect();
+    let mut jobs: Vec<_> = state.regular_services().filter(|service| service.spec.mode.is_job()).collect();
     jobs.sort_by_cached_key(|job| natural_order(&job.spec.name));
     let run = |job: &&Arc<Service>| {
         let button = service::can_deploy(visit).then(|| run_button(job).field("name", &job.spec.name));
@@ -108,7 +121,7 @@ pub(crate) fn show(visit: &Visit) -> Page {
     };
     let table = Table::new("jobs", jobs, |job| job.id.to_string())
         .column("Name", |job| Cell::link(&job.spec.name, services::url(job)))
-        .column("Status", |job| Cell::status(health(state, job)))
+        .column("Status", |job| Cell::status(services::health(visit, job)))
         .column("Stack", |job| services::stack_cell(job))
         .wide_only()
         .column("Schedule", |job| schedule(state, job).map(|(text, _)| Cell::code(text)).unwrap_or_default())

@@ -18,6 +18,7 @@ pub(crate) mod node;
 pub(crate) mod nodes;
 pub(crate) mod overview;
 pub(crate) mod peers;
+mod problems;
 pub(crate) mod search;
 pub(crate) mod service;
 pub(crate) mod services;

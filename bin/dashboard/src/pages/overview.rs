@@ -1,13 +1,11 @@
 //! The start page: a summary of the cluster, its problems, and its services and nodes.
 
-use shoal_api::status::{node_name, shown_problems};
-use shoal_model::problems::{Object, Problem};
+use shoal_api::status::node_name;
 use shoal_model::{Metric, Node, NodeState};
 
 use super::services::long_running;
-use super::{bytes_text, counted, nodes, services, without_cli_advice};
-use crate::links;
-use crate::ui::{Card, Html, Page, Tone, alert, link, markup, muted, status};
+use super::{bytes_text, counted, nodes, problems, services};
+use crate::ui::{Card, Page, Tone, alert};
 use crate::visit::Visit;
 
 /// Number of rows per page in the tables of services and nodes.
@@ -31,7 +29,10 @@ pub(crate) fn show(visit: &Visit) -> Page {
     page.cards(
         [nodes_card(visit, ready.len()), services_card(visit)].into_iter().chain(usage_cards(visit, &ready)),
     );
-    add_problems(&mut page, &api.problems(state, shoal_api::extension::now()));
+    if visit.problems().all.is_empty() {
+        page.block("problems", alert(Tone::Good, "No problems found."));
+    }
+    problems::add_panel(&mut page, &visit.problems().all);
     page.table(visit, services::table(visit, long_running(visit)).title("Services").page_rows(ROWS));
     page.table(visit, nodes::table(visit).title("Nodes").page_rows(ROWS));
     page
@@ -49,8 +50,10 @@ fn nodes_card(visit: &Visit, ready: usize) -> Card {
 fn services_card(visit: &Visit) -> Card {
     let all = || long_running(visit);
     let card = Card::new("Services", all().count().to_string()).link("/ui/services");
+    let troubled = all().filter(|it| !visit.problems().of_service(&it.spec.name).is_empty()).count();
     match all().filter(|service| shoal_api::status::count(&visit.state, service).1).count() {
         0 if all().next().is_none() => card.note("None deployed"),
+        0 if troubled > 0 => card.note(format!("{troubled} with problems")).tone(Tone::Warning),
         0 => card.note("All tasks running").tone(Tone::Good),
         degraded => card.note(format!("{degraded} degraded")).tone(Tone::Warning),
     }
@@ -83,37 +86,4 @@ fn usage_cards(visit: &Visit, nodes: &[&Node]) -> [Card; 2] {
             format!("{} of {}", bytes_text(memory as u64), bytes_text(capacity as u64)),
         ),
     ]
-}
-
-fn add_problems(page: &mut Page, problems: &[Problem]) {
-    if problems.is_empty() {
-        page.block("problems", alert(Tone::Good, "No problems found."));
-        return;
-    }
-
-    let shown = shown_problems(problems);
-    let omitted = problems.len() - shown.len();
-    let more = (omitted > 0).then(|| markup!("<li>{}</li>", muted(format!("and {omitted} more"))));
-    let rows: Html = shown.into_iter().map(problem_row).chain(more).collect();
-    page.panel(
-        "problems",
-        "Needs attention",
-        markup!(r#"<ul class="rows" aria-live="polite">{}</ul>"#, rows),
-    );
-}
-
-fn problem_row(problem: &Problem) -> Html {
-    let subject = match problem.subject.object() {
-        Object::Cluster => "The cluster".into(),
-        Object::Node { name, id } => link(name, &links::node(id)),
-        Object::Service(name) => link(name, &links::service(name)),
-        Object::Container(name) => link(name, &links::container(name)),
-    };
-    markup!(
-        "<li><span>{}</span> <span>{} {}<br>{}</span></li>",
-        status(problem.severity.as_str()),
-        subject,
-        without_cli_advice(&problem.message()),
-        muted(format!("Remedy: {}", problem.remedy()))
-    )
 }

@@ -26,7 +26,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     for name in stacks::names(state) {
         add("Stack", name, links::stack(name), String::new());
     }
-    for service in state.services() {
+    for service in state.regular_services() {
         let kind = if service.spec.mode.is_job() { "Job" } else { "Service" };
         let mut details = vec![image_name(&service.spec.task.container.image)];
         details.extend(ingress::urls_of(state, service.id));

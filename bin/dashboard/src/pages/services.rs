@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use shoal_api::extension::now;
 use shoal_api::status::count;
+use shoal_control::orchestrator::task_counts;
 use shoal_model::labels::stack_of;
 use shoal_model::units::format_metric;
 use shoal_model::{Metric, Service, ServiceMode};
 use shoal_state::store::State;
 
-use super::{image_name, jobs, ports_text};
+use super::{image_name, jobs, ports_text, problems};
 use crate::links;
 use crate::ui::{Cell, Page, Table, Tone, code, link, markup, natural_order};
 use crate::visit::Visit;
@@ -27,11 +28,23 @@ pub(super) fn long_running(visit: &Visit) -> impl Iterator<Item = &Arc<Service>>
     visit.state.services().filter(|service| !service.spec.mode.is_job())
 }
 
-/// Summarizes a service in a status word, such as `running`, `updating` or `degraded`.
-pub(crate) fn health(state: &State, service: &Service) -> &'static str {
+/// Summarizes a service in a status word, such as `running`, `updating` or `degraded`. A service with
+/// a problem is never green.
+pub(crate) fn health(visit: &Visit, service: &Service) -> &'static str {
+    let word = task_health(&visit.state, service);
+    match Tone::of(word) {
+        Tone::Good | Tone::Neutral => {
+            problems::health(visit.problems().of_service(&service.spec.name)).unwrap_or(word)
+        }
+        Tone::Info | Tone::Warning | Tone::Bad => word,
+    }
+}
+
+fn task_health(state: &State, service: &Service) -> &'static str {
     if service.spec.mode.is_job() {
         return jobs::health(state, service);
     }
+    let counts = task_counts(state, service);
     let is_running =
         || state.tasks_of_service(service.id).any(|task| task.is_live() && state.is_running(task));
     match service.update.as_ref().map(|update| &update.state) {
@@ -40,6 +53,7 @@ pub(crate) fn health(state: &State, service: &Service) -> &'static str {
         Some(update) if update.is_under_way() && update.is_rollback() => "rolling back",
         Some(update) if update.is_under_way() => "updating",
         _ if matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) => "scaled to zero",
+        _ if counts.completed > 0 && counts.completed >= counts.desired => "done",
         _ if !count(state, service).1 => "running",
         _ if is_running() => "degraded",
         _ => "down",
@@ -67,7 +81,7 @@ pub(crate) fn table<'a>(
     let state = &visit.state;
     let mut services: Vec<_> = services.collect();
     services.sort_by_cached_key(|service| {
-        let tone = Tone::of(health(state, service));
+        let tone = Tone::of(health(visit, service));
         (tone != Tone::Bad, tone != Tone::Warning, natural_order(&service.spec.name))
     });
     let samples = Rc::new(visit.context.api.node_metrics().services(state, now()));
@@ -83,7 +97,7 @@ pub(crate) fn table<'a>(
     let hint = markup!("Deploy a {} or run {}.", link("stack", "/ui/stacks"), code("shoal service create"));
     Table::new("services", services, |service| service.id.to_string())
         .column("Name", |service| Cell::link(&service.spec.name, url(service)))
-        .column("Status", |service| Cell::status(health(state, service)))
+        .column("Status", |service| Cell::status(health(visit, service)))
         .column("Tasks", |service| Cell::text(count(state, service).0))
         .column("Stack", |service| stack_cell(service))
         .wide_only()

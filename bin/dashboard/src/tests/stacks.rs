@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
+use serde_json::{Value, json};
 use shoal_model::labels::STACK_LABEL;
 use shoal_model::{
     ContentKind, Promotion, Task, TaskId, TaskState, TaskStatus, Timestamp, UpdateFailure, UpdateState,
@@ -14,9 +14,9 @@ use shoal_state::store::Write;
 
 use super::browser::{Browser, Document};
 
-const NEW: &str = "/ui/stacks/_new";
-const EDIT: &str = "/ui/stacks/shop/edit";
-const FILE: &str = "\
+pub(super) const NEW: &str = "/ui/stacks/_new";
+pub(super) const EDIT: &str = "/ui/stacks/shop/edit";
+pub(super) const FILE: &str = "\
 # <b>Our</b> \"shop\"
 services:
   web:
@@ -43,21 +43,42 @@ impl Browser {
         .await
     }
 
-    async fn deploy(&self, path: &str, text: &str) {
+    pub(super) async fn submit(&self, path: &str, text: &str) {
         let plan = self.preview(path, text).await.expect(200, &[]);
         self.submit_plan(path, &plan, "apply").await.expect(303, &[]);
     }
 
-    async fn with_stack() -> Self {
+    pub(super) async fn deploy(&self, path: &str, text: &str) {
+        self.submit(path, text).await;
+        self.run_releases();
+    }
+
+    /// Acts as the leader until all releases have ended.
+    pub(super) fn run_releases(&self) {
+        // The fake's tasks start at time 0, so their monitor periods are over.
+        let now = Timestamp(60_000);
+        for _ in 0..100 {
+            for step in shoal_control::releases::decide(&self.fake.now(), None, Timestamp(0), now).steps {
+                self.fake.apply(step.writes);
+            }
+        }
+        assert_eq!(self.fake.now().releases().unfinished().next(), None);
+    }
+
+    pub(super) async fn with_stack() -> Self {
         let browser = Self::start().await;
         browser.deploy(NEW, FILE).await;
         browser
     }
 
+    pub(super) async fn scale(&self, name: &str, replicas: u64) {
+        self.update(name, |spec| spec["Mode"] = json!({"Replicated": {"Replicas": replicas}})).await;
+    }
+
     /// Changes a service without the editor.
-    async fn scale(&self, name: &str, replicas: u64) {
+    async fn update(&self, name: &str, change: impl FnOnce(&mut Value)) {
         let mut service = self.object(&format!("/services/{name}")).await;
-        service["Spec"]["Mode"] = json!({"Replicated": {"Replicas": replicas}});
+        change(&mut service["Spec"]);
         let path = format!("/services/{name}/update?version={}", service["Version"]["Index"]);
         assert_eq!(self.server.call("POST", &path, &service["Spec"].to_string()).await.status, 200);
     }
@@ -83,6 +104,7 @@ async fn preview_changes_nothing_and_apply_saves_the_file() {
     assert_eq!(browser.fake.now().applied(), before);
 
     browser.submit_plan(NEW, &plan, "apply").await.expect(303, &[]);
+    browser.run_releases();
     let editor = browser.get(EDIT).await;
     assert_eq!(editor.text_area(), FILE);
     assert!(!editor.text.contains("out of date"));
@@ -97,12 +119,13 @@ async fn preview_changes_nothing_and_apply_saves_the_file() {
 }
 
 #[tokio::test]
-async fn plan_shows_changes_removals_and_the_ignored_order() {
+async fn plan_shows_changes_and_removals() {
     let browser = Browser::with_stack().await;
     let text = FILE.replace("web:1", "web:2").replace("  db:", "  cache:\n    depends_on: [web]");
-    let expected = ["+ Image: web:2", "will be removed:</b> shop_db", "without waiting for", "+   cache:"];
+    let expected = ["+ image: web:2", "will be removed:</b> shop_db", "+   cache:"];
     let plan = browser.preview(EDIT, &text).await.expect(200, &expected);
     browser.submit_plan(EDIT, &plan, "apply").await.expect(303, &[]);
+    browser.run_releases();
     let state = browser.fake.now();
     assert!(state.service_named("shop_db").is_none() && state.service_named("shop_cache").is_some());
 }
@@ -139,7 +162,7 @@ async fn conflicting_edit_keeps_the_text_and_changes_nothing() {
             .expect(409, &["shop was changed after you opened the editor, most recently by "]);
         assert_eq!(editor.text_area(), mine);
         let again = [("do", "preview"), ("base", &editor.hidden("base")), ("text", &mine)];
-        browser.post(EDIT, &again).await.expect(200, &["- Image: db:2"]);
+        browser.post(EDIT, &again).await.expect(200, &["- image: db:2"]);
     }
     assert_eq!(browser.fake.now().applied(), before);
 }
@@ -158,22 +181,24 @@ async fn editor_reports_changes_made_elsewhere_and_generates_a_file() {
     let browser = Browser::start().await;
     browser.deploy(NEW, &FILE.replace("image: web:1", "image: web:1\n    deploy: {replicas: 2}")).await;
     browser.scale("shop_web", 3).await;
-    browser.get(EDIT).await.expect(200, &["out of date", "elsewhere: shop_web."]);
-    assert_eq!(browser.server.call("DELETE", "/configs/shop_shoal.source", "").await.status, 204);
-    let editor = browser.get(EDIT).await.expect(200, &["generated from the running services", "replicas: 3"]);
+    browser.get(EDIT).await.expect(200, &["out of date", "elsewhere: web."]);
+    let editor = browser
+        .get(&format!("{EDIT}?from=services"))
+        .await
+        .expect(200, &["generated from the running services", "replicas: 3"]);
     assert!(!editor.text.contains("Add these settings"), "{}", editor.text);
     browser.preview(EDIT, &editor.text_area()).await.expect(200, &["Nothing would change"]);
 }
 
 #[tokio::test]
-async fn old_config_versions_are_pruned_and_removal_leaves_nothing() {
+async fn configs_of_releases_are_kept_and_removal_leaves_nothing() {
     let browser = Browser::with_stack().await;
     for content in ["two", "three", "four"] {
         browser.deploy(EDIT, &FILE.replace("one", content)).await;
     }
     assert_eq!(
         browser.content_names(ContentKind::Config),
-        ["shop_shoal.source", "shop_site.3", "shop_site.4"]
+        ["shop_site", "shop_site.2", "shop_site.3", "shop_site.4"]
     );
     browser.post("/ui/stacks/shop", &[("do", "remove")]).await.expect(303, &[]);
     assert!(browser.content_names(ContentKind::Config).is_empty());
@@ -298,7 +323,7 @@ async fn other_users_can_neither_read_nor_change_a_stack() {
     // For a deployer, the stack does not exist.
     for (role, stacks, shown, denied) in [("viewer", "", 200, 403), ("deployer", "other", 404, 404)] {
         browser.become_user(role, stacks).await;
-        for path in ["stacks/shop", "configs/shop_site", "configs/shop_shoal.source"] {
+        for path in ["stacks/shop", "configs/shop_site", "stacks/shop?tab=history"] {
             let page = browser.get(&format!("/ui/{path}")).await.expect(shown, &[]).text;
             assert!(!page.contains("hunter2") && !page.contains("Remove"), "{path}: {page}");
         }
@@ -351,12 +376,8 @@ async fn plan_shows_units_and_network_names() {
     let settings = "image: db:1\n    networks: [back]\n    healthcheck: {test: 'true', interval: 5s}\n    \
                     deploy: {resources: {limits: {memory: 64M}}}";
     let text = FILE.replace("image: db:1", settings) + "networks: {back: {}}";
-    let expected = [
-        "+ Healthcheck.Interval: 5 s",
-        "MemoryBytes: 64 MB",
-        "- Networks: shop_default",
-        "+ Networks: shop_back",
-    ];
+    let expected =
+        ["+ healthcheck.interval: 5s", "memory: 64 MB", "- networks: shop_default", "+ networks: shop_back"];
     browser.preview(EDIT, &text).await.expect(200, &expected);
 }
 
@@ -377,7 +398,7 @@ async fn scheduled_job_neither_hides_the_status_nor_outdates_the_file() {
 #[tokio::test]
 async fn stack_page_resolves_a_waiting_update_and_links_to_the_failed_task() {
     let mut browser = Browser::with_stack().await;
-    browser.deploy(EDIT, &FILE.replace("web:1", "web:2")).await;
+    browser.update("shop_web", |spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("web:2")).await;
     browser.fake.disable_reconciling();
     let state = browser.fake.now();
     let web = state.service_named("shop_web").unwrap();

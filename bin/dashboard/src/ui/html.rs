@@ -97,12 +97,11 @@ impl Tone {
             "running" | "ready" | "healthy" | "passing" | "active" | "done" | "succeeded" | "valid" => {
                 Self::Good
             }
-            "starting" | "updating" | "notice" | "canary" | "scheduled" | "pending" | "renewing" => {
-                Self::Info
-            }
+            "starting" | "updating" | "notice" | "canary" | "scheduled" | "pending" | "renewing"
+            | "in progress" => Self::Info,
             "waiting" | "restarting" | "degraded" | "paused" | "drained" | "disconnected" | "unknown"
             | "warning" | "rolling back" | "rolled back" | "awaiting promotion" | "no tasks"
-            | "no certificate" => Self::Warning,
+            | "no certificate" | "kept" => Self::Warning,
             "failed" | "unhealthy" | "unreachable" | "lost" | "down" | "critical" | "expired" | "denied"
             | "invalid" | "failing" => Self::Bad,
             _ => Self::Neutral,
@@ -159,7 +158,12 @@ pub(crate) fn muted(text: impl Into<Html>) -> Html {
 
 /// Returns a time, which the browser shows as `5 min ago` or `in 5 min`.
 pub(crate) fn time(at: Timestamp) -> Html {
-    markup!(r#"<time datetime="{0}">{0}</time>"#, time_text(at))
+    time_of_text(&time_text(at))
+}
+
+/// Like [`time`], for a time in RFC 3339 format.
+pub(crate) fn time_of_text(text: &str) -> Html {
+    markup!(r#"<time datetime="{0}">{0}</time>"#, text)
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ pub(crate) use self::blocks::{Card, Details, alert, empty_state, meter};
 pub(crate) use self::diff::{diff, flatten};
 pub(crate) use self::form::{Button, Field, Form};
 pub(crate) use self::html::{
-    Html, Tone, badge, capitalized, code, link, link_button, markup, muted, pre, status, time,
+    Html, Tone, badge, capitalized, code, link, link_button, markup, muted, pre, status, time, time_of_text,
 };
 pub(crate) use self::layout::{document, plain_document};
 pub(crate) use self::page::Page;

@@ -165,11 +165,6 @@ fn item_text(name: &str, item: &Value) -> String {
     format!("{summary} {}", text(name, &rest)).trim().to_owned()
 }
 
-/// Formats a number in the field `name` with its unit.
-pub(in crate::pages) fn number_text(name: &str, number: u64) -> String {
-    text(name, &number.into())
-}
-
 /// Formats the value of the field `name` on one line, with its unit.
 fn text(name: &str, value: &Value) -> String {
     match (value, value.as_u64()) {

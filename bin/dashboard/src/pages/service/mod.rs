@@ -19,7 +19,6 @@ use shoal_state::store::State;
 
 pub(crate) use self::actions::perform;
 pub(super) use self::actions::{can_deploy, rollout_buttons};
-pub(super) use self::configuration::number_text;
 use super::{bytes_text, counted, events, image_name, jobs, ports_text, services, tasks, without_cli_advice};
 use crate::ui::{
     Card, Cell, Html, Page, Table, Tone, alert, capitalized, code, diff, empty_state, flatten, link, markup,
@@ -75,16 +74,14 @@ fn header(visit: &Visit, service: &Service) -> Page {
     if let Some(stack) = stack_of(&service.spec.labels) {
         page.crumb(stack, &links::stack(stack));
     }
-    page.badge(status(services::health(&visit.state, service))).subtitle(summary(&visit.state, service));
+    page.badge(status(services::health(visit, service))).subtitle(summary(&visit.state, service));
     if can_deploy(visit) {
         actions::add_buttons(&mut page, service);
     }
     if let Some(message) = update_message(&visit.state, service) {
         page.block("update", message);
     }
-    if let Some(problem) = visit.context.api.node_metrics().port_problems(&visit.state).get(&service.id) {
-        page.block("port-problem", alert(Tone::Warning, markup!("The service {}", problem.to_string())));
-    }
+    super::problems::add_panel(&mut page, visit.problems().of_service(&service.spec.name));
     page
 }
 

@@ -1,5 +1,5 @@
-//! The editor's actions. `preview` turns the text into a sealed plan, and `apply` submits that plan,
-//! which changes either everything that was shown or nothing.
+//! The editor's actions. `preview` turns the text into a sealed plan, and `apply` submits that plan
+//! as a release, which the cluster carries out.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api_types::v1::Plan;
 use shoal_api_types::v1::operations::ApplyPlan;
 use shoal_model::ContentKind;
-use shoal_stack::api::{Transport as _, warnings};
-use shoal_stack::changes::Changes;
+use shoal_stack::api::Transport as _;
 use shoal_stack::compose::{ComposeError, ContentSource, Kind, Project};
 use shoal_stack::objects::check_name;
+use shoal_stack::submission::{Options, Submission};
 use shoal_stack::versions::number_of;
 use shoal_state::store::State;
 
@@ -53,7 +53,7 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
             })?
         }
         "apply" => {
-            apply(visit, stack).await?;
+            apply(visit).await?;
             // The fragment names the draft that the browser must remove.
             let draft = if is_new { NEW } else { stack };
             Ok(Outcome::Redirect(format!("{}#deployed={}", links::stack(stack), escape(draft))))
@@ -69,34 +69,20 @@ async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
         return Err(HttpError::invalid("the file has no services: add one, or remove the stack on its page"));
     }
     check_external(&visit.state, stack, &project).map_err(http_error)?;
-    let has_dependencies = project.services.iter().any(|service| !service.needs.is_empty());
     std::mem::take(&mut project.warnings).into_iter().for_each(|warning| client.warn(warning));
-    let changes = Changes::prepare(&client, stack, project, true).await.map_err(http_error)?;
-    let response =
-        changes.plan(&client, source::save(&visit.state, stack, &text)).await.map_err(http_error)?;
-    response.responses.iter().flat_map(|it| warnings(&it.body)).for_each(|warning| client.warn(warning));
-    // The requests that create networks come first in a plan.
-    let created = changes.networks.iter().zip(&response.responses);
-    let created = created
-        .filter_map(|((network, _), it)| Some((it.body["Id"].as_str()?.to_owned(), network.name.clone())));
-    let networks =
-        visit.state.networks().map(|it| (it.id.to_string(), it.spec.name.clone())).chain(created).collect();
+
+    let options = Options { prune: true, source: Some(text.clone()), ..Options::default() };
+    let submission = Submission::prepare(&client, stack, project, options).await.map_err(http_error)?;
+    let response = submission.plan(&client).await.map_err(http_error)?;
+
     let plan = response.plan.ok_or_else(|| HttpError::invalid(response.plan_error.unwrap_or_default()))?;
-    let saved = match source::find(&visit.state, stack) {
-        Some(saved) => Some(source::read(visit, saved).await?),
-        None => None,
-    };
-    let forecast = response.forecast.unwrap_or_default();
-    let preview = Preview {
-        stack,
-        text,
-        saved,
-        plan,
-        forecast,
-        networks,
-        has_dependencies,
-        warnings: client.into_warnings(),
-    };
+    let saved = source::saved(visit, stack).await?.map(|file| file.text);
+
+    // The preview lists the effects of the release, and not the release itself.
+    let mut forecast = response.forecast.unwrap_or_default();
+    forecast.objects.retain(|object| object.kind != "release");
+
+    let preview = Preview { stack, text, saved, plan, forecast, warnings: client.into_warnings() };
     Ok(Outcome::Show(Box::new(preview.page(visit))))
 }
 
@@ -116,19 +102,9 @@ fn check_external(state: &State, stack: &str, project: &Project) -> Result<(), C
     Ok(())
 }
 
-async fn apply(visit: &Visit, stack: &str) -> Result<(), HttpError> {
+async fn apply(visit: &Visit) -> Result<(), HttpError> {
     let plan: Plan = serde_json::from_str(visit.field("plan")?)
         .map_err(|_| HttpError::invalid("invalid plan: preview the changes again"))?;
     visit.call(ApplyPlan { request: plan }).await?;
-    // Only configs get new versions from the editor, because its secrets are external.
-    let client = Client::new(&visit.context);
-    for config in contents::items(&visit.state, ContentKind::Config) {
-        if config.stack() == Some(stack)
-            && config.version() > 1
-            && let Err(error) = contents::prune(&client, "configs", config.name()).await
-        {
-            tracing::warn!(%error, stack, "failed to remove unused versions of a config");
-        }
-    }
     Ok(())
 }

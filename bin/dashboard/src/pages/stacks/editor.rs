@@ -122,31 +122,28 @@ fn error(&(line, message): &(Option<usize>, &str)) -> Html {
 /// Returns the saved file or a generated one, with a warning if it may not match the stack.
 async fn initial_text(visit: &Visit, stack: &str, page: &mut Page) -> Result<String, HttpError> {
     visit.context.require(Permission::Deploy)?;
-    let saved = source::find(&visit.state, stack);
+    let saved = source::saved(visit, stack).await?;
     let Some(saved) = saved.filter(|_| visit.parameter("from") != "services") else {
         if source::revision(&visit.state, stack).is_empty() {
             return Err(HttpError::not_found(format!("stack {stack} not found")));
         }
         return Ok(generated_text(visit, stack, page).await);
     };
-    let text = source::read(visit, saved).await?;
-    let changed = source::changed_since(visit, stack, saved, &text).await;
-    if !changed.is_empty() {
+    if let Some(doubt) = saved.doubt {
         let notice = markup!(
-            "<b>This file may be out of date.</b> Since it was deployed, these services were changed elsewhere: {}. \
-             Deploying it can undo those changes. You can also {}.",
-            changed.join(", "),
+            "<b>This file may be out of date.</b> {} Deploying it can undo later changes. You can also {}.",
+            doubt,
             link("generate a file from the running services", &visit.url_with(&[("from", "services")])),
         );
         page.block("origin", alert(Tone::Warning, notice));
     }
-    Ok(text)
+    Ok(saved.text)
 }
 
 async fn generated_text(visit: &Visit, stack: &str, page: &mut Page) -> String {
     let origin = markup!(
-        "<b>This file was generated from the running services.</b> It has no comments and no depends_on, and \
-         it refers to secrets and configs as external."
+        "<b>This file was generated from the running services.</b> It has no comments, depends_on or \
+         pre_start, and it refers to secrets and configs as external."
     );
     let (text, notice) = match source::generate(visit, stack).await {
         Ok(export) if export.omitted.is_empty() => (export.text, alert(Tone::Info, origin)),

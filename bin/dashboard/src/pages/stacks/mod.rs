@@ -1,8 +1,11 @@
 //! Stacks: the list, a stack's page, and the editor with its plan.
 
+mod changes;
 pub(crate) mod deploy;
 pub(crate) mod editor;
 mod plan;
+mod release;
+mod release_actions;
 mod source;
 pub(crate) mod stack;
 
@@ -11,11 +14,11 @@ use std::sync::Arc;
 
 use shoal_api::extension::Permission;
 use shoal_model::labels::stack_of;
+use shoal_model::release::ReleasePhase;
 use shoal_model::{Service, Timestamp};
 use shoal_state::store::State;
 
-pub(super) use self::source::is_source;
-use super::{cells, services};
+use super::{cells, problems, services};
 use crate::links;
 use crate::ui::{Cell, Page, Table, Tone, code, link_button, markup};
 use crate::visit::Visit;
@@ -32,31 +35,50 @@ struct Stack<'a> {
 impl<'a> Stack<'a> {
     fn named(state: &'a State, name: &'a str) -> Self {
         let mut services: Vec<_> =
-            state.services().filter(|it| stack_of(&it.spec.labels) == Some(name)).collect();
+            state.regular_services().filter(|it| stack_of(&it.spec.labels) == Some(name)).collect();
         services.sort_by_key(|service| &service.spec.name);
         Self { name, services }
     }
 
     fn all(state: &'a State) -> Vec<Self> {
-        let mut stacks = BTreeMap::new();
-        for service in state.services() {
+        // The first release of a stack may not have created a service.
+        let mut stacks: BTreeMap<_, _> =
+            state.releases().stacks().map(|name| (name, Self { name, services: Vec::new() })).collect();
+
+        for service in state.regular_services() {
             let Some(name) = stack_of(&service.spec.labels) else { continue };
             stacks.entry(name).or_insert_with(|| Self { name, services: Vec::new() }).services.push(service);
         }
         stacks.into_values().collect()
     }
 
-    /// Returns the status of the service that needs attention most.
-    fn health(&self, state: &State) -> &'static str {
+    /// Returns the status of the release in progress. Without one, returns that of the problem,
+    /// service or failed release that needs attention most.
+    fn health(&self, visit: &Visit) -> &'static str {
+        let releases = visit.state.releases();
+        let phase =
+            releases.active(self.name).or_else(|| releases.latest(self.name)).map(|it| it.status.phase);
+        let result = match phase {
+            Some(ReleasePhase::Waiting | ReleasePhase::Running) => return "updating",
+            Some(ReleasePhase::AwaitingPromotion) => return "awaiting promotion",
+            Some(ReleasePhase::RollingBack) => return "rolling back",
+            Some(ReleasePhase::Failed) => Some("failed"),
+            Some(ReleasePhase::RolledBack) => Some("rolled back"),
+            Some(ReleasePhase::Succeeded | ReleasePhase::Canceled | ReleasePhase::Superseded) | None => None,
+        };
+
         let urgency = |word: &&str| {
             // A running service takes precedence over a job that has not run yet or has succeeded.
             let tone = if *word == "scheduled" { Tone::Neutral } else { Tone::of(word) };
             let tones = [Tone::Neutral, Tone::Good, Tone::Info, Tone::Warning, Tone::Bad];
             (tones.iter().position(|it| *it == tone), *word == "running")
         };
-        self.services
-            .iter()
-            .map(|service| services::health(state, service))
+
+        // Of equally urgent words, the last is chosen.
+        problems::health(visit.problems().of_stack(self.name))
+            .into_iter()
+            .chain(self.services.iter().map(|service| services::health(visit, service)))
+            .chain(result)
             .max_by_key(urgency)
             .unwrap_or("empty")
     }
@@ -66,8 +88,14 @@ impl<'a> Stack<'a> {
         tasks.filter(|task| task.is_live() && state.is_running(task)).count() as u64
     }
 
-    fn updated_at(&self) -> Timestamp {
-        self.services.iter().map(|service| service.meta.updated_at).max().unwrap_or_default()
+    fn updated_at(&self, state: &State) -> Timestamp {
+        let released_at = state.releases().latest(self.name).map(|release| release.meta.updated_at);
+        self.services
+            .iter()
+            .map(|service| service.meta.updated_at)
+            .chain(released_at)
+            .max()
+            .unwrap_or_default()
     }
 }
 
@@ -88,12 +116,20 @@ pub(crate) fn list(visit: &Visit) -> Page {
     let table =
         Table::new("stacks", Stack::all(state), |stack| format!("{:x}", crate::ui::hash(&stack.name)))
             .column("Name", |stack| Cell::link(stack.name, links::stack(stack.name)))
-            .column("Status", |stack| Cell::status(stack.health(state)))
+            .column("Status", |stack| Cell::status(stack.health(visit)))
+            .column("Release", |stack| {
+                state
+                    .releases()
+                    .latest(stack.name)
+                    .map(|it| Cell::number(it.number.into()))
+                    .unwrap_or_default()
+            })
+            .wide_only()
             .column("URL", |stack| super::ingress::urls_cell(state, &stack.services))
             .column("Services", |stack| cells::services(stack.services.iter().map(|it| &it.spec.name)))
             .wide_only()
             .column("Running tasks", |stack| Cell::number(stack.running_tasks(state)))
-            .column("Updated", |stack| Cell::time(stack.updated_at()))
+            .column("Updated", |stack| Cell::time(stack.updated_at(state)))
             .wide_only()
             .empty("No stacks", hint);
     page.table(visit, table);

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use shoal_api_types::v1::{FieldChange, Forecast, ObjectChange, Plan, RunningCounts, ServiceForecast};
+use shoal_api_types::v1::{Forecast, ObjectChange, Plan, RunningCounts, ServiceForecast};
 
+use super::changes;
 use super::editor::{list, locate};
-use super::source;
 use crate::input::BASE;
-use crate::pages::{counted, service};
-use crate::ui::{Card, Html, Page, Tone, alert, badge, code, diff, empty_state, markup, muted};
+use crate::pages::counted;
+use crate::ui::{Card, Html, Page, Tone, alert, diff, empty_state, markup};
 use crate::visit::Visit;
 
 pub(super) struct Preview<'a> {
@@ -19,22 +19,17 @@ pub(super) struct Preview<'a> {
     pub(super) saved: Option<String>,
     pub(super) plan: Plan,
     pub(super) forecast: Forecast,
-    /// The names of existing and planned networks, by ID.
-    pub(super) networks: BTreeMap<String, String>,
-    pub(super) has_dependencies: bool,
     pub(super) warnings: Vec<String>,
 }
 
 impl Preview<'_> {
     pub(super) fn page(&self, visit: &Visit) -> Page {
-        let is_source =
-            |it: &&ObjectChange| it.kind == "config" && source::is_source_name(self.stack, &it.name);
-        let objects: Vec<&ObjectChange> = self.forecast.objects.iter().filter(|it| !is_source(it)).collect();
+        let objects = &self.forecast.objects;
         let with = |action: &'static str| objects.iter().filter(move |it| it.action == action);
         let removed: Vec<&str> = with("remove").map(|it| it.name.as_str()).collect();
         let mut page = Page::new(format!("Plan for {}", self.stack));
         page.crumb("Stacks", "/ui/stacks")
-            .subtitle("Nothing has changed yet. Deploy applies this plan as a whole.");
+            .subtitle("Nothing has changed yet. Deploy submits this plan as one release.");
         page.action(self.buttons(visit, !removed.is_empty()));
         self.add_alerts(&mut page, &removed);
         let tasks = &self.forecast.tasks;
@@ -52,10 +47,7 @@ impl Preview<'_> {
                 "Nothing would change",
                 "The stack already matches this file. Deploying only saves the file.",
             ),
-            all => markup!(
-                r#"<ul class="rows plan">{}</ul>"#,
-                all.iter().map(|it| self.object(it)).collect::<Html>()
-            ),
+            all => changes::list(all, |object| self.note(object)),
         };
         page.panel("changes", "Changes to the cluster", changes);
         if let Some(saved) = &self.saved {
@@ -86,14 +78,6 @@ impl Preview<'_> {
             );
             page.block("removals", alert(Tone::Bad, message));
         }
-        if self.has_dependencies {
-            let message = markup!(
-                "All services are deployed at once, without waiting for {}. To follow its order, use {}.",
-                code("depends_on"),
-                code("shoal stack deploy"),
-            );
-            page.block("order", alert(Tone::Warning, message));
-        }
         if !self.warnings.is_empty() {
             let warning = |warning: &String| match locate(warning) {
                 (Some(line), message) => format!("Line {line}: {message}").into(),
@@ -103,51 +87,12 @@ impl Preview<'_> {
         }
     }
 
-    fn object(&self, object: &ObjectChange) -> Html {
-        let tone = match object.action.as_str() {
-            "create" => Tone::Good,
-            "remove" => Tone::Bad,
-            _ => Tone::Info,
-        };
+    fn note(&self, object: &ObjectChange) -> String {
         let service =
             self.forecast.services.iter().find(|it| object.kind == "service" && it.name == object.name);
         let notes: Vec<String> =
             object.allocations.iter().cloned().chain(service.into_iter().flat_map(notes)).collect();
-        // This label repeats the image.
-        let fields = object.fields.iter().filter(|it| !it.field.ends_with("com.docker.stack.image"));
-        let fields: Html = fields.map(|it| self.field(it)).collect();
-        markup!(
-            "<li>{}<div><b>{}</b> {}<p>{}</p>{}</div></li>",
-            badge(tone, &object.action),
-            &object.name,
-            muted(&object.kind),
-            muted(notes.join(" · ")),
-            if fields.is_empty() { fields } else { markup!(r#"<pre class="diff">{}</pre>"#, fields) },
-        )
-    }
-
-    fn field(&self, FieldChange { field, from, to }: &FieldChange) -> Html {
-        let name = field.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
-        // The API omits values that may be confidential, and shortens long ones.
-        if from == to {
-            return markup!("<span>~ {}: changed</span>", name);
-        }
-        let removed =
-            (!from.is_empty()).then(|| markup!("<del>- {}: {}</del>", name, self.value(name, from)));
-        let added = (!to.is_empty()).then(|| markup!("<ins>+ {}: {}</ins>", name, self.value(name, to)));
-        removed.into_iter().chain(added).collect()
-    }
-
-    /// Replaces network IDs with names, and adds units to numbers.
-    fn value(&self, field: &str, value: &str) -> String {
-        let network = |id| self.networks.get(id).map_or(id, String::as_str);
-        match value.parse() {
-            _ if field == "Networks" => value.split(' ').map(network).collect::<Vec<_>>().join(" "),
-            Ok(number) if !field.contains("Labels.") => {
-                service::number_text(field.rsplit('.').next().unwrap_or(field), number)
-            }
-            _ => value.to_owned(),
-        }
+        notes.join(" · ")
     }
 }
 

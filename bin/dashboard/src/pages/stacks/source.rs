@@ -1,25 +1,18 @@
-//! The text of a stack's file, which the editor saves as a config of the stack.
-//!
-//! Only users who may deploy the stack can read the config, and it is removed with the stack. It is
-//! written in the same Raft entry as the services, so only a service with a higher version can
-//! have been changed elsewhere.
+//! The text of a stack's file, which the editor submits with each release. Only users who may deploy
+//! the stack can read it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde_json::json;
 use shoal_api::extension::HttpError;
+use shoal_api_types::v1::operations::{GetReleaseSource, ListReleases};
 use shoal_api_types::{Network, Service};
-use shoal_model::labels::{STACK_LABEL, stack_of};
-use shoal_model::{AuditRecord, Author, Content, ContentKind, ObjectId};
-use shoal_stack::api::{Request, WithJson, get_list};
-use shoal_stack::changes::Changes;
+use shoal_model::labels::stack_of;
+use shoal_model::{AuditRecord, Author, ContentKind, ObjectId};
+use shoal_stack::api::{WithJson, get_list};
 use shoal_stack::compose::{self, Export, Project};
 use shoal_stack::objects::list_in_stack;
 use shoal_state::store::State;
-use shoal_state::tenancy::STACK_FILE_SUFFIX as SUFFIX;
+use shoal_state::tenancy::STACK_FILE_SUFFIX;
 use tokio::sync::Semaphore;
 
 use super::Stack;
@@ -28,24 +21,50 @@ use crate::pages::contents::config_data;
 use crate::ui::hash;
 use crate::visit::Visit;
 
-/// Limits how long the editor takes to open if the registry is slow.
-const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits the number of files that are processed at once, each of which can take seconds.
 static PERMITS: Semaphore = Semaphore::const_new(2);
 
-/// Returns whether a config holds the file of its stack.
-pub(crate) fn is_source(content: &Content) -> bool {
-    let spec = &content.spec;
-    spec.kind == ContentKind::Config
-        && spec.name.strip_suffix(SUFFIX).is_some_and(|it| stack_of(&spec.labels) == Some(it))
+pub(super) struct SavedFile {
+    pub(super) text: String,
+    /// A sentence that explains why the file may not match the stack.
+    pub(super) doubt: Option<String>,
 }
 
-pub(super) fn find<'a>(state: &'a State, stack: &str) -> Option<&'a Content> {
-    let mut configs = state.contents(ContentKind::Config).map(AsRef::as_ref);
-    configs.find(|it| is_source(it) && stack_of(&it.spec.labels) == Some(stack))
+/// Returns the file of the newest release that has one.
+pub(super) async fn saved(visit: &Visit, stack: &str) -> Result<Option<SavedFile>, HttpError> {
+    let Some(release) = visit.state.releases().of_stack(stack).rfind(|it| it.source.is_some()) else {
+        return saved_in_config(visit, stack).await;
+    };
+    let source =
+        visit.call(GetReleaseSource { name: stack.to_owned(), number: release.number.to_string() }).await?;
+
+    let releases = visit.call(ListReleases { name: stack.to_owned() }).await?;
+    let drifted = Vec::from_iter(
+        super::release::drifted(&releases).into_iter().flat_map(|it| &it.drift).map(|it| it.name.as_str()),
+    );
+    let doubt = match releases.first().filter(|latest| latest.number != release.number) {
+        Some(latest) => Some(format!("Release {} was deployed without it.", latest.number)),
+        None if drifted.is_empty() => None,
+        None => Some(format!("These services were changed elsewhere: {}.", drifted.join(", "))),
+    };
+
+    Ok(Some(SavedFile { text: source.text, doubt }))
 }
 
-/// Returns a value that changes with every change to the stack's services or its file. It is empty
+/// Reads the config in which version 0.3 kept the file.
+async fn saved_in_config(visit: &Visit, stack: &str) -> Result<Option<SavedFile>, HttpError> {
+    let name = format!("{stack}{STACK_FILE_SUFFIX}");
+    let config = visit
+        .state
+        .contents(ContentKind::Config)
+        .find(|it| it.spec.name == name && stack_of(&it.spec.labels) == Some(stack));
+    let Some(config) = config else { return Ok(None) };
+
+    let text = String::from_utf8_lossy(&config_data(visit, config.id).await?).into_owned();
+    Ok(Some(SavedFile { text, doubt: Some("It was saved by Shoal 0.3.".to_owned()) }))
+}
+
+/// Returns a value that changes with every change to the stack's services or releases. It is empty
 /// if there is no such stack.
 pub(super) fn revision(state: &State, stack: &str) -> String {
     // Each run of a scheduled job raises its version, which must not count as a change.
@@ -55,9 +74,9 @@ pub(super) fn revision(state: &State, stack: &str) -> String {
     };
     let services: Vec<_> =
         Stack::named(state, stack).services.iter().map(|it| (it.id, version(it))).collect();
-    match find(state, stack) {
+    match state.releases().latest(stack) {
         None if services.is_empty() => String::new(),
-        source => format!("{:x}", hash(&(services, source.map(|it| it.id)))),
+        release => format!("{:x}", hash(&(services, release.map(|it| it.id)))),
     }
 }
 
@@ -69,62 +88,17 @@ fn last_change<'a>(state: &'a State, service: &shoal_model::Service) -> Option<&
     })
 }
 
-/// Returns the user who last changed the stack's services or file, if the history has a record.
+/// Returns the user who last changed the stack's services or released it, if there is a record.
 pub(super) fn last_author<'a>(state: &'a State, stack: &str) -> Option<&'a Author> {
-    // Changes to configs and removals are in the cluster's history.
-    let (saved, removal) =
-        (find(state, stack).map(|it| it.meta.spec_version), format!("removed service {stack}_"));
-    let others = state.changes(ObjectId::Cluster).iter();
-    let others = others.filter(|it| Some(it.version) == saved || it.description.contains(&removal));
+    // Removals are in the cluster's history.
+    let removal = format!("removed service {stack}_");
+    let removals = state.changes(ObjectId::Cluster).iter().filter(|it| it.description.contains(&removal));
     let services = Stack::named(state, stack).services;
-    let changes = services.iter().filter_map(|service| last_change(state, service)).chain(others);
-    changes.max_by_key(|change| change.version).map(|change| &change.by)
-}
+    let changes = services.iter().filter_map(|service| last_change(state, service)).chain(removals);
 
-pub(super) async fn read(visit: &Visit, source: &Content) -> Result<String, HttpError> {
-    Ok(String::from_utf8_lossy(&config_data(visit, source.id).await?).into_owned())
-}
-
-/// Returns the requests that save `text` as the stack's file.
-pub(super) fn save(state: &State, stack: &str, text: &str) -> Vec<Request> {
-    let labels = json!({STACK_LABEL: stack});
-    let spec = json!({"Name": format!("{stack}{SUFFIX}"), "Labels": labels, "Data": STANDARD.encode(text)});
-    let remove = find(state, stack).map(|old| Request::delete(format!("/configs/{}", old.id)));
-    remove.into_iter().chain([Request::post("/configs/create", spec)]).collect()
-}
-
-pub(super) fn is_source_name(stack: &str, name: &str) -> bool {
-    name.strip_suffix(SUFFIX) == Some(stack)
-}
-
-/// Returns the names of the services that were created, changed or removed after `text` was saved,
-/// and no longer match it.
-pub(super) async fn changed_since(visit: &Visit, stack: &str, source: &Content, text: &str) -> Vec<String> {
-    let project = load(stack, text).await.ok();
-    let mut changed: BTreeSet<String> =
-        project.iter().flat_map(|it| &it.services).map(|it| it.name.clone()).collect();
-    for service in Stack::named(&visit.state, stack).services {
-        let is_listed = changed.remove(&service.spec.name);
-        if !is_listed || service.meta.spec_version > source.meta.spec_version {
-            changed.insert(service.spec.name.clone());
-        }
-    }
-    // Restarts and job runs raise the version too. If the comparison fails, warn about all of them.
-    if let Some(project) = project.filter(|_| !changed.is_empty())
-        && let Ok(Some(affected)) =
-            tokio::time::timeout(COMPARISON_TIMEOUT, Box::pin(affected_services(visit, stack, project))).await
-    {
-        changed.retain(|name| affected.contains(name));
-    }
-    changed.into_iter().collect()
-}
-
-/// Returns the names of the services that deploying `project` would create, change or remove.
-async fn affected_services(visit: &Visit, stack: &str, project: Project) -> Option<BTreeSet<String>> {
-    let client = Client::new(&visit.context);
-    let changes = Changes::prepare(&client, stack, project, true).await.ok()?;
-    let forecast = changes.plan(&client, Vec::new()).await.ok()?.forecast?;
-    Some(forecast.objects.into_iter().filter(|it| it.kind == "service").map(|it| it.name).collect())
+    let release = state.releases().latest(stack).map(|it| (it.meta.revision, &it.author));
+    let authors = changes.map(|change| (change.version, &change.by)).chain(release);
+    authors.max_by_key(|(version, _)| *version).map(|(_, author)| author)
 }
 
 /// Converts the text of a file. This is the only way in which the dashboard loads one.

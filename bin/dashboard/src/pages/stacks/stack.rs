@@ -4,39 +4,45 @@ use std::sync::Arc;
 
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api::status::{count, task_message};
-use shoal_api_types::v1::operations::ListVolumes;
+use shoal_api_types::v1::Release;
+use shoal_api_types::v1::operations::{ListReleases, ListVolumes};
 use shoal_control::orchestrator::has_outdated_spec;
 use shoal_model::labels::stack_of;
+use shoal_model::problems::ProblemKind;
 use shoal_model::{
     ContentKind, Network, RollbackCause, Service, Task, TaskId, TaskState, UpdateState, UpdateStatus,
 };
-use shoal_stack::objects::Object;
+use shoal_stack::objects::{Object, remove_releases};
 
-use super::{Stack, source};
+use super::{Stack, release, release_actions};
 use crate::api::{Client, http_error};
 use crate::links;
-use crate::pages::{Outcome, cells, contents, service, services, tasks, volumes, without_cli_advice};
-use crate::ui::{Button, Card, Cell, Html, Page, Table, link, link_button, markup, muted, status, time};
+use crate::pages::{
+    Outcome, cells, contents, counted, problems, service, services, tasks, volumes, without_cli_advice,
+};
+use crate::ui::{Button, Cell, Html, Page, Table, link, link_button, markup, muted, status, time};
 use crate::visit::Visit;
 
-const TABS: [&str; 6] = ["Services", "Tasks", "Networks", "Secrets", "Configs", "Volumes"];
+const TABS: [&str; 7] = ["Services", "History", "Tasks", "Networks", "Secrets", "Configs", "Volumes"];
 
 pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     let (state, stack) = (&visit.state, Stack::named(&visit.state, name));
     let items =
         |kind| contents::items(state, kind).into_iter().filter(|it| it.belongs_to(name, &stack.services));
-    let is_empty = stack.services.is_empty()
-        && networks(visit, &stack).is_empty()
-        && source::find(state, name).is_none();
+    let releases = match state.releases().latest(name) {
+        Some(_) => visit.call(ListReleases { name: name.to_owned() }).await?,
+        None => Vec::new(),
+    };
+    let is_empty = stack.services.is_empty() && networks(visit, &stack).is_empty() && releases.is_empty();
     if is_empty && items(ContentKind::Secret).chain(items(ContentKind::Config)).next().is_none() {
         return Err(HttpError::not_found(format!("stack {name} not found")));
     }
-    let mut page = header(visit, &stack);
-    let progress: Html = stack.services.iter().filter_map(|service| progress(visit, service)).collect();
-    if !progress.is_empty() {
-        page.panel("progress", "Deployment", markup!(r#"<ul class="rows rollout">{}</ul>"#, progress));
-    }
+
+    let mut page = header(visit, &stack, &releases);
+    add_status(&mut page, visit, &stack, &releases).await?;
+
     match page.tabs(visit, &links::stack(name), &TABS) {
+        "History" => page.table(visit, release::history(visit, &releases)),
         "Tasks" => page.table(
             visit,
             tasks::table(visit, stack.services.iter().flat_map(|it| state.tasks_of_service(it.id))),
@@ -58,12 +64,49 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     Ok(page)
 }
 
-fn header(visit: &Visit, stack: &Stack<'_>) -> Page {
+/// Adds everything above the tabs: the release, and what needs attention.
+async fn add_status(
+    page: &mut Page,
+    visit: &Visit,
+    stack: &Stack<'_>,
+    releases: &[Release],
+) -> Result<(), HttpError> {
+    let selected = release::selected(visit, releases)?;
+    if let Some(selected) = selected {
+        release::add_result(page, visit, selected, releases).await;
+    }
+
+    // Tasks that are starting are the normal course of a release.
+    let is_releasing = releases.iter().any(|it| !it.is_finished());
+    let mut found = visit.problems().of_stack(stack.name).to_vec();
+    found.retain(|problem| !is_releasing || problem.kind != ProblemKind::ServiceStarting);
+    problems::add_panel(page, &found);
+
+    if let Some(selected) = selected {
+        release::add_steps_and_changes(page, visit, selected);
+    }
+
+    // The steps already show the updates of a release, but have no buttons.
+    let released_at = visit.state.releases().latest(stack.name).map_or(0, |it| it.meta.revision);
+    let is_direct = |service: &Service| !is_releasing && service.meta.spec_version > released_at;
+    let awaits_promotion =
+        |service: &Service| service.update.as_ref().is_some_and(|it| it.state.awaits_promotion());
+    let updated = stack.services.iter().filter(|it| is_direct(it) || awaits_promotion(it));
+    let progress: Html = updated.filter_map(|service| progress(visit, service)).collect();
+    if !progress.is_empty() {
+        page.panel("progress", "Service updates", markup!(r#"<ul class="rows rollout">{}</ul>"#, progress));
+    }
+
+    release::add_drift(page, releases);
+    Ok(())
+}
+
+fn header(visit: &Visit, stack: &Stack<'_>, releases: &[Release]) -> Page {
     let (state, name) = (&visit.state, stack.name);
     let mut page = Page::new(name);
-    page.crumb("Stacks", "/ui/stacks").badge(status(stack.health(state)));
+    page.crumb("Stacks", "/ui/stacks").badge(status(stack.health(visit)));
     if visit.context.allows(Permission::Deploy) {
-        let consequence = "Its services, networks, secrets, configs and saved file are removed. Volumes and \
+        let consequence = "Its services, networks, secrets, configs and releases are removed. Volumes and \
                            their data are kept.";
         page.action(
             Button::new("Remove", "remove")
@@ -71,14 +114,18 @@ fn header(visit: &Visit, stack: &Stack<'_>) -> Page {
                 .confirm(format!("Remove the stack {name}?"), consequence)
                 .html(),
         );
+        if let Some(button) = release_actions::main_button(visit, releases) {
+            page.action(button);
+        }
         page.action(link_button("Edit", &format!("{}/edit", links::stack(name)), true));
     }
     if !stack.services.is_empty() {
-        page.cards([
-            Card::new("Services", stack.services.len().to_string()),
-            Card::new("Running tasks", stack.running_tasks(state).to_string()),
-            Card::new("Updated", time(stack.updated_at())),
-        ]);
+        page.subtitle(markup!(
+            "{}, {}, updated {}",
+            counted(stack.services.len(), "service"),
+            counted(stack.running_tasks(state) as usize, "running task"),
+            time(stack.updated_at(state))
+        ));
     }
     page
 }
@@ -86,7 +133,7 @@ fn header(visit: &Visit, stack: &Stack<'_>) -> Page {
 /// Describes a service that is being updated, lacks tasks or was rolled back after a failure.
 fn progress(visit: &Visit, service: &Arc<Service>) -> Option<Html> {
     let (state, name) = (&visit.state, &service.spec.name);
-    let (health, (_, lacks_tasks)) = (services::health(state, service), count(state, service));
+    let (health, (_, lacks_tasks)) = (services::health(visit, service), count(state, service));
     let update =
         service.update.as_ref().filter(|update| !update.state.is_completed() || has_failed_update(update));
     if update.is_none() && !lacks_tasks {
@@ -161,6 +208,8 @@ fn networks_table<'a>(networks: Vec<&'a Arc<Network>>, stack: &'a Stack<'a>) -> 
 pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     match visit.action() {
         "promote" | "rollback" => service::perform(visit, visit.field("name")?).await,
+        release_actions::ROLL_BACK => release_actions::roll_back(visit, name).await,
+        release_actions::CANCEL => release_actions::cancel(visit, name).await,
         "remove" => remove(visit, name).await,
         _ => Err(visit.unknown_action()),
     }
@@ -169,6 +218,8 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
 async fn remove(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     visit.context.require(Permission::Deploy)?;
     let client = Client::new(&visit.context);
+    remove_releases(&client, name).await.map_err(http_error)?;
+
     let objects = Object::all(&client, name).await.map_err(http_error)?;
     for (done, object) in objects.iter().enumerate() {
         object.remove(&client).await.map_err(http_error).map_err(|error| HttpError {

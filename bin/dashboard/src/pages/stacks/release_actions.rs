@@ -1,0 +1,88 @@
+//! Rolls back a stack, and cancels its release.
+
+use shoal_api::extension::{HttpError, Permission};
+use shoal_api_types::v1::operations::{CancelRelease, RollBackStack};
+use shoal_api_types::v1::{Release, RollbackRequest};
+
+use crate::input::BASE;
+use crate::links;
+use crate::pages::Outcome;
+use crate::ui::{Button, Html};
+use crate::visit::Visit;
+
+pub(super) const ROLL_BACK: &str = "rollback-stack";
+pub(super) const CANCEL: &str = "cancel-release";
+
+/// Returns the button that stops or undoes the latest release. `releases` has the newest first.
+pub(super) fn main_button(visit: &Visit, releases: &[Release]) -> Option<Html> {
+    if let Some(active) = releases.iter().rfind(|it| !it.is_finished()) {
+        let consequence = "No further step starts, and a running migration is stopped. A release that waits \
+                           for this one is canceled too.";
+        let button = Button::new("Cancel release", CANCEL).field(BASE, latest_number(visit, &active.stack));
+        return Some(button.confirm(format!("Cancel release {}?", active.number), consequence).html());
+    }
+
+    let (latest, earlier) = releases.split_first()?;
+    // After a rollback, the next one goes further back.
+    let deployed = latest.rollback_to.filter(|_| latest.is_current).unwrap_or(latest.number);
+    let target = earlier.iter().find(|it| it.phase == "succeeded" && it.number < deployed)?;
+    let is_undone = latest.phase == "rolled_back" || is_deployed(target);
+    (!is_undone).then(|| rollback_button(visit, &format!("Roll back to {}", target.number), target))
+}
+
+/// Returns the button for a release in the history. It is empty if there is nothing to restore.
+pub(super) fn restore_button(visit: &Visit, release: &Release) -> Html {
+    if visit.context.allows(Permission::Deploy) && release.phase == "succeeded" && !is_deployed(release) {
+        rollback_button(visit, "Restore", release)
+    } else {
+        Html::default()
+    }
+}
+
+pub(super) async fn roll_back(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
+    check_base(visit, stack)?;
+    let to = visit.field("to")?.parse().map_err(|_| HttpError::field("to", "expected a release number"))?;
+
+    let request = RollbackRequest { to: Some(to), ..RollbackRequest::default() };
+    let accepted = visit.call(RollBackStack { name: stack.to_owned(), request }).await?;
+
+    if accepted.warnings.is_empty() {
+        return Ok(Outcome::Redirect(links::stack(stack)));
+    }
+    Ok(Outcome::Warnings(accepted.warnings))
+}
+
+pub(super) async fn cancel(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
+    check_base(visit, stack)?;
+    visit.call(CancelRelease { name: stack.to_owned() }).await?;
+    Ok(Outcome::Redirect(links::stack(stack)))
+}
+
+fn is_deployed(release: &Release) -> bool {
+    release.is_current && release.drift.is_empty()
+}
+
+fn rollback_button(visit: &Visit, label: &str, target: &Release) -> Html {
+    let consequence = "Its services are deployed again as a new release. Migrations and data are not undone, \
+                       and secrets that were rotated since are kept.";
+    Button::new(label, ROLL_BACK)
+        .field("to", target.number.to_string())
+        .field(BASE, latest_number(visit, &target.stack))
+        .confirm(format!("Roll {} back to release {}?", target.stack, target.number), consequence)
+        .html()
+}
+
+fn latest_number(visit: &Visit, stack: &str) -> String {
+    visit.state.releases().latest(stack).map(|it| it.number.to_string()).unwrap_or_default()
+}
+
+/// Keeps an outdated page from undoing a release that its user has not seen.
+fn check_base(visit: &Visit, stack: &str) -> Result<(), HttpError> {
+    visit.context.require(Permission::Deploy)?;
+    if visit.base() != latest_number(visit, stack) {
+        return Err(HttpError::conflict(format!(
+            "the stack {stack} has a newer release: review it, and try again"
+        )));
+    }
+    Ok(())
+}
