@@ -35,12 +35,14 @@ pub enum Profile {
     Containers,
     /// The faults of `Volumes` and `Lossy`, with clients of the key-value store.
     Kv,
+    /// The faults of `Volumes`, with clients that release stacks.
+    Releases,
     /// All of the above faults, including engine failures and clock skew.
     Everything,
 }
 
 impl Profile {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Calm,
         Self::Lossy,
         Self::Partitions,
@@ -50,6 +52,7 @@ impl Profile {
         Self::Volumes,
         Self::Containers,
         Self::Kv,
+        Self::Releases,
         Self::Everything,
     ];
 
@@ -65,6 +68,7 @@ impl Profile {
             Self::Volumes => "volumes",
             Self::Containers => "containers",
             Self::Kv => "kv",
+            Self::Releases => "releases",
             Self::Everything => "everything",
         }
     }
@@ -72,7 +76,7 @@ impl Profile {
     /// Returns whether this profile runs its own workload instead of the general workload.
     #[must_use]
     pub const fn has_own_workload(self) -> bool {
-        matches!(self, Self::Volumes | Self::Containers | Self::Kv)
+        matches!(self, Self::Volumes | Self::Containers | Self::Kv | Self::Releases)
     }
 
     const fn is(self, other: Self) -> bool {
@@ -118,8 +122,7 @@ pub struct Weights {
 impl Weights {
     fn of(profile: Profile) -> Self {
         let weight = |on: bool, weight: u32| if on { weight } else { 0 };
-        let volumes =
-            profile.is(Profile::Volumes) || profile.is(Profile::Containers) || profile.is(Profile::Kv);
+        let volumes = profile.is(Profile::Volumes) || profile.has_own_workload();
         let crashes = profile.is(Profile::Crashes) || volumes;
         let cuts = profile.is(Profile::Partitions) || volumes;
         let disks = profile.is(Profile::Disks);

@@ -9,7 +9,7 @@ use shoal_raft::RaftHandle;
 use shoal_state::store::State;
 use shoal_state::testkit::check::converged;
 
-use super::{containers, leftovers, trust};
+use super::{containers, leftovers, releases, trust};
 use crate::world::host::Host;
 
 /// Returns the first remaining problem, or `None` if the cluster has recovered.
@@ -54,7 +54,7 @@ pub fn healed(hosts: &[Host]) -> Option<String> {
     if let Some(node) = state.nodes().find(|node| node.status.state != NodeState::Ready) {
         return Some(format!("{} is {:?}: {}", node.hostname(), node.status.state, node.status.message()));
     }
-    if let Some(problem) = trust::unsettled(hosts, state) {
+    if let Some(problem) = trust::unsettled(hosts, state).or_else(|| releases::unsettled(state)) {
         return Some(problem);
     }
     let missing = converged(state);

@@ -13,8 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::attackers::imposter::FORGED;
 use crate::checkers::{
-    AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, States, Trust,
-    VolumeData, Watch, WorldSnapshot, broken_promises, healed, unfinished_backups, wrong_deletions,
+    AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, ReleaseOrder,
+    States, Trust, VolumeData, Watch, WorldSnapshot, broken_promises, healed, unfinished_backups,
+    unreleased_services, wrong_deletions,
 };
 use crate::engine::activity::Activity;
 use crate::engine::containers::Engine;
@@ -67,6 +68,7 @@ struct Checkers {
     delays: FailureDelays,
     at_most_one: AtMostOne,
     containers: Containers,
+    releases: ReleaseOrder,
     logs: Logs,
     bounded: Bounded,
     disks: Vec<SimDisk>,
@@ -91,6 +93,7 @@ impl Checkers {
             delays: FailureDelays::new(time_scale),
             at_most_one: AtMostOne::default(),
             containers: Containers::default(),
+            releases: ReleaseOrder::default(),
             logs: Logs::new(time_scale, Rc::clone(&world.unlock_keys)),
             bounded: Bounded::new(world.hosts.len(), world.fabric.clone(), time_scale),
             disks: world.hosts.iter().map(|host| host.disk.clone()).collect(),
@@ -138,6 +141,7 @@ impl Checkers {
                     report("states", self.states.observe_dedup_digest(*host, state.applied(), dedup_digest));
                 }
                 report("states", self.states.observe(*host, state));
+                report("releases", unreleased_services(state));
                 report("deaths", self.deaths.observe(state, calm));
             }
         }
@@ -168,6 +172,7 @@ impl Checkers {
         let snapshot = WorldSnapshot { nodes, states, turning, faults, hosts: engines.len() };
         let pins = workload.client.pins();
         report("volumes", self.volumes.observe(&activity, faults, &pins));
+        report("releases", self.releases.observe(&activity));
         report("retention", wrong_deletions(&workload.repository.take_deletions()));
         report("at-most-one", self.at_most_one.observe(&snapshot, &activity));
         let copies: Vec<_> = engines.iter().flat_map(Engine::copies).collect();
@@ -329,6 +334,9 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
         let kv = workload.kv.borrow();
         figures.extend([("requests", kv.successes), ("locks", kv.sessions.acquisitions() as u64)]);
     }
+    if options.profile == Profile::Releases {
+        figures.push(("migrations", checkers.releases.migrations() as u64));
+    }
     if options.backups {
         let totals = world.repository.totals();
         figures.extend([("backups", totals.stored), ("deleted_backups", totals.removed)]);
@@ -449,6 +457,11 @@ async fn heal(workload: &Workload, world: &mut World, broken: &Cell<bool>) -> Ve
                     // A lagging manager may have wrongly reported all nodes as active, so check the
                     // newest state.
                     active = all_active(world);
+                    if world.options.profile == Profile::Releases
+                        && let Some(node) = any_manager(&world.nodes, client.number())
+                    {
+                        client.repair_stacks(&node).await;
+                    }
                     if world.options.volumes
                         && let Some(node) = any_manager(&world.nodes, client.number())
                     {

@@ -10,4 +10,5 @@ pub mod load;
 pub mod malicious_worker;
 pub mod operations;
 pub mod reader;
+pub mod releases;
 pub mod standalone;

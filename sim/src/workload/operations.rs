@@ -17,6 +17,7 @@ use crate::workload::apps::App;
 use crate::workload::backups::BackupAction;
 use crate::workload::containers::{ContainerAction, NETWORK_PICK};
 use crate::workload::kv::KvAction;
+use crate::workload::releases::ReleaseAction;
 
 /// Maximum number of replicas per service.
 pub(crate) const REPLICAS_MAX: u64 = 6;
@@ -41,6 +42,8 @@ const FIRST_APPS: usize = 4;
 const BACKUPS_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of cluster containers that are created at the same moment.
 const PARALLEL_CREATES_MAX: usize = 6;
+/// Maximum number of operations on the releases of one stack at the same moment.
+const PARALLEL_RELEASES_MAX: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Shape {
@@ -218,6 +221,8 @@ pub enum Action {
     Kv(KvAction),
     /// Changes the data, the schedule or the destination of backups.
     Backups(BackupAction),
+    /// Changes a stack through its releases.
+    Release { pick: u64, what: ReleaseAction },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,6 +252,9 @@ pub fn generated(options: &Options) -> Vec<Operation> {
     }
     if options.profile == Profile::Kv {
         all.extend(with_kv(options));
+    }
+    if options.profile == Profile::Releases {
+        all.extend(with_releases(options));
     }
     all.sort_by_key(|operation| operation.at);
     all
@@ -362,6 +370,22 @@ fn with_kv(options: &Options) -> Vec<Operation> {
             _ => Action::Create { replicas: 2, shape: Shape::Plain, rollout: Rollout::Unspecified },
         };
         all.push(Operation { at, manager_pick: rng.random(), action });
+    });
+    all
+}
+
+fn with_releases(options: &Options) -> Vec<Operation> {
+    let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x7265);
+    let first = Action::Release { pick: 0, what: ReleaseAction::Deploy(None) };
+    let mut all = vec![Operation { at: Duration::ZERO, manager_pick: 0, action: first }];
+
+    every(options.change_every * 2, options.chaos, &mut rng, |at, rng| {
+        let pick = rng.random();
+        let count = if rng.random_bool(0.2) { rng.random_range(2..=PARALLEL_RELEASES_MAX) } else { 1 };
+        for _ in 0..count {
+            let action = Action::Release { pick, what: ReleaseAction::random(rng) };
+            all.push(Operation { at, manager_pick: rng.random(), action });
+        }
     });
     all
 }

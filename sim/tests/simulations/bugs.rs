@@ -145,6 +145,16 @@ fn kv_checkers_detect_injected_bugs() {
 
 #[test]
 #[ignore = "long simulation"]
+fn release_checker_detects_injected_bug() {
+    let run = [&["run", "--profile", "releases"][..], &KIND].concat();
+    assert_eq!(sim(&run).status.code(), Some(0));
+
+    let output = text(&sim(&[&run[..], &["--bug", "release-dependency-not-awaited"]].concat()));
+    assert!(output.contains("started before its dependency"), "{output}");
+}
+
+#[test]
+#[ignore = "long simulation"]
 fn load_checkers_detect_actions_based_on_forged_metrics() {
     for (bug, violation) in [
         ("worker-load-uncapped", "service \"quiet\" was scaled"),

@@ -4,6 +4,7 @@ mod backups;
 mod cluster;
 mod expectation;
 mod networks;
+mod releases;
 mod services;
 mod spec;
 mod stacks;
@@ -51,6 +52,8 @@ const HOST_PORT_FIRST: u16 = 8_000;
 struct Memory {
     /// Expected state of each service. Keyed by ID because names are reused.
     services: BTreeMap<ServiceId, Expectation>,
+    /// Log index of the last accepted release of each stack.
+    releases: BTreeMap<String, u64>,
     named: u64,
     /// Join tokens replaced by the latest acknowledged rotation.
     revoked_tokens: Option<JoinTokens>,
@@ -183,6 +186,7 @@ impl Client {
             }
             Action::Drain { pick, deadline_s } => self.drain(node, &state, *pick, *deadline_s).await,
             Action::Pin { pick } => self.pin_any(node, &state, *pick).await,
+            Action::Release { pick, what } => self.use_releases(node, &state, *pick, *what).await,
             Action::Lock => self.set_autolock(node, &state, true).await,
             Action::Unlock => self.set_autolock(node, &state, false).await,
             Action::MaliciousWorker { .. }
@@ -264,7 +268,7 @@ impl Client {
     #[must_use]
     pub fn violated_expectations(&self, state: &State) -> Vec<String> {
         let memory = self.memory.borrow();
-        let mut broken = Vec::new();
+        let mut broken = self.lost_releases(state);
         for (id, expectation) in &memory.services {
             let is = state.service(*id).map(|service| summary(&service.spec));
             if !expectation.allows(&is) {
@@ -272,7 +276,9 @@ impl Client {
             }
         }
         for service in state.services() {
-            if !memory.services.contains_key(&service.id) {
+            let is_released =
+                state.releases().iter().any(|it| it.service_named(&service.spec.name).is_some());
+            if !is_released && !memory.services.contains_key(&service.id) {
                 broken.push(format!("service {:?} was never created by a client", service.spec.name));
             }
         }

@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeSet;
 use std::fmt;
 
+use shoal_faults::{Bug, is_injected};
 use shoal_model::ingress::{Declaration, Router};
 use shoal_model::release::{Condition, Release, ReleaseService, StepKind, StepPhase};
 use shoal_model::{Protocol, ServiceSpec};
@@ -96,9 +97,10 @@ impl<'a> Handovers<'a> {
 }
 
 /// Why a service is not deployed yet. Each variant has the key of the service that it waits for.
+#[derive(Clone, Copy)]
 pub(super) enum Wait<'a> {
     Need(&'a str, Condition),
-    Migration(&'a str),
+    PreStart(&'a str),
     Handover(&'a str),
 }
 
@@ -108,7 +110,7 @@ impl fmt::Display for Wait<'_> {
             Self::Need(key, Condition::Started) => write!(f, "waiting for {key} to start"),
             Self::Need(key, Condition::Healthy) => write!(f, "waiting for {key} to be healthy"),
             Self::Need(key, Condition::Completed) => write!(f, "waiting for {key} to complete"),
-            Self::Migration(key) => write!(f, "waiting for the migration of {key}"),
+            Self::PreStart(key) => write!(f, "waiting for the pre_start commands of {key}"),
             Self::Handover(key) => write!(f, "waiting for {key} to release a port or route"),
         }
     }
@@ -135,8 +137,8 @@ pub(super) struct Order<'a> {
     state: &'a State,
     release: &'a Release,
     handovers: Handovers<'a>,
-    /// A service whose migration has yet to succeed.
-    migration: Option<&'a str>,
+    /// A migration that has yet to succeed.
+    migration: Option<Wait<'a>>,
     /// The services without which the remaining migrations cannot run.
     prerequisites: BTreeSet<&'a str>,
 }
@@ -149,14 +151,14 @@ impl<'a> Order<'a> {
         let mut open: Vec<&str> = Vec::new();
         for wanted in definition.services.iter().copied() {
             let step = release.status.step(&wanted.spec.name, StepKind::Deploy);
-            if definition.is_migration(wanted) && step.is_none_or(|it| !it.phase.is_finished()) {
+            let migrates = definition.is_migration(wanted) && !definition.skips(wanted);
+            if migrates && step.is_none_or(|it| !it.phase.is_finished()) {
                 open.push(&wanted.key);
+                migration = Some(Wait::Need(&wanted.key, Condition::Completed));
             } else if next_pre_start(definition, release, wanted).is_some() {
                 open.extend(wanted.needs.keys().map(String::as_str));
-            } else {
-                continue;
+                migration = Some(Wait::PreStart(&wanted.key));
             }
-            migration = Some(wanted.key.as_str());
         }
 
         let mut prerequisites = BTreeSet::new();
@@ -193,13 +195,16 @@ impl<'a> Order<'a> {
 
     /// Returns a migration that has to succeed before `wanted` replaces running code.
     pub(super) fn migration_before(&self, wanted: &ReleaseService) -> Option<Wait<'a>> {
-        self.migration.filter(|_| !self.prerequisites.contains(wanted.key.as_str())).map(Wait::Migration)
+        self.migration.filter(|_| !self.prerequisites.contains(wanted.key.as_str()))
     }
 
     /// A dependency does not have to pass its monitor period first, so that the periods overlap.
     fn is_met(&self, key: &str, condition: Condition) -> bool {
         let Some(name) = self.release.service(key).map(|it| &it.spec.name) else { return true };
         let Some(step) = self.release.status.step(name, StepKind::Deploy) else { return false };
+        if is_injected(Bug::ReleaseDependencyNotAwaited) {
+            return true;
+        }
         if step.phase != StepPhase::Running {
             return matches!(step.phase, StepPhase::Succeeded | StepPhase::Skipped);
         }

@@ -1,0 +1,183 @@
+//! Client operations that submit, roll back and cancel releases, and remove their stacks.
+
+use std::sync::Arc;
+
+use shoal_actors::api::NodeApi as _;
+use shoal_actors::node::Node;
+use shoal_control::release_admission::{admit_release, rollback};
+use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::one_off::Overrides;
+use shoal_model::release::{Condition, Release, ReleasePhase, ReleaseService};
+use shoal_model::{Author, ReleaseId, RestartCondition, Service, ServiceId, TaskSpec};
+use shoal_state::releases::ReleaseWrite;
+use shoal_state::store::{State, Write};
+
+use super::expectation::Outcome;
+use super::spec::spec;
+use super::{Client, pick};
+use crate::engine::containers::{CRASHES, ENDS};
+use crate::hooks::clock;
+use crate::workload::operations::{Rollout, Shape};
+use crate::workload::releases::{AFTER_ENV, Defect, PART_ENV, ReleaseAction, STACKS};
+
+/// The number for which [`spec`] adds a published port, and no labels.
+const SPEC_NUMBER: u64 = 1;
+
+impl Client {
+    pub(super) async fn use_releases(&self, node: &Node, state: &State, number: u64, action: ReleaseAction) {
+        let Some(&stack) = pick(&STACKS, number) else { return };
+
+        match action {
+            ReleaseAction::Deploy(defect) => {
+                self.submit_release(node, state, self.new_release(state, stack, defect)).await
+            }
+            ReleaseAction::Rollback => {
+                let earlier = rollback(state, stack, None, Author::Cluster, &mut *self.rng.borrow_mut());
+                if let Ok(earlier) = earlier {
+                    self.submit_release(node, state, earlier.release).await;
+                }
+            }
+            ReleaseAction::Cancel => {
+                let Some(active) = state.releases().active(stack) else { return };
+                let cancel = ReleaseWrite::Cancel { id: active.id, by: Author::Cluster };
+                self.propose(
+                    node,
+                    &format!("cancel the release of {stack}"),
+                    Vec::new(),
+                    vec![cancel.into()],
+                )
+                .await;
+            }
+            ReleaseAction::Remove => {
+                for service in services_of(state, stack) {
+                    self.remove_service(node, service).await;
+                }
+            }
+        }
+    }
+
+    /// Deploys a working release to each stack whose latest one has failed, as its team would.
+    pub async fn repair_stacks(&self, node: &Node) {
+        let Ok(state) = node.state() else { return };
+
+        for stack in STACKS {
+            let phase = state.releases().latest(stack).map(|latest| latest.status.phase);
+            if phase.is_some_and(|phase| phase.is_finished() && phase != ReleasePhase::Succeeded) {
+                self.submit_release(node, &state, self.new_release(&state, stack, None)).await;
+            }
+        }
+    }
+
+    /// Returns a violation for each stack that ends at an earlier release than it has accepted.
+    pub(super) fn lost_releases(&self, state: &State) -> Vec<String> {
+        let memory = self.memory.borrow();
+        let lost = memory.releases.iter().filter(|(stack, index)| match state.releases().latest(stack) {
+            Some(latest) => latest.meta.spec_version < **index,
+            None => services_of(state, stack).next().is_some(),
+        });
+
+        lost.map(|(stack, index)| format!("stack {stack} has lost the release accepted at index {index}"))
+            .collect()
+    }
+
+    async fn submit_release(&self, node: &Node, state: &State, release: Release) {
+        let stack = release.stack.clone();
+        let text = format!("release {stack}: {:?}", release.origin);
+
+        let admitted = admit_release(state, None, &release, clock()(), &mut *self.rng.borrow_mut()).map(drop);
+        if let Err(error) = admitted {
+            return self
+                .memory
+                .borrow_mut()
+                .broken
+                .push(format!("{text}: a valid release was rejected: {error:?}"));
+        }
+
+        let writes = vec![Write::from(ReleaseWrite::Submit(release))];
+        if let Outcome::Done(index) = self.propose(node, &text, Vec::new(), writes).await {
+            let mut memory = self.memory.borrow_mut();
+            let newest = memory.releases.entry(stack).or_default();
+            *newest = index.max(*newest);
+        }
+    }
+
+    fn new_release(&self, state: &State, stack: &str, defect: Option<Defect>) -> Release {
+        let mut services = Draft { stack, version: self.next_name().number, defect }.services();
+
+        let rng = &mut *self.rng.borrow_mut();
+        for service in &mut services {
+            let existing = state.service_named(&service.spec.name);
+            service.id = existing.map_or_else(|| ServiceId::random(rng), |it| it.id);
+        }
+        Release::new(ReleaseId::random(rng), stack, Author::Cluster, services)
+    }
+}
+
+fn services_of<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a Arc<Service>> {
+    state.regular_services().filter(move |service| stack_of(&service.spec.labels) == Some(stack))
+}
+
+fn task_of(service: &mut ReleaseService) -> &mut TaskSpec {
+    Arc::make_mut(&mut service.spec.task)
+}
+
+/// The stack file of one release. Its version is unique, so every service changes.
+struct Draft<'a> {
+    stack: &'a str,
+    version: u64,
+    defect: Option<Defect>,
+}
+
+impl Draft<'_> {
+    /// Returns the chain of `db`, `migrate`, the `pre_start` command `seed`, `api` and `web`.
+    fn services(&self) -> Vec<ReleaseService> {
+        let db = self.service("db", None, 1, Shape::Checked);
+
+        let mut migrate = self.service("migrate", Some("db"), 1, Shape::Job { concurrent: 1, on_all: false });
+        migrate.needs.insert("db".into(), Condition::Healthy);
+        task_of(&mut migrate).restart.condition = RestartCondition::None;
+        task_of(&mut migrate).container.image = self.migration_image(Defect::Job);
+
+        let mut api = self.service("api", Some("seed"), 2, Shape::Plain);
+        api.needs.insert("migrate".into(), Condition::Completed);
+        api.pre_start.push(Overrides {
+            command: vec!["seed".into()],
+            image: self.migration_image(Defect::PreStart),
+            env: self.env("seed", Some("migrate")),
+            ..Overrides::default()
+        });
+
+        let mut web = self.service("web", Some("api"), 2, Shape::Plain);
+        web.needs.insert("api".into(), Condition::Healthy);
+        if matches!(self.defect, Some(Defect::Crash { .. })) {
+            task_of(&mut web).container.image = format!("{CRASHES}1");
+        }
+
+        vec![web, api, migrate, db]
+    }
+
+    fn service(&self, key: &str, after: Option<&str>, replicas: u64, shape: Shape) -> ReleaseService {
+        let rollout = Rollout::Monitored {
+            parallelism: 1,
+            start_first: key == "web",
+            rolls_back: self.defect != Some(Defect::Crash { rolls_back: false }),
+            delay_ms: 0,
+            max_failure_millionths: 0,
+        };
+
+        let mut spec = spec(&format!("{}_{key}", self.stack), SPEC_NUMBER, replicas, shape, rollout);
+        spec.labels.insert(STACK_LABEL.to_owned(), self.stack.to_owned());
+        Arc::make_mut(&mut spec.task).container.env.extend(self.env(key, after));
+        ReleaseService::new(key, ServiceId::default(), spec)
+    }
+
+    fn env(&self, part: &str, after: Option<&str>) -> Vec<String> {
+        let version = self.version;
+        let after = after.map(|after| format!("{AFTER_ENV}{after}.{version}"));
+        [format!("{PART_ENV}{part}.{version}")].into_iter().chain(after).collect()
+    }
+
+    fn migration_image(&self, fails_with: Defect) -> String {
+        format!("{ENDS}{}:1", u8::from(self.defect == Some(fails_with)))
+    }
+}

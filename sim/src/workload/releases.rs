@@ -1,0 +1,47 @@
+//! The stacks that clients release. Each container's environment tells the checker what it is, and
+//! what it has to wait for.
+
+use rand::Rng;
+use serde::{Deserialize, Serialize};
+
+/// The stacks of the workload.
+pub const STACKS: [&str; 2] = ["shop", "blog"];
+
+/// Precedes the name of a service or step in one release, such as `web.7`.
+pub const PART_ENV: &str = "PART=";
+/// Precedes the part that must have started, or succeeded if it is a migration.
+pub const AFTER_ENV: &str = "AFTER=";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReleaseAction {
+    Deploy(Option<Defect>),
+    Rollback,
+    Cancel,
+    /// Removes the services one by one, as `docker stack rm` does.
+    Remove,
+}
+
+/// The reason why a release cannot succeed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Defect {
+    /// The awaited job fails.
+    Job,
+    /// The `pre_start` command fails.
+    PreStart,
+    /// The last service crashes, and its update is rolled back or paused.
+    Crash { rolls_back: bool },
+}
+
+impl ReleaseAction {
+    pub fn random(rng: &mut impl Rng) -> Self {
+        match rng.random_range(0..20) {
+            0 => Self::Deploy(Some(Defect::Job)),
+            1 => Self::Deploy(Some(Defect::PreStart)),
+            2..=4 => Self::Deploy(Some(Defect::Crash { rolls_back: rng.random() })),
+            5..=7 => Self::Rollback,
+            8 => Self::Cancel,
+            9 => Self::Remove,
+            _ => Self::Deploy(None),
+        }
+    }
+}
