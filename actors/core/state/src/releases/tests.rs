@@ -4,8 +4,8 @@ use std::time::Duration;
 use shoal_model::labels::{ROTATED_BY, STACK_LABEL};
 use shoal_model::release::{FailureCause, RELEASES_MAX, ReleasePhase, ReleaseService};
 use shoal_model::{
-    AuditRecord, Author, Content, ContentId, ContentKind, ContentSpec, Grant, JoinTokens, Meta, ReleaseId,
-    Secret, Service, ServiceId, ServiceSpec, Timestamp,
+    AuditRecord, Author, Content, ContentId, ContentKind, ContentSpec, EngineNetwork, Grant, JoinTokens,
+    Meta, ReleaseId, Secret, Service, ServiceId, ServiceSpec, Timestamp,
 };
 
 use super::*;
@@ -43,7 +43,11 @@ fn versions(cluster: &Cluster) -> Vec<u128> {
 }
 
 fn spec(name: &str) -> ServiceSpec {
-    ServiceSpec { labels: [(STACK_LABEL.into(), "shop".into())].into(), ..testkit::service(0, name).spec }
+    ServiceSpec {
+        labels: [(STACK_LABEL.into(), "shop".into())].into(),
+        task: Arc::new(TaskSpec { engine_network: Some(EngineNetwork::None), ..TaskSpec::default() }),
+        ..testkit::service(0, name).spec
+    }
 }
 
 fn web(image: u128, secret: u128) -> ServiceSpec {
@@ -53,7 +57,7 @@ fn web(image: u128, secret: u128) -> ServiceSpec {
     container.grants.push(Grant {
         kind: ContentKind::Secret,
         content: ContentId::from_u128(secret),
-        name: "shop_key".into(),
+        name: if secret == 1 { "shop_key".into() } else { format!("shop_key.{secret}") },
         target: "key".into(),
         uid: 0,
         gid: 0,
@@ -326,4 +330,24 @@ fn waiting_release_gets_only_manual_rotations() {
     cluster.write_all(vec![secret(2, "update"), secret(3, "stack")]);
 
     assert_eq!(with_manual_rotations(&cluster.state, None, &web(1, 1)), web(1, 2));
+}
+
+#[test]
+fn versions_are_found_for_a_name_with_uppercase_letters() {
+    let mut cluster = cluster();
+    let Write::ContentCreate(mut content) = secret(2, "update") else { unreachable!() };
+    content.spec.name = "DB_PASSWORD.2".into();
+    cluster.write(Write::ContentCreate(content));
+
+    assert_eq!(cluster.state.content_versions(ContentKind::Secret, "DB_PASSWORD").len(), 1);
+}
+
+#[test]
+fn secret_of_another_stack_is_not_a_rotation() {
+    let mut cluster = cluster();
+    let Write::ContentCreate(mut content) = secret(2, "update") else { unreachable!() };
+    content.spec.labels.insert(STACK_LABEL.into(), "blog".into());
+    cluster.write(Write::ContentCreate(content));
+
+    assert_eq!(with_manual_rotations(&cluster.state, None, &web(1, 1)), web(1, 1));
 }

@@ -335,8 +335,9 @@ impl State {
     /// the newest.
     #[must_use]
     pub fn content_versions(&self, kind: ContentKind, name: &str) -> Vec<&Arc<Content>> {
-        let rest = self.contents_by_name.range((kind, name.to_owned())..);
-        let similar = rest.take_while(|(key, _)| key.0 == kind && key.1.starts_with(name));
+        let prefix = name.to_ascii_lowercase();
+        let rest = self.contents_by_name.range((kind, prefix.clone())..);
+        let similar = rest.take_while(|(key, _)| key.0 == kind && key.1.starts_with(&prefix));
         let similar = similar.filter_map(|(_, id)| self.content(*id));
         let mut versions: Vec<_> = similar.filter(|it| it.spec.version().0 == name).collect();
         versions.sort_by_key(|content| (std::cmp::Reverse(content.spec.version().1), content.id));

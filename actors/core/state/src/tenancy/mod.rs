@@ -29,7 +29,7 @@ use shoal_model::{
 };
 
 use crate::ingress;
-use crate::releases::ReleaseWrite;
+use crate::releases::{ReleaseWrite, Releases};
 use crate::rollback::{Scope, restored_spec};
 use crate::store::{ApplyError, Command, ContainerChange, State, Write};
 pub use crate::tables::tenancy::*;
@@ -45,7 +45,9 @@ fn content_owner<'a>(state: &'a State, spec: &ContentSpec) -> Option<&'a Tenant>
     }
 
     let (base_name, _) = spec.version();
-    if base_name == spec.name {
+    // A manager of 0.3 does not find the versions of a name with uppercase letters.
+    let is_hidden = state.needs < Releases::SINCE && base_name.bytes().any(|it| it.is_ascii_uppercase());
+    if base_name == spec.name || is_hidden {
         return None;
     }
 
