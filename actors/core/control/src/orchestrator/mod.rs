@@ -34,6 +34,7 @@ mod schedule;
 mod slot;
 mod slot_actions;
 mod task_reaper;
+mod traffic_hold;
 mod volume_pins;
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use super::node_impact::blocks_update;
 use super::pass::{ReconcilePass, ReplaceOptions};
 use super::reason::StopReason;
 use super::slot::SlotTasks;
+use super::traffic_hold;
 
 /// A slot's progress in an update.
 #[derive(Debug, Clone, Copy)]
@@ -318,7 +319,7 @@ fn replace_next(
         let why = &StopReason::ServiceUpdated;
         if starts_first(service, run, old) {
             pass.replace_start_first(service, slot.slot, old, why);
-        } else {
+        } else if !traffic_hold::holds(pass.state, service, old) {
             let contended = old.occupies_node();
             pass.replace(
                 service,

@@ -13,6 +13,7 @@ use super::reason::StopReason;
 use super::restart::{Restart, restart};
 use super::rolling_update::Progress;
 use super::slot::{DesiredSlot, SlotTasks};
+use super::traffic_hold;
 
 /// Returns whether the slot is kept. Otherwise stops, deletes or leaves its tasks as `desired`
 /// specifies.
@@ -141,6 +142,7 @@ pub(super) fn settle<'a>(
     if let Some(current) = current {
         if let Some(old) = old
             && (current.is_running_healthy() || is_injected(Bug::OldTaskStoppedEarly))
+            && !traffic_hold::holds(pass.state, service, old)
         {
             let is_healed = pass.state.replacement_task(old.id).is_some();
             pass.shut_down(

@@ -7,6 +7,7 @@ mod failures;
 mod migrations;
 mod ordering;
 mod property;
+mod traffic;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,6 +108,8 @@ struct World {
     term_start: Timestamp,
     /// The image of every container that was started, in order.
     started: Vec<String>,
+    /// Returns the nodes' metrics. Without it, traffic is not checked.
+    reports: Option<fn(&Self) -> MetricsCache>,
 }
 
 deref_to_cluster!(World, Orchestrator);
@@ -118,7 +121,7 @@ impl World {
         (1..=2).for_each(|number| cluster.add_node(number));
 
         let cluster = cluster.observed_by(Orchestrator::new);
-        Self { cluster, rng: ChaCha8Rng::seed_from_u64(7), term_start, started: Vec::new() }
+        Self { cluster, rng: ChaCha8Rng::seed_from_u64(7), term_start, started: Vec::new(), reports: None }
     }
 
     fn running(entries: &[Entry]) -> Self {
@@ -154,7 +157,8 @@ impl World {
     fn tick(&mut self, limit: Duration) {
         let before = self.state.applied();
 
-        let releases = decide(&self.state, None, self.term_start, self.now);
+        let cache = self.reports.map(|reports| reports(self));
+        let releases = decide(&self.state, cache.as_ref(), self.term_start, self.now);
         self.commit_steps(releases.steps);
         let tasks = self.cluster.observer.decide(&self.cluster.state, self.cluster.now, &mut self.rng);
         self.commit_steps(tasks.steps);

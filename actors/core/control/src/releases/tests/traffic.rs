@@ -1,0 +1,58 @@
+//! The traffic check during a rollout.
+
+use shoal_agent::metrics_cache::NodeMetrics;
+use shoal_agent::traffic::{ClosedPort, PortCheck, RouteReport};
+use shoal_model::UpdateOrder;
+use shoal_state::ingress::{IngressSettings, IngressWrite};
+
+use super::*;
+
+/// Reports that the tasks whose image contains `wrong` listen on another port.
+fn reports(world: &World) -> MetricsCache {
+    let check = |task: &Arc<Task>| {
+        let closed = ClosedPort { duration: SECOND, listeners: vec![([0, 0, 0, 0], 81).into()] };
+        PortCheck {
+            task: task.id,
+            port: 80,
+            closed: task.spec.container.image.contains("wrong").then_some(closed),
+        }
+    };
+
+    let mut cache = MetricsCache::default();
+    for node in world.state.nodes() {
+        let ports = world.state.tasks_of_node(node.id).map(check).collect();
+        let routes = Some(RouteReport { responses: Vec::new(), ports });
+        cache.take(node.id, NodeMetrics { routes, ..NodeMetrics::default() }, world.now);
+    }
+    cache
+}
+
+#[test]
+fn old_task_serves_until_a_new_one_listens_or_the_release_is_rolled_back() {
+    for (order, replicas) in [(UpdateOrder::StopFirst, 3), (UpdateOrder::StartFirst, 1)] {
+        let web = |image: &str| {
+            app("web", image)
+                .label("shoal.route", "a.test:80/http")
+                .mode(ServiceMode::Replicated { replicas })
+                .with(|it| it.spec.update = Some(UpdateConfig { order, ..UpdateConfig::default() }))
+        };
+        let mut world = World::new();
+        world.write(
+            IngressWrite::Settings(IngressSettings { is_enabled: true, ..IngressSettings::default() }).into(),
+        );
+        world.reports = Some(reports);
+        world.deploy(&[web("web:1")]);
+
+        world.submit(&[web("wrong:2")]);
+        for _ in 0..200 {
+            world.tick(SECOND);
+            world.pass(SECOND);
+            assert!(world.images().contains(&"web:1"), "{order:?}: {:#?}", world.latest().status);
+        }
+        assert_eq!(world.latest().status.phase, ReleasePhase::RolledBack);
+        assert!(matches!(world.cause(), FailureCause::Traffic(cause) if cause.contains("0.0.0.0:81")));
+
+        assert_eq!(world.deploy(&[web("web:3")]), ReleasePhase::Succeeded);
+        assert_eq!(world.images(), vec!["web:3"; replicas as usize]);
+    }
+}
