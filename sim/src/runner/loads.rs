@@ -1,5 +1,5 @@
-//! Simulates autoscaling and self-healing under varying load, while nodes are killed and metrics
-//! are missing or wrong.
+//! Simulates autoscaling, self-healing and the status of a route under varying load, while nodes
+//! are killed and metrics are missing or wrong.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -11,20 +11,23 @@ use rand::{Rng, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_model::labels::HEAL_DISK;
+use shoal_model::problems::Problem;
 use shoal_model::{
     AuditRecord, Author, EndpointSpec, ObjectId, PortConfig, Service, ServiceId, ServiceMode, ServiceSpec,
     TaskSpec,
 };
+use shoal_state::ingress::{IngressSettings, IngressWrite};
 use shoal_state::store::{Command, Expect, State, Write};
 use tokio::time::{Instant, sleep};
 
-use crate::checkers::{Scaling, calls, healing};
+use crate::checkers::{Scaling, TruthfulStatus, calls, healing};
 use crate::faults::{Fault, ScheduledFault};
 use crate::hooks::clock;
 use crate::options::{Options, Profile};
 use crate::report::trace::Trace;
 use crate::transport::fabric::Depth;
 use crate::workload::load::{self, LoadProfile, Loads};
+use crate::workload::visitors::{SITE, SITE_ROUTE};
 use crate::world::{Nodes, World};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,6 +65,9 @@ fn service(number: u128, name: &str) -> Service {
             ("shoal.scale.url", "http://queue/".into()),
             ("shoal.scale.value", TARGET_RATE_PER_TASK.to_string()),
         ]);
+    }
+    if name == SITE {
+        labels = vec![("shoal.route", SITE_ROUTE.into())];
     }
     let port = PortConfig { target_port: 80, ..PortConfig::default() };
     let mut task = TaskSpec::default();
@@ -108,6 +114,17 @@ fn newest(nodes: &Nodes) -> Option<State> {
     let nodes = nodes.borrow();
     let states = nodes.values().filter_map(|node| node.raft().map(|raft| raft.state()));
     states.max_by_key(State::applied)
+}
+
+/// Returns the host number, the state and the problems of each running manager.
+fn problems_by_manager(nodes: &Nodes) -> Vec<(usize, State, Vec<Problem>)> {
+    let nodes = nodes.borrow();
+    let views = nodes.iter().filter_map(|(host, node)| {
+        let state = node.raft()?.state();
+        let problems = node.problems(&state, clock()());
+        Some((*host, state, problems))
+    });
+    views.collect()
 }
 
 /// Updates the `WORSE` and `SAME` services to the new image, unless they were already updated. The
@@ -159,9 +176,14 @@ pub async fn run(seed: u64, duration: Duration) -> anyhow::Result<Measurements> 
         load::SAME,
         load::REFUSES,
         load::QUEUE,
+        SITE,
     ];
     let create = |(number, name): (u128, &str)| Write::ServiceCreate(Box::new(service(number, name)));
     let mut writes: Vec<_> = (1..).zip(names).map(create).collect();
+    writes.insert(
+        0,
+        IngressWrite::Settings(IngressSettings { is_enabled: true, ..IngressSettings::default() }).into(),
+    );
     for node in newest(&world.nodes).context("no manager is running")?.nodes() {
         let mut spec = node.spec.clone();
         spec.labels.insert(HEAL_DISK.key.into(), "60%".into());
@@ -179,6 +201,7 @@ pub async fn run(seed: u64, duration: Duration) -> anyhow::Result<Measurements> 
     let (broken, nodes) = (Cell::new(false), std::rc::Rc::clone(&world.nodes));
     let checking = async {
         let (mut checker, mut found) = (Scaling::default(), Vec::new());
+        let mut status = TruthfulStatus::default();
         let mut faulty_until: Option<(usize, Instant)> = None;
         let (mut settled, now) = (None, clock());
         loop {
@@ -197,10 +220,12 @@ pub async fn run(seed: u64, duration: Duration) -> anyhow::Result<Measurements> 
             }
             let Some(state) = newest(&nodes) else { continue };
             loads.follow(&state);
+            loads.visit(&state);
             if loads.elapsed() >= load::ROLLOUT_AT {
                 deploy_revision(&nodes, &state).await;
             }
             found.extend(checker.observe(&state));
+            found.extend(status.observe(problems_by_manager(&nodes), loads.elapsed()));
             found.extend(healing(&state, now(), loads.elapsed()));
             let calm = [1, 2].map(|number| checker.count(ServiceId::from_u128(number)));
             if calm[0] > 0 {

@@ -16,8 +16,11 @@ use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_control::notify::Message;
 use shoal_model::{Metric, TaskId};
+use shoal_state::ingress;
 use shoal_state::store::State;
 use tokio::time::Instant;
+
+use super::visitors::Visitors;
 
 /// Host number of the compromised worker. It reports false traffic for all services and for the
 /// tasks of other nodes. For its own tasks, it reports false load for [`QUIET`] and false errors
@@ -120,6 +123,7 @@ struct Clients {
     backends: BTreeMap<TaskId, Backend>,
     /// Webhook messages received so far.
     calls: Vec<Message>,
+    visitors: Visitors,
 }
 
 impl Clients {
@@ -170,7 +174,14 @@ impl Clients {
             Some(Fault::Absurd) => Sample::default().with(Metric::Disk, f32::MAX),
             None => Sample::default().with(Metric::Disk, if host == FILLING_HOST { filled } else { 0.4 }),
         };
-        Some(NodeMetrics { node, tasks: tasks.into_iter().collect(), traffic, ..NodeMetrics::default() })
+        let routes = self.visitors.report(host, self.started.elapsed());
+        Some(NodeMetrics {
+            node,
+            routes,
+            tasks: tasks.into_iter().collect(),
+            traffic,
+            ..NodeMetrics::default()
+        })
     }
 }
 
@@ -188,6 +199,7 @@ impl Loads {
             first_measured_at: BTreeMap::new(),
             backends: BTreeMap::new(),
             calls: Vec::new(),
+            visitors: Visitors::default(),
         })))
     }
 
@@ -226,6 +238,14 @@ impl Loads {
             }
         }
         self.0.lock().backends = backends;
+    }
+
+    /// Sends a round of the visitors' requests to the cluster's only route.
+    pub fn visit(&self, state: &State) {
+        if let Some(route) = ingress::routes(state).first() {
+            let elapsed = self.elapsed();
+            self.0.lock().visitors.visit(route, LYING_HOST, elapsed);
+        }
     }
 
     /// Returns the webhook messages received so far.

@@ -12,3 +12,4 @@ pub mod operations;
 pub mod reader;
 pub mod releases;
 pub mod standalone;
+pub mod visitors;

@@ -168,6 +168,18 @@ fn load_checkers_detect_actions_based_on_forged_metrics() {
 
 #[test]
 #[ignore = "long simulation"]
+fn status_checker_detects_missing_and_stale_problems() {
+    for (bug, violation) in [
+        ("route-outage-ignored", "although requests keep failing"),
+        ("route-success-ignored", "although requests succeed"),
+    ] {
+        let output = text(&sim(&["loads", "--time", "6m", "--bug", bug]));
+        assert!(output.contains(violation), "bug {bug} should cause {violation:?}, got: {output}");
+    }
+}
+
+#[test]
+#[ignore = "long simulation"]
 fn missing_size_limits_on_worker_messages_are_detected() {
     for (bug, violation) in
         [("worker-response-unlimited", "oversized response"), ("reported-ports-unlimited", "too many ports")]
