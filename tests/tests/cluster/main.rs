@@ -49,6 +49,7 @@ mod network_options;
 mod networks;
 mod notifications;
 mod one_host;
+mod one_offs;
 mod package;
 mod placement;
 mod plans;
@@ -163,6 +164,7 @@ fn main() -> ExitCode {
         remote::SCENARIOS,
         differential::SCENARIOS,
         jobs::SCENARIOS,
+        one_offs::SCENARIOS,
         schedules::SCENARIOS,
         autolock::SCENARIOS,
         form::SCENARIOS,
