@@ -131,8 +131,7 @@ fn submitted(state: &State, release: &Release) -> String {
     }];
 
     for service in pending_changes(state, release, Audience::Everyone) {
-        let fields: Vec<_> = service.fields.iter().map(difference).collect();
-        parts.push(format!("{}: {}", service.name, fields.join(", ")));
+        parts.push(format!("{}: {}", service.name, differences(&service.fields)));
     }
     parts.join("; ")
 }
@@ -157,27 +156,30 @@ fn pin_changed(state: &State, change: &PinChange) -> Option<(ObjectId, String)> 
 
 fn changed(object: ObjectId, before: &State, after: &State, is_rollback: bool) -> String {
     let found = Settings::of(object, before).changes(&Settings::of(object, after), Audience::Everyone);
-    let more = found.len().saturating_sub(DIFFERENCES_MAX);
-    let mut audit_log: Vec<String> = found.iter().take(DIFFERENCES_MAX).map(difference).collect();
-    if more > 0 {
-        audit_log.push(format!("{more} more"));
-    }
-    if audit_log.is_empty() {
-        let name = name_of(object, before, after);
-        let is_same = matches!(object, ObjectId::Service(id) if is_same_revision(before, after, id));
-        audit_log.push(if is_same {
+    let name = name_of(object, before, after);
+    let description = match object {
+        _ if !found.is_empty() => differences(&found),
+        ObjectId::Service(id) if is_same_revision(before, after, id) => {
             format!("updated {name} without changes")
-        } else {
-            format!("changed {name}")
-        });
-    }
-    let begin = if is_rollback { "rolled back: " } else { "" };
-    format!("{begin}{}", audit_log.join(", "))
+        }
+        _ => format!("changed {name}"),
+    };
+
+    if is_rollback { format!("rolled back: {description}") } else { description }
 }
 
 fn is_same_revision(before: &State, after: &State, service: ServiceId) -> bool {
     let both = before.service(service).zip(after.service(service));
     both.is_some_and(|(old, new)| old.spec == new.spec && old.task_spec_version == new.task_spec_version)
+}
+
+/// Formats the first changed fields, and counts the others.
+pub(crate) fn differences(fields: &[FieldChange]) -> String {
+    let mut listed: Vec<String> = fields.iter().take(DIFFERENCES_MAX).map(difference).collect();
+    if fields.len() > DIFFERENCES_MAX {
+        listed.push(format!("{} more", fields.len() - DIFFERENCES_MAX));
+    }
+    listed.join(", ")
 }
 
 /// Formats one changed field, for example `image a:1 -> a:2`.

@@ -12,11 +12,12 @@ use shoal_state::auth::Permission;
 use shoal_state::store::State;
 
 use super::{nodes, services, tasks};
-use crate::clock;
 use crate::context::Context;
 use crate::convert::dry_run::name_of;
+use crate::convert::release::revision_changes;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
+use crate::{audit, clock};
 
 /// Maximum number of stopped tasks in one response. Routine stops are left out first.
 const STOPS_MAX: usize = 100;
@@ -115,7 +116,7 @@ pub(crate) async fn list(context: &Context, query: GetHistory) -> Handled<v1::Hi
     let changes = changes.iter().filter(|change| (from..=to).contains(&change.at));
     let mut changes: Vec<&AuditRecord> = changes.chain(stops.iter().map(|(stop, _)| stop)).collect();
     changes.sort_by_key(|change| (change.at, change.version));
-    let changes = changes.into_iter().map(change).collect();
+    let changes = changes.into_iter().map(|record| detailed_change(state, &name, record)).collect();
     let found = v1::History { name: Some(name), metrics, metrics_error, changes };
     Ok(snapshot.mark(Reply::json(&found)))
 }
@@ -200,6 +201,15 @@ fn all_changes(context: &Context, state: &State, from: Timestamp, to: Timestamp)
     let mut changes: Vec<_> = changes.filter(|(change, _)| (from..=to).contains(&change.at)).collect();
     changes.sort_by_key(|(change, _)| (change.at, change.version));
     changes.into_iter().map(|(entry, object)| v1::Change { object: Some(object), ..change(entry) }).collect()
+}
+
+/// The leader's record of a release's update names only the image, so this lists the fields.
+fn detailed_change(state: &State, service: &str, record: &AuditRecord) -> v1::Change {
+    let mut change = change(record);
+    if let Some((number, fields)) = revision_changes(state, service, record) {
+        change.description = format!("{} (release {number})", audit::differences(&fields));
+    }
+    change
 }
 
 fn change(change: &AuditRecord) -> v1::Change {

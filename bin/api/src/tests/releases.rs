@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use shoal_control::admission::{Facts, ImageFact, admit};
 use shoal_control::releases::service_request;
 use shoal_model::labels::{ROTATED_BY, STACK_LABEL};
-use shoal_model::release::ReleasePhase;
-use shoal_model::{ContentKind, ServiceMode, ServiceSpec};
+use shoal_model::release::{ReleasePhase, StepChange, StepKind, StepPhase, StepStatus};
+use shoal_model::{AuditRecord, ContentKind, ObjectId, ServiceMode, ServiceSpec};
 use shoal_state::releases::{Progress, ReleaseWrite};
 use shoal_state::store::Write;
 
@@ -48,13 +48,25 @@ pub(super) fn request(image: &str, password: &str) -> Value {
 pub(super) fn complete(fake: &Fake) {
     let release = Arc::clone(fake.now().releases().latest("shop").unwrap());
     let facts = Facts { now: clock::now(), is_fresh: true, image: ImageFact::Skipped };
+    let state = fake.now();
+
+    let mut writes = Vec::new();
+    let mut progress = Progress { phase: Some(ReleasePhase::Succeeded), ..Progress::of(&release) };
     for service in &release.services {
-        let state = fake.now();
-        fake.apply(admit(&state, None, service_request(&state, service), &facts).unwrap().writes);
+        writes.extend(admit(&state, None, service_request(&state, service), &facts).unwrap().writes);
+        writes.push(Write::audit(ObjectId::Service(service.id), AuditRecord::by_cluster("updated")));
+
+        let name = &service.spec.name;
+        progress.steps.push(StepStatus::new(
+            name,
+            StepKind::Deploy,
+            StepPhase::Succeeded,
+            StepChange::Updated,
+        ));
     }
 
-    let progress = Progress { phase: Some(ReleasePhase::Succeeded), ..Progress::of(&release) };
-    fake.apply(vec![ReleaseWrite::Progress(progress).into()]);
+    writes.push(ReleaseWrite::Progress(progress).into());
+    fake.apply(writes);
 }
 
 pub(super) async fn post(server: &Server, path: &str, body: &Value) -> Value {
@@ -182,6 +194,22 @@ async fn rotated_secret_is_no_drift_and_survives_a_rollback() {
     assert_eq!(server.call("GET", &format!("{RELEASES}/1"), "").await.json()["Drift"], json!([]));
     post(&server, ROLLBACK, &json!({"To": 1})).await;
     assert_eq!(fake.now().releases().latest("shop").unwrap().services[0].spec, rotated);
+}
+
+#[tokio::test]
+async fn service_history_lists_the_fields_that_a_release_changed() {
+    let (fake, server) = deployed().await;
+    post(&server, RELEASES, &request("app:1", "two")).await;
+    complete(&fake);
+    post(&server, RELEASES, &request("app:1", "three")).await;
+    complete(&fake);
+
+    let history =
+        server.call("GET", "/shoal/v1/history?service=shop_web&since=1970-01-01T00:00:00Z", "").await;
+
+    let expected =
+        "command changed, environment.PASSWORD changed, secrets shop_key -> shop_key.2 (release 2)";
+    assert_eq!(history.json()["Changes"][1]["Description"], expected);
 }
 
 #[tokio::test]

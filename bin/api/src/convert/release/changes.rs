@@ -5,9 +5,9 @@ use std::sync::Arc;
 use shoal_api_types::v1::{FieldChange, ObjectChange};
 use shoal_control::release_admission::omitted_services;
 use shoal_control::releases::merged;
-use shoal_model::labels::SCALE;
+use shoal_model::labels::{SCALE, stack_of};
 use shoal_model::release::{Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase};
-use shoal_model::{Service, ServiceSpec};
+use shoal_model::{AuditRecord, Service, ServiceSpec};
 use shoal_state::rollback::with_manual_rotations;
 use shoal_state::store::State;
 use shoal_state::tenancy;
@@ -74,6 +74,27 @@ pub(crate) fn pending_changes(state: &State, release: &Release, audience: Audien
         changed(&wanted.key, spec_fields(state, &service.spec, &as_written(state, service, wanted), audience))
     };
     release.services.iter().filter_map(change).collect()
+}
+
+/// If a release has made the revision in `record`, returns its number and the changes to the tasks.
+/// The release and both revisions must still be retained.
+pub(crate) fn revision_changes(
+    state: &State,
+    name: &str,
+    record: &AuditRecord,
+) -> Option<(u32, Vec<FieldChange>)> {
+    let revision = record.revision?;
+    let service = state.service_named(name)?;
+    let release = state.releases().of_stack(stack_of(&service.spec.labels)?).find(|release| {
+        release.status.step(name, StepKind::Deploy).is_some_and(|step| step.index == record.version)
+    })?;
+
+    let spec = |wanted: u32| {
+        let (_, task) = state.revisions(service.id).find(|(number, _)| *number == wanted)?;
+        Some(ServiceSpec { task: Arc::clone(task), ..service.spec.clone() })
+    };
+    let fields = spec_fields(state, &spec(revision.checked_sub(1)?)?, &spec(revision)?, Audience::Everyone);
+    (!fields.is_empty()).then_some((release.number, fields))
 }
 
 /// Returns the spec that deploying `wanted` gives to `service`.

@@ -7,7 +7,7 @@ use shoal_api_types::v1;
 use shoal_model::release::{FailureCause, Origin, Release, ReleaseFailure};
 use shoal_state::store::State;
 
-pub(crate) use self::changes::pending_changes;
+pub(crate) use self::changes::{pending_changes, revision_changes};
 use self::steps::key_of;
 use super::changes::Audience;
 use crate::clock;
