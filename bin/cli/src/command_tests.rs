@@ -102,6 +102,16 @@ async fn mistyped_service_gets_a_suggestion_even_if_it_is_an_id_prefix() {
 }
 
 #[tokio::test]
+async fn mistyped_stack_gets_a_suggestion() {
+    let (outcome, _) = run("stack ps shpo", |path, _| match path {
+        "/services" => Some(json!([{"Spec": {"Labels": {"com.docker.stack.namespace": "shop"}}}])),
+        _ => Some(json!([])),
+    })
+    .await;
+    assert_eq!(outcome.unwrap_err().to_string(), "nothing found in stack shpo: did you mean shop?");
+}
+
+#[tokio::test]
 async fn logs_of_a_removed_service_are_still_searched() {
     let (outcome, _) = run("logs old", |path, _| match path {
         "/shoal/v1/logs" => Some(json!({"Text": "bye"})),

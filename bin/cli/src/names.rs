@@ -12,6 +12,8 @@ use crate::error::{CliError, ClientError, Outcome};
 use crate::objects::{get_list, get_tasks};
 
 const SUGGESTIONS_MAX: usize = 5;
+/// Docker's message, which the name of the stack follows.
+const EMPTY_STACK: &str = "nothing found in stack ";
 
 /// What a name on the command line refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +39,11 @@ impl Kind {
     fn name_in(self, message: &str) -> Option<&str> {
         message.strip_prefix(self.as_str())?.strip_prefix(' ')?.strip_suffix(" not found")
     }
+}
+
+/// Returns the error for a stack without the requested objects, to which [`remedy`] applies.
+pub(crate) fn empty_stack(name: &str) -> CliError {
+    ClientError::Rejected { status: 404, message: format!("{EMPTY_STACK}{name}") }.into()
 }
 
 /// Fetches a service by its name or full ID. The API also matches ID prefixes, which could turn a
@@ -76,8 +83,10 @@ pub(crate) async fn healthy_task(client: &Client, service: &Service) -> Outcome<
 /// Returns the remedy if an error message is about an unknown service or stack. It only names
 /// objects that the user may list.
 pub(crate) async fn remedy(client: &Client, message: &str) -> Option<String> {
-    let mut kinds = [Kind::Service, Kind::Stack].into_iter();
-    let (kind, given) = kinds.find_map(|kind| Some((kind, kind.name_in(message)?)))?;
+    let (kind, given) = match Kind::Service.name_in(message) {
+        Some(name) => (Kind::Service, name),
+        None => (Kind::Stack, Kind::Stack.name_in(message).or_else(|| message.strip_prefix(EMPTY_STACK))?),
+    };
     let services: Vec<Service> = get_list(client, "/services").await.ok()?;
 
     Some(match suggestions(kind, given, &services).as_slice() {

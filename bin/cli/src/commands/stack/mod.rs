@@ -19,6 +19,7 @@ use crate::commands::volume_removal::Removal;
 use crate::commands::{logs, service};
 use crate::compose::{self, LoadedProject, STACK_LABEL, Sources};
 use crate::error::{CliError, Outcome};
+use crate::names::empty_stack;
 use crate::objects::get_list;
 use crate::output::{self, Format};
 use crate::progress::{Goal, phase_text, watch_all};
@@ -88,9 +89,7 @@ fn warn(loaded: &LoadedProject, warnings: &[String]) {
 
 fn known<T>(stack: &str, found: Vec<T>) -> Outcome<Vec<T>> {
     if found.is_empty() {
-        return Err(CliError::Failed(format!(
-            "nothing found in stack {stack}: run `shoal stack ls` to list stacks"
-        )));
+        return Err(empty_stack(stack));
     }
     Ok(found)
 }
