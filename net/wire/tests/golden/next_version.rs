@@ -17,7 +17,8 @@ fn new_fields_round_trip_in_their_own_format() {
     let both = (spec, Route { next_version_field: true, ..route() });
 
     let encoded = codec::encode(&both, ShoalVersion::NEXT).unwrap();
-    assert_eq!(encoded.len(), bytes(&(task_spec().container, route())).len() + 2);
+    let current = codec::encode(&(task_spec().container, route()), ShoalVersion::CURRENT).unwrap();
+    assert_eq!(encoded.len(), current.len() + 2);
     assert_eq!(codec::decode::<(ContainerSpec, Route)>(&encoded, ShoalVersion::NEXT).unwrap(), both);
 }
 
