@@ -74,7 +74,7 @@ responses! {
         pub name: String,
         /// Running and desired tasks, such as `2/3`. For a job, completed tasks, such as `2 done`.
         pub replicas: String,
-        /// Whether fewer tasks are running than desired.
+        /// Whether tasks are missing, or the service has a critical problem.
         pub degraded: bool,
         /// CPUs in use, if known.
         pub cpu: Option<f64>,

@@ -6,7 +6,7 @@ use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::GetOverview;
-use shoal_model::problems::Problem;
+use shoal_model::problems::{Object, Problem, Severity};
 use shoal_model::{Metric, Node, NodeId, NodeState, Service, Slot};
 use shoal_state::store::State;
 
@@ -36,7 +36,8 @@ pub(crate) async fn show(context: &Context, _: GetOverview) -> Handled<v1::Overv
     let used = cache.services(&state, clock::now());
     let mut services: Vec<_> = state.regular_services().collect();
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
-    let services = services.into_iter().map(|service| service_json(&state, service, used.get(&service.id)));
+    let services =
+        services.into_iter().map(|service| service_json(&state, service, used.get(&service.id), &found));
     let overview = v1::Overview {
         leader: leader.and_then(|id| state.node(id)).map(|node| node_name(node)),
         problems: shown.iter().copied().map(problem_json).collect(),
@@ -99,8 +100,17 @@ fn node_json(
     }
 }
 
-fn service_json(state: &State, service: &Service, used: Option<&Sample>) -> v1::ServiceOverview {
-    let (replicas, degraded) = count(state, service);
+fn service_json(
+    state: &State,
+    service: &Service,
+    used: Option<&Sample>,
+    problems: &[Problem],
+) -> v1::ServiceOverview {
+    let (replicas, lacks_tasks) = count(state, service);
+    let mut critical = problems.iter().filter(|problem| problem.severity == Severity::Critical);
+    let degraded =
+        lacks_tasks || critical.any(|it| it.subject.object() == Object::Service(&service.spec.name));
+
     let used = |metric| used.and_then(|sample| sample.get(metric)).map(f64::from);
     v1::ServiceOverview {
         name: service.spec.name.clone(),

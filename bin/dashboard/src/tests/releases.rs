@@ -77,6 +77,9 @@ async fn stack_and_service_with_a_problem_are_not_green() {
     for path in [PAGE, "/ui/services/shop_web"] {
         browser.get(path).await.expect(200, &[">unhealthy<", "killed"]);
     }
+
+    let services = &browser.object("/shoal/v1/overview").await["Services"];
+    assert!(services[0]["Degraded"] == false && services[1]["Degraded"] == true, "{services}");
 }
 
 #[tokio::test]

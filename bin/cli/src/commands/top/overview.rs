@@ -88,7 +88,7 @@ fn problem(problem: &Problem, columns: usize) -> Vec<Line<'static>> {
     };
     let subject = match problem.kind.as_str() {
         "cluster" => "the cluster".to_owned(),
-        "service" => format!("{}:", problem.name),
+        "service" if !problem.message.starts_with('–') => format!("{}:", problem.name),
         _ => problem.name.clone(),
     };
     let words = problem.message.split_whitespace().map(|word| span(PLAIN, word));
