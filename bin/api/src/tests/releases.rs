@@ -46,12 +46,16 @@ pub(super) fn request(image: &str, password: &str) -> Value {
 
 /// Writes the services of the latest release and ends it, in place of the leader.
 pub(super) fn complete(fake: &Fake) {
+    end_in(fake, ReleasePhase::Succeeded);
+}
+
+fn end_in(fake: &Fake, phase: ReleasePhase) {
     let release = Arc::clone(fake.now().releases().latest("shop").unwrap());
     let facts = Facts { now: clock::now(), is_fresh: true, image: ImageFact::Skipped };
     let state = fake.now();
 
     let mut writes = Vec::new();
-    let mut progress = Progress { phase: Some(ReleasePhase::Succeeded), ..Progress::of(&release) };
+    let mut progress = Progress { phase: Some(phase), ..Progress::of(&release) };
     for service in &release.services {
         writes.extend(admit(&state, None, service_request(&state, service), &facts).unwrap().writes);
         writes.push(Write::audit(ObjectId::Service(service.id), AuditRecord::by_cluster("updated")));
@@ -210,6 +214,24 @@ async fn service_history_lists_the_fields_that_a_release_changed() {
     let expected =
         "command changed, environment.PASSWORD changed, secrets shop_key -> shop_key.2 (release 2)";
     assert_eq!(history.json()["Changes"][1]["Description"], expected);
+}
+
+#[tokio::test]
+async fn failed_release_leaves_drift_except_in_jobs_and_its_rollback_lists_it() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    for (image, phase) in [("app:1", ReleasePhase::Succeeded), ("app:2", ReleasePhase::Failed)] {
+        let mut release = request(image, "one");
+        release["Services"][1]["Spec"]["Mode"] = json!({"ReplicatedJob": {}});
+        post(&server, RELEASES, &release).await;
+        end_in(&fake, phase);
+    }
+
+    let current = server.call("GET", &format!("{RELEASES}/1"), "").await.json();
+    assert_eq!(column(&current["Drift"], "Name"), ["web"]);
+
+    let rollback = post(&server, ROLLBACK, &json!({})).await;
+    assert_eq!(column(&rollback["Release"]["Changes"][0]["Fields"], "From"), ["app:2"]);
 }
 
 #[tokio::test]

@@ -6,27 +6,25 @@ use shoal_api_types::v1::{FieldChange, ObjectChange};
 use shoal_control::release_admission::omitted_services;
 use shoal_control::releases::merged;
 use shoal_model::labels::{SCALE, stack_of};
-use shoal_model::release::{Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase};
+use shoal_model::release::{Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase};
 use shoal_model::{AuditRecord, Service, ServiceSpec};
 use shoal_state::rollback::with_manual_rotations;
 use shoal_state::store::State;
 use shoal_state::tenancy;
 
-use super::steps::key_of;
+use super::steps::{has_deployed, key_of};
 use crate::convert::changes::{Audience, HIDDEN, Settings};
 
-/// Compares a release with the last successful one before it. If that is not retained, the steps
-/// show which services have changed, but not how.
+/// Compares a release with the previous one. If that is not retained, the steps show which
+/// services have changed, but not how.
 pub(super) fn since_previous(state: &State, release: &Release, audience: Audience) -> Vec<ObjectChange> {
-    let mut earlier = state.releases().of_stack(&release.stack).filter(|it| it.number < release.number);
-    let previous = earlier.rfind(|it| it.status.phase == ReleasePhase::Succeeded);
-
     let change = |new: &Arc<ReleaseService>| {
         let name = &new.spec.name;
-        let old = previous.and_then(|it| it.service_named(name));
+        let old = previous(state, release, name).and_then(|it| it.service_named(name));
         let fields = old.map(|old| definition_fields(state, old, new, audience)).unwrap_or_default();
 
         let action = match release.status.step(name, StepKind::Deploy).map(|step| step.change) {
+            Some(StepChange::Unchanged) if release.origin != Origin::Deploy => return None,
             Some(StepChange::Created) => "create",
             None if old.is_none() && state.service_named(name).is_none() => "create",
             Some(StepChange::Updated) if old.is_none() || !new.spec.mode.is_job() => "change",
@@ -41,13 +39,30 @@ pub(super) fn since_previous(state: &State, release: &Release, audience: Audienc
     release.services.iter().filter_map(change).chain(removals).collect()
 }
 
+/// Returns the last successful release before this one. A rollback also undoes what a failed release
+/// has left of the service `name`.
+fn previous<'a>(state: &'a State, release: &Release, name: &str) -> Option<&'a Arc<Release>> {
+    let mut earlier = state.releases().of_stack(&release.stack).filter(|it| it.number < release.number);
+    earlier.rfind(|it| match release.origin {
+        Origin::Deploy => it.status.phase == ReleasePhase::Succeeded,
+        Origin::Rollback { .. } => has_deployed(it, name),
+    })
+}
+
+/// Returns whether a service is a job of another release. Rolling it back would have run it again.
+fn is_kept_job(state: &State, release: &Release, wanted: &ReleaseService) -> bool {
+    let name = &wanted.spec.name;
+    let mut later = state.releases().of_stack(&release.stack).filter(|it| it.number > release.number);
+
+    release.status.step(name, StepKind::Deploy).is_some_and(|step| step.phase == StepPhase::Skipped)
+        || wanted.spec.mode.is_job() && later.any(|it| has_deployed(it, name))
+}
+
 /// Returns what has happened to the stack's services since `release`. Autoscaling and the rotation
 /// of secrets are not drift.
 pub(super) fn drift(state: &State, release: &Release, audience: Audience) -> Vec<ObjectChange> {
     let change = |wanted: &Arc<ReleaseService>| {
-        // A rollback leaves jobs as they are.
-        let step = release.status.step(&wanted.spec.name, StepKind::Deploy);
-        if step.is_some_and(|step| step.phase == StepPhase::Skipped) {
+        if is_kept_job(state, release, wanted) {
             return None;
         }
         let Some(service) = state.service_named(&wanted.spec.name) else {

@@ -4,6 +4,8 @@ mod changes;
 mod steps;
 
 use shoal_api_types::v1;
+use shoal_control::problems::task_failure;
+use shoal_model::UpdateFailure;
 use shoal_model::release::{FailureCause, Origin, Release, ReleaseFailure};
 use shoal_state::store::State;
 
@@ -31,21 +33,28 @@ pub(crate) fn release_json(state: &State, release: &Release, audience: Audience)
         has_source: release.source.is_some(),
         is_current,
         phase: release.status.phase.as_str().to_owned(),
-        failure: release.status.failure.as_ref().map(|failure| failure_json(release, failure)),
+        failure: release.status.failure.as_ref().map(|failure| failure_json(state, release, failure)),
         steps: steps::of(state, release),
         changes: changes::since_previous(state, release, audience),
         drift: if can_drift { changes::drift(state, release, audience) } else { Vec::new() },
     }
 }
 
-fn failure_json(release: &Release, failure: &ReleaseFailure) -> v1::ReleaseFailure {
+fn failure_json(state: &State, release: &Release, failure: &ReleaseFailure) -> v1::ReleaseFailure {
+    let message = match (&failure.cause, failure.task.and_then(|id| state.task(id))) {
+        (FailureCause::Update(UpdateFailure::TaskFailed(_)), Some(task)) => {
+            format!("the update of {} failed: {}", failure.service, task_failure(state, task))
+        }
+        _ => failure.to_string(),
+    };
+
     v1::ReleaseFailure {
         key: key_of(release, &failure.service).to_owned(),
         is_stuck: matches!(
             failure.cause,
             FailureCause::Migration(_) | FailureCause::Tasks(_) | FailureCause::NoProgress(_)
         ),
-        message: failure.to_string(),
+        message,
         task_id: failure.task.map(|id| id.to_string()).unwrap_or_default(),
     }
 }

@@ -117,12 +117,15 @@ fn progress(state: &State, service: &Service) -> String {
 /// Returns the newest release that has deployed the containers which a service has now.
 fn deployed_release(state: &State, stack: &str, name: &str) -> Option<u32> {
     let found = state.releases().of_stack(stack).rfind(|release| {
-        let step = release.status.step(name, StepKind::Deploy);
-        let has_written =
-            step.is_some_and(|it| it.change != StepChange::Unchanged && it.phase != StepPhase::RolledBack);
-
-        (has_written || release.status.phase == ReleasePhase::Succeeded)
+        has_deployed(release, name)
             && release.service_named(name).is_some_and(|service| !replaces_tasks(state, service))
     });
     found.map(|release| release.number)
+}
+
+/// Returns whether a release has succeeded, or has written the service and not rolled it back.
+pub(super) fn has_deployed(release: &Release, name: &str) -> bool {
+    let step = release.status.step(name, StepKind::Deploy);
+    release.status.phase == ReleasePhase::Succeeded
+        || step.is_some_and(|it| it.change != StepChange::Unchanged && it.phase != StepPhase::RolledBack)
 }
