@@ -141,7 +141,9 @@ impl<'a> Definition<'a> {
             is_run_stopped(self.state, service)
                 || matches!(job_outcome(self.state, service), JobOutcome::Failed { .. })
         } else {
-            Convergence::of(self.state, service).failed.is_some()
+            // A failed release leaves it without replicas.
+            service.spec.mode.slots() < wanted.spec.mode.slots()
+                || Convergence::of(self.state, service).failed.is_some()
         };
 
         has_failed
@@ -178,6 +180,7 @@ impl<'a> Definition<'a> {
             && !is_job
             && let ServiceRequest::Release { spec, .. } = &mut request
         {
+            spec.mode = wanted.spec.mode.clone();
             Arc::make_mut(&mut spec.task).force_update = service.spec.task.force_update.wrapping_add(1);
         }
 

@@ -114,3 +114,20 @@ fn awaited_replicated_service_runs_for_new_code_and_can_become_a_job() {
     assert_eq!(world.started, ["exit", "web:2", "exit", "web:3"]);
     assert!(world.service("job").spec.mode.is_job());
 }
+
+#[test]
+fn failed_migration_with_a_restart_policy_is_not_skipped_by_the_next_release() {
+    let entries = |migration, web| {
+        let job = app("job", migration).restart(RestartCondition::OnFailure);
+        [job.with(|it| it.specifies_replicas = false), app("web", web).needs("job", Condition::Completed)]
+    };
+    let mut world = World::running(&entries("exit:1", "web:1"));
+
+    for _ in 0..2 {
+        assert_eq!(world.deploy(&entries("bad", "web:2")), ReleasePhase::Failed);
+    }
+
+    world.started.clear();
+    assert_eq!(world.deploy(&entries("exit:2", "web:2")), ReleasePhase::Succeeded);
+    assert_eq!(world.started, ["exit:2", "web:2"]);
+}
