@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use shoal_net::limits::{ConcurrencyLimit, Permit};
 use shoal_state::auth::User;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinError;
 
 /// Maximum number of concurrent plans.
 const PLANS_MAX: usize = 4;
@@ -60,11 +61,16 @@ impl UserQueues {
 pub(crate) struct PlanQueue {
     users: UserQueues,
     all: Arc<Semaphore>,
+    threads: UserQueues,
 }
 
 impl Default for PlanQueue {
     fn default() -> Self {
-        Self { users: UserQueues::default(), all: Arc::new(Semaphore::new(PLANS_MAX)) }
+        Self {
+            users: UserQueues::default(),
+            all: Arc::new(Semaphore::new(PLANS_MAX)),
+            threads: UserQueues::default(),
+        }
     }
 }
 
@@ -73,6 +79,25 @@ impl PlanQueue {
     pub(crate) async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
         let own = self.users.enter(user).await?;
         Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
+    }
+
+    /// Runs `work` on a blocking thread, after the user's previous one has ended. A turn cannot
+    /// ensure that, because it ends when the client disconnects. `None` is an administrator.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &self,
+        user: Option<&User>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        let permit = match user {
+            Some(user) => self.threads.enter(user).await,
+            None => None,
+        };
+
+        let thread = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        });
+        thread.await
     }
 }
 
@@ -90,6 +115,19 @@ mod tests {
         let held: Vec<_> = (0..20).filter_map(|_| searches.start(&user("greedy"))).collect();
         assert_eq!(held.len(), SEARCHES_PER_USER);
         assert!(searches.start(&user("other")).is_some());
+    }
+
+    #[tokio::test]
+    async fn abandoned_thread_counts_until_it_ends() {
+        let user = User::new(String::new(), Role::Viewer, [0; 32], [0; 32]);
+        let queue = PlanQueue::default();
+        let (finish, finished) = std::sync::mpsc::channel::<()>();
+
+        assert!(queue.run_blocking(Some(&user), move || finished.recv()).now_or_never().is_none());
+        assert!(queue.threads.enter(&user).now_or_never().is_none());
+
+        drop(finish);
+        assert_eq!(queue.run_blocking(Some(&user), || 7).await.unwrap(), 7);
     }
 
     #[tokio::test]

@@ -43,8 +43,8 @@ pub(super) async fn admit(
     let mut rng = StdRng::seed_from_u64(context.with_rng(|rng| rng.next_u64()));
     let (copy, tried) = (state.clone(), release.clone());
 
-    let work = move || admit_release(&copy, tenant.as_deref(), &tried, clock::now(), &mut rng);
-    let decided = tokio::task::spawn_blocking(work).await;
+    let work = Box::new(move || admit_release(&copy, tenant.as_deref(), &tried, clock::now(), &mut rng));
+    let decided = context.server.plan_queue.run_blocking(context.restricted_user(), work).await;
     let decided =
         decided.map_err(|error| HttpError::internal(format!("failed to check the release: {error}")))?;
 
