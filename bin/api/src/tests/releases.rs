@@ -155,6 +155,19 @@ async fn concurrent_releases_each_get_their_own_secret() {
 }
 
 #[tokio::test]
+async fn oversized_release_is_rejected_before_its_admission() {
+    let (_fake, server) = deployed().await;
+    let mut next = request("app:2", "one");
+    next["Source"] = json!("#".repeat(1 << 20));
+    next["Services"][0]["DependsOn"] = json!({"missing": "service_started"});
+
+    let reply = try_post(&server, RELEASES, &next).await;
+
+    assert_eq!(reply.status, 400);
+    assert!(reply.message().contains("Split the stack"), "{}", reply.message());
+}
+
+#[tokio::test]
 async fn configs_may_exceed_the_size_of_one_command() {
     let (fake, server) = deployed().await;
     let data = STANDARD.encode(vec![7; 600 << 10]);

@@ -39,6 +39,9 @@ pub(super) async fn admit(
     state: &State,
     release: &Release,
 ) -> Result<AdmittedRelease, SubmitError> {
+    // A request can be far larger than a release, and each `pre_start` command copies its service.
+    checked_size(&Write::from(ReleaseWrite::Submit(release.clone())))?;
+
     let tenant = context.tenant().map(str::to_owned);
     let mut rng = StdRng::seed_from_u64(context.with_rng(|rng| rng.next_u64()));
     let (copy, tried) = (state.clone(), release.clone());
@@ -115,20 +118,25 @@ impl Prepared {
     }
 }
 
+/// Returns the encoded size of a write, and rejects a release that does not fit in one command.
+fn checked_size(write: &Write) -> Result<usize, HttpError> {
+    let bytes = codec::size(write).map_err(|error| HttpError::internal(error.to_string()))?;
+    if bytes > CHANGE_BYTES_MAX && matches!(write, Write::Release(_)) {
+        return Err(HttpError::invalid(format!(
+            "invalid release of {bytes} bytes: expected at most {CHANGE_BYTES_MAX} without its secrets and \
+             configs. Split the stack"
+        )));
+    }
+    Ok(bytes)
+}
+
 /// Splits the writes into as few commands as the Raft log allows.
 fn batches(writes: Vec<Write>) -> Result<Vec<Vec<Write>>, HttpError> {
     let mut batches: Vec<Vec<Write>> = Vec::new();
     let mut used = 0;
 
     for write in writes {
-        let bytes = codec::size(&write).map_err(|error| HttpError::internal(error.to_string()))?;
-        if bytes > CHANGE_BYTES_MAX && matches!(write, Write::Release(_)) {
-            return Err(HttpError::invalid(format!(
-                "invalid release of {bytes} bytes: expected at most {CHANGE_BYTES_MAX} without its secrets and \
-                 configs. Split the stack"
-            )));
-        }
-
+        let bytes = checked_size(&write)?;
         used += bytes + RECORD_BYTES;
         match batches.last_mut() {
             Some(batch) if used <= CHANGE_BYTES_MAX => batch.push(write),
