@@ -111,6 +111,20 @@ async fn accepted_release_has_ordered_steps_and_changes() {
 }
 
 #[tokio::test]
+async fn omitted_service_gets_a_warning_unless_it_is_pruned() {
+    for prune in [false, true] {
+        let (_fake, server) = deployed().await;
+        let mut next = request("app:1", "one");
+        next["Services"].as_array_mut().unwrap().remove(0);
+        next["Prune"] = json!(prune);
+
+        let warnings = post(&server, RELEASES, &next).await["Warnings"].to_string();
+
+        assert_eq!(warnings.contains("shop_web is not in this release"), !prune, "{warnings}");
+    }
+}
+
+#[tokio::test]
 async fn rejected_release_names_each_service_and_changes_nothing() {
     let (fake, server) = deployed().await;
     let before = fake.now();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
 use shoal_api_types::v1::{RELEASE_BYTES_MAX, ReleaseAccepted};
-use shoal_control::release_admission::{Rollback, rollback};
+use shoal_control::release_admission::{Rollback, omitted_services, rollback};
 use shoal_state::store::State;
 
 use super::commit::{Prepared, admit};
@@ -74,7 +74,14 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
     let image_warnings = images::resolve(&draft.planning, &mut release, admitted.images).await?;
 
     let setup = draft.setup();
-    let warnings = [draft.warnings, admitted.warnings, image_warnings].concat();
+    let mut warnings = [draft.warnings, admitted.warnings, image_warnings].concat();
+    if !release.prune {
+        for service in omitted_services(&state, &release) {
+            let name = &service.spec.name;
+            warnings.push(format!("{name} is not in this release, and stays: remove it with --prune"));
+        }
+    }
+
     Ok(Prepared { release, setup, state, warnings })
 }
 
