@@ -160,8 +160,8 @@ pub struct ExecArgs {
     /// Run the command in the background.
     #[arg(long, short)]
     pub detach: bool,
-    /// Set an environment variable (repeatable).
-    #[arg(long, short, value_name = "K=V")]
+    /// Set an environment variable (repeatable). Without a value, it gets the local one.
+    #[arg(long, short, value_name = "K[=V]")]
     pub env: Vec<String>,
     /// User to run as: USER[:GROUP].
     #[arg(long, short)]

@@ -10,21 +10,12 @@ use crate::client::{Client, encode};
 use crate::error::{CliError, ClientError, Outcome};
 use crate::names;
 use crate::objects::decode;
+use crate::spec::environment;
 
 /// Runs the command and propagates its exit code.
 pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
     let streams = Streams::new(flags.interactive, flags.tty)?;
-    let wanted = json!(ExecCreate {
-        attach_stdin: Some(flags.interactive),
-        attach_stdout: Some(true),
-        attach_stderr: Some(true),
-        tty: Some(flags.tty),
-        cmd: Some(flags.command.clone()),
-        env: Some(flags.env.clone()),
-        user: Some(flags.user.clone().unwrap_or_default()),
-        working_dir: Some(flags.workdir.clone().unwrap_or_default()),
-        privileged: Some(flags.privileged),
-    });
+    let wanted = request(flags)?;
     let created = create(client, &flags.task, &wanted).await?;
     let id = encode(decode::<ExecCreated>(&created)?.id());
     let start = format!("/exec/{id}/start");
@@ -52,6 +43,22 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
     }
 }
 
+fn request(flags: &ExecArgs) -> Outcome<Value> {
+    let env = environment(&[], &flags.env, &|name: &str| std::env::var(name).ok())?;
+
+    Ok(json!(ExecCreate {
+        attach_stdin: Some(flags.interactive),
+        attach_stdout: Some(true),
+        attach_stderr: Some(true),
+        tty: Some(flags.tty),
+        cmd: Some(flags.command.clone()),
+        env: Some(env),
+        user: Some(flags.user.clone().unwrap_or_default()),
+        working_dir: Some(flags.workdir.clone().unwrap_or_default()),
+        privileged: Some(flags.privileged),
+    }))
+}
+
 /// Creates an exec instance in a service, task or container. The service is looked up first, because
 /// a deployer's request for an unknown container is audited as a denial.
 async fn create(client: &Client, name: &str, exec: &Value) -> Outcome<Value> {
@@ -68,5 +75,28 @@ async fn create(client: &Client, name: &str, exec: &Value) -> Outcome<Value> {
             created => Ok(created?),
         },
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variable_without_a_value_gets_the_local_one() {
+        let flags = ExecArgs {
+            interactive: false,
+            tty: false,
+            detach: false,
+            env: vec!["A=1".into(), "PATH".into(), "NOT_SET_LOCALLY".into()],
+            user: None,
+            workdir: None,
+            privileged: false,
+            task: "web".into(),
+            command: vec!["env".into()],
+        };
+        let path = format!("PATH={}", std::env::var("PATH").unwrap());
+
+        assert_eq!(request(&flags).unwrap()["Env"], json!(["A=1", path]));
     }
 }
