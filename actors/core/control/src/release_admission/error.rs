@@ -60,7 +60,7 @@ pub enum Reason {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RollbackError {
-    #[error("stack {0} has no earlier successful release to roll back to")]
+    #[error("stack {0} has no earlier successful release that would change its services")]
     NoEarlierRelease(String),
     #[error("invalid release {number}: expected one of the retained successful releases {successful:?}")]
     InvalidTarget { number: u32, successful: Vec<u32> },

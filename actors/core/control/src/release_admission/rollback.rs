@@ -11,7 +11,7 @@ use shoal_state::store::State;
 
 use super::definition::omitted_services;
 use super::error::RollbackError;
-use crate::releases::has_data;
+use crate::releases::{changes_services, has_data};
 
 #[derive(Debug)]
 pub struct Rollback {
@@ -21,7 +21,8 @@ pub struct Rollback {
 }
 
 /// Returns a release with the specs and images of release `to`, by default the last successful one
-/// before the latest. It keeps rotated secrets, registry credentials and autoscaled replica counts.
+/// before the latest. If the latest has succeeded, the default skips those that would change nothing.
+/// It keeps rotated secrets, registry credentials and autoscaled replica counts.
 ///
 /// # Errors
 /// If that release is not retained, or has not succeeded: its migrations may not have run.
@@ -32,7 +33,23 @@ pub fn rollback(
     author: Author,
     rng: &mut dyn RngCore,
 ) -> Result<Rollback, RollbackError> {
-    let target = target(state, stack, to)?;
+    if let Some(number) = to {
+        return Ok(rollback_to(state, target(state, stack, number)?, author, rng));
+    }
+
+    // After a failure, going further back would undo the release that still works.
+    let mut releases = state.releases().of_stack(stack).rev();
+    let is_settled = releases.next().is_some_and(|latest| has_succeeded(latest));
+
+    releases
+        .filter(|earlier| has_succeeded(earlier))
+        .map(|earlier| rollback_to(state, earlier, author.clone(), rng))
+        .find(|it| !is_settled || changes_services(state, &it.release))
+        .ok_or_else(|| RollbackError::NoEarlierRelease(stack.to_owned()))
+}
+
+fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn RngCore) -> Rollback {
+    let stack = target.stack.as_str();
     let later: Vec<&Release> =
         state.releases().of_stack(stack).filter(|it| it.number > target.number).map(Arc::as_ref).collect();
 
@@ -64,22 +81,20 @@ pub fn rollback(
         warnings.extend(older_image_warning(state, service));
     }
 
-    Ok(Rollback { release, warnings })
+    Rollback { release, warnings }
 }
 
-fn target<'a>(state: &'a State, stack: &str, to: Option<u32>) -> Result<&'a Release, RollbackError> {
-    let releases = || state.releases().of_stack(stack).map(Arc::as_ref);
-    let has_succeeded = |release: &&Release| release.status.phase == ReleasePhase::Succeeded;
+fn target<'a>(state: &'a State, stack: &str, number: u32) -> Result<&'a Release, RollbackError> {
+    let releases = || state.releases().of_stack(stack).map(Arc::as_ref).filter(|it| has_succeeded(it));
 
-    let Some(number) = to else {
-        let earlier = releases().rev().skip(1).find(has_succeeded);
-        return earlier.ok_or_else(|| RollbackError::NoEarlierRelease(stack.to_owned()));
-    };
-
-    releases().filter(has_succeeded).find(|it| it.number == number).ok_or_else(|| {
-        let successful = releases().filter(has_succeeded).map(|it| it.number).collect();
+    releases().find(|it| it.number == number).ok_or_else(|| {
+        let successful = releases().map(|it| it.number).collect();
         RollbackError::InvalidTarget { number, successful }
     })
+}
+
+fn has_succeeded(release: &Release) -> bool {
+    release.status.phase == ReleasePhase::Succeeded
 }
 
 fn restored(state: &State, service: &ReleaseService, rng: &mut dyn RngCore) -> ReleaseService {

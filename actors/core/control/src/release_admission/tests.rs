@@ -117,7 +117,8 @@ fn port_moves_only_if_its_owner_releases_it() {
 fn rollback_returns_only_to_successful_releases() {
     let mut cluster = Cluster::at(NOW);
     let mut default_after = |phase| {
-        deploy(&mut cluster, vec![service(1, "web", "a")], phase);
+        let image = format!("a:{}", cluster.next_id());
+        deploy(&mut cluster, vec![service(1, "web", &image)], phase);
         roll_back(&cluster, None).ok().map(|it| it.release.origin)
     };
 
@@ -128,6 +129,34 @@ fn rollback_returns_only_to_successful_releases() {
 
     let error = roll_back(&cluster, Some(3)).unwrap_err();
     assert_eq!(error, RollbackError::InvalidTarget { number: 3, successful: vec![1, 2, 4] });
+}
+
+#[test]
+fn default_rollback_skips_identical_releases_unless_the_latest_has_failed() {
+    let mut cluster = Cluster::at(NOW);
+    let mut default_after = |image: &str, phase| {
+        deploy(&mut cluster, vec![service(1, "web", image)], phase);
+        roll_back(&cluster, None).ok().map(|it| it.release.origin)
+    };
+
+    assert_eq!(default_after("a:1", ReleasePhase::Succeeded), None);
+    assert_eq!(default_after("a:1", ReleasePhase::Succeeded), None);
+    assert_eq!(default_after("a:2", ReleasePhase::Succeeded), Some(Origin::Rollback { to: 2 }));
+    assert_eq!(default_after("a:2", ReleasePhase::Failed), Some(Origin::Rollback { to: 3 }));
+    assert_eq!(default_after("a:2", ReleasePhase::Succeeded), Some(Origin::Rollback { to: 2 }));
+}
+
+#[test]
+fn default_rollback_restores_a_service_that_was_omitted_and_later_pruned() {
+    let mut cluster = Cluster::at(NOW);
+    let (web, worker) = (service(1, "web", "a"), service(2, "worker", "a"));
+    let removal = Write::ServiceRemove(worker.id);
+    for services in [vec![web.clone(), worker], vec![web.clone()], vec![web]] {
+        deploy(&mut cluster, services, ReleasePhase::Succeeded);
+    }
+    cluster.write(removal);
+
+    assert_eq!(roll_back(&cluster, None).unwrap().release.origin, Origin::Rollback { to: 1 });
 }
 
 #[test]
@@ -158,7 +187,7 @@ fn rollback_removes_added_services_unless_they_have_data() {
         Arc::make_mut(&mut added.spec.task).container.mounts = mounts;
         deploy(&mut cluster, vec![web.clone()], ReleasePhase::Succeeded);
         deploy(&mut cluster, vec![web, added], ReleasePhase::Succeeded);
-        roll_back(&cluster, None).unwrap().release.prune
+        roll_back(&cluster, Some(1)).unwrap().release.prune
     };
 
     assert!(prunes(Vec::new()));

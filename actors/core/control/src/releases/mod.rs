@@ -81,6 +81,19 @@ pub fn is_unchanged(
     (!prune || definition.omitted().is_empty()) && definition.services.iter().all(is_in_place)
 }
 
+/// Returns whether `release` would try to create, update or remove a service if it started now.
+pub(crate) fn changes_services(state: &State, release: &Release) -> bool {
+    let definition = Definition::of(state, release);
+    let is_kept = |wanted: &&ReleaseService| {
+        definition.skips(wanted)
+            || definition
+                .change(wanted, Timestamp::default())
+                .is_ok_and(|it| it.kind == StepChange::Unchanged)
+    };
+
+    (release.prune && !definition.omitted().is_empty()) || !definition.services.iter().all(is_kept)
+}
+
 /// Returns the state in which all services are as `release` specifies them, with the current tasks.
 pub(crate) fn target_state(state: &State, release: &Release, now: Timestamp) -> State {
     let definition = Definition::of(state, release);
