@@ -272,6 +272,25 @@ async fn cancel_needs_a_release_in_progress() {
 }
 
 #[tokio::test]
+async fn plan_announces_pre_start_commands_only_if_they_will_run() {
+    let (fake, server) = deployed().await;
+    let migrating = |image: &str| {
+        let mut release = request(image, "one");
+        release["Services"][0]["PreStart"] = json!([{"Command": ["migrate"]}]);
+        release
+    };
+    post(&server, RELEASES, &migrating("app:2")).await;
+    complete(&fake);
+
+    for (image, runs) in [("app:2", false), ("app:3", true)] {
+        let calls = json!({"Calls": [{"Path": RELEASES, "Body": migrating(image)}]});
+        let plan = post(&server, "/shoal/v1/plan", &calls).await.to_string();
+
+        assert_eq!(plan.contains("web: its pre_start commands will run"), runs, "{plan}");
+    }
+}
+
+#[tokio::test]
 async fn saved_plan_submits_its_release_unless_another_came_first() {
     let (fake, server) = deployed().await;
     let plan = async |image| {

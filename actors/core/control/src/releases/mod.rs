@@ -94,6 +94,12 @@ pub(crate) fn changes_services(state: &State, release: &Release) -> bool {
     (release.prune && !definition.omitted().is_empty()) || !definition.services.iter().all(is_kept)
 }
 
+/// Returns whether `release` would run the `pre_start` commands of `wanted` if it started now.
+#[must_use]
+pub fn runs_pre_start(state: &State, release: &Release, wanted: &ReleaseService) -> bool {
+    Definition::of(state, release).runs_pre_start(wanted)
+}
+
 /// Returns the state in which all services are as `release` specifies them, with the current tasks.
 pub(crate) fn target_state(state: &State, release: &Release, now: Timestamp) -> State {
     let definition = Definition::of(state, release);

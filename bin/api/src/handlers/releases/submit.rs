@@ -6,6 +6,7 @@ use hyper::StatusCode;
 use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
 use shoal_api_types::v1::{RELEASE_BYTES_MAX, ReleaseAccepted};
 use shoal_control::release_admission::{Rollback, omitted_services, rollback};
+use shoal_control::releases::runs_pre_start;
 use shoal_state::store::State;
 
 use super::commit::{Prepared, admit};
@@ -80,6 +81,12 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
             let name = &service.spec.name;
             warnings.push(format!("{name} is not in this release, and stays: remove it with --prune"));
         }
+    }
+
+    // A forecast has only the final state, in which the commands have left no trace.
+    if context.dry_run.is_some() {
+        let migrating = release.services.iter().filter(|it| runs_pre_start(&state, &release, it));
+        warnings.extend(migrating.map(|it| format!("{}: its pre_start commands will run", it.key)));
     }
 
     Ok(Prepared { release, setup, state, warnings })
