@@ -1,5 +1,7 @@
 //! `shoal exec`: runs a command in a task's container on any node.
 
+use std::time::Duration;
+
 use hyper::Method;
 use serde_json::{Value, json};
 use shoal_api_types::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
@@ -11,6 +13,10 @@ use crate::error::{CliError, ClientError, Outcome};
 use crate::names;
 use crate::objects::decode;
 use crate::spec::environment;
+
+/// The engine can record an exit code after it has closed the stream. The delays add up to 5 seconds.
+const EXIT_CODE_RETRIES: u32 = 9;
+const EXIT_CODE_FIRST_DELAY: Duration = Duration::from_millis(10);
 
 /// Runs the command and propagates its exit code.
 pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
@@ -36,10 +42,27 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
         never = streams.forward_resizes(client, &resize) => match never {},
     }
 
-    let ended: ExecInspect = client.get_as(&format!("/exec/{id}/json")).await?;
-    match ended.exit_code().unwrap_or_default() {
-        0 => Ok(()),
-        code => Err(CliError::Exited(u8::try_from(code).unwrap_or(u8::MAX))),
+    outcome(exit_code(client, &format!("/exec/{id}/json")).await?)
+}
+
+async fn exit_code(client: &Client, path: &str) -> Outcome<Option<u64>> {
+    let mut retries = 0;
+    loop {
+        let exec: ExecInspect = client.get_as(path).await?;
+        if exec.exit_code().is_some() || retries == EXIT_CODE_RETRIES {
+            return Ok(exec.exit_code());
+        }
+
+        tokio::time::sleep(EXIT_CODE_FIRST_DELAY * 2_u32.pow(retries)).await;
+        retries += 1;
+    }
+}
+
+fn outcome(code: Option<u64>) -> Outcome {
+    match code {
+        Some(0) => Ok(()),
+        Some(code) => Err(CliError::Exited(u8::try_from(code).unwrap_or(u8::MAX))),
+        None => Err(CliError::failed("failed to get the exit code: the command may still be running")),
     }
 }
 
@@ -81,6 +104,13 @@ async fn create(client: &Client, name: &str, exec: &Value) -> Outcome<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_exit_code_is_a_failure() {
+        let codes = [Some(0), Some(7), None].map(|code| outcome(code).map_err(|error| error.code()));
+
+        assert_eq!(codes, [Ok(()), Err(7), Err(1)]);
+    }
 
     #[test]
     fn variable_without_a_value_gets_the_local_one() {
