@@ -16,7 +16,11 @@ pub(super) fn step_name(step: &ReleaseStep) -> String {
 
 /// Returns what an unfinished step is doing or waiting for.
 pub(super) fn progress(step: &ReleaseStep) -> Option<String> {
-    match (step.phase.as_str(), step.progress.as_str()) {
+    // The only task of a `pre_start` command has the name of the service's first replica.
+    let task = format!("{}.1: ", step.service);
+    let without_task = step.progress.strip_prefix(&task).filter(|_| step.kind == "pre_start");
+
+    match (step.phase.as_str(), without_task.unwrap_or(&step.progress)) {
         (phase @ ("running" | "rolling_back"), "") => Some(phase_text(phase)),
         (_, "") => None,
         ("rolling_back", text) => Some(format!("rolling back: {text}")),
@@ -125,6 +129,18 @@ mod tests {
 
     fn failed(steps: Vec<ReleaseStep>) -> Release {
         Release { stack: "shop".into(), number: 3, phase: "failed".into(), steps, ..Release::default() }
+    }
+
+    #[test]
+    fn progress_of_a_pre_start_command_names_no_replica() {
+        for (kind, expected) in [("pre_start", "preparing"), ("job", "shop_web.1: preparing")] {
+            let running = ReleaseStep {
+                progress: "shop_web.1: preparing".into(),
+                ..step(kind, "web", "running", None)
+            };
+
+            assert_eq!(progress(&running).as_deref(), Some(expected));
+        }
     }
 
     #[test]
