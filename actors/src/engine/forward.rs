@@ -26,14 +26,11 @@ impl Engines {
         node: NodeId,
         request: ForwardRequest,
     ) -> Result<EngineConnection, ApiError> {
-        let connection = if node == self.node {
+        if node == self.node {
             self.local_port(request).await.map_err(ApiError::Conflict)
         } else {
             self.remote_port(node, request).await
-        };
-
-        self.metrics.forwarded(connection.is_ok());
-        connection
+        }
     }
 
     async fn local_port(&self, request: ForwardRequest) -> Result<EngineConnection, String> {

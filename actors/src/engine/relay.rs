@@ -13,7 +13,6 @@ use shoal_wire::{Body, Kind};
 
 use super::{EngineConnection, EngineConnector};
 use crate::error::ApiError;
-use crate::metrics::definitions::ContainerMetrics;
 use crate::peer_addresses::PeerAddresses;
 use crate::role::WhileManager;
 
@@ -31,7 +30,6 @@ pub(crate) struct Engines {
     pub(crate) addresses: PeerAddresses,
     pub(crate) raft: WhileManager<RaftHandle>,
     pub(crate) scope: Scope,
-    pub(crate) metrics: ContainerMetrics,
 }
 
 impl Engines {

@@ -228,7 +228,11 @@ impl EngineApi for Node {
         node: NodeId,
         request: ForwardRequest,
     ) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
-        Box::pin(async move { self.require_member()?.components.engines.connect_port(node, request).await })
+        Box::pin(async move {
+            let connection = self.require_member()?.components.engines.connect_port(node, request).await;
+            self.0.metrics.containers.forwarded(connection.is_ok());
+            connection
+        })
     }
 
     fn api_sockets(&self) -> Option<crate::api::ApiSockets> {

@@ -282,7 +282,6 @@ impl<'a> Wiring<'a> {
             addresses: addresses.clone(),
             raft: self.raft(),
             scope: self.scope.clone(),
-            metrics: parts.metrics.containers.clone(),
         });
         let doctor = Arc::new(MemberDoctor {
             node: *node,
