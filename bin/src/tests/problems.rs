@@ -56,10 +56,10 @@ fn metrics(problem: &Problem) -> String {
     page
 }
 
-/// Returns a page of the dashboard, with the apostrophes of remedies unescaped.
+/// Returns a page of the dashboard, with the apostrophes and commands of remedies as plain text.
 async fn page(server: &Server, path: &str) -> String {
     let html = String::from_utf8(server.call("GET", path, "").await.body).unwrap();
-    html.replace("&#39;", "'").replace("&#x27;", "'")
+    html.replace("&#39;", "'").replace("&#x27;", "'").replace("<code>", "`").replace("</code>", "`")
 }
 
 #[tokio::test]

@@ -212,6 +212,30 @@ impl Fake {
         self.commit(Command { writes, ..Command::default() }).unwrap();
     }
 
+    /// Acts as the leader until all releases have ended. Their jobs succeed.
+    pub(super) fn run_releases(&self) {
+        // Tasks start at time 0, so their monitor periods are over.
+        let now = Timestamp(3_600_000);
+
+        for _ in 0..100 {
+            let state = self.now();
+            if state.releases().unfinished().next().is_none() {
+                return;
+            }
+
+            let jobs = state.services().filter(|service| service.spec.mode.is_job());
+            for task in jobs.flat_map(|job| state.tasks_of_service(job.id)) {
+                let status = TaskStatus { state: TaskState::Complete, ..task.status.clone() };
+                self.apply(vec![Write::TaskStatus(task.id, status)]);
+            }
+
+            for step in shoal_control::releases::decide(&self.now(), None, Timestamp(0), now).steps {
+                self.apply(step.writes);
+            }
+        }
+        panic!("a release has not ended: {:?}", self.now().releases().unfinished().next());
+    }
+
     fn commit(&self, command: Command) -> Result<u64, ApiError> {
         let mut inner = self.inner.lock();
         inner.index += 1;

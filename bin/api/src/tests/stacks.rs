@@ -83,7 +83,9 @@ impl Cluster {
         let mut args = vec!["stack", "deploy", "--detach", "--prune", "app"];
         args.extend(files.iter().flat_map(|file| ["-c", file.to_str().unwrap()]));
         if client == Client::Shoal {
-            return self.shoal(&[&args[..], &["--env-file", &variables]].concat()).await;
+            self.shoal(&[&args[..], &["--env-file", &variables]].concat()).await?;
+            self.fake.run_releases();
+            return Ok(());
         }
         let variables = std::fs::read_to_string(variables).unwrap();
         let variables = variables.lines().filter_map(|line| line.split_once('='));
@@ -197,8 +199,11 @@ async fn detached_deploy_does_not_wait_for_dependencies() {
     let cluster = Cluster::start().await;
     cluster.fake.disable_reconciling();
     let text = "services: {web: {image: a, depends_on: {db: {condition: service_healthy}}}, db: {image: a}}";
-    cluster.deploy(Client::Shoal, &[cluster.write("stack.yml", text)]).await.unwrap();
-    assert_eq!(cluster.fake.now().services().count(), 2);
+    let file = cluster.write("stack.yml", text);
+
+    cluster.shoal(&["stack", "deploy", "--detach", "-c", file.to_str().unwrap(), "app"]).await.unwrap();
+
+    assert_eq!(cluster.fake.now().releases().waiting("app").unwrap().services.len(), 2);
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ async fn rollback_needs_the_permission_and_a_current_page() {
 
     browser.authorization.clear();
     browser.post(PAGE, &rollback).await;
-    browser.run_releases();
+    browser.fake.run_releases();
     let page = browser.get(PAGE).await.expect(200, &["Release 3", "Rollback to release 1"]);
     assert!(!page.text.contains("Roll back to"));
     assert_eq!(browser.fake.now().service_named("shop_web").unwrap().spec.task.container.image, "web:1");
@@ -59,7 +59,7 @@ async fn editor_only_submits_a_release_which_can_be_canceled() {
     browser.get(PAGE).await.expect(200, &["Cancel release"]);
 
     browser.post(PAGE, &[("do", "cancel-release"), ("base", "1")]).await.expect(303, &[]);
-    browser.run_releases();
+    browser.fake.run_releases();
     assert_eq!(browser.fake.now().releases().latest("shop").unwrap().status.phase, ReleasePhase::Canceled);
 }
 

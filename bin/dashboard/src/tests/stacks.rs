@@ -50,19 +50,7 @@ impl Browser {
 
     pub(super) async fn deploy(&self, path: &str, text: &str) {
         self.submit(path, text).await;
-        self.run_releases();
-    }
-
-    /// Acts as the leader until all releases have ended.
-    pub(super) fn run_releases(&self) {
-        // The fake's tasks start at time 0, so their monitor periods are over.
-        let now = Timestamp(60_000);
-        for _ in 0..100 {
-            for step in shoal_control::releases::decide(&self.fake.now(), None, Timestamp(0), now).steps {
-                self.fake.apply(step.writes);
-            }
-        }
-        assert_eq!(self.fake.now().releases().unfinished().next(), None);
+        self.fake.run_releases();
     }
 
     pub(super) async fn with_stack() -> Self {
@@ -104,7 +92,7 @@ async fn preview_changes_nothing_and_apply_saves_the_file() {
     assert_eq!(browser.fake.now().applied(), before);
 
     browser.submit_plan(NEW, &plan, "apply").await.expect(303, &[]);
-    browser.run_releases();
+    browser.fake.run_releases();
     let editor = browser.get(EDIT).await;
     assert_eq!(editor.text_area(), FILE);
     assert!(!editor.text.contains("out of date"));
@@ -125,7 +113,7 @@ async fn plan_shows_changes_and_removals() {
     let expected = ["+ image: web:2", "will be removed:</b> shop_db", "+   cache:"];
     let plan = browser.preview(EDIT, &text).await.expect(200, &expected);
     browser.submit_plan(EDIT, &plan, "apply").await.expect(303, &[]);
-    browser.run_releases();
+    browser.fake.run_releases();
     let state = browser.fake.now();
     assert!(state.service_named("shop_db").is_none() && state.service_named("shop_cache").is_some());
 }

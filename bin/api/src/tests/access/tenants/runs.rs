@@ -78,6 +78,7 @@ async fn deployer_reaches_only_the_runs_of_its_tenant() {
 async fn exit_code_is_reported_unless_the_command_was_stopped() {
     for (state, code, expected) in [(TaskState::Failed, 7, json!(7)), (TaskState::Shutdown, 0, Value::Null)] {
         let (team, job) = with_run().await;
+        team.fake.disable_reconciling();
         team.remove_tasks();
         let task = prepare_task(&team, &job, 1);
         let path = format!("/shoal/v1/runs/{job}/wait?start=true");
