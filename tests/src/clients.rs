@@ -75,6 +75,13 @@ impl Clients {
         locked(&self.ledger).tally
     }
 
+    /// Runs `action` while the clients wait, because they would create thousands of services during
+    /// a long one.
+    pub fn pause_for<T>(&self, action: impl FnOnce() -> T) -> T {
+        let _ledger = locked(&self.ledger);
+        action()
+    }
+
     /// Stops the clients and checks each manager's service list against the acknowledged changes.
     ///
     /// # Errors

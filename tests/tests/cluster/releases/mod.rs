@@ -120,6 +120,35 @@ fn kills(lab: &mut Lab, peer: Peer) -> Result<()> {
     stack.expect_migrations(STAGES.len())
 }
 
+/// Releases, updates and rolls back a stack on the workers of a cluster with three managers, and
+/// removes it. The upgrade scenario calls this while its workers run the earlier version.
+pub(super) fn release_on_workers(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let stack = Stack::new(Cluster::new(lab, peer), "stages.yml")?;
+    let cluster = &stack.cluster;
+    let before = containers(cluster)?;
+    (1..=3).try_for_each(|host| cluster.set_availability(host, "pause"))?;
+
+    for version in 1..=2 {
+        stack.run("stack deploy", version)?;
+        stack.expect(SERVICES, "echo $VERSION", version)?;
+    }
+
+    cluster.shoal(1, &["stack", "rollback", "app"])?;
+    stack.expect(SERVICES, "echo $VERSION", 1)?;
+    stack.expect_migrations(2)?;
+
+    let config = cluster.shoal(1, &["run", "app_web", "cat", "/version"])?;
+    ensure!(config == "1", "the one-off command printed {config}");
+
+    cluster.docker(1, &["stack", "rm", "app"])?;
+    eventually("the removal of the stack", || {
+        let after = containers(cluster)?;
+        ensure!(after == before, "expected the containers {before:?}, found {after:?}");
+        Ok(())
+    })?;
+    (1..=3).try_for_each(|host| cluster.set_availability(host, "active"))
+}
+
 fn lost_step(lab: &mut Lab, peer: Peer) -> Result<()> {
     let stack = Stack::new(Cluster::form(lab, peer, 1, 1)?, "stages.yml")?;
     let cluster = &stack.cluster;

@@ -15,6 +15,7 @@ use shoal_tests::lab::Lab;
 use shoal_tests::runner::Scenario;
 use shoal_tests::web::{at, await_response, create, lost, request};
 
+use super::releases::release_on_workers;
 use super::{START_MAX, ours};
 
 const EARLIER: &str = "SHOAL_EARLIER";
@@ -70,6 +71,11 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
             let stats = client.end()?;
             ensure!(lost(&stats) == 0, "requests were lost while h{host} was upgraded: {stats}");
             responded += stats["answered"].as_u64().unwrap_or_default();
+        }
+
+        // A release needs the later version only on the managers.
+        if host == 3 {
+            clients.pause_for(|| release_on_workers(cluster.lab, peer))?;
         }
     }
     println!("{responded} requests, none lost; changes: {:?}", clients.finish(&apis)?);
