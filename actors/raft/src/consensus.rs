@@ -32,7 +32,7 @@ pub struct Leadership {
     /// The current term. A command with `term` set is accepted only from the leader of that term.
     pub term: u64,
     /// The leader, if known. A follower reports it only after recent contact with it. A leader
-    /// reports itself only while it is in contact with a majority.
+    /// reports itself only while a majority accepts its term.
     pub leader: Option<NodeId>,
     /// Whether this node is the leader and has applied everything committed by earlier leaders.
     pub is_me: bool,

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::snapshot::{SendError, send};
-use super::message::{Append, AppendReply, VoteMessage, VoteReply};
+use super::message::{AppendReply, VoteMessage, VoteReply};
 use super::transport::TransportError;
 use super::types::{LogId, RaftNode, Vote};
 use crate::log::type_config::TypeConfig;
@@ -102,9 +102,7 @@ impl Client {
         let rpc_timeout = self.net.time_scale.of(HEARTBEAT_RESEND_AFTER);
         let pending = self.heartbeat.take().filter(|pending| pending.at.elapsed() < rpc_timeout);
         let pending = pending.unwrap_or_else(|| {
-            let request = Arc::new(Append::V1(rpc));
-            let pending_reply =
-                self.net.call(self.target, &self.addr, Kind::RaftAppend, request, HEARTBEAT_TIMEOUT);
+            let pending_reply = self.net.append(self.target, &self.addr, rpc, HEARTBEAT_TIMEOUT);
             Heartbeat { at: Instant::now(), pending_reply }
         });
         // If openraft cancels this future, the next heartbeat resumes waiting for the response.
@@ -156,9 +154,7 @@ impl RaftNetwork<TypeConfig> for Client {
         };
         let (vote, prev) = (rpc.vote, rpc.prev_log_id);
         let sent = self.in_progress(vote, prev).unwrap_or_else(|| {
-            let request = Arc::new(Append::V1(rpc));
-            let pending_reply =
-                self.net.call(self.target, &self.addr, Kind::RaftAppend, request, APPEND_TIMEOUT);
+            let pending_reply = self.net.append(self.target, &self.addr, rpc, APPEND_TIMEOUT);
             Inflight { at: Instant::now(), vote, prev, last: Some(last), pending_reply }
         });
         let sent = self.inflight.insert(sent);

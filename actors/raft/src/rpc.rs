@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use shoal_model::NodeId;
@@ -12,6 +12,7 @@ use shoal_wire::Kind;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::log::type_config::TypeConfig;
 use crate::message::{Append, AppendReply};
 use crate::reachability::PeerReachability;
 use crate::runtime::Scope;
@@ -46,6 +47,20 @@ impl Net {
         request: SharedBody,
         timeout: Duration,
     ) -> ReplyReceiver<A> {
+        self.call_checked(target, addr, kind, request, timeout, |_| true)
+    }
+
+    /// Like [`Self::call`], but a reply counts as contact only if it `accepts_term`. Otherwise, a
+    /// deposed leader would regain its quorum from the managers that reject it.
+    pub(super) fn call_checked<A: DeserializeOwned + Send + 'static>(
+        &self,
+        target: NodeId,
+        addr: &str,
+        kind: Kind,
+        request: SharedBody,
+        timeout: Duration,
+        accepts_term: impl Fn(&A) -> bool + Send + 'static,
+    ) -> ReplyReceiver<A> {
         let (tx, rx) = oneshot::channel();
         // A late response still shows that the leader has its quorum. A timeout would discard it, and
         // could replace the connection of a leader that is too busy for a handshake.
@@ -58,7 +73,8 @@ impl Net {
                 response.decode().map_err(|error| TransportError::Failed(error.to_string()))
             });
             match &pending_reply {
-                Ok(_) => reachability.responded(target, called_at),
+                Ok(reply) if accepts_term(reply) => reachability.responded(target, called_at),
+                Ok(_) => {}
                 Err(_) => Counters::add(&counters.rpcs_failed, 1),
             }
             let _ = tx.send(pending_reply);
@@ -66,10 +82,24 @@ impl Net {
         rx
     }
 
+    /// Sends entries or a heartbeat.
+    pub(super) fn append(
+        &self,
+        target: NodeId,
+        addr: &str,
+        request: AppendEntriesRequest<TypeConfig>,
+        timeout: Duration,
+    ) -> ReplyReceiver<AppendReply> {
+        let request = Arc::new(Append::V1(request));
+        let accepts_term =
+            |AppendReply::V1(reply): &AppendReply| !matches!(reply, AppendEntriesResponse::HigherVote(_));
+        self.call_checked(target, addr, Kind::RaftAppend, request, timeout, accepts_term)
+    }
+
     /// Sends a heartbeat that carries the leader's vote but no log information.
     pub(super) fn heartbeat(&self, target: NodeId, addr: &str, vote: Vote) -> ReplyReceiver<AppendReply> {
         let request =
             AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        self.call(target, addr, Kind::RaftAppend, Arc::new(Append::V1(request)), HEARTBEAT_TIMEOUT)
+        self.append(target, addr, request, HEARTBEAT_TIMEOUT)
     }
 }

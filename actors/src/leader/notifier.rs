@@ -201,6 +201,11 @@ impl Notifications {
             self.add_logs(&mut message).await;
         }
 
+        // If this process was suspended or cut off, another leader may have sent the message.
+        if !self.raft.confirm_leadership(term).await {
+            return Outcome { target: target.name.clone(), attempt: Attempt::Failed };
+        }
+
         let attempt = match self.send(&target, message).await {
             Ok(()) => {
                 let is_committed =

@@ -8,6 +8,9 @@ use tokio::sync::watch;
 ///
 /// A leader that loses and regains its quorum keeps its term, so `run` can be called twice with the
 /// same term. Proposals of the dropped future may still commit.
+///
+/// The end of a term is noticed with a delay. Before an external effect that the next leader would
+/// repeat, call [`RaftHandle::confirm_leadership`].
 pub(super) async fn while_leading<F: Future<Output = ()>>(raft: &RaftHandle, run: impl FnMut(u64) -> F) {
     follow(raft.leadership(), run).await;
 }

@@ -45,6 +45,7 @@ pub(super) async fn send(
     let SnapshotData::Stored(mut reader) = *snapshot else {
         return Err(unreadable("the snapshot is not on the disk"));
     };
+    let accepts_term = move |ChunkReply::V1(theirs): &ChunkReply| *theirs <= vote;
     let mut offset = 0;
     loop {
         let data = next_chunk(&mut reader).await?;
@@ -53,11 +54,13 @@ pub(super) async fn send(
         let chunk =
             SnapshotChunk { vote, meta: meta.clone(), needs, file_id, offset, data: data.into(), is_last };
         let saving = Duration::from_secs(if is_last { offset / SAVE_BYTES_PER_SECOND } else { 0 });
+        let timeout = CHUNK_TIMEOUT + saving;
         let (chunk, mut pauses) =
             (Arc::new(Chunk::V1(chunk)), RETRY_PAUSES.into_iter().filter(move |_| offset > 0));
         let theirs = loop {
-            let reply =
-                net.call(target, addr, Kind::RaftSnapshot, chunk.clone(), CHUNK_TIMEOUT + saving).await;
+            let reply = net
+                .call_checked(target, addr, Kind::RaftSnapshot, chunk.clone(), timeout, accepts_term)
+                .await;
             let cancelled = |_| Err(TransportError::Failed("the request was cancelled".into()));
             match (reply.unwrap_or_else(cancelled), pauses.next()) {
                 (Ok(ChunkReply::V1(theirs)), _) => break theirs,

@@ -168,3 +168,49 @@ fn leader_crash_during_self_removal_does_not_block_cluster() {
         cluster.nodes[&2].0.propose(marker(2)).await.unwrap();
     });
 }
+
+#[test]
+fn deposed_leader_does_not_regain_its_quorum_from_rejections() {
+    on_virtual_time(async {
+        let cluster = managers(3, 1).await;
+        let deposed = &cluster.nodes[&1].0;
+        let term = deposed.leads().unwrap();
+        cluster.network.isolate(id(1));
+        sleep(Duration::from_secs(5)).await;
+        let successor = cluster.leader().await;
+        assert_ne!(successor, 1);
+
+        // Only the follower responds, and so late that openraft no longer waits for it.
+        cluster.network.set_latency(Duration::from_millis(100));
+        cluster.network.heal();
+        cluster.network.cut(id(successor), id(1));
+        for _ in 0..3_000 {
+            sleep(Duration::from_millis(1)).await;
+            assert_eq!(deposed.leads(), None);
+            assert!(!deposed.has_quorum_contact(|_| false));
+        }
+        assert_eq!(deposed.metrics().term, term, "openraft should have missed the rejections");
+
+        cluster.network.set_latency(Duration::from_millis(2));
+        cluster.network.heal();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(deposed.leadership().borrow().leader, Some(id(successor)));
+    });
+}
+
+#[test]
+fn leader_resumes_its_term_once_a_quorum_accepts_it() {
+    on_virtual_time(async {
+        let cluster = managers(2, 1).await;
+        let leader = &cluster.nodes[&1].0;
+        let term = leader.leads().unwrap();
+
+        cluster.network.cut(id(2), id(1));
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(leader.leads(), None);
+
+        cluster.network.heal();
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(leader.leads(), Some(term));
+    });
+}
