@@ -28,10 +28,11 @@ volumes:
   data:";
 
 /// Scripts, each with its exit code and a part of its output.
-const COMMANDS: [(&str, i32, &str); 14] = [
+const COMMANDS: [(&str, i32, &str); 15] = [
     ("shoal run shop_web sh -c 'echo $MODE >&2; exit 7' >/dev/null", 7, "production"),
     ("seq 300000 | shoal run shop_web cat | cmp - <(seq 300000)", 0, ""),
     ("echo 'tty; exit 5' | script -qec 'shoal run shop_web sh' /dev/null", 5, "/dev/pts/0"),
+    ("echo unread | { shoal run --interactive=false shop_web true; cat; }", 0, "unread"),
     ("shoal run shop_web yes | head -1", 141, "y"),
     ("shoal run shop_web wget -qO- db/row", 0, "stored"),
     ("shoal run shop_db cat /data/row", 0, "stored"),

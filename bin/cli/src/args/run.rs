@@ -9,8 +9,8 @@ use crate::completion;
 #[derive(Debug, Args)]
 pub struct OneOffArgs {
     /// Forward stdin (default with a pseudo-TTY, and if stdin is a pipe or a file).
-    #[arg(long, short)]
-    pub interactive: bool,
+    #[arg(long, short, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub interactive: Option<bool>,
     /// Allocate a pseudo-TTY (default if stdin and stdout are terminals).
     #[arg(long, short)]
     pub tty: bool,

@@ -46,11 +46,12 @@ pub(crate) async fn run(client: &Client, flags: OneOffArgs) -> Outcome {
 
 fn streams(flags: &OneOffArgs) -> Outcome<Streams> {
     let is_on_terminal = stdin().is_terminal() && stdout().is_terminal();
-    let has_terminal = flags.tty || is_on_terminal && !flags.no_tty && !flags.detach;
+    let has_terminal =
+        flags.tty || is_on_terminal && !flags.no_tty && !flags.detach && flags.interactive != Some(false);
     // Both terminals and `/dev/null` are devices.
     let is_device = std::fs::metadata("/dev/stdin").is_ok_and(|it| it.file_type().is_char_device());
 
-    Streams::new(flags.interactive || has_terminal || !is_device, has_terminal)
+    Streams::new(flags.interactive.unwrap_or(has_terminal || !is_device), has_terminal)
 }
 
 fn creation(flags: OneOffArgs, streams: Streams) -> CreateRun {
