@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shoal_agent::image;
 use shoal_model::labels::{lease, stack_of};
 use shoal_model::release::{Condition, Origin, Release, ReleaseService, StepChange, StepKind, StepPhase};
-use shoal_model::{Reference, Service, ServiceMode, ServiceSpec, Timestamp, needs_new_containers};
+use shoal_model::{Reference, Service, ServiceMode, ServiceSpec, TaskSpec, Timestamp, needs_new_containers};
 use shoal_state::plan::Step;
 use shoal_state::rollback::with_manual_rotations;
 use shoal_state::store::{State, Write};
@@ -60,15 +60,19 @@ pub fn merged(service: &Service, wanted: &ReleaseService) -> ServiceSpec {
 /// Returns whether deploying `wanted` creates the service or replaces its containers.
 #[must_use]
 pub fn replaces_tasks(state: &State, wanted: &ReleaseService) -> bool {
-    let Some(service) = state.service_named(&wanted.spec.name) else { return true };
+    let service = state.service_named(&wanted.spec.name);
+    service.is_none_or(|service| !specifies(state, service, wanted, &service.spec.task))
+}
 
+/// Returns whether deploying `wanted` gives `service` the containers of `task`.
+pub(super) fn specifies(state: &State, service: &Service, wanted: &ReleaseService, task: &TaskSpec) -> bool {
     let mut spec = current_spec(state, wanted);
     if spec.task.container.resolved_image.is_none() {
         image::inherit(&service.spec, &mut spec);
     }
     tenancy::confine(state, Some(service), &mut spec);
 
-    needs_new_containers(&service.spec.task, &spec.task)
+    !needs_new_containers(task, &spec.task)
 }
 
 /// Admits a request of the leader, which looks up no images.

@@ -1,14 +1,21 @@
 //! Ends a release that has failed or was canceled: stops its jobs, and rolls its services back.
 
-use shoal_model::labels::ProtectionPolicy;
-use shoal_model::release::{FailureCause, ReleasePhase, StepChange, StepKind, StepPhase, StepStatus};
-use shoal_model::{FailureAction, Service, ServiceMode, Slot, TaskState, has_latest_spec};
+use std::sync::Arc;
+
+use shoal_model::labels::{ProtectionPolicy, SCALE};
+use shoal_model::release::{
+    FailureCause, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
+};
+use shoal_model::{
+    FailureAction, RollbackCause, Service, ServiceMode, ServiceSpec, Slot, TaskSpec, TaskState, UpdateState,
+    UpdateStatus, has_latest_spec,
+};
 use shoal_state::plan::Step;
 use shoal_state::rollback::{Scope, restored_spec};
 use shoal_state::storage::storage_of_slot;
 use shoal_state::store::{State, Write};
 
-use super::change::{Definition, admitted};
+use super::change::{Definition, admitted, merged, replaces_tasks, specifies};
 use super::pass::Pass;
 use super::stall::{crash_loop, timed_out};
 use super::watch::is_overwritten;
@@ -172,27 +179,84 @@ fn reversal(pass: &Pass<'_>, step: &StepStatus) -> Option<Step> {
         if step.change == StepChange::Created {
             return Some(pass.removal(service));
         }
-        (service.id, rollback_request(state, service, step)?)
+        (service.id, rollback_request(pass, service, step)?)
     };
 
+    let is_update = matches!(request, ServiceRequest::Release { .. });
     let mut change = admitted(state, request, pass.now).ok()?;
+    if is_update {
+        // Unlike an update, a rollback awaits no promotion, and is not rolled back itself.
+        let status = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), pass.now);
+        change.writes.push(Write::ServiceUpdate(id, Some(status)));
+    }
     change.writes.push(pass.audit(id, &step.service, "rolled back"));
     Some(change)
 }
 
-fn rollback_request(state: &State, service: &Service, step: &StepStatus) -> Option<ServiceRequest> {
-    let target = Target::of(service);
+/// Returns the request that undoes an update. The service's previous spec is not always suitable.
+fn rollback_request(pass: &Pass<'_>, service: &Service, step: &StepStatus) -> Option<ServiceRequest> {
+    let (state, target) = (pass.state, Target::of(service));
+    let good = state.releases().last_successful(&pass.release.stack);
+    let good = good.and_then(|release| release.service_named(&step.service));
+    let other_tasks =
+        service.previous_spec.as_ref().map(|it| &it.task).filter(|it| **it != service.spec.task);
 
-    // Scaling since the step has made the step's own spec the previous one.
-    let is_previous_lost = service.task_spec_version == step.index
-        && service.meta.spec_version > step.index
-        && service.previous_spec.as_ref().is_none_or(|previous| previous.task == service.spec.task);
-    if !is_previous_lost {
-        return Some(ServiceRequest::Rollback { target });
+    // With autoscaling or self-healing, a step that keeps the tasks can leave an older previous spec.
+    let has_canary = state.rollout(service.id).is_some_and(|rollout| rollout.keeps_old());
+    let has_kept_tasks = service.task_spec_version < step.index && !service.spec.is_scheduled();
+    if has_kept_tasks && other_tasks.is_some() && !has_canary {
+        let good = good.filter(|good| !replaces_tasks(state, good))?;
+        return Some(return_to(service, step, good, &service.spec.task));
     }
 
-    let (revision, _) = state.revisions(service.id).nth_back(1)?;
-    Some(ServiceRequest::Restore { target, revision })
+    // Scaling since the step has made the step's own spec the previous one.
+    if service.task_spec_version == step.index
+        && service.meta.spec_version > step.index
+        && other_tasks.is_none()
+    {
+        let (revision, task) = state.revisions(service.id).nth_back(1)?;
+        let has_own_labels = pass.release.service_named(&step.service)?.spec.labels == service.spec.labels;
+        return Some(match good.filter(|good| has_own_labels && specifies(state, service, good, task)) {
+            Some(good) => return_to(service, step, good, task),
+            None => ServiceRequest::Restore { target, revision },
+        });
+    }
+
+    // A failed version must not spread. If it has written data, though, an older one may not read it.
+    if let Some(good) = good
+        && other_tasks.is_some_and(|task| has_failed_before(pass, service, task))
+        && !has_data(state, service)
+    {
+        let restored = restored_spec(state, Some(&service.spec), &good.spec, Scope::Stack);
+        return Some(return_to(service, step, good, &restored.task));
+    }
+    Some(ServiceRequest::Rollback { target })
+}
+
+/// Returns the request for the settings of `good` with `task`. It does not undo scaling by others.
+fn return_to(
+    service: &Service,
+    step: &StepStatus,
+    good: &ReleaseService,
+    task: &Arc<TaskSpec>,
+) -> ServiceRequest {
+    let mut spec = ServiceSpec { task: Arc::clone(task), ..merged(service, good) };
+    if service.meta.spec_version > step.index || SCALE.is_set(&spec.labels) {
+        spec.mode = service.spec.mode.clone();
+    }
+    ServiceRequest::Release { target: Target::of(service), spec }
+}
+
+/// Returns whether an update to `task` has failed since the last successful release.
+fn has_failed_before(pass: &Pass<'_>, service: &Service, task: &TaskSpec) -> bool {
+    let name = &service.spec.name;
+    let releases = pass.state.releases().of_stack(&pass.release.stack).rev();
+    let earlier = releases.filter(|it| it.number < pass.release.number);
+
+    earlier.take_while(|it| it.status.phase != ReleasePhase::Succeeded).any(|release| {
+        release.status.step(name, StepKind::Deploy).is_some_and(|step| step.phase == StepPhase::Failed)
+            && release.service_named(name).is_some_and(|it| specifies(pass.state, service, it, task))
+    })
 }
 
 /// Returns whether the service writes data that outlives its tasks.

@@ -8,6 +8,7 @@ mod migrations;
 mod ordering;
 mod property;
 mod traffic;
+mod undoing;
 
 use std::sync::Arc;
 use std::time::Duration;
