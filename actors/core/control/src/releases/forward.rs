@@ -4,7 +4,7 @@ use shoal_model::Service;
 use shoal_model::labels::stack_of;
 use shoal_model::one_off::{Purpose, derive};
 use shoal_model::release::{
-    FailureCause, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
+    FailureCause, Origin, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
 use shoal_state::plan::Step;
 use shoal_state::store::{ApplyError, Write};
@@ -12,6 +12,7 @@ use shoal_state::store::{ApplyError, Write};
 use super::change::{Change, Definition, admitted, current_spec, replaces_tasks};
 use super::order::{Endpoints, Order, next_pre_start};
 use super::pass::{Pass, job_id};
+use super::undo::has_data;
 use crate::admission::ServiceRequest;
 use crate::traffic;
 
@@ -23,7 +24,10 @@ pub(super) fn advance(pass: &mut Pass<'_>) {
     }
 
     let definition = Definition::of(state, release);
-    let pruned = if release.prune { definition.omitted() } else { Vec::new() };
+    let mut pruned = if release.prune { definition.omitted() } else { Vec::new() };
+    // The release for which a rollback has waited may have added a service with data.
+    pruned.retain(|service| release.origin == Origin::Deploy || !has_data(state, service));
+
     let mut pending = definition.services.clone();
     pending.retain(|wanted| release.status.step(&wanted.spec.name, StepKind::Deploy).is_none());
     if !pending.is_empty() {

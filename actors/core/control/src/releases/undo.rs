@@ -163,7 +163,10 @@ fn has_old_tasks(pass: &Pass<'_>, step: &StepStatus) -> bool {
 fn reversal(pass: &Pass<'_>, step: &StepStatus) -> Option<Step> {
     let state = pass.state;
     let (id, request) = if step.kind == StepKind::Remove {
-        let former = state.releases().last_successful(&pass.release.stack)?.service_named(&step.service)?;
+        let good = state.releases().last_successful(&pass.release.stack)?;
+        // Creating a job would run it again.
+        let former =
+            good.service_named(&step.service).filter(|it| !Definition::of(state, good).runs_once(it))?;
         let spec = restored_spec(state, None, &former.spec, Scope::Stack);
         (former.id, ServiceRequest::Create { id: former.id, spec })
     } else {

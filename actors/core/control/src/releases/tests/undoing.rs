@@ -1,6 +1,8 @@
 //! What a stack returns to when a release is undone.
 
+use shoal_model::MountKind;
 use shoal_model::labels::SCALE;
+use shoal_state::testkit::data_mount;
 
 use super::*;
 
@@ -43,4 +45,33 @@ fn undoing_a_fix_does_not_restore_the_version_that_failed() {
     assert_eq!(world.deploy(&stack("web:3", "bad")), ReleasePhase::RolledBack);
 
     assert_eq!(world.images(), ["web:1", "worker:1"]);
+}
+
+#[test]
+fn waiting_rollback_keeps_a_database_that_was_added_meanwhile() {
+    let db = app("db", "db").task(|it| it.container.mounts.push(data_mount(MountKind::Volume, "data")));
+    let mut world = World::running(&[app("web", "web")]);
+    world.submit(&[app("web", "web"), app("cache", "cache"), db.after("cache")]);
+    world.tick(SECOND);
+
+    let release = Release { origin: Origin::Rollback { to: 1 }, ..world.release(&[app("web", "web")]) };
+    world.write(ReleaseWrite::Submit(release).into());
+
+    assert_eq!(world.settle(), ReleasePhase::Succeeded);
+    assert_eq!(world.images(), ["db", "web"]);
+}
+
+#[test]
+fn undoing_the_removal_of_a_job_does_not_run_it() {
+    let mut world = World::running(&[app("web", "web"), job("seed", "seed")]);
+    world.submit(&[app("web", "web")]);
+    while world.state.service_named("shop_seed").is_some() {
+        world.tick(SECOND);
+    }
+
+    world.cancel();
+    world.run_for(60 * SECOND);
+
+    assert_eq!(world.latest().status.phase, ReleasePhase::Canceled);
+    assert!(world.started.is_empty(), "{:?}", world.started);
 }
