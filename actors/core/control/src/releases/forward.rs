@@ -1,11 +1,12 @@
 //! Begins the steps of a release, and ends it when all have succeeded.
 
-use shoal_model::Service;
 use shoal_model::labels::stack_of;
 use shoal_model::one_off::{Purpose, derive};
 use shoal_model::release::{
-    FailureCause, Origin, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
+    FailureCause, Origin, ReleaseFailure, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase,
+    StepStatus,
 };
+use shoal_model::{Service, Task, TaskState};
 use shoal_state::plan::Step;
 use shoal_state::store::{ApplyError, Write};
 
@@ -19,6 +20,10 @@ use crate::traffic;
 pub(super) fn advance(pass: &mut Pass<'_>) {
     let (state, release) = (pass.state, pass.release);
     if release.status.phase == ReleasePhase::Waiting {
+        if let Some(failure) = lost_migration(pass) {
+            return pass.refuse(failure);
+        }
+
         remove_jobs(pass);
         return pass.enter(ReleasePhase::Running);
     }
@@ -50,6 +55,31 @@ pub(super) fn advance(pass: &mut Pass<'_>) {
         remove_jobs(pass);
         pass.enter(ReleasePhase::Succeeded);
     }
+}
+
+/// Returns the failure of a deployment that was already waiting when a migration lost its node.
+/// That migration may still be running, and nobody has had the chance to check.
+fn lost_migration(pass: &Pass<'_>) -> Option<ReleaseFailure> {
+    let (state, release) = (pass.state, pass.release);
+    let previous = state.releases().of_stack(&release.stack).rfind(|it| it.status.started_at.is_some())?;
+    if release.origin != Origin::Deploy || previous.meta.revision < release.meta.spec_version {
+        return None;
+    }
+
+    let is_lost = |task: &Task| {
+        let is_unknown =
+            task.status.state == TaskState::Orphaned || (task.occupies_node() && state.is_on_down_node(task));
+        is_unknown && state.service(task.service_id).is_some_and(|job| state.runs_at_most_once(job))
+    };
+    let mut steps = previous.status.steps.iter();
+    let step =
+        steps.find(|step| step.task.and_then(|id| state.task(id)).is_some_and(|task| is_lost(task)))?;
+
+    let why = format!(
+        "its migration in release {} may still run on a lost node: check the data, and deploy again",
+        previous.number
+    );
+    Some(ReleaseFailure { service: step.service.clone(), cause: FailureCause::Rejected(why), task: None })
 }
 
 fn begin_ready<'a>(

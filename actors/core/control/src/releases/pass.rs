@@ -95,6 +95,12 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Ends a release that has not started.
+    pub(super) fn refuse(&mut self, failure: ReleaseFailure) {
+        self.progress.failure = Some(failure);
+        self.enter(ReleasePhase::Failed);
+    }
+
     /// Adds writes that `apply` does not reject.
     pub(super) fn write(&mut self, writes: Vec<Write>) {
         if !writes.is_empty() {

@@ -66,6 +66,25 @@ fn migration_on_a_lost_node_fails_the_release_without_a_second_run() {
 }
 
 #[test]
+fn lost_migration_runs_again_only_for_a_release_that_is_submitted_afterwards() {
+    for (mut world, entries) in upgrades("hang") {
+        let runs = |world: &World| world.started.iter().filter(|image| *image == "hang").count();
+        world.submit(&entries);
+        world.run_for(SECOND);
+        world.submit(&entries);
+
+        let node = world.state.tasks().find(|it| it.spec.container.image == "hang").unwrap().node_id.unwrap();
+        world.node_state(node, NodeState::Down);
+        world.run_for(300 * SECOND);
+        assert_eq!((world.latest().status.phase, runs(&world)), (ReleasePhase::Failed, 1));
+
+        world.submit(&entries);
+        world.run_for(60 * SECOND);
+        assert_eq!(runs(&world), 2);
+    }
+}
+
+#[test]
 fn cancel_stops_a_running_migration() {
     for (mut world, entries) in upgrades("hang") {
         world.submit(&entries);
