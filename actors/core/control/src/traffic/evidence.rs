@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{ClosedPort, RouteResponses};
-use shoal_model::{Node, Service, Task, Timestamp};
+use shoal_model::{Node, Role, Service, Task, Timestamp};
 use shoal_state::ingress::{HttpRoute, Upstream};
 use shoal_state::store::State;
 
@@ -74,11 +74,24 @@ impl<'a> Evidence<'a> {
         let closed = self.cache.route_report(task.node_id?)?.port(task.id, self.port)?.closed.as_ref()?;
 
         // A task can serve a port without a socket on it, for example through NAT.
-        let mut served = self.nodes.iter().flat_map(|(_, route)| &route.tasks);
-        let has_responded =
-            served.any(|(id, it)| *id == task.id && it.success_age.is_some_and(|age| age < closed.duration));
+        (!self.has_responded(task, closed.duration)).then_some(Refusal { task, port: self.port, closed })
+    }
 
-        (!has_responded).then_some(Refusal { task, port: self.port, closed })
+    /// Returns whether the task has served a request within `time`. One worker cannot overrule the
+    /// task's node, unless all visitors depend on that worker anyway.
+    fn has_responded(&self, task: &Task, time: Duration) -> bool {
+        let has_success = |route: &RouteResponses| {
+            route.tasks.iter().any(|(id, it)| *id == task.id && it.success_age.is_some_and(|age| age < time))
+        };
+        let is_ingress = |node: &Node| self.state.ingress().enabled().is_some_and(|it| it.runs_on(node));
+
+        let mut reporters = self.nodes.iter().filter(|(_, route)| has_success(route));
+        let Some((first, _)) = reporters.next() else { return false };
+
+        first.role == Role::Manager
+            || task.node_id == Some(first.id)
+            || reporters.next().is_some()
+            || self.state.nodes().all(|node| node.id == first.id || !is_ingress(node))
     }
 }
 

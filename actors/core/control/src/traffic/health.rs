@@ -11,7 +11,7 @@ use shoal_state::store::State;
 
 use super::evidence::{Evidence, Refusal};
 use super::fault::TrafficFault;
-use super::rules::{ErrorLimit, error_percent, fails_steadily};
+use super::rules::{ErrorLimit, error_percent, fails_steadily, has_errors_of_several_clients};
 
 /// Time for which every request must have failed.
 const OUTAGE_MIN: Duration = Duration::from_secs(30);
@@ -75,9 +75,11 @@ fn outage(evidence: &Evidence<'_>, now: Timestamp) -> Option<TrafficFault> {
 
 fn mostly_errors(responses: &Responses) -> Option<TrafficFault> {
     let total = responses.total();
-    let is_failing = responses.error_age? < RECOVERY_TIME
-        && total.errors >= ERRORS_MIN
-        && ErrorLimit::HALF.affects_several_clients(responses);
+    let has_many = total.errors >= ERRORS_MIN && ErrorLimit::HALF.affects_several_clients(responses);
+    let has_only_errors = total.successes == 0
+        && fails_steadily(responses, OUTAGE_MIN)
+        && has_errors_of_several_clients(responses);
+    let is_failing = responses.error_age? < RECOVERY_TIME && (has_many || has_only_errors);
 
     error_percent(total).filter(|_| is_failing).map(|percent| TrafficFault::MostlyErrors { percent })
 }

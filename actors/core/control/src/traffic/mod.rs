@@ -4,6 +4,7 @@
 //! whether a release may keep a service's new tasks. Both depend only on the state and on the
 //! nodes' latest reports.
 
+mod comparison;
 mod evidence;
 mod fault;
 mod health;
@@ -12,7 +13,8 @@ mod rules;
 mod tests;
 mod verdict;
 
+pub use self::comparison::Verdict;
 pub use self::fault::TrafficFault;
 pub use self::health::{RouteHealth, route_health};
 pub(crate) use self::rules::ErrorLimit;
-pub use self::verdict::{Verdict, is_routed, verdict};
+pub use self::verdict::{is_routed, verdict};

@@ -55,6 +55,10 @@ pub(super) fn fails_steadily(responses: &Responses, duration: Duration) -> bool 
     ages.len() >= FAILURES_MIN && span >= Some(duration)
 }
 
+pub(super) fn has_errors_of_several_clients(responses: &Responses) -> bool {
+    responses.without_worst_client().errors > 0
+}
+
 /// Returns the percentage of errors, or `None` without responses.
 pub(super) fn error_percent(counts: Counts) -> Option<u64> {
     (u64::from(counts.errors) * 100).checked_div(counts.responses())

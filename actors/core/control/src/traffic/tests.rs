@@ -2,12 +2,15 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use proptest::prelude::*;
 use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
 use shoal_agent::traffic::Outcome::{self, Abandoned, Error, Success};
-use shoal_agent::traffic::{ClientGroup, PortWatch, RouteLog, RouteReport};
+use shoal_agent::traffic::{
+    ClientGroup, Counts, PortWatch, Responses, RouteLog, RouteReport, RouteResponses,
+};
 use shoal_model::labels::INGRESS;
 use shoal_model::problems::{ProblemKind, Severity};
-use shoal_model::{ServiceId, TaskId, TaskState, Timestamp};
+use shoal_model::{Role, ServiceId, TaskId, TaskState, Timestamp};
 use shoal_state::ingress::{self, IngressSettings, IngressWrite};
 use shoal_state::store::Write;
 use shoal_state::testkit::catalog::new_task;
@@ -20,7 +23,7 @@ const OLD: u128 = 1;
 const NEW: u128 = 2;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A service with a route to port 80. Its tasks run on node 1, and nodes 1 and 2 of three serve the
+/// A service with a route to port 80. Its tasks run on node 1, and nodes 1 and 2 of four serve the
 /// ingress.
 struct Site {
     cluster: Cluster,
@@ -40,7 +43,7 @@ impl Site {
 
     fn listening_on(listeners: &str) -> Self {
         let mut cluster = Cluster::at(Timestamp(1_000_000));
-        (1..=3).for_each(|node| cluster.add_node(node));
+        (1..=4).for_each(|node| cluster.add_node(node));
         (1..=2).for_each(|node| cluster.label(node_id(node), INGRESS.key, "true"));
         let settings = IngressSettings { is_enabled: true, ..IngressSettings::default() };
         cluster.write(IngressWrite::Settings(settings).into());
@@ -53,7 +56,7 @@ impl Site {
             released_at: cluster.now,
             cluster,
             cache: MetricsCache::default(),
-            logs: (1..=3).map(|node| (node, RouteLog::default())).collect(),
+            logs: (1..=4).map(|node| (node, RouteLog::default())).collect(),
             listeners: BTreeMap::new(),
             watch: PortWatch::default(),
             checker: 1,
@@ -110,6 +113,14 @@ impl Site {
             step(self);
             self.wait(1);
         }
+    }
+
+    /// Replaces the report of node 2, a worker without tasks.
+    fn forge(&mut self, tasks: Vec<(TaskId, Responses)>) {
+        let name = ingress::routes(&self.cluster.state).remove(0).name;
+        let responses = vec![RouteResponses { service: WEB, name, all: Responses::default(), tasks }];
+        let routes = Some(RouteReport { responses, ports: Vec::new() });
+        self.cache.take(node_id(2), NodeMetrics { routes, ..NodeMetrics::default() }, self.cluster.now);
     }
 
     fn problem(&self) -> Option<String> {
@@ -296,4 +307,126 @@ fn errors_that_only_one_of_two_workers_sees_do_not_fail_a_release() {
     });
 
     assert_eq!(site.verdict(), Verdict::Passed);
+}
+
+#[test]
+fn only_visited_worker_fails_a_release_despite_a_stray_error_elsewhere() {
+    for clients in [&[1][..], &[1, 2, 3]] {
+        let mut site = Site::new();
+        site.release("0.0.0.0:80");
+        site.send(1, NEW, &[1], Error);
+
+        site.each_second(20, |site| site.send(2, NEW, clients, Error));
+
+        assert!(site.has_failed(), "{clients:?}");
+    }
+}
+
+#[test]
+fn one_client_on_an_otherwise_unvisited_manager_does_not_fail_a_release() {
+    let mut site = Site::new();
+    site.cluster.write(Write::NodeRole(node_id(1), Role::Manager));
+    site.release("0.0.0.0:80");
+
+    site.each_second(60, |site| {
+        site.send(1, NEW, &[1; 50], Error);
+        site.send(2, NEW, &[2], Success);
+    });
+
+    assert_eq!((site.problem(), site.verdict()), (None, Verdict::Passed));
+}
+
+#[test]
+fn errors_of_one_client_before_a_release_do_not_excuse_it() {
+    let mut site = Site::new();
+    site.send(1, OLD, &[1; 500], Error);
+    site.send(1, OLD, &[2; 50], Success);
+    site.release("0.0.0.0:80");
+
+    site.each_second(20, |site| site.send(1, NEW, &[2, 3], Error));
+
+    assert!(site.has_failed());
+}
+
+#[test]
+fn forged_successes_do_not_hide_an_outage_with_light_traffic() {
+    let mut site = Site::new();
+    for client in 1..=5 {
+        site.send(1, OLD, &[client], Error);
+        site.send(2, OLD, &[9], Success);
+        site.wait(10);
+    }
+
+    assert!(site.problem().is_some());
+}
+
+#[test]
+fn success_overrules_a_closed_port_unless_only_another_worker_reports_it() {
+    for (node, is_only_ingress, fails) in [(1, false, false), (2, false, true), (2, true, false)] {
+        let mut site = Site::new();
+        site.cluster.label(node_id(1), INGRESS.key, if is_only_ingress { "false" } else { "true" });
+        site.release("127.0.0.1:80");
+
+        site.each_second(20, |site| site.send(node, NEW, &[1], Success));
+
+        assert_eq!(site.has_failed(), fails, "node {node}");
+    }
+}
+
+#[test]
+fn closed_port_of_one_old_task_does_not_shorten_the_time_of_a_new_one() {
+    let mut site = Site::new();
+    site.start(3, "[::]:81");
+    site.release("[::]:81");
+
+    site.each_second(10, |site| assert_eq!(site.verdict(), Verdict::Pending));
+}
+
+/// Any responses of the old task, the new task and an invented one.
+fn forged_tasks() -> impl Strategy<Value = Vec<(TaskId, Responses)>> {
+    let count = || prop_oneof![Just(0_u32), 0..1_000_u32, Just(u32::MAX)];
+    let age = || (0..100_u64).prop_map(Duration::from_secs);
+    let ages = (prop::option::of(age()), prop::option::of(age()), prop::collection::vec(age(), 0..20));
+
+    let task = (1..=3_u128, count(), count(), 1..=16_usize, ages).prop_map(
+        |(id, successes, errors, clients, ages)| {
+            let (success_age, error_age, failure_ages) = ages;
+            let mut responses = Responses { success_age, error_age, failure_ages, ..Responses::default() };
+            responses.groups[..clients].fill(Counts { successes, errors });
+            (TaskId::from_u128(id), responses)
+        },
+    );
+    prop::collection::vec(task, 0..5)
+}
+
+proptest! {
+    #[test]
+    fn forged_report_of_a_worker_does_not_change_the_result(
+        forged in forged_tasks(),
+        // A manager, the worker that runs the tasks, or two other workers.
+        (role, honest) in prop::sample::select(vec![
+            (Role::Manager, vec![3_u128]),
+            (Role::Worker, vec![1]),
+            (Role::Worker, vec![3, 4]),
+        ]),
+        errors in prop_oneof![0..3_usize, 20..=100_usize],
+    ) {
+        let mut site = Site::new();
+        site.cluster.write(Write::NodeRole(node_id(3), role));
+        site.release("0.0.0.0:80");
+
+        for node in honest {
+            site.cluster.label(node_id(node), INGRESS.key, "true");
+            site.send(node, OLD, &[1, 2, 3].repeat(100), Success);
+            site.send(node, NEW, &[1, 2, 3].repeat(100 - errors), Success);
+            site.send(node, NEW, &[1, 2, 3].repeat(errors), Error);
+        }
+
+        for seconds in [1, 60] {
+            site.wait(seconds);
+            site.forge(forged.clone());
+            prop_assert_eq!(site.has_failed(), errors >= 20);
+        }
+        prop_assert_ne!(site.verdict(), Verdict::Pending);
+    }
 }

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use shoal_agent::metrics_cache::MetricsCache;
-use shoal_agent::traffic::{Counts, Responses};
-use shoal_model::{NodeId, ObjectId, Role, Service, Task, TaskId, Timestamp};
+use shoal_agent::traffic::{Responses, RouteResponses};
+use shoal_model::{Node, ObjectId, Role, Service, Task, Timestamp};
 use shoal_state::ingress::{self, HttpRoute};
 use shoal_state::store::State;
 
+use super::comparison::{Sample, Trust, Verdict, compare};
 use super::evidence::{Evidence, Refusal};
-use super::fault::TrafficFault;
-use super::rules::{ErrorLimit, error_percent, fails_steadily};
 use crate::orchestrator::has_outdated_spec;
 
 /// Time to wait for a node's first check of a port.
@@ -19,43 +18,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOPBACK_GRACE: Duration = Duration::from_secs(15);
 /// The same if it serves another port. A program may open its port for metrics first.
 const WRONG_PORT_GRACE: Duration = Duration::from_secs(45);
-/// Time for which every request to the new tasks must have failed.
-const OUTAGE_MIN: Duration = Duration::from_secs(15);
-/// Time for which an error delays the verdict, if more of them would fail it.
-const SUSPICION_TIME: Duration = Duration::from_secs(12);
 /// Maximum time for which errors delay the verdict.
 const OBSERVATION_MAX: Duration = Duration::from_secs(60);
-/// Factor by which the error rate must rise.
-const ERROR_FACTOR: f64 = 3.0;
-/// A rise of the error rate that is always enough, because a high rate cannot triple.
-const RISE_MAX: f64 = 0.4;
-/// Added to the counts of the old tasks, so that a small sample does not pass for a low error rate.
-/// Without any sample, half of the responses must be errors.
-const PRIOR: Counts = Counts { successes: 15, errors: 3 };
-
-/// The result of a release's traffic check for one service.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// Nothing speaks against the new tasks that run so far.
-    Passed,
-    /// More reports are needed. Once a new task runs, this lasts for a limited time.
-    Pending,
-    Failed(TrafficFault),
-}
-
-impl Verdict {
-    const fn pending_if(is_pending: bool) -> Self {
-        if is_pending { Self::Pending } else { Self::Passed }
-    }
-
-    /// Returns the worse of two verdicts.
-    fn and(self, other: Self) -> Self {
-        match (&self, &other) {
-            (Self::Failed(_), _) | (_, Self::Passed) => self,
-            _ => other,
-        }
-    }
-}
 
 /// Returns whether the ingress sends the requests of one of the service's routes to its tasks.
 #[must_use]
@@ -141,12 +105,19 @@ impl RouteCheck<'_> {
             LOOPBACK_GRACE
         } else if !refusal.closed.serves_other_port() {
             self.evidence.service.spec.settings().progress_deadline()
-        } else if outdated.iter().any(|old| old.closed.listeners == refusal.closed.listeners) {
+        } else if self.all_old_tasks_match(refusal, outdated) {
             // The route has changed and the program has not, so no task serves the visitors.
             Duration::ZERO
         } else {
             WRONG_PORT_GRACE
         }
+    }
+
+    /// Returns whether there are old tasks, and each listens where the new one does.
+    fn all_old_tasks_match(&self, new: &Refusal<'_>, outdated: &[Refusal<'_>]) -> bool {
+        let matching = outdated.iter().filter(|old| old.closed.listeners == new.closed.listeners).count();
+        matching > 0
+            && matching == self.evidence.running_tasks().filter(|task| !self.is_current(task)).count()
     }
 
     fn errors(&self) -> Verdict {
@@ -155,73 +126,34 @@ impl RouteCheck<'_> {
             return Verdict::Passed;
         }
 
-        // No single worker can fail a release whose requests also pass through other nodes.
-        let workers = self.evidence.nodes.iter().filter(|(node, _)| node.role != Role::Manager);
-        let mut without_one = workers.filter_map(|(worker, _)| self.compare(Some(worker.id)));
-        match self.compare(None) {
-            Some(Verdict::Failed(_)) if without_one.any(|it| !matches!(it, Verdict::Failed(_))) => {
-                Verdict::Pending
-            }
-            verdict => verdict.unwrap_or(Verdict::Passed),
-        }
+        compare(&Vec::from_iter(self.evidence.nodes.iter().map(|(node, route)| self.sample(node, route))))
     }
 
-    /// Compares the responses of the new and the old tasks on all nodes but `excluded`. Returns
-    /// `None` if those nodes have sent no request to a new task.
-    fn compare(&self, excluded: Option<NodeId>) -> Option<Verdict> {
-        let is_new = |id: TaskId| {
-            self.state.task(id).is_some_and(|task| {
-                let is_own = task.service_id == self.evidence.service.id;
-                is_own && task.meta.created_at >= self.since && self.is_current(task)
-            })
-        };
-        let nodes = self.evidence.nodes.iter().filter(|(node, _)| Some(node.id) != excluded);
-        let tasks = nodes.flat_map(|(_, route)| &route.tasks);
+    fn is_new(&self, task: &Task) -> bool {
+        task.service_id == self.evidence.service.id
+            && task.meta.created_at >= self.since
+            && self.is_current(task)
+    }
 
-        // The tasks of an earlier, failed release must not raise the baseline.
-        let was_serving = |id: TaskId| {
-            self.state.task(id).is_none_or(|task| task.is_live() || task.meta.updated_at >= self.since)
-        };
+    fn sample(&self, node: &Node, route: &RouteResponses) -> Sample {
         let (mut new, mut old) = (Vec::new(), Vec::new());
-        for (id, responses) in tasks {
-            if is_new(*id) {
-                new.push(responses);
-            } else if was_serving(*id) {
-                old.push(responses);
+        for (id, responses) in &route.tasks {
+            match self.state.task(*id) {
+                Some(task) if self.is_new(task) => new.push(responses),
+                // The tasks of an earlier, failed release must not raise the baseline.
+                Some(task) if !task.is_live() && task.meta.updated_at < self.since => {}
+                // An old task may have left the history. An invented one changes only this sample.
+                _ => old.push(responses),
             }
         }
 
-        (!new.is_empty()).then(|| compare_responses(&Responses::merged(old), &Responses::merged(new)))
+        let trust = if node.role == Role::Manager {
+            Trust::Manager
+        } else if self.state.tasks_of_node(node.id).any(|task| task.is_live() && self.is_new(task)) {
+            Trust::Host
+        } else {
+            Trust::Worker
+        };
+        Sample { trust, old: Responses::merged(old), new: Responses::merged(new) }
     }
-}
-
-fn compare_responses(old: &Responses, new: &Responses) -> Verdict {
-    let (before, since) = (old.total(), new.total());
-    // A release must be able to replace tasks that already fail, even if it does not repair them.
-    if fails_steadily(old, Duration::ZERO) || before.successes == 0 && before.errors > 0 {
-        return Verdict::Passed;
-    }
-
-    let errors = f64::from(before.errors) + f64::from(PRIOR.errors);
-    let baseline = errors / (before.responses() + PRIOR.responses()) as f64;
-    let limit = ErrorLimit::relative_to(baseline, ERROR_FACTOR).at_most(baseline + RISE_MAX);
-
-    let is_worse = limit.affects_several_clients(new);
-    if is_worse && limit.is_exceeded(since.errors.into(), since.responses() as f64) {
-        let percent = error_percent(since).unwrap_or_default();
-        return Verdict::Failed(TrafficFault::MoreErrors { percent, percent_before: error_percent(before) });
-    }
-
-    // If most requests failed before, the rare successes may just not have reached a new task yet.
-    let expects_success = before.errors <= before.successes;
-    if expects_success && fails_steadily(new, OUTAGE_MIN) {
-        return Verdict::Failed(TrafficFault::MoreErrors {
-            percent: 100,
-            percent_before: error_percent(before),
-        });
-    }
-
-    let is_fresh = |age: Option<Duration>| age.is_some_and(|age| age < SUSPICION_TIME);
-    let has_only_failed = expects_success && since.successes == 0 && is_fresh(new.last_failure_age());
-    Verdict::pending_if(has_only_failed || is_worse && is_fresh(new.error_age))
 }
