@@ -131,7 +131,8 @@ pub fn waiting_reason(state: &State, release: &Release, wanted: &ReleaseService)
     }
 
     if let Some(step) = status.steps.iter().find(|it| it.service == *name && !it.phase.is_finished()) {
-        return stall::obstacle(state, service_of(state, release, step)?);
+        let service = service_of(state, release, step)?;
+        return stall::obstacle(state, service).or_else(|| watch::traffic_wait(state, service, step));
     }
     if status.failure.is_some() || status.step(name, StepKind::Deploy).is_some() {
         return None;

@@ -11,7 +11,7 @@ use super::pass::Pass;
 use super::stall::{crash_loop, timed_out};
 use crate::orchestrator::{Convergence, JobOutcome, job_outcome};
 use crate::task_text::task_failure;
-use crate::traffic::{Verdict, verdict};
+use crate::traffic::{Verdict, describe_check, is_routed, verdict};
 
 /// Time between passes over a release that waits for metrics, which cause no events.
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(250);
@@ -174,7 +174,7 @@ fn observe_rollout(
 
 /// Returns whether the service has passed the check of its routes.
 fn check_traffic(pass: &mut Pass<'_>, service: &Service, step: &StepStatus) -> Result<bool, Failure> {
-    let Some(cache) = pass.cache else { return Ok(true) };
+    let Some(cache) = pass.cache.filter(|_| is_routed(pass.state, service)) else { return Ok(true) };
     pass.wake(pass.now.plus(TRAFFIC_INTERVAL));
 
     match verdict(pass.state, cache, service, step.started_at, pass.now) {
@@ -184,6 +184,16 @@ fn check_traffic(pass: &mut Pass<'_>, service: &Service, step: &StepStatus) -> R
             Err(Failure { cause: FailureCause::Traffic(fault.to_string()), task: fault.task() })
         }
     }
+}
+
+/// Describes the check of the routes, if the step may be waiting for it.
+pub(super) fn traffic_wait(state: &State, service: &Service, step: &StepStatus) -> Option<String> {
+    let tasks = Convergence::of(state, service);
+    let is_checked = step.phase == StepPhase::Running
+        && !tasks.running.is_empty()
+        && (step.awaits_traffic || tasks.is_reached());
+
+    describe_check(state, service).filter(|_| is_checked)
 }
 
 /// Returns whether the new and the restarted tasks have run for the monitor period.

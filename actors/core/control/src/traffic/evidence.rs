@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{ClosedPort, RouteResponses};
+use shoal_model::labels::PROGRESS_DEADLINE;
 use shoal_model::{Node, Role, Service, Task, Timestamp};
 use shoal_state::ingress::{HttpRoute, Upstream};
 use shoal_state::store::State;
@@ -12,6 +13,16 @@ use super::fault::TrafficFault;
 
 /// Age at which a node's responses are ignored, because the ages in them are too far off.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
+
+/// Time that a running task gets to open its first port. A task with a health check only counts as
+/// running once it is healthy.
+pub(super) const START_GRACE: Duration = Duration::from_mins(3);
+
+/// Returns the time that a task gets to listen. A service that starts slowly sets its own.
+pub(super) fn time_to_listen(service: &Service, default: Duration) -> Duration {
+    let spec = &service.spec;
+    if PROGRESS_DEADLINE.is_set(&spec.labels) { spec.settings().progress_deadline() } else { default }
+}
 
 /// What the nodes report about a route to a service.
 pub(super) struct Evidence<'a> {

@@ -37,7 +37,11 @@ impl fmt::Display for TrafficFault {
                 write!(f, "task {task_name} ")?;
 
                 if listeners.is_empty() {
-                    write!(f, "does not listen on port {port}, or on any other port")
+                    write!(
+                        f,
+                        "does not listen on port {port}, or on any other port; if it starts slowly, \
+                         add a health check or set the label shoal.progress-deadline"
+                    )
                 } else if listeners.iter().any(|addr| addr.port() == *port) {
                     write!(f, "listens on {list}, but loopback is unreachable; listen on 0.0.0.0:{port}")
                 } else {

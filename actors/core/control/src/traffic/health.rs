@@ -9,7 +9,7 @@ use shoal_model::{ServiceId, Timestamp};
 use shoal_state::ingress::HttpRoute;
 use shoal_state::store::State;
 
-use super::evidence::{Evidence, Refusal};
+use super::evidence::{Evidence, Refusal, START_GRACE, time_to_listen};
 use super::fault::TrafficFault;
 use super::rules::{ErrorLimit, error_percent, fails_steadily, has_errors_of_several_clients};
 
@@ -25,8 +25,6 @@ const RECOVERY_TIME: Duration = Duration::from_secs(30);
 const ERRORS_MIN: u32 = 15;
 /// Time that a task gets to open the route's port, if it listens elsewhere.
 const WRONG_PORT_GRACE: Duration = Duration::from_secs(15);
-/// The same for a task that does not listen yet.
-const START_GRACE: Duration = Duration::from_mins(5);
 
 /// What visitors get from a route.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,7 +91,9 @@ fn closed_port(evidence: &Evidence<'_>, do_requests_fail: bool, now: Timestamp) 
 
     let is_overdue = |refusal: &Refusal<'_>| {
         let has_started = refusal.is_on_loopback() || refusal.closed.serves_other_port();
-        refusal.has_outlasted(if has_started { WRONG_PORT_GRACE } else { START_GRACE }, now)
+        let grace =
+            if has_started { WRONG_PORT_GRACE } else { time_to_listen(evidence.service, START_GRACE) };
+        refusal.has_outlasted(grace, now)
     };
     refusals.iter().find(|refusal| do_requests_fail || is_overdue(refusal)).map(Refusal::fault)
 }

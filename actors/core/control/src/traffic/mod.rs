@@ -17,4 +17,5 @@ pub use self::comparison::Verdict;
 pub use self::fault::TrafficFault;
 pub use self::health::{RouteHealth, route_health};
 pub(crate) use self::rules::ErrorLimit;
+pub(crate) use self::verdict::describe_check;
 pub use self::verdict::{is_routed, verdict};

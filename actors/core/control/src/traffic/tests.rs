@@ -238,19 +238,28 @@ fn wrong_port_fails_a_release_without_visitors() {
 }
 
 #[test]
-fn slow_starter_has_until_the_progress_deadline() {
-    let mut site = Site::new();
-    site.release("");
-    site.each_second(2, |site| assert_eq!(site.verdict(), Verdict::Pending));
+fn slow_starter_has_three_minutes_or_its_own_progress_deadline() {
+    for (deadline, listeners, seconds) in
+        [(None, "", 180), (Some("10m"), "", 600), (Some("10m"), "[::]:81", 600)]
+    {
+        let mut site = Site::new();
+        if let Some(deadline) = deadline {
+            site.cluster.change(WEB, |spec| {
+                _ = spec.labels.insert("shoal.progress-deadline".into(), deadline.into())
+            });
+        }
+        site.release(listeners);
+        site.each_second(2, |site| assert_eq!(site.verdict(), Verdict::Pending));
 
-    site.wait(500);
-    assert_eq!((site.verdict(), site.problem()), (Verdict::Pending, None));
-    site.wait(100);
-    assert!(site.has_failed());
+        site.wait(seconds - 5);
+        assert_eq!((site.verdict(), site.problem()), (Verdict::Pending, None));
+        site.wait(5);
+        assert!(site.has_failed());
 
-    site.listen(NEW, "0.0.0.0:80");
-    site.wait(1);
-    assert_eq!(site.verdict(), Verdict::Passed);
+        site.listen(NEW, "0.0.0.0:80");
+        site.wait(1);
+        assert_eq!(site.verdict(), Verdict::Passed);
+    }
 }
 
 #[test]

@@ -1,15 +1,17 @@
 //! Decides whether the new tasks of a release serve their routes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{Responses, RouteResponses};
+use shoal_model::units::format_duration;
 use shoal_model::{Node, ObjectId, Role, Service, Task, Timestamp};
-use shoal_state::ingress::{self, HttpRoute};
+use shoal_state::ingress::{self, HttpRoute, Upstream};
 use shoal_state::store::State;
 
 use super::comparison::{Sample, Trust, Verdict, compare};
-use super::evidence::{Evidence, Refusal};
+use super::evidence::{Evidence, Refusal, START_GRACE, time_to_listen};
 use crate::orchestrator::has_outdated_spec;
 
 /// Time to wait for a node's first check of a port.
@@ -36,6 +38,20 @@ fn routes_to(state: &State, service: &Service) -> Vec<HttpRoute> {
     let mut routes = ingress::routes_of(state, owner, service);
     routes.retain(|route| route.target() == Some(service.id));
     routes
+}
+
+/// Describes the check of a service's routes, for the progress of a release.
+pub(crate) fn describe_check(state: &State, service: &Service) -> Option<String> {
+    let port = |route: &HttpRoute| {
+        let Upstream::Service(_, backend) = &route.action.as_ref().ok()?.upstream else { return None };
+        Some(backend.port)
+    };
+    let ports = BTreeSet::from_iter(routes_to(state, service).iter().filter_map(port));
+
+    let list = Vec::from_iter(ports.iter().map(|port| format!("port {port}"))).join(", ");
+    let limit = format_duration(time_to_listen(service, START_GRACE));
+    (!ports.is_empty())
+        .then(|| format!("checking that the tasks listen on {list} within {limit} and serve requests"))
 }
 
 /// Judges a service that a release has written at `since`. It passes if it has no routes, or if no
@@ -104,12 +120,12 @@ impl RouteCheck<'_> {
         if refusal.is_on_loopback() {
             LOOPBACK_GRACE
         } else if !refusal.closed.serves_other_port() {
-            self.evidence.service.spec.settings().progress_deadline()
+            time_to_listen(self.evidence.service, START_GRACE)
         } else if self.all_old_tasks_match(refusal, outdated) {
             // The route has changed and the program has not, so no task serves the visitors.
             Duration::ZERO
         } else {
-            WRONG_PORT_GRACE
+            time_to_listen(self.evidence.service, WRONG_PORT_GRACE)
         }
     }
 

@@ -6,6 +6,7 @@ use shoal_model::UpdateOrder;
 use shoal_state::ingress::{IngressSettings, IngressWrite};
 
 use super::*;
+use crate::releases::waiting_reason;
 
 /// Reports that the tasks whose image contains `wrong` listen on another port.
 fn reports(world: &World) -> MetricsCache {
@@ -54,5 +55,28 @@ fn old_task_serves_until_a_new_one_listens_or_the_release_is_rolled_back() {
 
         assert_eq!(world.deploy(&[web("web:3")]), ReleasePhase::Succeeded);
         assert_eq!(world.images(), vec!["web:3"; replicas as usize]);
+    }
+}
+
+#[test]
+fn only_a_step_with_a_route_polls_the_metrics_and_names_its_port() {
+    for has_route in [false, true] {
+        let mut world = World::new();
+        world.write(
+            IngressWrite::Settings(IngressSettings { is_enabled: true, ..IngressSettings::default() }).into(),
+        );
+        world.reports = Some(reports);
+
+        let web = app("web", "wrong:1");
+        world.submit(&[if has_route { web.label("shoal.route", "a.test:80/http") } else { web }]);
+        for _ in 0..20 {
+            world.tick(Duration::ZERO);
+        }
+
+        let plan = decide(&world.state, Some(&reports(&world)), world.term_start, world.now);
+        assert_eq!(plan.wake_at.unwrap() < world.now.plus(SECOND), has_route);
+
+        let reason = waiting_reason(&world.state, world.latest(), &world.latest().services[0]);
+        assert_eq!(reason.is_some_and(|it| it.contains("listen on port 80 within 3 min")), has_route);
     }
 }
