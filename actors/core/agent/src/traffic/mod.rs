@@ -45,9 +45,12 @@ impl RouteReport {
         self.responses.sort_by_key(|route| route.all.failure_ages.is_empty());
         self.responses.truncate(ITEMS_MAX);
 
-        let mut tasks_left = ITEMS_MAX;
-        for route in &mut self.responses {
-            route.tasks.truncate(tasks_left);
+        // Each route gets an equal share, and what the small ones leave goes to the larger ones.
+        self.responses.sort_by_key(|route| route.tasks.len());
+        let (routes, mut tasks_left) = (self.responses.len(), ITEMS_MAX);
+        for (done, route) in self.responses.iter_mut().enumerate() {
+            route.tasks.sort_by_key(|(_, it)| it.success_age.into_iter().chain(it.error_age).min());
+            route.tasks.truncate(tasks_left / (routes - done));
             tasks_left -= route.tasks.len();
 
             route.all.bound();
@@ -82,6 +85,21 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn route_with_many_tasks_leaves_room_for_the_others() {
+        let route = |number, tasks| RouteResponses {
+            service: ServiceId::from_u128(number),
+            name: "web".into(),
+            all: Responses::default(),
+            tasks: vec![(TaskId::from_u128(1), Responses::default()); tasks],
+        };
+
+        let report =
+            RouteReport { responses: vec![route(1, ITEMS_MAX), route(2, 4)], ports: Vec::new() }.bounded();
+
+        assert_eq!(Vec::from_iter(report.responses.iter().map(|it| it.tasks.len())), [ITEMS_MAX - 4, 4]);
+    }
 
     #[test]
     fn oversized_report_is_cut_and_keeps_the_failing_route() {
