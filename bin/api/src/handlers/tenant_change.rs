@@ -78,9 +78,10 @@ pub(super) fn prepare(
     base: &Tenant,
     request: v1::TenantRequest,
 ) -> Result<Change, HttpError> {
-    let mut tenant = tenancy::adopt(state, edited(base, request)?);
+    let tenant = edited(base, request)?;
+    let mut after = state.assuming(tenancy::history_removals(state, &tenant), clock::now());
+    let mut tenant = tenancy::adopt(&after, tenant);
 
-    let mut after = state.clone();
     let obstacles = tenancy::register(&mut after, tenant.clone());
     if !obstacles.is_empty() {
         return Err(HttpError::conflict(describe_obstacles(base, &obstacles)));
@@ -216,6 +217,11 @@ fn warnings(before: &State, after: &State, tenant: &Tenant, adopted: &[ObjectId]
         let is_new = old.is_none_or(|old| !old.stacks.contains(stack));
         if is_new && !before.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
             warnings.push(format!("stack {stack} has no services yet"));
+        }
+        if is_new && before.releases().latest(stack).is_some() {
+            warnings.push(format!(
+                "stack {stack} loses its releases and their files, which the tenant must not read"
+            ));
         }
     }
 

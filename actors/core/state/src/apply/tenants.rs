@@ -22,6 +22,9 @@ impl Applying<'_> {
         tenant.version += 1;
         let confinement = tenancy::confinement(&tenant);
 
+        for removal in tenancy::history_removals(self.state, &tenant) {
+            self.write(removal)?;
+        }
         if let Some(obstacle) = tenancy::register(self.state, tenant).into_iter().next() {
             return Err(conflict(ConflictCause::Obstacle { problem: obstacle.problem }).into());
         }

@@ -10,7 +10,8 @@ use shoal_model::{ContentKind, ObjectId, Service, ServiceSpec, Timestamp};
 use super::check::{Check, Problem};
 use super::profile::content_grant;
 use super::{confine, usage, volumes};
-use crate::store::State;
+use crate::releases::ReleaseWrite;
+use crate::store::{State, Write};
 use crate::tables::tenancy::{Quota, Tenant, TenantGrant, matches};
 
 /// The options of `service update` that only the Docker CLI has.
@@ -82,13 +83,43 @@ fn grant_for(state: &State, object: ObjectId) -> Option<TenantGrant> {
     }
 }
 
+/// Returns the stacks of a new or changed tenant that it does not have in `state`.
+fn gained_stacks<'a>(state: &'a State, tenant: &'a Tenant) -> impl Iterator<Item = &'a String> {
+    let old = state.tenants.get(&tenant.name);
+    tenant.stacks.iter().filter(move |stack| old.is_none_or(|old| !old.stacks.contains(*stack)))
+}
+
+fn is_releasing(state: &State, stack: &str) -> bool {
+    state.releases.unfinished().any(|release| release.stack == stack)
+}
+
+/// Returns the writes that precede an adoption. They remove the releases of the gained stacks, whose
+/// specs and files can have credentials that were taken out before the handover. A release in
+/// progress stays, and is an obstacle.
+#[must_use]
+pub fn history_removals(state: &State, tenant: &Tenant) -> Vec<Write> {
+    gained_stacks(state, tenant)
+        .filter(|stack| state.releases.latest(stack).is_some() && !is_releasing(state, stack))
+        .map(|stack| ReleaseWrite::RemoveAll { stack: stack.clone() }.into())
+        .collect()
+}
+
+fn release_obstacles(state: &State, tenant: &Tenant) -> Vec<Obstacle> {
+    let obstacle = |stack| Obstacle {
+        problem: format!("stack {stack} has a release in progress"),
+        grant: None,
+        remedy: format!("wait for it to finish, or run `shoal stack cancel {stack}`"),
+    };
+
+    gained_stacks(state, tenant).filter(|stack| is_releasing(state, stack)).map(obstacle).collect()
+}
+
 /// Completes a new or changed tenant for the stacks that it gains. Their ports, host names and
 /// volumes become grants, as do the objects with their prefix that they use. Quotas that are not
 /// set start above the current use.
 #[must_use]
 pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
-    let old_stacks = state.tenants.get(&tenant.name).map(|old| old.stacks.clone()).unwrap_or_default();
-    let gained = Tenant { stacks: &tenant.stacks - &old_stacks, ..Tenant::default() };
+    let gained = Tenant { stacks: gained_stacks(state, &tenant).cloned().collect(), ..Tenant::default() };
     if gained.stacks.is_empty() {
         return tenant;
     }
@@ -170,7 +201,8 @@ pub fn register(state: &mut State, tenant: Tenant) -> Vec<Obstacle> {
     discard_denied_rollbacks(state, &tenant.name);
 
     let known = find_obstacles(&before, &tenant);
-    find_obstacles(state, &tenant).into_iter().filter(|it| !known.contains(it)).collect()
+    let new = find_obstacles(state, &tenant).into_iter().filter(|it| !known.contains(it));
+    new.chain(release_obstacles(&before, &tenant)).collect()
 }
 
 /// Decides for each object of the tenant or the administrators which of them owns it from now on.

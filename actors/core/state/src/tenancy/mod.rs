@@ -16,7 +16,7 @@ mod volumes;
 
 use std::sync::Arc;
 
-pub use adoption::{Obstacle, adopt, register};
+pub use adoption::{Obstacle, adopt, history_removals, register};
 use check::{Check, NO_UNDO};
 use error::Denial;
 pub(crate) use error::{ConflictCause, TenantConflict};

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{ROOT, Team, assert_ok, assert_rejected, bind_mount, with};
+use super::{ROOT, TENANTS, Team, assert_ok, assert_rejected, bind_mount, with};
 use crate::tests::releases::{RELEASES, ROLLBACK, complete, request};
 
 async fn with_two_releases() -> Team {
@@ -64,4 +64,28 @@ async fn release_that_breaks_the_profile_is_rejected_as_a_whole() {
 
     let state = team.fake.now();
     assert_eq!((state.releases().iter().len(), state.networks().count()), (0, 0));
+}
+
+#[tokio::test]
+async fn adoption_awaits_the_release_in_progress_and_removes_the_history() {
+    let (team, releases) = (Team::new().await, "/shoal/v1/stacks/blog/releases");
+    let release = request("app:1", "hunter1").to_string().replace("shop", "blog");
+    assert_ok(&team.call(ROOT, "POST", releases, &serde_json::from_str(&release).unwrap()).await);
+
+    let tenant = json!({"Name": "blog", "StacksAdd": ["blog"]});
+    assert_rejected(&team.call(ROOT, "POST", TENANTS, &tenant).await, 409, &["shoal stack cancel blog"]);
+    assert_ok(&team.call(ROOT, "POST", "/shoal/v1/stacks/blog/cancel", &json!({})).await);
+    assert_rejected(&team.call(ROOT, "POST", TENANTS, &tenant).await, 200, &["blog loses its releases"]);
+
+    let deployer = team.add_deployer("bo", "blog").await;
+    assert_eq!(team.get(&deployer, &format!("{releases}/1/source")).await.status, 404);
+    assert_eq!(team.fake.now().releases().iter().len(), 0);
+}
+
+#[tokio::test]
+async fn change_of_a_tenant_keeps_the_releases_of_its_stacks() {
+    let team = with_two_releases().await;
+
+    assert_ok(&team.change_tenant("shop", json!({"StacksAdd": ["blog"]})).await);
+    assert_eq!(team.fake.now().releases().iter().len(), 2);
 }
