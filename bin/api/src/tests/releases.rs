@@ -309,3 +309,25 @@ async fn saved_plan_submits_its_release_unless_another_came_first() {
         assert_eq!(try_post(&server, "/shoal/v1/apply", &stale["Plan"]).await.status, 409);
     }
 }
+
+#[tokio::test]
+async fn first_release_survives_the_removal_of_secrets_and_networks() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let mut first = request("app:1", "one");
+    for kind in ["Secrets", "Networks"] {
+        let mut unused = first[kind][0].clone();
+        unused["Name"] = json!("shop_unused");
+        first[kind].as_array_mut().unwrap().push(unused);
+    }
+    post(&server, RELEASES, &first).await;
+
+    for path in ["/secrets/shop_unused", "/networks/shop_unused"] {
+        assert_eq!(server.call("DELETE", path, "").await.status, 204, "{path}");
+    }
+    for path in ["/secrets/shop_key", "/networks/shop_default"] {
+        let message = server.call("DELETE", path, "").await.message();
+        assert!(message.contains("unfinished release 1 of stack shop"), "{message}");
+    }
+    assert_eq!(fake.now().releases().unfinished().count(), 1);
+}

@@ -117,7 +117,7 @@ impl Applying<'_> {
     ///
     /// `docker stack rm` removes the services one by one, and then the other objects. The first
     /// removal stops the releases, which would otherwise create the services again. Once no service
-    /// is left, the stack is gone.
+    /// is left, the stack is gone, unless a release has yet to create the first one.
     pub(super) fn before_removal(&mut self, write: &Write) -> Result<(), ApplyError> {
         let state = &*self.state;
         let (labels, service) = match write {
@@ -135,7 +135,8 @@ impl Applying<'_> {
         let has_other_services = state.regular_services().any(|other| {
             stack_of(&other.spec.labels) == Some(stack.as_str()) && Some(&other.spec.name) != service.as_ref()
         });
-        if !has_other_services {
+        let is_starting = service.is_none() && state.releases.unfinished().any(|it| it.stack == stack);
+        if !has_other_services && !is_starting {
             return self.remove_releases(&stack);
         }
 

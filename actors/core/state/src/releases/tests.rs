@@ -172,7 +172,7 @@ fn removing_services_one_by_one_stops_the_releases_and_then_removes_them() {
 #[test]
 fn stack_without_services_is_removed_with_its_other_objects() {
     let mut cluster = cluster();
-    submit(&mut cluster, web(1, 1));
+    run_until(&mut cluster, web(1, 1), ReleasePhase::Failed);
 
     cluster.write(Write::ContentRemove(ContentId::from_u128(1)));
     assert_eq!(cluster.state.releases, Releases::default());
