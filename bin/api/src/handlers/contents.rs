@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use shoal_model::{Content, ContentId, ContentKind, Meta, ObjectId};
+use shoal_state::apply::unpruned_versions;
 use shoal_state::store::{Expect, State, Write};
 
 use crate::access::redact;
@@ -119,10 +120,28 @@ pub(crate) async fn create(
     if has_versions(&context.api.state()?) && has_versions(&context.read().await?.state) {
         return Err(HttpError::conflict(format!("{kind} {} already exists", spec.name)));
     }
+
+    let is_rotation = spec.version().1 > 1;
     let id = context.with_rng(|rng| ContentId::random(rng));
     let create = Write::ContentCreate(Box::new(Content { meta: Meta::default(), id, spec }));
     context.propose(vec![Expect::Absent(ObjectId::Content(id))], vec![create]).await?;
+
+    if is_rotation && context.dry_run.is_none() {
+        prune_versions(context, id).await;
+    }
     Ok(body::json(StatusCode::CREATED, &ContentCreated { id: id.to_string(), warnings }))
+}
+
+/// Removes the [`unpruned_versions`]. A failure does not fail the rotation: a version may have just
+/// come into use, and the next rotation tries again.
+async fn prune_versions(context: &Context, new: ContentId) {
+    let Ok(snapshot) = context.read().await else { return };
+
+    for version in unpruned_versions(&snapshot.state, new) {
+        if context.propose(Vec::new(), vec![Write::ContentRemove(version.id)]).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// `POST /secrets/{id}/update?version`. Only labels can change, but `docker stack deploy` sends the

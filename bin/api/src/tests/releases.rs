@@ -10,8 +10,11 @@ use shoal_control::admission::{Facts, ImageFact, admit};
 use shoal_control::releases::service_request;
 use shoal_model::labels::{ROTATED_BY, STACK_LABEL};
 use shoal_model::release::{ReleasePhase, StepChange, StepKind, StepPhase, StepStatus};
-use shoal_model::{AuditRecord, ContentKind, ObjectId, ServiceMode, ServiceSpec};
-use shoal_state::releases::{Progress, ReleaseWrite};
+use shoal_model::{
+    AuditRecord, Content, ContentId, ContentKind, ContentSpec, Meta, ObjectId, Secret, ServiceMode,
+    ServiceSpec,
+};
+use shoal_state::releases::{Progress, ReleaseWrite, Releases};
 use shoal_state::store::Write;
 
 use super::fake::Fake;
@@ -330,4 +333,30 @@ async fn first_release_survives_the_removal_of_secrets_and_networks() {
         assert!(message.contains("unfinished release 1 of stack shop"), "{message}");
     }
     assert_eq!(fake.now().releases().unfinished().count(), 1);
+}
+
+#[tokio::test]
+async fn rotation_prunes_old_versions_without_raising_the_minimum_version() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let spec = ContentSpec {
+        kind: ContentKind::Secret,
+        name: "key".into(),
+        labels: [].into(),
+        is_template: false,
+        data: Secret(vec![1]),
+    };
+    let first = Content { meta: Meta::default(), id: ContentId::from_u128(1), spec };
+    // This happens at time 0, whereas `key.2` may still get its first service.
+    fake.apply(vec![Write::ContentCreate(Box::new(first))]);
+
+    for name in ["key.2", "key.3"] {
+        let secret = json!({"Name": name, "Labels": {(ROTATED_BY.key): "update"}, "Data": "eA=="});
+        assert_eq!(try_post(&server, "/secrets/create", &secret).await.status, 201);
+    }
+
+    let state = fake.now();
+    let versions = state.content_versions(ContentKind::Secret, "key");
+    assert_eq!(Vec::from_iter(versions.iter().map(|it| &it.spec.name)), ["key.3", "key.2"]);
+    assert!(state.needs() < Releases::SINCE);
 }

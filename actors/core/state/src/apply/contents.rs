@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_model::labels::stack_of;
-use shoal_model::{Content, ContentId, ContentSpec, ObjectId, TaskSpec};
+use shoal_model::{Content, ContentId, ContentSpec, ObjectId, TaskSpec, Timestamp};
 
 use super::{ApplyError, Applying};
 use crate::releases::{self, Releases};
@@ -37,7 +37,7 @@ impl Applying<'_> {
         self.event(ObjectId::Content(id), EventKind::Created);
 
         let now = self.at;
-        self.prune_versions_of(&content, |it| now.since(it.meta.created_at) >= FIRST_USE_TIME);
+        self.prune_versions_of(&content, |it| has_awaited_first_use(it, now));
         Ok(())
     }
 
@@ -72,17 +72,41 @@ impl Applying<'_> {
     }
 
     fn prune_versions_of(&mut self, content: &Content, is_due: impl Fn(&Content) -> bool) {
-        // An older manager would keep them, and compute a different state.
-        if self.state.needs < Releases::SINCE {
+        if !prunes_versions(self.state) {
             return;
         }
 
-        for version in earlier_versions(self.state, &content.spec) {
-            if is_due(&version) && !is_needed(self.state, version.id) {
-                self.delete_content(&version);
-            }
+        for version in unneeded_versions(self.state, &content.spec, is_due) {
+            self.delete_content(&version);
         }
     }
+}
+
+/// A manager of version 0.3 would keep the versions, and compute a different state.
+fn prunes_versions(state: &State) -> bool {
+    state.needs >= Releases::SINCE
+}
+
+/// Returns the versions that the creation of `new` has not pruned because the cluster may have
+/// managers of version 0.3. Its creator removes them with writes that those understand.
+#[must_use]
+pub fn unpruned_versions(state: &State, new: ContentId) -> Vec<Arc<Content>> {
+    let Some(new) = state.content(new).filter(|_| !prunes_versions(state)) else { return Vec::new() };
+    unneeded_versions(state, &new.spec, |it| has_awaited_first_use(it, new.meta.created_at))
+}
+
+fn has_awaited_first_use(version: &Content, now: Timestamp) -> bool {
+    now.since(version.meta.created_at) >= FIRST_USE_TIME
+}
+
+fn unneeded_versions(
+    state: &State,
+    spec: &ContentSpec,
+    is_due: impl Fn(&Content) -> bool,
+) -> Vec<Arc<Content>> {
+    let mut versions = earlier_versions(state, spec);
+    versions.retain(|version| is_due(version) && !is_needed(state, version.id));
+    versions
 }
 
 fn grants(spec: &TaskSpec, id: ContentId) -> bool {

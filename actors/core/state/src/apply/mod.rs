@@ -22,6 +22,7 @@ mod volumes;
 
 use std::sync::Arc;
 
+pub use self::contents::unpruned_versions;
 pub use self::restore::Restoration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{
