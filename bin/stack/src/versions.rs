@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use shoal_api_types::{Content, ContentCreated, ContentSpec, Service};
 use shoal_model::labels::ROTATED_BY;
+use shoal_model::version_number;
 
 use crate::api::{Request, Transport, WithJson, decode, dry_run, encode, filters, get_list, warnings};
 use crate::compose::STACK_LABEL;
@@ -30,21 +31,12 @@ impl Version {
     }
 }
 
-/// Returns the version number in `name`: 1 for `base` itself, and N for `base.N`.
-pub fn number_of(name: &str, base: &str) -> Option<u64> {
-    let rest = name.strip_prefix(base)?;
-    if rest.is_empty() {
-        return Some(1);
-    }
-    rest.strip_prefix('.')?.parse().ok().filter(|number| *number > 1)
-}
-
 /// Returns all versions of `base`, newest first. `noun` is `secrets` or `configs`.
 pub async fn all(api: &dyn Transport, noun: &str, base: &str) -> Result<Vec<Content>> {
     let path = format!("/{noun}?versions=true&{}", filters(&[("name", &[base])]));
     let mut all: Vec<Content> = get_list(api, &path).await?;
-    all.retain(|version| number_of(version.name(), base).is_some());
-    all.sort_by_key(|version| std::cmp::Reverse(number_of(version.name(), base)));
+    all.retain(|version| version_number(version.name(), base).is_some());
+    all.sort_by_key(|version| std::cmp::Reverse(version_number(version.name(), base)));
     Ok(all)
 }
 
@@ -129,7 +121,7 @@ async fn find_or_create(
         }
     }
 
-    let new = match versions.first().and_then(|version| number_of(version.name(), base)) {
+    let new = match versions.first().and_then(|version| version_number(version.name(), base)) {
         Some(newest) => spec(&format!("{base}.{}", newest.saturating_add(1)), Some(BY_UPDATE)),
         None => spec(base, None),
     };
@@ -218,20 +210,5 @@ mod tests {
             !replace(&mut spec, "secrets", "key", &before, &version)
                 && !replace(&mut json!({}), "configs", "key", &before, &version)
         );
-    }
-
-    #[test]
-    fn version_number_is_parsed_from_name() {
-        for (name, number) in [
-            ("key", Some(1)),
-            ("key.2", Some(2)),
-            ("key.17", Some(17)),
-            ("key.1", None),
-            ("key2", None),
-            ("key.x", None),
-            ("other", None),
-        ] {
-            assert_eq!(number_of(name, "key"), number, "{name}");
-        }
     }
 }

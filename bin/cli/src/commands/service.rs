@@ -11,6 +11,7 @@ use shoal_model::labels::{
     FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, ROUTE, SCALE, SCHEDULE,
     UPDATE_PROMOTE, UPDATE_STRATEGY,
 };
+use shoal_model::version_number;
 use shoal_stack::references;
 use tokio::time::{Instant, sleep};
 
@@ -94,7 +95,7 @@ async fn grants(client: &Client, spec: &mut Value, noun: &str, add: &[Value], re
         added.push(versions::grant(noun, text(wanted, "/Source"), &current, &wanted["File"]));
     }
     let belongs_to = |kept: &Value, gone: &String| {
-        kept[names.name].as_str().is_some_and(|name| versions::number_of(name, gone).is_some())
+        kept[names.name].as_str().is_some_and(|name| version_number(name, gone).is_some())
     };
     edit_list(spec, names.list, |list| {
         list.retain(|kept| !remove.iter().any(|gone| belongs_to(kept, gone)));

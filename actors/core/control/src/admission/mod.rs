@@ -24,6 +24,7 @@ use shoal_model::{
     ObjectId, Promote, Reference, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, UpdateState,
     UpdateStatus,
 };
+use shoal_state::plan::Step;
 use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
 use shoal_state::store::{Expect, State, Write};
 use shoal_state::tenancy;
@@ -38,6 +39,12 @@ pub struct Admitted {
     pub writes: Vec<Write>,
     /// Messages for the client.
     pub warnings: Vec<String>,
+}
+
+impl From<Admitted> for Step {
+    fn from(admitted: Admitted) -> Self {
+        Self { expects: admitted.expects, writes: admitted.writes }
+    }
 }
 
 impl Admitted {
@@ -302,7 +309,7 @@ fn completed(state: &State, service: &Service, update: &Update) -> ServiceSpec {
     spec
 }
 
-fn have_same_registry(image: &str, other: &str) -> bool {
+pub(crate) fn have_same_registry(image: &str, other: &str) -> bool {
     Reference::parse(image).registry() == Reference::parse(other).registry()
 }
 

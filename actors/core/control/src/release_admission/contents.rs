@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use shoal_model::labels::{ROTATED_BY, stack_of};
-use shoal_model::{Content, ContentId, ContentSpec, Meta};
+use shoal_model::{Content, ContentId, ContentSpec, Meta, version_number};
 use shoal_state::store::{State, Write};
 
 /// The value of [`ROTATED_BY`] for a version that comes from a stack file.
@@ -37,7 +37,8 @@ pub fn choose_version(state: &State, mut wanted: ContentSpec, new_id: ContentId)
     }
 
     // An object such as `NAME.2` without the label is not a version, but its name is taken.
-    let numbered = state.contents(wanted.kind).filter_map(|it| Some((number_of(it, &wanted.name)?, it)));
+    let numbered =
+        state.contents(wanted.kind).filter_map(|it| Some((version_number(&it.spec.name, &wanted.name)?, it)));
     if let Some((number, last)) = numbered.max_by_key(|(number, _)| *number) {
         let stack = stack_of(&last.spec.labels);
         if has_data(&last) && (stack.is_none() || stack == stack_of(&wanted.labels)) {
@@ -69,12 +70,4 @@ fn relabel(version: &Content, wanted: &ContentSpec, rotated_by: &str) -> Option<
     }
 
     (labels != version.spec.labels).then_some(Write::ContentLabels(version.id, labels))
-}
-
-/// Returns 1 for the name `base`, and N for `base.N`.
-fn number_of(content: &Content, base: &str) -> Option<u64> {
-    match content.spec.name.strip_prefix(base)? {
-        "" => Some(1),
-        rest => rest.strip_prefix('.')?.parse().ok().filter(|number| *number > 1),
-    }
 }

@@ -1,11 +1,10 @@
 //! Checks that the services of a release form one stack.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
+use shoal_model::ServiceSpec;
 use shoal_model::labels::stack_of;
 use shoal_model::release::{Release, ReleaseService};
-use shoal_model::{Service, ServiceSpec};
 use shoal_state::store::State;
 
 use super::error::{Reason, Rejection, ReleaseError};
@@ -23,15 +22,6 @@ pub(super) fn check(state: &State, release: &Release) -> Result<(), ReleaseError
         Some(Rejection { key: service.key.clone(), step: None, reason: Box::new(reason) })
     });
     ReleaseError::unless_empty(rejections.collect())
-}
-
-/// Returns the stack's services that `release` does not have.
-pub fn omitted_services<'a>(
-    state: &'a State,
-    release: &'a Release,
-) -> impl Iterator<Item = &'a Arc<Service>> {
-    let of_stack = state.regular_services().filter(|service| is_in_stack(&service.spec, release));
-    of_stack.filter(|service| release.service_named(&service.spec.name).is_none())
 }
 
 fn fault(state: &State, release: &Release, service: &ReleaseService) -> Option<Reason> {

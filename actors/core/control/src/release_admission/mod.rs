@@ -25,12 +25,11 @@ use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 
 pub use self::contents::{VersionChoice, choose_version};
-pub use self::definition::omitted_services;
 pub use self::error::{Reason, Rejection, ReleaseError, RollbackError};
 pub use self::images::ReleaseImage;
 pub use self::rollback::{Rollback, rollback};
-use crate::admission::{Facts, ImageFact, ServiceRequest, admit};
-use crate::releases::{is_unchanged, order, service_request};
+use crate::admission::ServiceRequest;
+use crate::releases::{admitted, is_unchanged, omitted_services, order, service_request};
 
 #[derive(Debug, Default)]
 pub struct AdmittedRelease {
@@ -135,8 +134,7 @@ impl<'a> Trial<'a> {
     }
 
     fn submit(&mut self, request: ServiceRequest) -> Result<Vec<String>, Reason> {
-        let facts = Facts { now: self.now, is_fresh: true, image: ImageFact::Skipped };
-        let admitted = admit(&self.state, self.tenant, request, &facts)?;
+        let admitted = admitted(&self.state, self.tenant, request, self.now)?;
 
         self.apply(admitted.writes)?;
         Ok(admitted.warnings)

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use rand::RngCore;
 use shoal_model::labels::SCALE;
 use shoal_model::release::{Condition, Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind};
-use shoal_model::{Author, Reference, ReleaseId, Service, ServiceId, ServiceSpec};
+use shoal_model::{Author, ReleaseId, Service, ServiceId, ServiceSpec};
 use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
 use shoal_state::store::State;
 
-use super::definition::omitted_services;
 use super::error::RollbackError;
-use crate::releases::{changes_services, has_data};
+use crate::admission::have_same_registry;
+use crate::releases::{changes_services, has_data, omitted_services};
 
 #[derive(Debug)]
 pub struct Rollback {
@@ -116,10 +116,7 @@ fn restored(state: &State, service: &ReleaseService, rng: &mut dyn RngCore) -> R
 /// The credentials of an earlier release may have expired.
 fn keep_credentials(current: &ServiceSpec, restored: &mut ServiceSpec) {
     let current = &current.task.container;
-    let is_same_registry = Reference::parse(&current.image).registry()
-        == Reference::parse(&restored.task.container.image).registry();
-
-    if is_same_registry && current.registry_auth.is_some() {
+    if have_same_registry(&current.image, &restored.task.container.image) && current.registry_auth.is_some() {
         Arc::make_mut(&mut restored.task).container.registry_auth.clone_from(&current.registry_auth);
     }
 }

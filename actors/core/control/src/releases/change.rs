@@ -12,7 +12,7 @@ use shoal_state::rollback::with_manual_rotations;
 use shoal_state::store::{State, Write};
 use shoal_state::tenancy;
 
-use crate::admission::{AdmissionError, Facts, ImageFact, ServiceRequest, Target, admit};
+use crate::admission::{AdmissionError, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
 use crate::orchestrator::{Convergence, JobOutcome, is_run_stopped, job_outcome};
 
 /// Returns the request that creates the service, or updates the one that has its name.
@@ -75,14 +75,14 @@ pub(super) fn specifies(state: &State, service: &Service, wanted: &ReleaseServic
     !needs_new_containers(task, &spec.task)
 }
 
-/// Admits a request of the leader, which looks up no images.
-pub(super) fn admitted(
+/// Admits one request of a release, without looking up its image. The leader has no `tenant`.
+pub(crate) fn admitted(
     state: &State,
+    tenant: Option<&str>,
     request: ServiceRequest,
     now: Timestamp,
-) -> Result<Step, AdmissionError> {
-    let admitted = admit(state, None, request, &Facts { now, is_fresh: true, image: ImageFact::Skipped })?;
-    Ok(Step { expects: admitted.expects, writes: admitted.writes })
+) -> Result<Admitted, AdmissionError> {
+    admit(state, tenant, request, &Facts { now, is_fresh: true, image: ImageFact::Skipped })
 }
 
 /// The writes that deploy one service.
@@ -174,7 +174,10 @@ impl<'a> Definition<'a> {
     pub(super) fn change(&self, wanted: &ReleaseService, now: Timestamp) -> Result<Change, AdmissionError> {
         let mut request = service_request(self.state, wanted);
         let Some(service) = self.state.service_named(&wanted.spec.name) else {
-            return Ok(Change { kind: StepChange::Created, step: admitted(self.state, request, now)? });
+            return Ok(Change {
+                kind: StepChange::Created,
+                step: admitted(self.state, None, request, now)?.into(),
+            });
         };
 
         let is_job = wanted.spec.mode.is_job();
@@ -188,7 +191,7 @@ impl<'a> Definition<'a> {
             Arc::make_mut(&mut spec.task).force_update = service.spec.task.force_update.wrapping_add(1);
         }
 
-        let mut step = admitted(self.state, request, now)?;
+        let mut step = Step::from(admitted(self.state, None, request, now)?);
         if is_migration && is_job {
             // Admission runs a job again after every update, as Swarm does.
             step.writes.retain(|write| matches!(write, Write::ServiceSpec(_, spec) if *spec != service.spec));

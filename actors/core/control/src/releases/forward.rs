@@ -135,8 +135,8 @@ fn pre_start(pass: &mut Pass<'_>, wanted: &ReleaseService, position: u32) {
     let id = job_id(pass.release, wanted, position);
     let parent = current_spec(pass.state, wanted);
     let job = Box::new(derive(id, &parent, Purpose::PreStart, &wanted.pre_start[position as usize]));
-    match admitted(pass.state, ServiceRequest::OneOff { job }, pass.now) {
-        Ok(change) => begin(pass, change, &step),
+    match admitted(pass.state, None, ServiceRequest::OneOff { job }, pass.now) {
+        Ok(change) => begin(pass, change.into(), &step),
         Err(error) => reject(pass, &step, &error),
     }
 }

@@ -20,12 +20,13 @@ mod watch;
 use std::borrow::Borrow;
 
 use shoal_agent::metrics_cache::MetricsCache;
-use shoal_model::Timestamp;
 use shoal_model::release::{Release, ReleaseService, StepChange, StepKind};
+use shoal_model::{Service, Timestamp};
 use shoal_state::plan::Plan;
 use shoal_state::store::{State, Write};
 
 use self::change::Definition;
+pub(crate) use self::change::admitted;
 pub use self::change::{merged, replaces_tasks, service_request};
 use self::order::Order;
 pub use self::order::order;
@@ -79,6 +80,11 @@ pub fn is_unchanged(
     };
 
     (!prune || definition.omitted().is_empty()) && definition.services.iter().all(is_in_place)
+}
+
+/// Returns the stack's services that `release` does not have.
+pub fn omitted_services<'a>(state: &'a State, release: &'a Release) -> impl Iterator<Item = &'a Service> {
+    Definition::of(state, release).omitted().into_iter()
 }
 
 /// Returns whether `release` would try to create, update or remove a service if it started now.

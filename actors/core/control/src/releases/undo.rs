@@ -186,7 +186,7 @@ fn reversal(pass: &Pass<'_>, step: &StepStatus) -> Option<Step> {
     };
 
     let is_update = matches!(request, ServiceRequest::Release { .. });
-    let mut change = admitted(state, request, pass.now).ok()?;
+    let mut change = Step::from(admitted(state, None, request, pass.now).ok()?);
     if is_update {
         // Unlike an update, a rollback awaits no promotion, and is not rolled back itself.
         let status = UpdateStatus::new(UpdateState::RollbackStarted(RollbackCause::User), pass.now);

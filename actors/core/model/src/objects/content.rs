@@ -79,3 +79,33 @@ pub struct Content {
     pub id: ContentId,
     pub spec: ContentSpec,
 }
+
+/// Returns the version number in `name`: 1 for `base` itself, and N for `base.N`.
+#[must_use]
+pub fn version_number(name: &str, base: &str) -> Option<u64> {
+    let rest = name.strip_prefix(base)?;
+    if rest.is_empty() {
+        return Some(1);
+    }
+    rest.strip_prefix('.')?.parse().ok().filter(|number| *number > 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_number_is_parsed_from_name() {
+        for (name, number) in [
+            ("key", Some(1)),
+            ("key.2", Some(2)),
+            ("key.17", Some(17)),
+            ("key.1", None),
+            ("key2", None),
+            ("key.x", None),
+            ("other", None),
+        ] {
+            assert_eq!(version_number(name, "key"), number, "{name}");
+        }
+    }
+}

@@ -66,7 +66,7 @@ pub use cluster_container::{
 pub use condition::{NodeCondition, StatusReason};
 pub(crate) use confinement::parse_range;
 pub use confinement::{Confinement, Outbound, ParseOutboundError, tool_label_prefix};
-pub use content::{Content, ContentKind, ContentSpec};
+pub use content::{Content, ContentKind, ContentSpec, version_number};
 pub use endpoint_option::{EndpointOption, OVERLAY_MTU};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use future::BoxFuture;

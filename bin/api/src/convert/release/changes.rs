@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use shoal_api_types::v1::{FieldChange, ObjectChange};
-use shoal_control::release_admission::omitted_services;
-use shoal_control::releases::merged;
+use shoal_control::releases::{merged, omitted_services};
 use shoal_model::labels::{SCALE, stack_of};
 use shoal_model::release::{Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase};
 use shoal_model::{AuditRecord, Service, ServiceSpec};

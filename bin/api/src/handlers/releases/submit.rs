@@ -5,8 +5,8 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
 use shoal_api_types::v1::{RELEASE_BYTES_MAX, ReleaseAccepted};
-use shoal_control::release_admission::{Rollback, omitted_services, rollback};
-use shoal_control::releases::runs_pre_start;
+use shoal_control::release_admission::{Rollback, rollback};
+use shoal_control::releases::{omitted_services, runs_pre_start};
 use shoal_state::store::State;
 
 use super::commit::{Prepared, admit};

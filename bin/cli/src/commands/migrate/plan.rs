@@ -9,6 +9,7 @@ use shoal_api_types::v1::operations::{PinVolume, UnpinVolume};
 use shoal_api_types::v1::{Diagnosis, PinRequest};
 use shoal_model::ingress::{Declaration, TraefikSettings};
 use shoal_model::labels::{LABEL_PREFIX, SCHEDULE};
+use shoal_model::version_number;
 use shoal_stack::api::Request;
 
 use super::secrets::is_reader;
@@ -17,7 +18,6 @@ use super::standby::{Definition, NO_NODE, is_standby, owner};
 use super::state::{PREDEFINED_NETWORKS, Side, Snapshot, hostname, id, is_active, may_run, name};
 use crate::compose::STACK_LABEL;
 use crate::output::{items, sanitize, text};
-use crate::versions;
 
 /// The checks of `shoal doctor` that find conflicts between Shoal and a host's configuration.
 const HOST_CHECKS: [&str; 5] = ["kernel", "firewall", "mtu", "networking", "connectivity"];
@@ -463,7 +463,7 @@ fn contents(
             let is_wanted = if needed.contains(id(original)) {
                 existing.is_none() || unverified.contains(id(original))
             } else {
-                let has_version = others().any(|it| versions::number_of(self::name(it), name).is_some());
+                let has_version = others().any(|it| version_number(self::name(it), name).is_some());
                 with_unused && !used.contains(id(original)) && !has_version
             };
             // A task receives the result of a template or a driver, not the stored value.

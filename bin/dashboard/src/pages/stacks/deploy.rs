@@ -6,12 +6,11 @@ use std::time::Duration;
 use shoal_api::extension::{HttpError, Permission, escape};
 use shoal_api_types::v1::Plan;
 use shoal_api_types::v1::operations::ApplyPlan;
-use shoal_model::ContentKind;
+use shoal_model::{ContentKind, version_number};
 use shoal_stack::api::Transport as _;
 use shoal_stack::compose::{ComposeError, ContentSource, Kind, Project};
 use shoal_stack::objects::check_name;
 use shoal_stack::submission::{Options, Submission};
-use shoal_stack::versions::number_of;
 use shoal_state::store::State;
 
 use super::plan::Preview;
@@ -90,7 +89,8 @@ async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
 fn check_external(state: &State, stack: &str, project: &Project) -> Result<(), ComposeError> {
     for content in project.contents.iter().filter(|it| it.source == ContentSource::External) {
         let kind = if content.kind == Kind::Secret { ContentKind::Secret } else { ContentKind::Config };
-        let exists = |name: &str| state.contents(kind).any(|it| number_of(&it.spec.name, name).is_some());
+        let exists =
+            |name: &str| state.contents(kind).any(|it| version_number(&it.spec.name, name).is_some());
         let (name, prefixed) = (&content.name, format!("{stack}_{}", content.name));
         let remedy = match (exists(name), exists(&prefixed)) {
             (true, _) => continue,
