@@ -9,8 +9,10 @@ use shoal_state::auth::User;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 
-/// Maximum number of concurrent plans.
-const PLANS_MAX: usize = 4;
+/// Maximum number of concurrent large requests, and of threads.
+const SHARED_PERMITS: usize = 4;
+/// A plan or release with a longer body is large.
+const ORDINARY_BYTES_MAX: u64 = 256 << 10;
 /// A node runs a limited number of searches, which one user must not use up.
 const SEARCHES_PER_USER: usize = 8;
 
@@ -30,58 +32,76 @@ impl LogSearches {
     }
 }
 
-/// Runs one request per user at a time. The number of waiting requests is bounded by the limit on
+/// Runs one request per key at a time. The number of waiting requests is bounded by the limit on
 /// each user's connections.
 #[derive(Debug, Default)]
-struct UserQueues {
-    /// Keyed by token digest.
-    users: Mutex<BTreeMap<[u8; 32], Weak<Semaphore>>>,
-}
+struct Queues<K>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
 
-impl UserQueues {
-    /// Waits for the user's turn, which lasts until the permit is dropped.
-    async fn enter(&self, user: &User) -> Option<OwnedSemaphorePermit> {
-        self.queue_of(user).acquire_owned().await.ok()
+impl<K: Ord> Queues<K> {
+    /// Waits for a turn, which lasts until the permit is dropped.
+    async fn enter(&self, key: K) -> Option<OwnedSemaphorePermit> {
+        self.queue_of(key).acquire_owned().await.ok()
     }
 
-    fn queue_of(&self, user: &User) -> Arc<Semaphore> {
-        let mut users = self.users.lock();
-        users.get(&user.token).and_then(Weak::upgrade).unwrap_or_else(|| {
-            users.retain(|_, queue| queue.strong_count() > 0);
+    fn queue_of(&self, key: K) -> Arc<Semaphore> {
+        let mut queues = self.0.lock();
+        queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            queues.retain(|_, queue| queue.strong_count() > 0);
             let queue = Arc::new(Semaphore::new(1));
-            users.insert(user.token, Arc::downgrade(&queue));
+            queues.insert(key, Arc::downgrade(&queue));
             queue
         })
     }
 }
 
-/// Limits the memory that plans use. Each user has one plan at a time, so that no user can occupy all
-/// permits.
+/// A few permits that all tenants share, and of which each can hold one.
 #[derive(Debug)]
-pub(crate) struct PlanQueue {
-    users: UserQueues,
+struct SharedPermits {
+    tenants: Queues<Option<String>>,
     all: Arc<Semaphore>,
-    threads: UserQueues,
 }
 
-impl Default for PlanQueue {
+impl Default for SharedPermits {
     fn default() -> Self {
-        Self {
-            users: UserQueues::default(),
-            all: Arc::new(Semaphore::new(PLANS_MAX)),
-            threads: UserQueues::default(),
-        }
+        Self { tenants: Queues::default(), all: Arc::new(Semaphore::new(SHARED_PERMITS)) }
     }
+}
+
+impl SharedPermits {
+    async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
+        let own = self.tenants.enter(user.role.tenant().map(str::to_owned)).await?;
+        Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
+    }
+}
+
+/// Limits the memory and the threads that plans and releases use. Each user has one at a time.
+///
+/// A client can prolong its turn with a slow upload or a slow registry, so a request of ordinary
+/// size never waits for the turn of another user.
+#[derive(Debug, Default)]
+pub(crate) struct PlanQueue {
+    /// Keyed by token digest.
+    users: Queues<[u8; 32]>,
+    large_requests: SharedPermits,
+    threads: SharedPermits,
 }
 
 impl PlanQueue {
-    /// Waits for the user's turn, which lasts until the permits are dropped.
-    pub(crate) async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
-        let own = self.users.enter(user).await?;
-        Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
+    /// Waits for the user's turn, which lasts until the permits are dropped. `body_bytes` is `None`
+    /// if the request does not declare its length.
+    pub(crate) async fn enter(
+        &self,
+        user: &User,
+        body_bytes: Option<u64>,
+    ) -> Option<Vec<OwnedSemaphorePermit>> {
+        let mut permits = vec![self.users.enter(user.token).await?];
+        if body_bytes.is_none_or(|bytes| bytes > ORDINARY_BYTES_MAX) {
+            permits.extend(self.large_requests.enter(user).await?);
+        }
+        Some(permits)
     }
 
-    /// Runs `work` on a blocking thread, after the user's previous one has ended. A turn cannot
+    /// Runs `work` on a blocking thread, after the tenant's previous one has ended. A turn cannot
     /// ensure that, because it ends when the client disconnects. `None` is an administrator.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
@@ -130,15 +150,42 @@ mod tests {
         assert_eq!(queue.run_blocking(Some(&user), || 7).await.unwrap(), 7);
     }
 
+    fn deployer(id: u8, tenant: u8) -> User {
+        User::new(String::new(), Role::Deployer { tenant: tenant.to_string() }, [id; 32], [id; 32])
+    }
+
+    #[tokio::test]
+    async fn ordinary_request_waits_only_for_its_own_user() {
+        let queue = PlanQueue::default();
+        let enter = |id, bytes| queue.enter(&deployer(id, id), Some(bytes)).now_or_never();
+
+        let large: Vec<_> = (0..8).filter_map(|id| enter(id, ORDINARY_BYTES_MAX + 1)).collect();
+        let ordinary: Vec<_> = (8..16).filter_map(|id| enter(id, ORDINARY_BYTES_MAX)).collect();
+
+        assert_eq!((large.len(), ordinary.len()), (SHARED_PERMITS, 8));
+        assert!(enter(8, 1).is_none());
+    }
+
+    #[tokio::test]
+    async fn large_requests_of_one_tenant_do_not_block_other_tenants() {
+        let queue = PlanQueue::default();
+        let enter = |id, tenant| queue.enter(&deployer(id, tenant), None).now_or_never();
+
+        let stalled: Vec<_> = (0..8).filter_map(|id| enter(id, 0)).collect();
+
+        assert_eq!(stalled.len(), 1);
+        assert!(enter(8, 1).is_some());
+    }
+
     #[tokio::test]
     async fn plans_of_one_user_do_not_block_other_users() {
-        let user = |id| User::new(String::new(), Role::Viewer, [id; 32], [id; 32]);
+        let user = |id| deployer(id, id);
         let (queue, greedy) = (PlanQueue::default(), user(0));
-        let first = queue.enter(&greedy).await;
-        let mut waiting: Vec<_> = (0..8).map(|_| Box::pin(queue.enter(&greedy))).collect();
+        let first = queue.enter(&greedy, None).await;
+        let mut waiting: Vec<_> = (0..8).map(|_| Box::pin(queue.enter(&greedy, None))).collect();
         assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
-        let others: Vec<_> = (1..=4).filter_map(|id| queue.enter(&user(id)).now_or_never()).collect();
-        assert_eq!(others.len(), PLANS_MAX - 1);
+        let others: Vec<_> = (1..=4).filter_map(|id| queue.enter(&user(id), None).now_or_never()).collect();
+        assert_eq!(others.len(), SHARED_PERMITS - 1);
         drop(first);
         assert!(waiting.remove(0).now_or_never().is_some());
     }

@@ -55,7 +55,9 @@ static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(2);
 /// Returns the responses to the calls without committing them. With `forecast`, also predicts
 /// their effects.
 pub(crate) async fn make(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanResponse> {
-    let Some(_turn) = deployer_turn(context).await else { return run(context, call).await };
+    let Some(_turn) = deployer_turn(context, call.body_bytes()).await else {
+        return run(context, call).await;
+    };
     tokio::time::timeout(DEPLOYER_TIMEOUT, run(context, call)).await.unwrap_or_else(|_| {
         Err(HttpError::unavailable(format!(
             "failed to make the plan within {} s: check that its registries respond, or split it",
@@ -66,8 +68,9 @@ pub(crate) async fn make(context: &Context, call: Deferred<CreatePlan>) -> Handl
 
 /// Waits until a deployer's request may be read. Returns `None` for an administrator, and for
 /// the calls of a plan, which has the turn.
-pub(super) async fn deployer_turn(context: &Context) -> Option<impl Sized> {
-    context.server.plan_queue.enter(context.restricted_user().filter(|_| context.dry_run.is_none())?).await
+pub(super) async fn deployer_turn(context: &Context, body_bytes: Option<u64>) -> Option<impl Sized> {
+    let user = context.restricted_user().filter(|_| context.dry_run.is_none())?;
+    context.server.plan_queue.enter(user, body_bytes).await
 }
 
 /// Reads a request that may exceed the usual size limit.
@@ -293,7 +296,7 @@ fn out_of_date(reason: &str) -> HttpError {
 
 /// Applies a saved plan atomically.
 pub(crate) async fn apply(context: &Context, call: Deferred<ApplyPlan>) -> Handled<v1::ApplyResponse> {
-    let _turn = deployer_turn(context).await;
+    let _turn = deployer_turn(context, call.body_bytes()).await;
     let plan = read(context, call, v1::PLAN_BYTES_MAX).await?.request;
     let state = context.read().await?.state;
     let Content { mut command, names } = plan_file::open(&state, &plan)?;

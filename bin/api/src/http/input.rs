@@ -89,6 +89,11 @@ impl<O: Operation> Deferred<O> {
         &self.received.query
     }
 
+    /// Returns the length of the body, if the request declares it.
+    pub(crate) fn body_bytes(&self) -> Option<u64> {
+        hyper::body::Body::size_hint(&self.received.unread).upper()
+    }
+
     pub(crate) fn take_body(&mut self) -> Body {
         std::mem::take(&mut self.received.unread)
     }

@@ -99,7 +99,7 @@ pub(crate) async fn remove(context: &Context, RemoveReleases { name }: RemoveRel
 }
 
 pub(crate) async fn roll_back(context: &Context, call: RollBackStack) -> Handled<v1::ReleaseAccepted> {
-    let _turn = plans::deployer_turn(context).await;
+    let _turn = plans::deployer_turn(context, Some(0)).await;
     let state = context.read_fresh().await?;
     require_stack(&state, &call.name)?;
 

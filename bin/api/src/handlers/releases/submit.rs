@@ -32,7 +32,7 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 type Submitted = Result<Reply<ReleaseAccepted>, SubmitError>;
 
 pub(crate) async fn release(context: &Context, call: Deferred<SubmitRelease>) -> Handled<ReleaseAccepted> {
-    let _turn = plans::deployer_turn(context).await;
+    let _turn = plans::deployer_turn(context, call.body_bytes()).await;
     let call = plans::read(context, call, RELEASE_BYTES_MAX).await?;
     check_request(&call.name, &call.request)?;
 
