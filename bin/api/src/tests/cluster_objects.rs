@@ -13,6 +13,7 @@ use tokio::net::UnixListener;
 use super::fake::{Fake, OWN};
 use super::harness::{Server, filters};
 use super::proxying::read_until;
+use super::releases::{self, RELEASES};
 
 const WORKER: NodeId = NodeId::from_u128(2);
 const THIRD: NodeId = NodeId::from_u128(3);
@@ -202,6 +203,22 @@ async fn image_is_removed_from_all_nodes_only_when_unused() {
 async fn image_prune_keeps_images_of_containers_on_other_nodes() {
     let cluster = Cluster::start(Role::Worker).await;
     cluster.add_container(WORKER);
+
+    assert_prune_keeps_only_the_first_image(&cluster).await;
+}
+
+#[tokio::test]
+async fn image_prune_keeps_images_of_retained_releases() {
+    let cluster = Cluster::start(Role::Worker).await;
+    let without_engine = Server::start(&cluster.fake, None).await;
+    releases::post(&without_engine, RELEASES, &releases::request(&id('1'), "one")).await;
+    releases::post(&without_engine, "/shoal/v1/stacks/shop/cancel", &json!({})).await;
+    assert_eq!(cluster.fake.now().services().len(), 0);
+
+    assert_prune_keeps_only_the_first_image(&cluster).await;
+}
+
+async fn assert_prune_keeps_only_the_first_image(cluster: &Cluster) {
     for engine in [&cluster.own, &cluster.worker, &cluster.third] {
         engine.on("GET", 200, "[]");
         engine.on("POST /images/prune", 200, json!({ "SpaceReclaimed": 5 }));

@@ -360,3 +360,18 @@ async fn rotation_prunes_old_versions_without_raising_the_minimum_version() {
     assert_eq!(Vec::from_iter(versions.iter().map(|it| &it.spec.name)), ["key.3", "key.2"]);
     assert!(state.needs() < Releases::SINCE);
 }
+
+#[tokio::test]
+async fn network_prune_keeps_a_network_while_a_retained_release_has_it() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    post(&server, RELEASES, &request("app:1", "one")).await;
+    post(&server, "/shoal/v1/stacks/shop/cancel", &json!({})).await;
+
+    post(&server, "/networks/prune", &json!({})).await;
+    assert!(fake.now().network_named("shop_default").is_some());
+
+    assert_eq!(server.call("DELETE", RELEASES, "").await.status, 200);
+    post(&server, "/networks/prune", &json!({})).await;
+    assert!(fake.now().network_named("shop_default").is_none());
+}
