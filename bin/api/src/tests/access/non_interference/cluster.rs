@@ -1,4 +1,4 @@
-//! A cluster as a value, with the real handlers, state machine, orchestrator and scheduler.
+//! A cluster as a value, with the real handlers, state machine and decisions of the leader.
 //!
 //! Each step of a trace has its own range of versions, its own time and its own random numbers, so
 //! skipping a step changes none of these for the others. A single node makes the placement equal,
@@ -24,6 +24,7 @@ use shoal_agent::attach::AttachRequest;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::orchestrator::Orchestrator;
+use shoal_control::releases;
 use shoal_control::scheduler::Scheduler;
 use shoal_model::labels::{ALLOW, CONSUL_API, STATE_BUDGET};
 use shoal_model::{
@@ -240,10 +241,11 @@ fn settle(state: &mut State, mut now: Timestamp) {
     let (mut orchestrator, mut scheduler) = (Orchestrator::new(state, START), Scheduler::new(state));
     for _ in 0..ROUNDS_MAX {
         let (applied, mut wake_times) = (state.applied(), Vec::new());
-        for actor in 0..3 {
+        for actor in 0..4 {
             let plan = match actor {
                 0 => orchestrator.decide(state, now, &mut rng),
                 1 => scheduler.decide(state, now),
+                2 => releases::decide(state, None, START, now),
                 _ => node_reports(state, now),
             };
             wake_times.extend(plan.wake_at);

@@ -45,7 +45,7 @@ pub(super) const LOOKUPS: [&str; 21] = [
     "shared", "a", "example.com", "tasks.web", "tasks.wiki_a", "web.1", "web.proxy", "wiki_a.wiki_net", "host1",
 ];
 const KINDS: [&str; 4] = ["services", "networks", "secrets", "configs"];
-const LISTS: [&str; 8] = [
+const LISTS: [&str; 9] = [
     "/services?status=true",
     "/tasks",
     "/networks",
@@ -54,9 +54,10 @@ const LISTS: [&str; 8] = [
     "/configs",
     "/shoal/v1/names",
     "/shoal/v1/volumes",
+    "/shoal/v1/stacks/wiki/releases",
 ];
 /// For an administrator, these responses mix all owners.
-const SUMMARIES: [&str; 8] = [
+const SUMMARIES: [&str; 11] = [
     "/nodes",
     "/shoal/v1/overview",
     "/shoal/v1/tenants",
@@ -65,6 +66,9 @@ const SUMMARIES: [&str; 8] = [
     "/shoal/v1/history?since=2020-01-01",
     "/shoal/v1/history?since=2020-01-01&node=host1",
     "/shoal/v1/explain?service=wiki_a",
+    "/shoal/v1/stacks",
+    "/shoal/v1/stacks/shop/releases",
+    "/shoal/v1/stacks/shop/releases/latest/source",
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -120,6 +124,16 @@ impl Owner {
 
     fn rolls_back(self, name: &str) -> Operation {
         self.sends(name, Call::update("services", name, "&rollback=previous", json!({})))
+    }
+
+    /// Sends a request to a path below the stack of `tenant`.
+    fn on_stack(self, tenant: Self, method: &'static str, path: &str, body: &Value) -> Operation {
+        let path = format!("/shoal/v1/stacks/{}/{path}", tenant.name());
+        self.on(tenant, Action::Send(Call { method, ..Call::post(&path, body) }))
+    }
+
+    fn releases(self, tenant: Self, request: &Value) -> Operation {
+        self.on_stack(tenant, "POST", "releases", request)
     }
 
     fn reads(self, path: &str) -> Operation {
@@ -215,6 +229,12 @@ fn spec(kind: &str, name: &str) -> Value {
     with(fields, json!({"Name": name, "Labels": stack.map(|it| json!({STACK_LABEL: it.name()}))}))
 }
 
+/// Returns a release with one service.
+fn release(name: &str, patch: Value) -> Value {
+    let key = name.split_once('_').map_or(name, |(_, key)| key);
+    json!({"Services": [{"Key": key, "Spec": with(spec("services", name), patch)}], "Source": name})
+}
+
 fn task(fields: Value) -> Value {
     json!({"TaskTemplate": fields})
 }
@@ -288,7 +308,8 @@ pub(super) fn setup() -> Vec<Operation> {
     let web = [joins(&["proxy", "private"], &[]), publishes(80, "ingress"), uses("secrets", "shared")];
     setup.push(Administrator.creates("services", "web", with(all(web), mounts("volume", "web"))));
     let wiki = [joins(&["proxy", "wiki_net"], &["a"]), publishes(0, "ingress"), uses("secrets", "wiki_a")];
-    setup.push(Wiki.creates("services", "wiki_a", with(all(wiki), mounts("volume", "wiki_a"))));
+    let wiki = with(all(wiki), mounts("volume", "wiki_a"));
+    setup.push(Wiki.releases(Wiki, &release("wiki_a", wiki)));
     setup
 }
 
@@ -346,6 +367,12 @@ pub(super) fn alphabet() -> Vec<Operation> {
         plan(Wiki, "wiki_b"),
         Wiki.on(Wiki, Action::Apply(Wiki)),
         Wiki.on(Wiki, Action::Crash(Wiki)),
+        Shop.releases(Shop, &with(release("shop_a", json!({})), json!({"RequestID": 1, "Prune": true}))),
+        Shop.releases(Shop, &release("shop_a", mounts("bind", "/"))),
+        Shop.releases(Wiki, &release("wiki_a", json!({}))),
+        Shop.on_stack(Wiki, "DELETE", "releases", &json!({})),
+        Wiki.releases(Wiki, &with(release("wiki_b", json!({})), json!({"RequestID": 1}))),
+        Wiki.reads("/shoal/v1/stacks"),
     ]
 }
 
@@ -358,7 +385,8 @@ pub(super) fn final_reads() -> impl Iterator<Item = Operation> {
 pub(super) fn random(rng: &mut StdRng, state: &State) -> Operation {
     let client = *[Shop, Shop, Shop, Wiki, Wiki, Administrator, Administrator].choose(rng).unwrap();
     let mut generator = Generator { rng, state, client };
-    let mut operation = generator.operation();
+    let is_on_stack = generator.rng.random_bool(0.2);
+    let mut operation = if is_on_stack { generator.stack_operation() } else { generator.operation() };
     operation.is_overlapping = rng.random_bool(0.1);
     if operation.user.is_some() && rng.random_bool(0.1) {
         operation.user = client.users().map(|[_, removable]| removable);
@@ -465,6 +493,35 @@ impl Generator<'_> {
             97..98 => client.sends(&name, Call::get(&format!("/shoal/v1/volumes/{name}"))),
             _ => client.sends(&name, Call::get(&format!("/{kind}/{}", self.name_or_id(kind, &name)))),
         }
+    }
+
+    /// Usually acts on the client's own stack.
+    fn stack_operation(&mut self) -> Operation {
+        let client = self.client;
+        let is_own = client != Administrator && self.rng.random_bool(0.8);
+        let tenant = if is_own { client } else { self.pick(&[Shop, Wiki]) };
+
+        match self.rng.random_range(0..10) {
+            0..6 => client.releases(tenant, &self.release(tenant)),
+            6..8 => client.on_stack(tenant, "POST", "rollback", &json!({})),
+            8 => client.on_stack(tenant, "POST", "cancel", &json!({})),
+            _ => client.on_stack(tenant, "DELETE", "releases", &json!({})),
+        }
+    }
+
+    fn release(&mut self, tenant: Owner) -> Value {
+        let name = match self.client {
+            Administrator => format!("{}_a", tenant.name()),
+            _ => self.name("services"),
+        };
+        let secret = with(spec("secrets", &name), json!({"Data": self.pick(&["YQ==", "Yg=="])}));
+        let fields = json!({
+            "Secrets": [secret],
+            "Prune": self.rng.random_bool(0.3),
+            "RequestID": self.pick(&[None, None, Some(1)]),
+        });
+
+        with(release(&name, self.setting(tenant)), fields)
     }
 
     fn replicas(&mut self, owner: Owner) -> u64 {
