@@ -408,17 +408,17 @@ impl Handler<StepDone> for TaskRunnerActor {
             return;
         }
         entry.step = None;
+        let had_started = entry.local.status.has_started();
         let had_mounts = !entry.local.status.mounts().is_empty();
         entry.local.absorb(done.outcome.clone(), now);
+
         // No other report follows while the task waits for its health check, or was running before.
-        if !had_mounts && entry.local.status.has_started() && !entry.local.status.mounts().is_empty() {
-            let mut status = entry.local.status.clone();
-            // With a PID, that wait would count as a stable run, and reset the restart backoff.
-            if let (TaskState::Starting, Some(container)) = (status.state, &mut status.container) {
-                container.pid = None;
-            }
-            self.shared.outbox.put(done.task_id, status);
+        let status = &entry.local.status;
+        let has_new_mounts = !had_mounts && !status.mounts().is_empty();
+        if status.has_started() && (!had_started || has_new_mounts) {
+            self.shared.outbox.put(done.task_id, status.clone());
         }
+
         let runs = matches!(entry.local.container, Container::Running(_));
         let adopted = std::mem::take(&mut entry.restored) && runs;
         self.count_outcome(&done.outcome, adopted);
@@ -506,5 +506,7 @@ impl Handler<Shutdown> for TaskRunnerActor {
 /// Returns whether the managers' status of a task lacks a state or a field that this node has
 /// reported. They discard the fields that are newer than the cluster's minimum version.
 fn is_behind(theirs: &TaskStatus, ours: &TaskStatus) -> bool {
-    theirs.state < ours.state || needs_of(theirs).complete < needs_of(ours).complete
+    theirs.state < ours.state
+        || (theirs.state == ours.state && ours.has_started() && !theirs.has_started())
+        || needs_of(theirs).complete < needs_of(ours).complete
 }

@@ -170,6 +170,24 @@ fn container_is_removed_by_force_when_stopping_it_hangs() {
 }
 
 #[test]
+fn start_is_reported_before_the_health_check_and_again_to_a_leader_that_lacks_it() {
+    run(async {
+        let mut node = Node::new();
+        node.fake.alter(|world| world.health = Some(false));
+        let mut assigned = tasks([1]);
+
+        for _ in 0..2 {
+            node.runner.set_complete(assigned.clone()).await.unwrap();
+            node.until("the start is reported", |node| node.status(1).has_started()).await;
+            assert_eq!(node.state(1), TaskState::Starting);
+
+            node.reported.clear();
+            Arc::make_mut(&mut assigned[0]).status.state = TaskState::Starting;
+        }
+    });
+}
+
+#[test]
 fn task_is_reported_running_only_after_it_is_healthy() {
     run(async {
         let mut node = Node::new();

@@ -77,6 +77,13 @@ impl Reports {
             return Err(ReportRejection::ManagerOnlyState { task: id, state: status.state });
         }
         shorten(&mut status);
+        if !state.tracks_container_starts()
+            && status.state == TaskState::Starting
+            && !status.is_unhealthy()
+            && let Some(container) = &mut status.container
+        {
+            container.pid = None;
+        }
         if !is_new(task, &status) {
             return Ok(());
         }

@@ -551,6 +551,24 @@ mod reports {
     }
 
     #[test]
+    fn container_start_is_stored_only_without_older_managers() {
+        use shoal_model::version::ShoalVersion;
+
+        for (version, is_stored) in [(ShoalVersion::BASE, false), (ShoalVersion::CURRENT, true)] {
+            let mut state = state().needing(version);
+            place(&mut state, 1, NODE);
+            let mut started = status(TaskState::Starting);
+            started.container = Some(ContainerStatus { pid: Some(7), ..ContainerStatus::default() });
+
+            let mut reports = Reports::new();
+            reports.take(&state, NODE, id(1), started).unwrap();
+
+            let writes = reports.drain(&state, 1);
+            assert!(matches!(&writes[0], Write::TaskStatus(_, it) if it.has_started() == is_stored));
+        }
+    }
+
+    #[test]
     fn repeated_or_outdated_task_status_report_is_dropped() {
         let mut state = state();
         place(&mut state, 1, NODE);

@@ -81,11 +81,11 @@ impl<'a> Convergence<'a> {
             && self.outdated.is_empty()
     }
 
-    /// Returns whether the container of an up-to-date task runs or is being started. A node reports
-    /// nothing between that and the first successful health check.
+    /// Returns whether the container of an up-to-date task has started. A node of version 0.3
+    /// reports that only once the container is healthy.
     pub(crate) fn has_started(&self) -> bool {
         !self.running.is_empty()
             || self.finished > 0
-            || self.waiting.iter().any(|task| task.status.state == TaskState::Starting)
+            || self.waiting.iter().any(|task| task.status.has_started())
     }
 }

@@ -218,7 +218,9 @@ impl Applying<'_> {
         if *current == status {
             return;
         }
-        let (held, is_stable) = (holds(&task), task.is_stable(self.at));
+        // The wait for the first health check is no stable run, and must not reset the backoff.
+        let is_starting = current.state == TaskState::Starting && self.state.tracks_container_starts();
+        let (held, is_stable) = (holds(&task), !is_starting && task.is_stable(self.at));
         let object = Arc::make_mut(&mut task);
         if is_stable {
             object.restarts = 0;

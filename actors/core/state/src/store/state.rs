@@ -137,6 +137,13 @@ impl State {
         self.needs
     }
 
+    /// Returns whether the start of a container is stored before it is healthy. Managers of version
+    /// 0.3 would count the wait as a stable run.
+    #[must_use]
+    pub fn tracks_container_starts(&self) -> bool {
+        self.needs >= ShoalVersion::new(0, 4)
+    }
+
     #[must_use]
     pub fn tokens(&self) -> &Tokens {
         &self.tokens

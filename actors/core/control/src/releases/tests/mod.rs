@@ -1,7 +1,8 @@
 //! Tests of releases with the real orchestrator and scheduler, and simulated nodes.
 //!
 //! The image decides what a container does. One that contains `bad` fails, `slow` never starts,
-//! `hang` never completes, and `exit` completes even if its service is not a job.
+//! `hang` never completes, and `exit` completes even if its service is not a job. The test
+//! itself reports what happens to a `manual` one from the state `Starting` on.
 
 mod failures;
 mod migrations;
@@ -190,6 +191,7 @@ impl World {
                 self.started.push(image.clone());
                 TaskState::Starting
             }
+            TaskState::Starting if image.contains("manual") => return,
             TaskState::Starting if image.contains("bad") => TaskState::Failed,
             TaskState::Starting => TaskState::Running,
             TaskState::Running if image.contains("hang") => return,

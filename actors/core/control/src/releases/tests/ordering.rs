@@ -1,7 +1,8 @@
 //! Releases that succeed.
 
 use shoal_model::labels::{SCHEDULE, UPDATE_STRATEGY};
-use shoal_model::{ObjectId, Promote};
+use shoal_model::{ContainerStatus, ObjectId, Promote, TaskId, TaskStatus};
+use shoal_state::store::Write;
 
 use super::*;
 use crate::dry_run::{ObjectChange, prediction};
@@ -120,4 +121,43 @@ fn dry_run_carries_out_a_submitted_release() {
     let changes = Vec::from_iter(result.services.iter().map(|it| (it.object_change, it.tasks.len())));
     assert_eq!(changes, [(ObjectChange::Created, 1), (ObjectChange::Removed, 1), (ObjectChange::Changed, 1)]);
     assert_eq!(result.objects[&ObjectId::Service(world.service("old").id)], ObjectChange::Removed);
+}
+
+/// Reports that the container of the starting task runs, and is not healthy yet.
+fn start_container(world: &mut World) -> TaskId {
+    let task = world.state.tasks().find(|it| it.status.state == TaskState::Starting).unwrap().clone();
+    let container = Some(ContainerStatus { pid: Some(7), ..ContainerStatus::default() });
+    world.write(Write::TaskStatus(task.id, TaskStatus { container, ..task.status.clone() }));
+    task.id
+}
+
+#[test]
+fn service_started_waits_for_the_container_but_not_for_its_health() {
+    let mut world = World::new();
+    world.submit(&[
+        app("db", "manual"),
+        app("a", "a").needs("db", Condition::Started),
+        app("b", "b").after("db"),
+    ]);
+    world.run_for(SECOND);
+    assert_eq!(world.started, ["manual"]);
+
+    start_container(&mut world);
+    world.run_for(SECOND);
+    assert_eq!(world.started, ["manual", "a"]);
+}
+
+#[test]
+fn wait_for_health_does_not_reset_the_restart_backoff() {
+    let mut world = World::new();
+    world.submit(&[app("db", "manual")]);
+
+    for restarts in 0..2 {
+        world.run_for(10 * SECOND);
+        let id = start_container(&mut world);
+        world.run_for(10 * SECOND);
+        world.report(id, TaskState::Failed);
+
+        assert_eq!(world.state.task(id).unwrap().restarts, restarts);
+    }
 }
