@@ -1,24 +1,36 @@
 //! Checks the order of releases against the containers that the engines start, and their results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_model::TaskSpec;
-use shoal_model::release::{Origin, ReleasePhase};
+use shoal_model::release::{Origin, ReleasePhase, StepChange};
 use shoal_state::store::State;
 
 use crate::engine::activity::{Activity, Instance};
 use crate::engine::containers::ENDS;
-use crate::workload::releases::{AFTER_ENV, PART_ENV};
+use crate::workload::releases::{AFTER_ENV, PART_ENV, UPDATE_AFTER_ENV};
 
 /// Requires that no container starts before its dependency, and that no migration runs twice.
 #[derive(Default)]
 pub struct ReleaseOrder {
     /// The first container of each service and step of a release.
     started: BTreeMap<String, Arc<Instance>>,
+    /// The parts that have replaced an earlier version of their service.
+    updated: BTreeSet<String>,
 }
 
 impl ReleaseOrder {
+    /// Records which services the releases have updated.
+    pub fn observe_state(&mut self, state: &State) {
+        for release in state.releases().unfinished() {
+            let steps = release.status.steps.iter().filter(|step| step.change == StepChange::Updated);
+            let parts =
+                steps.filter_map(|it| variable(&release.service_named(&it.service)?.spec.task, PART_ENV));
+            self.updated.extend(parts.map(str::to_owned));
+        }
+    }
+
     pub fn observe(&mut self, activity: &Activity) -> Vec<String> {
         let parts =
             || activity.started.iter().filter_map(|it| Some((variable(&it.task.spec, PART_ENV)?, it)));
@@ -38,6 +50,13 @@ impl ReleaseOrder {
                 && !self.is_met(dependency, activity)
             {
                 found.push(format!("{part} started before its dependency {dependency}"));
+            }
+
+            if let Some(migration) = variable(&instance.task.spec, UPDATE_AFTER_ENV)
+                && self.updated.contains(part)
+                && !self.is_met(migration, activity)
+            {
+                found.push(format!("{part} replaced running code before the migration {migration}"));
             }
         }
         found
@@ -115,6 +134,19 @@ mod tests {
     fn violations(started: &[&Arc<Instance>], running: &[&Arc<Instance>]) -> usize {
         let [started, running] = [started, running].map(|list| list.iter().copied().cloned().collect());
         ReleaseOrder::default().observe(&Activity { started, running, ..Activity::default() }).len()
+    }
+
+    #[test]
+    fn unrelated_service_waits_for_a_migration_only_if_it_is_updated() {
+        let worker = container(1, "image:1", &["PART=worker.2", "UPDATE_AFTER=seed.2"]);
+        assert_eq!(violations(&[&worker], &[]), 0);
+
+        let mut order = ReleaseOrder { updated: ["worker.2".to_owned()].into(), ..ReleaseOrder::default() };
+        let mut activity = Activity { started: vec![worker], ..Activity::default() };
+        assert_eq!(order.observe(&activity).len(), 1);
+
+        activity.started.push(container(2, "ends:0:1", &["PART=seed.2"]));
+        assert_eq!(order.observe(&activity).len(), 0);
     }
 
     #[test]

@@ -141,6 +141,7 @@ impl Checkers {
                     report("states", self.states.observe_dedup_digest(*host, state.applied(), dedup_digest));
                 }
                 report("states", self.states.observe(*host, state));
+                self.releases.observe_state(state);
                 report("releases", unreleased_services(state));
                 report("deaths", self.deaths.observe(state, calm));
             }

@@ -11,6 +11,8 @@ pub const STACKS: [&str; 2] = ["shop", "blog"];
 pub const PART_ENV: &str = "PART=";
 /// Precedes the part that must have started, or succeeded if it is a migration.
 pub const AFTER_ENV: &str = "AFTER=";
+/// Precedes the migration that must have succeeded, unless the release has created the service.
+pub const UPDATE_AFTER_ENV: &str = "UPDATE_AFTER=";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleaseAction {

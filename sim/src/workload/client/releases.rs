@@ -18,7 +18,7 @@ use super::{Client, pick};
 use crate::engine::containers::{CRASHES, ENDS};
 use crate::hooks::clock;
 use crate::workload::operations::{Rollout, Shape};
-use crate::workload::releases::{AFTER_ENV, Defect, PART_ENV, ReleaseAction, STACKS};
+use crate::workload::releases::{AFTER_ENV, Defect, PART_ENV, ReleaseAction, STACKS, UPDATE_AFTER_ENV};
 
 /// The number for which [`spec`] adds a published port, and no labels.
 const SPEC_NUMBER: u64 = 1;
@@ -129,7 +129,8 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Returns the chain of `db`, `migrate`, the `pre_start` command `seed`, `api` and `web`.
+    /// Returns the chain of `db`, `migrate`, the `pre_start` command `seed`, `api` and `web`,
+    /// and a `worker` without dependencies.
     fn services(&self) -> Vec<ReleaseService> {
         let db = self.service("db", None, 1, Shape::Checked);
 
@@ -138,7 +139,7 @@ impl Draft<'_> {
         task_of(&mut migrate).restart.condition = RestartCondition::None;
         task_of(&mut migrate).container.image = self.migration_image(Defect::Job);
 
-        let mut api = self.service("api", Some("seed"), 2, Shape::Plain);
+        let mut api = self.service("api", Some("seed"), 2, Shape::Checked);
         api.needs.insert("migrate".into(), Condition::Completed);
         api.pre_start.push(Overrides {
             command: vec!["seed".into()],
@@ -148,12 +149,15 @@ impl Draft<'_> {
         });
 
         let mut web = self.service("web", Some("api"), 2, Shape::Plain);
-        web.needs.insert("api".into(), Condition::Healthy);
+        web.needs.insert("api".into(), Condition::Started);
         if matches!(self.defect, Some(Defect::Crash { .. })) {
             task_of(&mut web).container.image = format!("{CRASHES}1");
         }
 
-        vec![web, api, migrate, db]
+        let mut worker = self.service("worker", None, 1, Shape::Plain);
+        task_of(&mut worker).container.env.push(format!("{UPDATE_AFTER_ENV}seed.{}", self.version));
+
+        vec![worker, web, api, migrate, db]
     }
 
     fn service(&self, key: &str, after: Option<&str>, replicas: u64, shape: Shape) -> ReleaseService {
