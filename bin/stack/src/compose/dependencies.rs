@@ -97,22 +97,23 @@ fn reachability(services: &[Service]) -> Vec<Vec<bool>> {
     (0..edges.len()).map(reachable_from).collect()
 }
 
-/// Makes an awaited service a job with one attempt, unless the file asks for restarts.
+/// Makes an awaited service a job. It gets one attempt, unless the file asks for retries.
 fn run_once(service: &mut Service, warnings: &mut Vec<String>) {
     if service.spec["Labels"].get(SCHEDULE.key).is_some() {
         return;
     }
 
     if let Some(mode) = job_mode(&service.spec) {
+        convert_to_job(&mut service.spec, mode);
+
         match text(&service.spec, RESTART_CONDITION) {
-            "" | "none" => convert_to_job(&mut service.spec, mode),
+            "on-failure" => return,
             "any" => {
-                let problem = "another service waits for this one to complete, but it is always restarted: \
-                               remove its restart policy";
+                let problem = "another service waits for this one to complete, so it runs as a job and is \
+                               not always restarted: remove its restart policy";
                 warnings.push(service.at_key("restart").error(problem).to_string());
-                return;
             }
-            _ => return,
+            _ => {}
         }
     }
     if number(&service.spec, "/TaskTemplate/RestartPolicy/MaxAttempts").unwrap_or(0) == 0 {

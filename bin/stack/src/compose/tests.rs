@@ -215,8 +215,8 @@ fn awaited_service_is_a_job_with_one_attempt_unless_it_asks_for_restarts() {
         ("deploy: {mode: global}", "GlobalJob", json!("none"), 0),
         ("restart: on-failure, deploy: {mode: replicated-job}", "ReplicatedJob", json!("none"), 0),
         ("deploy: {restart_policy: {max_attempts: 2}}", "ReplicatedJob", Value::Null, 0),
-        ("restart: on-failure", "Replicated", json!("on-failure"), 0),
-        ("restart: always", "Replicated", json!("any"), 1),
+        ("restart: on-failure", "ReplicatedJob", json!("on-failure"), 0),
+        ("restart: always", "ReplicatedJob", json!("none"), 1),
     ] {
         let web = "web: {image: a, depends_on: {job: {condition: service_completed_successfully}}}";
         let project = read(&[("stack.yml", &format!("services: {{{web}, job: {{image: a, {keys}}}}}"))]);

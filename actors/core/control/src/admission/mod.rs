@@ -165,11 +165,12 @@ impl<'a> Admission<'a> {
         let image = resolved.map_or(ImageFact::Skipped, |image| ImageFact::Resolved(image.into()));
         let facts = Facts { image, ..self.facts.clone() };
 
-        // Docker and earlier versions deploy the migration of a Compose file as a replicated service.
+        // Docker and earlier versions deploy the migration of a Compose file as an ordinary service.
         let mut current = service.clone();
         let becomes_job = matches!(
             (&service.spec.mode, &spec.mode),
             (ServiceMode::Replicated { .. }, ServiceMode::ReplicatedJob { .. })
+                | (ServiceMode::Global, ServiceMode::GlobalJob)
         );
         if becomes_job {
             current.spec.mode = spec.mode.clone();

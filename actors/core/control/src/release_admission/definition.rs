@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_model::ServiceSpec;
 use shoal_model::labels::stack_of;
-use shoal_model::release::{Release, ReleaseService};
+use shoal_model::release::{Condition, Release, ReleaseService};
 use shoal_state::store::State;
 
 use super::error::{Reason, Rejection, ReleaseError};
@@ -31,6 +31,12 @@ fn fault(state: &State, release: &Release, service: &ReleaseService) -> Option<R
     }
     if state.service_named(name).is_some_and(|existing| !is_in_stack(&existing.spec, release)) {
         return Some(Reason::NameTaken(name.clone()));
+    }
+
+    let is_awaited =
+        release.services.iter().any(|it| it.needs.get(&service.key) == Some(&Condition::Completed));
+    if is_awaited && !service.spec.mode.is_job() {
+        return Some(Reason::NotAJob);
     }
 
     let unknown = service.needs.keys().find(|key| release.service(key).is_none());

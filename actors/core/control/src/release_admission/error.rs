@@ -44,6 +44,8 @@ pub enum Reason {
     OtherStack(String),
     #[error("Spec.Name: service {0} already exists outside this stack: remove it, or use another name")]
     NameTaken(String),
+    #[error("Spec.Mode: expected a job, because another service waits for this one to complete")]
+    NotAJob,
     #[error("DependsOn: invalid dependency {0:?}: expected a service of the release")]
     UnknownDependency(String),
     #[error(

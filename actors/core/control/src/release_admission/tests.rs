@@ -76,11 +76,13 @@ fn roll_back(cluster: &Cluster, to: Option<u32>) -> Result<Rollback, RollbackErr
 #[test]
 fn inconsistent_definitions_are_rejected() {
     let (web, db) = (service(1, "web", "a"), service(2, "db", "a"));
+    let awaiting = ReleaseService { needs: [("db".to_owned(), Condition::Completed)].into(), ..web.clone() };
     let foreign = ReleaseService::new("x", web.id, testkit::service(1, "x").spec);
 
     for (services, expected) in [
         (vec![], "expected at least one service"),
         (vec![web.clone(), web.clone()], "web: Key: "),
+        (vec![awaiting, db.clone()], "db: Spec.Mode: expected a job"),
         (vec![foreign], "namespace: expected shop"),
         (vec![needing("db", web.clone())], "web: DependsOn: invalid dependency \"db\""),
         (

@@ -13,7 +13,7 @@ use shoal_state::store::{State, Write};
 use shoal_state::tenancy;
 
 use crate::admission::{AdmissionError, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
-use crate::orchestrator::{Convergence, JobOutcome, is_run_stopped, job_outcome};
+use crate::orchestrator::{JobOutcome, is_run_stopped, job_outcome};
 
 /// Returns the request that creates the service, or updates the one that has its name.
 #[must_use]
@@ -75,6 +75,11 @@ pub(super) fn specifies(state: &State, service: &Service, wanted: &ReleaseServic
     !needs_new_containers(task, &spec.task)
 }
 
+/// Returns whether the service's tasks run to completion as a part of the release.
+pub(super) fn runs_once(wanted: &ReleaseService) -> bool {
+    wanted.spec.mode.is_job() && !wanted.spec.is_scheduled()
+}
+
 /// Admits one request of a release, without looking up its image. The leader has no `tenant`.
 pub(crate) fn admitted(
     state: &State,
@@ -126,32 +131,21 @@ impl<'a> Definition<'a> {
 
     /// Returns whether another service waits for the completion of this one.
     pub(super) fn is_migration(&self, wanted: &ReleaseService) -> bool {
-        !wanted.spec.is_scheduled() && self.awaiting(wanted).next().is_some()
-    }
-
-    /// Returns whether the service's tasks run to completion as a part of the release.
-    pub(super) fn runs_once(&self, wanted: &ReleaseService) -> bool {
-        (wanted.spec.mode.is_job() && !wanted.spec.is_scheduled()) || self.is_migration(wanted)
+        runs_once(wanted) && self.awaiting(wanted).next().is_some()
     }
 
     /// A rollback leaves jobs alone, because restoring an earlier spec would run it.
     pub(super) fn skips(&self, wanted: &ReleaseService) -> bool {
-        self.is_rollback && self.runs_once(wanted)
+        self.is_rollback && runs_once(wanted)
     }
 
     /// Returns whether a migration needs a new run.
     fn is_due(&self, wanted: &ReleaseService, service: &Service) -> bool {
-        let has_failed = if service.spec.mode.is_job() {
-            is_run_stopped(self.state, service)
-                || matches!(job_outcome(self.state, service), JobOutcome::Failed { .. })
-        } else {
-            // A failed release leaves it without replicas.
-            service.spec.mode.slots() < wanted.spec.mode.slots()
-                || Convergence::of(self.state, service).failed.is_some()
-        };
+        let has_failed = is_run_stopped(self.state, service)
+            || matches!(job_outcome(self.state, service), JobOutcome::Failed { .. });
 
         has_failed
-            || service.spec.mode.is_job() != wanted.spec.mode.is_job()
+            || !service.spec.mode.is_job()
             || replaces_tasks(self.state, wanted)
             || self.awaiting(wanted).any(|other| replaces_tasks(self.state, other))
     }
@@ -172,7 +166,7 @@ impl<'a> Definition<'a> {
     }
 
     pub(super) fn change(&self, wanted: &ReleaseService, now: Timestamp) -> Result<Change, AdmissionError> {
-        let mut request = service_request(self.state, wanted);
+        let request = service_request(self.state, wanted);
         let Some(service) = self.state.service_named(&wanted.spec.name) else {
             return Ok(Change {
                 kind: StepChange::Created,
@@ -180,22 +174,11 @@ impl<'a> Definition<'a> {
             });
         };
 
-        let is_job = wanted.spec.mode.is_job();
-        let is_migration = self.is_migration(wanted);
-        let reruns = is_migration && self.is_due(wanted, service);
-        if reruns
-            && !is_job
-            && let ServiceRequest::Release { spec, .. } = &mut request
-        {
-            spec.mode = wanted.spec.mode.clone();
-            Arc::make_mut(&mut spec.task).force_update = service.spec.task.force_update.wrapping_add(1);
-        }
-
         let mut step = Step::from(admitted(self.state, None, request, now)?);
-        if is_migration && is_job {
+        if self.is_migration(wanted) {
             // Admission runs a job again after every update, as Swarm does.
             step.writes.retain(|write| matches!(write, Write::ServiceSpec(_, spec) if *spec != service.spec));
-            step.writes.extend(reruns.then_some(Write::JobRerun(service.id)));
+            step.writes.extend(self.is_due(wanted, service).then_some(Write::JobRerun(service.id)));
         }
 
         let is_updated =

@@ -7,15 +7,15 @@ use shoal_model::release::{
     FailureCause, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
 use shoal_model::{
-    FailureAction, RollbackCause, Service, ServiceMode, ServiceSpec, Slot, TaskSpec, TaskState, UpdateState,
-    UpdateStatus, has_latest_spec,
+    FailureAction, RollbackCause, Service, ServiceSpec, Slot, TaskSpec, TaskState, UpdateState, UpdateStatus,
+    has_latest_spec,
 };
 use shoal_state::plan::Step;
 use shoal_state::rollback::{Scope, restored_spec};
 use shoal_state::storage::storage_of_slot;
 use shoal_state::store::{State, Write};
 
-use super::change::{Definition, admitted, merged, replaces_tasks, specifies};
+use super::change::{admitted, merged, replaces_tasks, runs_once, specifies};
 use super::pass::Pass;
 use super::stall::{crash_loop, timed_out};
 use super::watch::is_overwritten;
@@ -24,10 +24,9 @@ use crate::orchestrator::Convergence;
 
 pub(super) fn wind_down(pass: &mut Pass<'_>) {
     let status = &pass.release.status;
-    let definition = Definition::of(pass.state, pass.release);
     let (runs, rollouts): (Vec<&StepStatus>, Vec<&StepStatus>) = status.steps.iter().partition(|step| {
         let wanted = pass.release.service_named(&step.service);
-        matches!(step.kind, StepKind::PreStart(_)) || wanted.is_some_and(|it| definition.runs_once(it))
+        matches!(step.kind, StepKind::PreStart(_)) || wanted.is_some_and(runs_once)
     });
 
     let mut is_busy = false;
@@ -67,20 +66,10 @@ fn stop_run(pass: &mut Pass<'_>, step: &StepStatus) -> bool {
         return false;
     }
 
-    if service.spec.mode.is_job() {
-        // The orchestrator stops the tasks, and the next release must not run beside them.
-        let mut tasks = state.tasks_of_service(service.id);
-        let is_left = tasks.any(|it| (it.is_live() || it.occupies_node()) && !state.is_on_down_node(it));
-        return is_left && timed_out(pass, service, step).is_none();
-    }
-
-    // An awaited service with a restart policy is not a job, and only stops without replicas.
-    if service.spec.mode.slots().is_some_and(|replicas| replicas > 0) {
-        let mut spec = service.spec.clone();
-        spec.mode = ServiceMode::Replicated { replicas: 0 };
-        pass.write(vec![Write::ServiceSpec(service.id, spec)]);
-    }
-    false
+    // The orchestrator stops the tasks, and the next release must not run beside them.
+    let mut tasks = state.tasks_of_service(service.id);
+    let is_left = tasks.any(|it| (it.is_live() || it.occupies_node()) && !state.is_on_down_node(it));
+    is_left && timed_out(pass, service, step).is_none()
 }
 
 fn should_roll_back(pass: &Pass<'_>) -> bool {
@@ -95,7 +84,7 @@ fn should_roll_back(pass: &Pass<'_>) -> bool {
     let mut failed =
         failed.filter(|step| step.change != StepChange::Unchanged).filter_map(|step| pass.service(step));
     match failure.cause {
-        FailureCause::Migration(_) | FailureCause::Rejected(_) => true,
+        FailureCause::Migration(_) | FailureCause::Job(_) | FailureCause::Rejected(_) => true,
         FailureCause::Traffic(_) | FailureCause::NoProgress(_) => failed.next().is_some(),
         FailureCause::Update(_) | FailureCause::Tasks(_) => {
             failed.any(|service| is_rolling_back(service) || asks_for_rollback(service))
@@ -165,8 +154,7 @@ fn reversal(pass: &Pass<'_>, step: &StepStatus) -> Option<Step> {
     let (id, request) = if step.kind == StepKind::Remove {
         let good = state.releases().last_successful(&pass.release.stack)?;
         // Creating a job would run it again.
-        let former =
-            good.service_named(&step.service).filter(|it| !Definition::of(state, good).runs_once(it))?;
+        let former = good.service_named(&step.service).filter(|it| !runs_once(it))?;
         let spec = restored_spec(state, None, &former.spec, Scope::Stack);
         (former.id, ServiceRequest::Create { id: former.id, spec })
     } else {

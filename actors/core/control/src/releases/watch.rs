@@ -88,8 +88,10 @@ fn observe(
     }
 
     let wanted = pass.release.service_named(&step.service);
-    if step.kind != StepKind::Deploy || wanted.is_some_and(|it| definition.runs_once(it)) {
-        observe_run(pass, service, step)
+    if step.kind != StepKind::Deploy || wanted.is_some_and(|it| definition.is_migration(it)) {
+        observe_run(pass, service, step, FailureCause::Migration)
+    } else if service.spec.mode.is_job() {
+        observe_run(pass, service, step, FailureCause::Job)
     } else {
         observe_rollout(pass, service, step)
     }
@@ -109,23 +111,24 @@ fn check_update(service: &Service) -> Result<(), Failure> {
     }
 }
 
-/// Observes a service whose tasks have to complete.
-fn observe_run(pass: &mut Pass<'_>, service: &Service, step: &mut StepStatus) -> Result<StepPhase, Failure> {
+/// Observes a job. `cause` names its failure.
+fn observe_run(
+    pass: &mut Pass<'_>,
+    service: &Service,
+    step: &mut StepStatus,
+    cause: fn(String) -> FailureCause,
+) -> Result<StepPhase, Failure> {
     let state = pass.state;
     let tasks = Convergence::of(state, service);
-    let failed = |task, why| Failure { cause: FailureCause::Migration(why), task: Some(task) };
+    let failed = |task, why| Failure { cause: cause(why), task: Some(task) };
 
     let run = state.tasks_of_service(service.id).filter(|task| has_latest_spec(service, task));
     step.task = run.max_by_key(|task| task.meta.created_at).map(|task| task.id);
 
-    if service.spec.mode.is_job() {
-        match job_outcome(state, service) {
-            JobOutcome::Succeeded => return Ok(StepPhase::Succeeded),
-            JobOutcome::Failed { task, reason } => return Err(failed(task, reason)),
-            JobOutcome::Unfinished => {}
-        }
-    } else if tasks.is_reached() && tasks.running.is_empty() {
-        return Ok(StepPhase::Succeeded);
+    match job_outcome(state, service) {
+        JobOutcome::Succeeded => return Ok(StepPhase::Succeeded),
+        JobOutcome::Failed { task, reason } => return Err(failed(task, reason)),
+        JobOutcome::Unfinished => {}
     }
 
     if let Some(task) = tasks.failed.or_else(|| crash_loop(state, service, step)) {
@@ -133,9 +136,10 @@ fn observe_run(pass: &mut Pass<'_>, service: &Service, step: &mut StepStatus) ->
     }
 
     // Only its own deadline limits a job that runs.
-    let is_working = service.spec.mode.is_job() && !tasks.running.is_empty();
-    if !is_working && let Some(why) = timed_out(pass, service, step) {
-        return Err(FailureCause::Migration(why).into());
+    if tasks.running.is_empty()
+        && let Some(why) = timed_out(pass, service, step)
+    {
+        return Err(cause(why).into());
     }
     Ok(StepPhase::Running)
 }

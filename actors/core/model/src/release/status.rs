@@ -165,7 +165,7 @@ pub struct ReleaseFailure {
 /// Why a release failed. A text explains the cause to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureCause {
-    /// A `pre_start` command or a job failed, or its result is unknown.
+    /// A `pre_start` command or an awaited job failed, or its result is unknown.
     Migration(String),
     /// The service's rolling update was paused or rolled back.
     Update(UpdateFailure),
@@ -182,6 +182,8 @@ pub enum FailureCause {
     Removed,
     /// The cluster was restored from a backup, which may lack steps that have run.
     Restored,
+    /// A job that no service awaits failed.
+    Job(String),
 }
 
 impl fmt::Display for ReleaseFailure {
@@ -189,6 +191,7 @@ impl fmt::Display for ReleaseFailure {
         let service = &self.service;
         match &self.cause {
             FailureCause::Migration(why) => write!(f, "the migration of {service} failed: {why}"),
+            FailureCause::Job(why) => write!(f, "the job {service} failed: {why}"),
             FailureCause::Update(failure) => write!(f, "the update of {service} failed {failure}"),
             FailureCause::Tasks(why) => write!(f, "the tasks of {service} keep failing: {why}"),
             FailureCause::NoProgress(why) => write!(f, "{service} is not making progress: {why}"),

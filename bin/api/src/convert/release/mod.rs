@@ -52,7 +52,10 @@ fn failure_json(state: &State, release: &Release, failure: &ReleaseFailure) -> v
         key: key_of(release, &failure.service).to_owned(),
         is_stuck: matches!(
             failure.cause,
-            FailureCause::Migration(_) | FailureCause::Tasks(_) | FailureCause::NoProgress(_)
+            FailureCause::Migration(_)
+                | FailureCause::Job(_)
+                | FailureCause::Tasks(_)
+                | FailureCause::NoProgress(_)
         ),
         message,
         task_id: failure.task.map(|id| id.to_string()).unwrap_or_default(),

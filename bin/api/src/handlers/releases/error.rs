@@ -92,7 +92,7 @@ fn http_error(reason: Reason) -> HttpError {
         Reason::Admission(error) => error.into(),
         Reason::Apply(error) => error.into(),
         Reason::NameTaken(_) | Reason::Cycle(_) => HttpError::conflict(reason.to_string()),
-        Reason::Duplicate | Reason::OtherStack(_) | Reason::UnknownDependency(_) => {
+        Reason::Duplicate | Reason::NotAJob | Reason::OtherStack(_) | Reason::UnknownDependency(_) => {
             HttpError::invalid(reason.to_string())
         }
     }

@@ -41,6 +41,7 @@ fn failed_migration_leaves_the_old_version_and_runs_again_only_in_the_next_relea
 
         assert_eq!(world.started, ["bad"]);
         assert_eq!(world.images(), ["db", "web:1", "worker:1"]);
+        assert!(matches!(world.cause(), FailureCause::Migration(_)));
         let problem = world.stack_problem().unwrap();
         assert_eq!(problem.kind, ProblemKind::ReleaseFailed);
         assert!(world.state.task(problem.task.unwrap()).is_some());
@@ -118,26 +119,33 @@ fn job_of_a_failed_release_stops_retrying() {
     world.run_for(600 * SECOND);
 
     assert_eq!(world.started.len(), 3);
+    assert!(matches!(world.cause(), FailureCause::Job(_)));
     assert!(world.problems().iter().any(|problem| problem.kind == ProblemKind::JobFailed));
 }
 
 #[test]
-fn awaited_replicated_service_runs_for_new_code_and_can_become_a_job() {
-    let web = |image| app("web", image).needs("job", Condition::Completed);
-    let replicated = app("job", "exit").restart(RestartCondition::OnFailure);
-    let mut world = World::running(&[replicated.clone(), web("web:1")]);
+fn migration_that_was_deployed_as_an_ordinary_service_becomes_a_job() {
+    let (old, new) = (app("job", "exit"), job("job", "exit"));
+    let global = [old.clone().mode(ServiceMode::Global), new.clone().mode(ServiceMode::GlobalJob)];
 
-    assert_eq!(world.deploy(&[replicated, web("web:2")]), ReleasePhase::Succeeded);
-    assert_eq!(world.deploy(&[job("job", "exit"), web("web:3")]), ReleasePhase::Succeeded);
+    for (versions, expected) in [([old, new], "exit web:2"), (global, "exit exit web:2")] {
+        let [old, new] = versions.map(|it| it.restart(RestartCondition::OnFailure));
+        let mut world = World::running(&[old, app("web", "web:1")]);
+        world.write(ReleaseWrite::RemoveAll { stack: STACK.into() }.into());
 
-    assert_eq!(world.started, ["exit", "web:2", "exit", "web:3"]);
-    assert!(world.service("job").spec.mode.is_job());
+        let entries = [new, app("web", "web:2").needs("job", Condition::Completed)];
+        for _ in 0..2 {
+            assert_eq!(world.deploy(&entries), ReleasePhase::Succeeded);
+            assert_eq!(world.started.join(" "), expected);
+        }
+        assert!(world.service("job").spec.mode.is_job());
+    }
 }
 
 #[test]
 fn failed_migration_with_a_restart_policy_is_not_skipped_by_the_next_release() {
     let entries = |migration, web| {
-        let job = app("job", migration).restart(RestartCondition::OnFailure);
+        let job = job("job", migration).restart(RestartCondition::OnFailure);
         [job.with(|it| it.specifies_replicas = false), app("web", web).needs("job", Condition::Completed)]
     };
     let mut world = World::running(&entries("exit:1", "web:1"));
