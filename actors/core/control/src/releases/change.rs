@@ -141,8 +141,12 @@ impl<'a> Definition<'a> {
 
     /// Returns whether a migration needs a new run.
     fn is_due(&self, wanted: &ReleaseService, service: &Service) -> bool {
-        let has_failed = is_run_stopped(self.state, service)
-            || matches!(job_outcome(self.state, service), JobOutcome::Failed { .. });
+        // A run can succeed although a restore or a user has canceled its step.
+        let has_failed = match job_outcome(self.state, service) {
+            JobOutcome::Succeeded => false,
+            JobOutcome::Failed { .. } => true,
+            JobOutcome::Unfinished => is_run_stopped(self.state, service),
+        };
 
         has_failed
             || !service.spec.mode.is_job()

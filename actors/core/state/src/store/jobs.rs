@@ -1,7 +1,7 @@
 //! Finds the jobs that must not run twice.
 
 use shoal_model::labels::stack_of;
-use shoal_model::release::{Condition, ReleasePhase};
+use shoal_model::release::Condition;
 use shoal_model::{Service, ServiceSpec, TaskSpec, needs_new_containers};
 
 use super::State;
@@ -10,7 +10,14 @@ impl State {
     /// Returns whether a task of this job is never replaced while its result is unknown.
     #[must_use]
     pub fn runs_at_most_once(&self, service: &Service) -> bool {
-        service.one_off.is_some() || self.is_migration(&service.spec)
+        service.one_off.is_some() || self.is_migration(&service.spec) || self.may_have_lost_release(service)
+    }
+
+    /// Returns whether a stack's job began its run after the restored backup. Checkpoints bring back
+    /// the job, but not the release that would show it to be a migration.
+    fn may_have_lost_release(&self, job: &Service) -> bool {
+        self.recovery().is_some_and(|it| (it.backup_index + 1..it.epoch).contains(&job.task_spec_version))
+            && stack_of_job(&job.spec).is_some()
     }
 
     /// Returns whether an update only gives a migration other secrets or configs, and therefore does
@@ -28,14 +35,18 @@ impl State {
 
     /// Returns whether the last release that had this job awaited its completion.
     fn is_migration(&self, spec: &ServiceSpec) -> bool {
-        let is_plain_job = spec.mode.is_job() && !spec.is_scheduled();
-        let Some(stack) = stack_of(&spec.labels).filter(|_| is_plain_job) else { return false };
+        let Some(stack) = stack_of_job(spec) else { return false };
 
         let releases = self.releases().of_stack(stack).rev();
-        let mut started = releases.filter(|release| release.status.phase != ReleasePhase::Waiting);
+        let mut started = releases.filter(|release| release.status.started_at.is_some());
         let last = started.find_map(|release| Some((release, release.service_named(&spec.name)?)));
         last.is_some_and(|(release, job)| {
             release.services.iter().any(|other| other.needs.get(&job.key) == Some(&Condition::Completed))
         })
     }
+}
+
+/// Returns the stack of a job that has no schedule.
+fn stack_of_job(spec: &ServiceSpec) -> Option<&str> {
+    stack_of(&spec.labels).filter(|_| spec.mode.is_job() && !spec.is_scheduled())
 }

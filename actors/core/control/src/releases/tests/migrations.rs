@@ -1,5 +1,11 @@
 //! `pre_start` commands, and jobs that other services await.
 
+use shoal_model::JoinTokens;
+use shoal_state::apply::Restoration;
+use shoal_state::releases::Progress;
+use shoal_state::store::Write;
+use shoal_state::testkit::{cluster_record, node_id};
+
 use super::*;
 
 /// Returns a stack for each way to declare a migration. The worker does not depend on it.
@@ -157,4 +163,59 @@ fn failed_migration_with_a_restart_policy_is_not_skipped_by_the_next_release() {
     world.started.clear();
     assert_eq!(world.deploy(&entries("exit:2", "web:2")), ReleasePhase::Succeeded);
     assert_eq!(world.started, ["exit:2", "web:2"]);
+}
+
+fn awaited(migration: &str) -> [Entry; 2] {
+    [job("job", migration), app("web", "web").needs("job", Condition::Completed)]
+}
+
+#[test]
+fn release_that_never_started_does_not_change_what_is_a_migration() {
+    let mut world = World::running(&awaited("migrate"));
+
+    // The second release supersedes the first.
+    world.submit(&[job("job", "migrate")]);
+    world.submit(&[job("job", "migrate")]);
+
+    assert!(world.state.runs_at_most_once(world.service("job")));
+}
+
+#[test]
+fn migration_that_succeeds_after_its_step_was_canceled_does_not_run_again() {
+    let mut world = World::running(&awaited("migrate"));
+    world.submit(&awaited("hang"));
+    world.run_for(SECOND);
+    let task = world.step("job").task.unwrap();
+
+    let progress = Progress { phase: Some(ReleasePhase::Failed), ..Progress::of(world.latest()) };
+    world.write(ReleaseWrite::Progress(progress).into());
+    world.report(task, TaskState::Complete);
+
+    assert_eq!(world.deploy(&awaited("hang")), ReleasePhase::Succeeded);
+    assert_eq!(world.started, ["hang"]);
+}
+
+#[test]
+fn job_whose_release_is_newer_than_the_backup_runs_at_most_once() {
+    let mut world = World::running(&[job("earlier", "earlier")]);
+    world.write(Write::Cluster(cluster_record(&[])));
+    let (backup, earlier) = (world.state.clone(), world.service("earlier").clone());
+    world.submit(&awaited("hang"));
+    world.run_for(SECOND);
+
+    let restoration = Restoration {
+        epoch: 1_000_000,
+        backup_at: world.term_start,
+        now: world.now,
+        node: node_id(1),
+        hostname: "h1".into(),
+        addr: "192.0.2.1:2377".into(),
+        key: [1; 32],
+        tokens: JoinTokens::default(),
+        next_tokens: None,
+    };
+    let restored = backup.restored(restoration).unwrap();
+
+    assert!(restored.runs_at_most_once(world.service("job")));
+    assert!(!restored.runs_at_most_once(&earlier));
 }
