@@ -1,7 +1,7 @@
 //! Releases that fail, and how they are reported.
 
 use shoal_model::{MountKind, TaskStatus};
-use shoal_state::notifications::{NotificationWrite, Target};
+use shoal_state::notifications::{Level, NotificationWrite, Target};
 use shoal_state::store::Write;
 use shoal_state::testkit::{data_mount, node_id};
 
@@ -148,6 +148,31 @@ fn port_that_was_taken_since_the_submission_fails_the_release() {
     assert!(matches!(world.cause(), FailureCause::Rejected(why) if why.contains("8080")));
 }
 
+fn notify_for(world: &mut World, notifier: &mut Notifier, seconds: u32) {
+    for _ in 0..seconds {
+        let observe = || Observation { problems: world.problems(), ..Observation::default() };
+        for write in notifier.decide(&world.state, observe, world.now) {
+            world.write(write.into());
+        }
+        world.run_for(SECOND);
+    }
+}
+
+#[test]
+fn failure_with_a_waiting_successor_is_critical_until_that_succeeds() {
+    let mut world = World::running(&[app("web", "web:1")]);
+    let target = Target { name: "ops".into(), stacks: vec![STACK.into()], ..Target::default() };
+    world.write(NotificationWrite::AddTarget(target).into());
+
+    world.submit(&[app("web", "web:2").pre_start("bad")]);
+    world.tick(SECOND);
+    world.submit(&[app("web", "web:3")]);
+    notify_for(&mut world, &mut Notifier::default(), 90);
+
+    let queue = &world.state.notifications().outboxes["ops"].queue;
+    assert_eq!(Vec::from_iter(queue.values().map(|it| it.level)), [Level::Critical, Level::Resolved]);
+}
+
 #[test]
 fn each_result_is_one_notification() {
     let mut world = World::new();
@@ -158,13 +183,7 @@ fn each_result_is_one_notification() {
 
     for image in ["web", "bad"] {
         world.submit(&[app("web", image).rolls_back()]);
-        for _ in 0..60 {
-            let observe = || Observation { problems: world.problems(), ..Observation::default() };
-            for write in notifier.decide(&world.state, observe, world.now) {
-                world.write(write.into());
-            }
-            world.run_for(SECOND);
-        }
+        notify_for(&mut world, &mut notifier, 60);
     }
 
     let queue = format!("{:?}", world.state.notifications().outboxes["ops"].queue);
