@@ -115,7 +115,7 @@ fn passes(
     for (key, value) in filters {
         let node = task.node_id();
         let fits = match key.as_str() {
-            "desired-state" => task.desired_state() == value,
+            "desired-state" => shown_desired_state(task) == value,
             "node" => node == value || nodes.get(node) == Some(value),
             "name" => task_name(task, services).starts_with(value.as_str()),
             "id" => task.id().starts_with(value.as_str()),
@@ -129,6 +129,14 @@ fn passes(
         }
     }
     Ok(true)
+}
+
+/// The API marks a job's task that is stopped without a replacement with the desired state `failed`.
+fn shown_desired_state(task: &Task) -> &str {
+    match task.desired_state() {
+        "failed" => "shutdown",
+        other => other,
+    }
 }
 
 /// Returns whether the task's desired state is `running` or `ready`.
@@ -180,7 +188,7 @@ fn table(tasks: &[Task], nodes: &Names, services: &Services<'_>, whole: bool, no
             shown,
             task.image().split('@').next().unwrap_or_default().to_owned(),
             nodes.get(node).cloned().unwrap_or_else(|| node.to_owned()),
-            task.desired_state().to_owned(),
+            shown_desired_state(task).to_owned(),
             format!("{} {}", task.state(), short_age(task.timestamp(), now)),
             cut(message(task), ERROR_CHARS_MAX),
         ];
@@ -208,6 +216,14 @@ mod tests {
             json!({"ID": id, "ServiceID": "s", "Slot": slot, "NodeID": "n", "DesiredState": "running", "CreatedAt": at,
                "Status": {"State": "failed", "Err": error, "Timestamp": at}, "Spec": {"ContainerSpec": {"Image": "bb:1@sha256:0"}}}),
         )
+    }
+
+    #[test]
+    fn canceled_job_is_shown_as_shut_down() {
+        let task = fixture(json!({"ID": "a", "DesiredState": "failed", "Status": {"State": "running"}}));
+
+        let out = table(&[task], &Names::new(), &Services::new(), true, OffsetDateTime::UNIX_EPOCH);
+        assert!(out.contains("shutdown") && !out.contains("failed"), "{out}");
     }
 
     #[test]
