@@ -99,12 +99,12 @@ pub(super) fn work(
 
 /// Returns whether the job's current run is a step of a release, and has failed or was canceled.
 pub(crate) fn is_run_stopped(state: &State, service: &Service) -> bool {
-    let name = service.one_off.as_ref().map_or(&service.spec.name, |it| &it.parent);
+    let name = service.workload_name();
     let releases = stack_of(&service.spec.labels).into_iter().flat_map(|it| state.releases().of_stack(it));
 
     releases.flat_map(|release| &release.status.steps).any(|step| {
         step.index == service.task_spec_version
-            && step.service == *name
+            && step.service == name
             && matches!(step.phase, StepPhase::Failed | StepPhase::Canceled)
     })
 }

@@ -1,6 +1,5 @@
 //! Begins the steps of a release, and ends it when all have succeeded.
 
-use shoal_model::labels::stack_of;
 use shoal_model::one_off::{Purpose, derive};
 use shoal_model::release::{
     FailureCause, Origin, ReleaseFailure, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase,
@@ -201,10 +200,6 @@ fn reject(pass: &mut Pass<'_>, step: &StepStatus, error: &impl ToString) {
 /// Removes the stack's `pre_start` jobs. Those of a failed release stay until the next one starts,
 /// because their tasks explain the failure.
 fn remove_jobs(pass: &mut Pass<'_>) {
-    let jobs = pass.state.services().filter(|service| {
-        service.one_off.as_ref().is_some_and(|it| it.purpose == Purpose::PreStart)
-            && stack_of(&service.spec.labels) == Some(pass.release.stack.as_str())
-    });
-    let writes = jobs.map(|job| Write::ServiceRemove(job.id)).collect();
-    pass.write(writes);
+    let jobs = pass.state.pre_start_jobs(&pass.release.stack);
+    pass.write(jobs.into_iter().map(Write::ServiceRemove).collect());
 }

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use shoal_model::labels::stack_of;
-use shoal_model::one_off::Purpose;
 use shoal_model::release::{
     FailureCause, RELEASES_MAX, Release, ReleaseFailure, ReleasePhase, ReleaseStatus, StepPhase, StepStatus,
 };
-use shoal_model::{Author, ObjectId, ReleaseId, Service, Timestamp};
+use shoal_model::{Author, ObjectId, ReleaseId, Timestamp};
 
 use super::{ApplyError, Applying};
 use crate::releases::{self, Progress, ReleaseWrite};
@@ -105,11 +104,7 @@ impl Applying<'_> {
             self.remove_release(&release);
         }
 
-        let is_step = |service: &&Arc<Service>| {
-            service.one_off.as_ref().is_some_and(|it| it.purpose == Purpose::PreStart)
-                && stack_of(&service.spec.labels) == Some(stack)
-        };
-        let jobs: Vec<_> = self.state.services().filter(is_step).map(|job| job.id).collect();
+        let jobs = self.state.pre_start_jobs(stack);
         jobs.into_iter().try_for_each(|job| self.write(Write::ServiceRemove(job)))
     }
 

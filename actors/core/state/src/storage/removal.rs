@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::labels::STACK_LABEL;
+use shoal_model::labels::stack_of;
 use shoal_model::{Mount, MountKind, NodeId, NodeState, Service, Volume, VolumeId, VolumeScope, VolumeStamp};
 
 use super::groups::follows;
@@ -99,7 +99,7 @@ pub fn plan_removal(state: &State, name: &str, node: Option<NodeId>) -> Result<V
 /// they belong to it: `shop_eu_data` can be external, or a volume of the stack `shop_eu`.
 #[must_use]
 pub fn stack_leftovers<'a>(state: &'a State, stack: &str) -> Vec<&'a str> {
-    if state.services().any(|it| it.spec.labels.get(STACK_LABEL).is_some_and(|label| label == stack)) {
+    if state.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
         return Vec::new();
     }
 
@@ -121,9 +121,8 @@ pub fn plan_stack_removal(
     stack: &str,
     labeled: &[&str],
 ) -> Result<StackRemoval, RemovalError> {
-    let is_stack = |label: Option<&String>| label.is_some_and(|it| it == stack);
     let services: Vec<&Service> =
-        state.services().map(|it| &**it).filter(|it| is_stack(it.spec.labels.get(STACK_LABEL))).collect();
+        state.services().map(|it| &**it).filter(|it| stack_of(&it.spec.labels) == Some(stack)).collect();
     let prefix = format!("{stack}_");
 
     let mut found = StackRemoval::default();
@@ -137,7 +136,7 @@ pub fn plan_stack_removal(
         // A stack file adds the label to all volumes except external ones. A kept anonymous
         // volume has no such mount.
         let mut mounts = services.iter().flat_map(|service| mounts_of(state, service, name));
-        let is_declared = is_mounted && mounts.all(|mount| is_stack(mount.volume_labels.get(STACK_LABEL)));
+        let is_declared = is_mounted && mounts.all(|mount| stack_of(&mount.volume_labels) == Some(stack));
         let other = volume.pins.keys().find(|it| {
             !it.is_empty() && services.iter().all(|own| own.spec.name != **it) && !it.starts_with(&prefix)
         });

@@ -2,11 +2,18 @@
 
 use shoal_model::labels::stack_of;
 use shoal_model::release::Condition;
-use shoal_model::{Service, ServiceSpec, TaskSpec, needs_new_containers};
+use shoal_model::{Purpose, Service, ServiceId, ServiceSpec, TaskSpec, needs_new_containers};
 
 use super::State;
 
 impl State {
+    /// Returns the jobs of a stack's `pre_start` steps.
+    #[must_use]
+    pub fn pre_start_jobs(&self, stack: &str) -> Vec<ServiceId> {
+        let jobs = self.services().filter(|service| service.has_purpose(Purpose::PreStart));
+        jobs.filter(|job| stack_of(&job.spec.labels) == Some(stack)).map(|job| job.id).collect()
+    }
+
     /// Returns whether a task of this job is never replaced while its result is unknown.
     #[must_use]
     pub fn runs_at_most_once(&self, service: &Service) -> bool {
