@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, HashMap};
 use bollard::models::ContainerSummary;
 use shoal_model::labels::{
     BRIDGE_NETWORK, CLUSTER_CONTAINER_GENERATION, CLUSTER_CONTAINER_ID, CLUSTER_CONTAINER_NODE,
-    CONTAINER_ATTACHMENT, CONTAINER_IMAGE, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_RESOURCES,
-    CONTAINER_TENANT, CONTAINER_TENANT_CREATED,
+    CONTAINER_ATTACHMENT, CONTAINER_IMAGE, CONTAINER_LEASE, CONTAINER_NETWORKS, CONTAINER_PARENT,
+    CONTAINER_RESOURCES, CONTAINER_TENANT, CONTAINER_TENANT_CREATED,
 };
+use shoal_model::one_off::is_job_name_of;
 use shoal_model::{ContainerId, NodeId, Task};
 
 /// Marks every task container. The value is empty, as in Docker.
@@ -56,6 +57,14 @@ pub(crate) fn task_of(container: &ContainerSummary) -> Option<&str> {
     (has_task_name || owner(labels).is_none()).then_some(task)
 }
 
+/// Returns the service to which a container's data and retained logs belong.
+pub(crate) fn workload_name(labels: &HashMap<String, String>) -> Option<&str> {
+    let service = labels.get(SERVICE_NAME)?;
+    // An image can have this label too, and must not add lines to the logs of another service.
+    let parent = labels.get(CONTAINER_PARENT.key).filter(|parent| is_job_name_of(service, parent));
+    Some(parent.unwrap_or(service))
+}
+
 /// Returns the labels of a task's container. System labels override the user's, so a service cannot
 /// forge ownership.
 pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
@@ -66,11 +75,15 @@ pub(crate) fn of(task: &Task, node: NodeId) -> BTreeMap<String, String> {
             (TASK_ID, task.id.to_string()),
             (TASK_NAME, task.name()),
             (SERVICE_ID, task.service_id.to_string()),
-            (SERVICE_NAME, task.service_name.to_string()),
+            (SERVICE_NAME, task.public_service_name().to_owned()),
             (NODE_ID, node.to_string()),
         ]
         .map(|(name, value)| (name.to_string(), value)),
     );
+    labels.remove(CONTAINER_PARENT.key);
+    if task.spec.job_name.is_some() {
+        labels.insert(CONTAINER_PARENT.key.to_owned(), task.service_name.to_string());
+    }
     labels.remove(NETWORKS);
     labels.remove(RESOURCES);
     labels.remove(LEASE);

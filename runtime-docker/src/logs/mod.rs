@@ -105,7 +105,7 @@ impl Drop for Collector {
 
 /// Describes the task of a container with these labels.
 fn source(labels: &HashMap<String, String>) -> Option<LogSource> {
-    let service_name = labels.get(labels::SERVICE_NAME)?.clone();
+    let service_name = labels::workload_name(labels)?.to_owned();
     // A service chooses its own labels, but not the prefix of another owner's stack.
     let stack = labels.get(STACK_LABEL).filter(|stack| service_name.starts_with(&format!("{stack}_")));
     let created_at = labels.get(labels::TENANT_CREATED).and_then(|it| it.parse().ok());

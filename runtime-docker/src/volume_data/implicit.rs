@@ -240,8 +240,8 @@ impl VolumeData {
 
         // Another node may have reported the name, so it must be that of this service's volume.
         let is_own = |user: &ContainerSummary| {
-            let service = user.labels.as_ref().and_then(|all| all.get(labels::SERVICE_NAME));
-            self.is_task(user) && service.is_some_and(|it| **it == *task.service_name)
+            let service = user.labels.as_ref().and_then(labels::workload_name);
+            self.is_task(user) && service == Some(&*task.service_name)
         };
         if !self.containers("volume", anonymous.to_owned(), true).await?.iter().any(is_own) {
             return Ok(());

@@ -63,6 +63,16 @@ fn commands(lab: &mut Lab, peer: Peer) -> Result<()> {
         laptop.check(script, code, output)?;
     }
 
+    let filters = [
+        ("name=shop_web-run-", 1),
+        ("name=shop_web.1", 0),
+        ("label=com.docker.swarm.service.name=shop_web", 0),
+    ];
+    for (filter, count) in filters {
+        let found = cluster.lab.docker(2, &["ps", "--quiet", "--filter", filter])?.stdout;
+        ensure!(found.lines().count() == count, "{filter} matches: {found}");
+    }
+
     laptop.check("docker stack rm shop", 0, "")?;
     eventually("the removal of the detached command", || {
         let left = cluster.lab.docker(2, &["ps", "--all", "--quiet", "--filter", "name=shop_"])?.stdout;

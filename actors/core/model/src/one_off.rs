@@ -147,6 +147,16 @@ fn name(id: ServiceId, parent: &ServiceSpec, purpose: Purpose) -> String {
     format!("{prefix}{key}-{kind}-{suffix}")
 }
 
+/// Returns whether `name` has the form of the name of a one-off job of `parent`.
+#[must_use]
+pub fn is_job_name_of(name: &str, parent: &str) -> bool {
+    let Some((start, suffix)) = name.rsplit_once('-') else { return false };
+    let base = start.strip_suffix("-run").or_else(|| start.strip_suffix("-pre-start"));
+
+    // With an underscore, the name could belong to another stack.
+    base == Some(parent) && !suffix.contains('_')
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,5 +219,14 @@ mod tests {
 
         assert!(has_credentials("registry.example/tools"));
         assert!(!has_credentials("other.example/tools"));
+    }
+
+    #[test]
+    fn job_name_matches_only_its_parent() {
+        for purpose in [Purpose::Attached, Purpose::PreStart] {
+            let name = derived(purpose, &Overrides::default()).name;
+            assert!(is_job_name_of(&name, "shop_web") && !is_job_name_of(&name, "shop"));
+        }
+        assert!(!is_job_name_of("db-run-a_web", "db"));
     }
 }

@@ -255,6 +255,7 @@ fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpe
         confinement: None,
         force_update: count(&at("ForceUpdate"), json.force_update, u64::MAX)?,
         notation: Notation::default(),
+        job_name: None,
     })
 }
 

@@ -396,6 +396,9 @@ registry! {
         /// Marks the container of an at-most-one task, so that it is found without a task record.
         CONTAINER_LEASE: String = "shoal.lease",
             Engine, text("any value");
+        /// The service whose settings, data and retained logs a one-off container shares.
+        CONTAINER_PARENT: String = "shoal.parent",
+            Engine, text("a service's name");
         /// The tenant that owns a task's container, and may read its retained logs.
         CONTAINER_TENANT: String = "shoal.tenant",
             Engine, text("a tenant's name");

@@ -379,6 +379,9 @@ pub struct TaskSpec {
     /// How the client wrote the enclosing service spec. It is part of the revision, so that a task
     /// reads back as written after its service has changed.
     pub notation: Notation,
+    /// The name of a one-off job, which its container has instead of the parent's. Set on admission.
+    #[serde(default, with = "Since::<4>")]
+    pub job_name: Option<String>,
 }
 
 impl TaskSpec {
@@ -592,7 +595,7 @@ pub fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
     #[rustfmt::skip]
     let TaskSpec {
         container, resources, log_driver, networks, engine_network, lease, confinement, force_update,
-        restart: _, placement: _, notation: _,
+        restart: _, placement: _, notation: _, job_name: _,
     } = a;
     !container.is_equivalent_to(&b.container)
         || *resources != b.resources

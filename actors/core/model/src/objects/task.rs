@@ -198,7 +198,7 @@ pub struct Task {
     pub meta: Meta,
     pub id: TaskId,
     pub service_id: ServiceId,
-    /// The service's name when the task was created.
+    /// The service's name when the task was created. For a one-off job, it is the parent's.
     pub service_name: Arc<str>,
     pub slot: Slot,
     /// The assigned node, once the task is scheduled.
@@ -271,10 +271,16 @@ impl Task {
         }
     }
 
+    /// Returns the service name in the container's name and labels, by which tools find replicas.
+    #[must_use]
+    pub fn public_service_name(&self) -> &str {
+        self.spec.job_name.as_deref().unwrap_or(&self.service_name)
+    }
+
     /// Returns `web.1`, or `web.<node id>` for a global service.
     #[must_use]
     pub fn slot_name(&self) -> String {
-        self.slot.of(&self.service_name)
+        self.slot.of(self.public_service_name())
     }
 
     /// Returns the container name, such as `web.1.<task id>`.

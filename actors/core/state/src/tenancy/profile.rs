@@ -299,7 +299,7 @@ impl Check<'_> {
         #[rustfmt::skip]
         let TaskSpec {
             container, log_driver, networks, engine_network, resources,
-            restart: _, placement: _, lease: _, confinement: _, force_update: _, notation: _,
+            restart: _, placement: _, lease: _, confinement: _, force_update: _, notation: _, job_name: _,
         } = task;
 
         self.networks(networks);

@@ -200,3 +200,13 @@ fn job_does_not_pin_replicas_that_have_their_own_data() {
     assert_eq!(add_job(&mut world, &parent, Purpose::PreStart).status.state, TaskState::Running);
     assert!(world.state.volume("data").unwrap().pins.is_empty());
 }
+
+#[test]
+fn job_is_readable_by_old_workers_until_the_upgrade_is_finalized() {
+    let world = World::scheduled(1);
+    let job = Box::new(derive(S, &parent(1, spec("a")), Purpose::PreStart, &Overrides::default()));
+    let facts = Facts { now: world.now, is_fresh: true, image: ImageFact::Skipped };
+
+    let writes = admit(&world.state, None, ServiceRequest::OneOff { job }, &facts).unwrap().writes;
+    assert!(matches!(&writes[..], [Write::ServiceCreate(job)] if job.spec.task.job_name.is_none()));
+}
