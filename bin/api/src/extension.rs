@@ -107,7 +107,8 @@ impl Context {
     pub fn visible_spec(&self, spec: &ServiceSpec) -> Value {
         let mut json = written_spec_json(spec);
         if redact::is_needed(self) {
-            crate::convert::redact::service_spec(&mut json);
+            let state = self.api.state().unwrap_or_default();
+            crate::convert::redact::service_spec(&mut json, state.service_named(&spec.name));
         }
         serde_json::to_value(json).unwrap_or_default()
     }

@@ -1,6 +1,7 @@
 //! Hides confidential values from viewers, and those of engines from deployers too.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use axum::body::Body;
 use base64::Engine as _;
@@ -18,7 +19,7 @@ use shoal_state::store::State;
 use super::engine_view;
 use crate::context::Context;
 use crate::convert::changes::Audience;
-use crate::convert::redact::{labels, service_spec, variable};
+use crate::convert::redact::{hides_command, labels, service_spec, variable};
 use crate::engine::remote;
 use crate::http::body::{self, ENGINE_BYTES_MAX, HttpResponse};
 use crate::http::error::HttpError;
@@ -49,9 +50,15 @@ pub(crate) fn visible_labels<'a>(context: &Context, service: &'a Service) -> Cow
     visible
 }
 
-pub(crate) fn service(context: &Context, mut service: types::Service) -> types::Service {
+pub(crate) fn service(
+    context: &Context,
+    stored: &Arc<Service>,
+    mut service: types::Service,
+) -> types::Service {
     if is_needed(context) {
-        [&mut service.spec, &mut service.previous_spec].into_iter().flatten().for_each(service_spec);
+        for spec in [&mut service.spec, &mut service.previous_spec].into_iter().flatten() {
+            service_spec(spec, Some(stored));
+        }
     }
     service
 }
@@ -80,6 +87,13 @@ pub(crate) async fn engine_response(
     if context.tenant().is_some() {
         engine_view::filter(&context.api.state()?, segments, &mut value)?;
     }
+    if is_needed(context) && matches!(segments, ["containers", ..]) {
+        let state = context.api.state().unwrap_or_default();
+        match &mut value {
+            Value::Array(containers) => containers.iter_mut().for_each(|it| container_command(&state, it)),
+            container => container_command(&state, container),
+        }
+    }
     let checks = value.pointer(HEALTH_LOG).filter(|_| !is_needed(context)).cloned();
     if matches!(segments, ["containers", _, "json"] | ["volumes", ..]) {
         engine_value(&mut value);
@@ -90,6 +104,23 @@ pub(crate) async fn engine_response(
     let mut response = HttpResponse::from_parts(head, value.to_string().into());
     response.headers_mut().remove(CONTENT_LENGTH);
     Ok(response)
+}
+
+/// Hides a one-off command in the summary or the description of its container.
+fn container_command(state: &State, container: &mut Value) {
+    let labels = &container.get("Config").unwrap_or(container)["Labels"];
+    let Some(service) = labels["com.docker.swarm.service.id"].as_str() else { return };
+    if !hides_command(service.parse().ok().and_then(|id| state.service(id))) {
+        return;
+    }
+
+    for pointer in ["/Command", "/Path", "/Args", "/Config/Cmd", "/Config/Entrypoint"] {
+        match container.pointer_mut(pointer) {
+            Some(Value::String(text)) => HIDDEN.clone_into(text),
+            Some(Value::Array(words)) => *words = vec![json!(HIDDEN)],
+            _ => {}
+        }
+    }
 }
 
 fn engine_value(value: &mut Value) {

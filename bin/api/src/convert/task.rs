@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 use shoal_control::orchestrator::hold_reason;
 use shoal_control::problems::join_reasons;
 use shoal_model::labels::{TASK_ROLE, TASK_TRAFFIC};
-use shoal_model::{EngineInfo, PortConfig, Service, Slot, Task, TaskSpec, TaskState, TaskStatus};
+use shoal_model::{EngineInfo, PortConfig, Service, ServiceId, Slot, Task, TaskSpec, TaskState, TaskStatus};
 use shoal_state::protection::unprotected_mounts_of;
 use shoal_state::storage::pinned_volumes;
 use shoal_state::store::State;
@@ -42,8 +42,8 @@ fn shared<S: Serializer>(value: &Arc<RawValue>, serializer: S) -> Result<S::Ok, 
 #[derive(Debug, Default)]
 pub(crate) struct SpecCache(Mutex<Option<CachedSpec>>);
 
-/// A specification, whether it was redacted, and its JSON.
-type CachedSpec = (Arc<TaskSpec>, bool, Arc<RawValue>);
+/// A specification, the service for which it was redacted, and its JSON.
+type CachedSpec = (Arc<TaskSpec>, Option<ServiceId>, Arc<RawValue>);
 
 impl SpecCache {
     /// Converts a task, without its confidential values if `is_hidden` is set.
@@ -53,18 +53,19 @@ impl SpecCache {
         state: &State,
         is_hidden: bool,
     ) -> Result<ListedTask, serde_json::Error> {
+        let hidden_for = is_hidden.then_some(task.service_id);
         let mut last = self.0.lock();
         let spec = match &*last {
-            Some((spec, hidden, written)) if Arc::ptr_eq(spec, &task.spec) && *hidden == is_hidden => {
+            Some((spec, hidden, written)) if Arc::ptr_eq(spec, &task.spec) && *hidden == hidden_for => {
                 Arc::clone(written)
             }
             _ => {
                 let mut json = task_spec_json(&task.spec);
                 if is_hidden {
-                    redact::task_spec(&mut json);
+                    redact::task_spec(&mut json, state.service(task.service_id));
                 }
                 let written = Arc::from(serde_json::value::to_raw_value(&json)?);
-                *last = Some((Arc::clone(&task.spec), is_hidden, Arc::clone(&written)));
+                *last = Some((Arc::clone(&task.spec), hidden_for, Arc::clone(&written)));
                 written
             }
         };

@@ -82,7 +82,7 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
     let (context, state, has_status) = (context.clone(), snapshot.state.clone(), query.flag("status"));
     Ok(snapshot.mark(body::list(services.into_iter().map(move |service| {
         let status = has_status.then(|| status(&state, &service));
-        redact::service(&context, service_json(&service, &state, status))
+        redact::service(&context, &service, service_json(&service, &state, status))
     }))))
 }
 
@@ -107,8 +107,8 @@ fn status(state: &State, service: &Service) -> ServiceStatus {
 /// `GET /services/{id}?insertDefaults`
 pub(crate) async fn inspect(context: &Context, id: &str, query: &Query) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
-    let mut json = service_json(&*resolve(&snapshot.state, id)?, &snapshot.state, None);
-    json = redact::service(context, json);
+    let service = resolve(&snapshot.state, id)?;
+    let mut json = redact::service(context, &service, service_json(&service, &snapshot.state, None));
     if query.flag("insertDefaults") {
         insert_defaults(&mut json);
     }

@@ -80,7 +80,8 @@ pub(crate) async fn inspect(context: &Context, id: &str) -> Result<HttpResponse,
     add_port_problem(&mut json, &task, &context.api.node_metrics().port_problems(&snapshot.state));
     if redact::is_needed(context) {
         json.labels.iter_mut().for_each(convert::redact::labels);
-        json.spec.iter_mut().for_each(convert::redact::task_spec);
+        let service = snapshot.state.service(task.service_id);
+        json.spec.iter_mut().for_each(|spec| convert::redact::task_spec(spec, service));
     }
     Ok(snapshot.mark(body::json(StatusCode::OK, &json)))
 }

@@ -215,7 +215,7 @@ async fn restricted(
         _ => next.run(request).await,
     };
     match (rule, path.segment(2)) {
-        (Rule::Filtered, _) if !is_tenant => response,
+        (Rule::Filtered, _) if !is_tenant && path.segment(0) != "containers" => response,
         (Rule::Filtered | Rule::Redacted, _) | (Rule::Container, "json") => {
             redact::engine_response(context, &segments, response).await.into_response()
         }

@@ -111,9 +111,12 @@ async fn health_check_output_is_visible_only_to_deployers_of_its_stack() {
 async fn engine_responses_are_redacted() {
     let (team, mut engine) = (Team::new().await, MockEngine::start());
     let server = Server::start(&team.fake, Some(&engine.socket())).await;
+    let of_run = json!({"com.docker.swarm.service.id": "removed"});
+    let list = json!([{"Command": "visible"}, {"Command": "login hunter2", "Labels": of_run}]);
     let container = json!({
         "Id": "visible",
-        "Config": {"Env": ["A=hunter2"]},
+        "Args": ["hunter2"],
+        "Config": {"Env": ["A=hunter2"], "Cmd": ["login", "hunter2"], "Labels": of_run},
         "HostConfig": {"LogConfig": {"Config": {"token": "hunter2"}}},
         "State": {"Error": "failed to mount: password=hunter2", "Health": {"Log": [{"Output": "hunter2"}]}},
     });
@@ -121,6 +124,7 @@ async fn engine_responses_are_redacted() {
     let events = "{\"Action\":\"exec_start: login hunter2\"}\n{\"Action\":\"visible\"}\n".to_owned();
     for (path, body) in [
         ("/containers/c/json", container.to_string()),
+        ("/containers/json", list.to_string()),
         ("/volumes", volumes.to_string()),
         ("/events", events),
     ] {

@@ -91,3 +91,23 @@ async fn exit_code_is_reported_unless_the_command_was_stopped() {
         assert_eq!((&run["State"], &run["ExitCode"]), (&json!("ended"), &expected));
     }
 }
+
+#[tokio::test]
+async fn command_is_hidden_from_viewers_even_after_its_job_is_removed() {
+    let (team, job) = with_run().await;
+    team.fake.disable_reconciling();
+    team.remove_tasks();
+    let task = format!("/tasks/{}", prepare_task(&team, &job, 1));
+    let reveals = async |token: &Token, path: &str| {
+        let reply = team.call(token, "GET", path, &Value::Null).await;
+        assert_ok(&reply);
+        reply.json().to_string().contains("hunter2")
+    };
+
+    for path in ["/tasks", &task, &format!("/services/{job}")] {
+        assert!(reveals(&team.deployer, path).await && !reveals(&team.viewer, path).await, "{path}");
+    }
+
+    team.fake.apply(vec![Write::ServiceRemove(team.fake.now().service_named(&job).unwrap().id)]);
+    assert!(!reveals(&team.viewer, &task).await);
+}
