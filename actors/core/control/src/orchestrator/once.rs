@@ -1,5 +1,7 @@
 //! The rules for one-off jobs and migrations, which must not run twice.
 
+use std::time::Duration;
+
 use shoal_model::labels::SINGLE_DELAY;
 use shoal_model::one_off::RUN_LINGER;
 use shoal_model::{AuditRecord, Availability, ObjectId, Purpose, Service, Task, TaskState, Timestamp};
@@ -11,12 +13,16 @@ use super::pass::ReconcilePass;
 use super::reason::{NodeReason, StopReason};
 use super::restart::{describe_exit, exited_on_its_own};
 
+/// How long `shoal run` waits for a node. It covers an election, or the stop of preempted tasks.
+const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Returns whether a task was stopped or lost, so that it may have done any part of its work.
 pub(super) fn was_interrupted(task: &Task) -> bool {
     task.desired > TaskState::Running || task.status.state.is_terminal() && !exited_on_its_own(task)
 }
 
-/// Fails a live task whose node is lost. On a drained node, it may finish until the drain's deadline.
+/// Fails a live task whose node is lost, or a command that finds no node. On a drained node, a task
+/// may finish until the drain's deadline.
 pub(super) fn watch_node(pass: &mut ReconcilePass<'_>, service: &Service, task: &Task) {
     match end_of_wait(pass, service, task) {
         Some((at, _)) if at > pass.now => pass.wake(at),
@@ -26,6 +32,12 @@ pub(super) fn watch_node(pass: &mut ReconcilePass<'_>, service: &Service, task: 
 }
 
 fn end_of_wait(pass: &ReconcilePass<'_>, service: &Service, task: &Task) -> Option<(Timestamp, StopReason)> {
+    let is_command = service.has_purpose(Purpose::Attached) || service.has_purpose(Purpose::Detached);
+    if is_command && task.node_id.is_none() {
+        let end = pass.wait_start(task.meta.created_at).plus(SCHEDULING_TIMEOUT);
+        return Some((end, StopReason::Unscheduled(SCHEDULING_TIMEOUT)));
+    }
+
     let Some(node) = pass.state.node(task.node_id?) else { return Some((pass.now, StopReason::NodeRemoved)) };
 
     let (at, reason) = if is_lost(node) {

@@ -26,6 +26,8 @@ pub(crate) enum StopReason {
     RunReplaced,
     /// The release that started this job has failed or was canceled.
     ReleaseStopped,
+    /// A one-off command has waited this long for a node.
+    Unscheduled(Duration),
     /// The job slot exceeded this deadline.
     DeadlineExceeded(Duration),
     /// A problem with the named node, which is still a cluster member.
@@ -96,6 +98,7 @@ impl fmt::Display for StopReason {
             Self::NodeDownForADay => f.write_str("its node has been down for a day"),
             Self::ReleaseStopped => f.write_str("its release was stopped"),
             Self::RunReplaced => f.write_str("the next scheduled run replaces it"),
+            Self::Unscheduled(time) => write!(f, "it was not scheduled within {} s", time.as_secs()),
             Self::DeadlineExceeded(time) => {
                 write!(f, "its slot exceeded the deadline of {} s", time.as_secs())
             }
@@ -149,6 +152,7 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::NodeDownForADay,
         StopReason::RunReplaced,
         StopReason::ReleaseStopped,
+        StopReason::Unscheduled(Duration::from_secs(30)),
         StopReason::DeadlineExceeded(Duration::from_secs(90)),
         node(NodeReason::Down),
         node(NodeReason::Disconnected),

@@ -210,3 +210,16 @@ fn job_is_readable_by_old_workers_until_the_upgrade_is_finalized() {
     let writes = admit(&world.state, None, ServiceRequest::OneOff { job }, &facts).unwrap().writes;
     assert!(matches!(&writes[..], [Write::ServiceCreate(job)] if job.spec.task.job_name.is_none()));
 }
+
+#[test]
+fn unschedulable_command_fails_with_the_reason() {
+    for purpose in [Purpose::Attached, Purpose::Detached] {
+        let mut task = spec("a");
+        task.placement.constraints.push("node.labels.zone==none".parse().unwrap());
+        let (mut world, _) = with_job(purpose, task);
+        assert_eq!(outcome(&world), JobOutcome::Unfinished);
+
+        world.wait(seconds(30));
+        assert_failed_once(&world, "within 30 s: no suitable node (scheduling constraints");
+    }
+}
