@@ -28,7 +28,7 @@ volumes:
   data:";
 
 /// Scripts, each with its exit code and a part of its output.
-const COMMANDS: [(&str, i32, &str); 15] = [
+const COMMANDS: [(&str, i32, &str); 17] = [
     ("shoal run shop_web sh -c 'echo $MODE >&2; exit 7' >/dev/null", 7, "production"),
     ("seq 300000 | shoal run shop_web cat | cmp - <(seq 300000)", 0, ""),
     ("echo 'tty; exit 5' | script -qec 'shoal run shop_web sh' /dev/null", 5, "/dev/pts/0"),
@@ -37,6 +37,8 @@ const COMMANDS: [(&str, i32, &str); 15] = [
     ("shoal run shop_web wget -qO- db/row", 0, "stored"),
     ("shoal run shop_db cat /data/row", 0, "stored"),
     ("shoal run shop_db sh -c 'sleep 1; nslookup -type=a tasks.db. | grep -c ^Name'", 0, "1"),
+    ("echo piped | shoal run -T shop_web cat", 0, "piped"),
+    ("echo piped | shoal exec -T shop_db cat", 0, "piped"),
     ("shoal run shop_db", 1, "a command is required"),
     ("shoal run shop_wbe true", 1, "did you mean shop_web"),
     ("shoal run --detach shop_web sh -c 'echo detached; sleep 1d'", 0, "shop_web-run-"),

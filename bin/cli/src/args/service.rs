@@ -157,6 +157,9 @@ pub struct ExecArgs {
     /// Allocate a pseudo-TTY.
     #[arg(long, short)]
     pub tty: bool,
+    /// Forward stdin without a pseudo-TTY, like `docker compose exec -T`.
+    #[arg(long, short = 'T', conflicts_with = "tty")]
+    pub no_tty: bool,
     /// Run the command in the background.
     #[arg(long, short)]
     pub detach: bool,

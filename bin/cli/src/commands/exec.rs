@@ -20,7 +20,7 @@ const EXIT_CODE_FIRST_DELAY: Duration = Duration::from_millis(10);
 
 /// Runs the command and propagates its exit code.
 pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
-    let streams = Streams::new(flags.interactive, flags.tty)?;
+    let streams = Streams::new(has_input(flags), flags.tty)?;
     let wanted = request(flags)?;
     let created = create(client, &flags.task, &wanted).await?;
     let id = encode(decode::<ExecCreated>(&created)?.id());
@@ -43,6 +43,11 @@ pub(crate) async fn run(client: &Client, flags: &ExecArgs) -> Outcome {
     }
 
     outcome(exit_code(client, &format!("/exec/{id}/json")).await?)
+}
+
+/// Compose forwards stdin by default, so `exec -T db psql <dump.sql` must not ignore the dump.
+fn has_input(flags: &ExecArgs) -> bool {
+    flags.interactive || flags.no_tty && !flags.detach
 }
 
 async fn exit_code(client: &Client, path: &str) -> Outcome<Option<u64>> {
@@ -70,7 +75,7 @@ fn request(flags: &ExecArgs) -> Outcome<Value> {
     let env = environment(&[], &flags.env, &|name: &str| std::env::var(name).ok())?;
 
     Ok(json!(ExecCreate {
-        attach_stdin: Some(flags.interactive),
+        attach_stdin: Some(has_input(flags)),
         attach_stdout: Some(true),
         attach_stderr: Some(true),
         tty: Some(flags.tty),
@@ -117,6 +122,7 @@ mod tests {
         let flags = ExecArgs {
             interactive: false,
             tty: false,
+            no_tty: false,
             detach: false,
             env: vec!["A=1".into(), "PATH".into(), "NOT_SET_LOCALLY".into()],
             user: None,
