@@ -1,7 +1,8 @@
 //! Connects to a container's TCP ports from inside its network namespace.
 //!
 //! This reaches listeners on the container's loopback interface, and nothing that the container
-//! could not reach itself.
+//! could not reach itself. A node without root cannot enter the namespace. It connects from the
+//! host instead, and therefore only for clients that may reach the host's network.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,10 +44,32 @@ struct Endpoint {
 }
 
 impl Container {
-    /// Tries the loopback addresses, and then the container's address on each of its networks.
     pub(super) async fn connect(&self, request: &ForwardRequest) -> io::Result<TcpStream> {
-        let namespace = self.namespace(request)?;
-        let connect = |address: IpAddr| connect_inside(&namespace, SocketAddr::new(address, request.port));
+        match self.namespace(request) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && request.allows_host_network => {
+                self.connect_from_host(request.port).await
+            }
+            namespace => self.connect_from(&namespace?, request.port).await,
+        }
+    }
+
+    async fn connect_from_host(&self, port: u16) -> io::Result<TcpStream> {
+        let addresses: Vec<_> = self.addresses().map(|address| SocketAddr::new(address, port)).collect();
+        let stream = TcpStream::connect(&addresses[..]).await.map_err(|error| {
+            io::Error::other(format!("{error}: the node must run as root to reach a loopback listener"))
+        })?;
+
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.network_settings.networks.values().filter_map(|it| it.address.parse().ok())
+    }
+
+    /// Tries the loopback addresses, and then the container's address on each of its networks.
+    async fn connect_from(&self, namespace: &Namespace, port: u16) -> io::Result<TcpStream> {
+        let connect = |address: IpAddr| connect_inside(namespace, SocketAddr::new(address, port));
 
         match connect(Ipv4Addr::LOCALHOST.into()).await {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
@@ -54,9 +77,7 @@ impl Container {
         }
 
         let mut others = vec![IpAddr::from(Ipv6Addr::LOCALHOST)];
-        others.extend(
-            self.network_settings.networks.values().filter_map(|it| it.address.parse::<IpAddr>().ok()),
-        );
+        others.extend(self.addresses());
         for address in others {
             if let Ok(stream) = connect(address).await {
                 return Ok(stream);
@@ -71,9 +92,8 @@ impl Container {
         }
 
         let namespace = Namespace::open(&self.network_settings.sandbox_key).map_err(|error| {
-            io::Error::other(format!(
-                "failed to open its network namespace: {error}: the node must run as root on the engine's host"
-            ))
+            let remedy = "the node must run as root on the engine's host";
+            io::Error::new(error.kind(), format!("failed to open its network namespace: {error}: {remedy}"))
         })?;
         if !request.allows_host_network && namespace == Namespace::current()? {
             return Err(io::Error::other("it uses the host's network, which only administrators may reach"));
@@ -97,8 +117,12 @@ mod tests {
 
     /// Connects to a listener on `address`, in a container that has the address 127.0.0.2.
     async fn connect(address: &str, allows_host_network: bool) -> Result<(), String> {
+        connect_with("/proc/self/ns/net", address, allows_host_network).await
+    }
+
+    async fn connect_with(namespace: &str, address: &str, allows_host_network: bool) -> Result<(), String> {
         let networks = json!({"a": {"IPAddress": ""}, "b": {"IPAddress": "127.0.0.2"}});
-        let settings = json!({"SandboxKey": "/proc/self/ns/net", "Networks": networks});
+        let settings = json!({"SandboxKey": namespace, "Networks": networks});
         let container: Container =
             serde_json::from_value(json!({"State": {"Running": true}, "NetworkSettings": settings})).unwrap();
 
@@ -118,5 +142,15 @@ mod tests {
     #[tokio::test]
     async fn host_network_is_rejected_unless_allowed() {
         assert!(connect("127.0.0.1", false).await.unwrap_err().contains("only administrators"));
+    }
+
+    #[tokio::test]
+    async fn node_without_root_connects_only_administrators_to_the_containers_address() {
+        // Not even root may open this file for reading.
+        let denied = "/proc/sys/vm/drop_caches";
+
+        assert_eq!(connect_with(denied, "127.0.0.2", true).await, Ok(()));
+        assert!(connect_with(denied, "127.0.0.1", true).await.unwrap_err().contains("loopback"));
+        assert!(connect_with(denied, "127.0.0.2", false).await.unwrap_err().contains("as root"));
     }
 }
