@@ -37,11 +37,14 @@ pub fn task_counts(state: &State, service: &Service) -> TaskCounts {
     };
     let is_final = |task: &Task| match service.spec.mode {
         ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => has_latest_spec(service, task),
-        ServiceMode::Replicated { .. } => service.spec.task.restart.condition != RestartCondition::Any,
+        ServiceMode::Replicated { .. } => {
+            task.desired <= TaskState::Running && service.spec.task.restart.condition != RestartCondition::Any
+        }
         // Its ended tasks are not among the desired ones.
         ServiceMode::Global => false,
     };
+    let tasks = state.tasks_of_service(service.id);
     let completed =
-        live().filter(|task| task.status.state == TaskState::Complete && is_final(task)).count() as u64;
+        tasks.filter(|task| task.status.state == TaskState::Complete && is_final(task)).count() as u64;
     TaskCounts { running, desired, completed }
 }

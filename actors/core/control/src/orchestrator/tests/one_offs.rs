@@ -12,7 +12,7 @@ use shoal_state::testkit;
 use super::with_scheduler::*;
 use super::*;
 use crate::admission::{Facts, ImageFact, ServiceRequest, Target, Update, admit};
-use crate::orchestrator::{JobOutcome, job_outcome};
+use crate::orchestrator::{JobOutcome, job_outcome, task_counts};
 
 const PARENT: ServiceId = ServiceId::from_u128(800);
 
@@ -222,4 +222,13 @@ fn unschedulable_command_fails_with_the_reason() {
         world.wait(seconds(30));
         assert_failed_once(&world, "within 30 s: no suitable node (scheduling constraints");
     }
+}
+
+#[test]
+fn task_that_completes_while_it_is_stopped_counts_as_completed() {
+    let (mut world, task) = with_migration();
+    world.write(Write::TaskDesired(task.id, TaskState::Shutdown));
+    world.report(task.id, TaskState::Complete);
+
+    assert_eq!(task_counts(&world.state, world.state.service(S).unwrap()).completed, 1);
 }
