@@ -367,14 +367,14 @@ impl<'a> ReconcilePass<'a> {
 }
 
 /// Returns preconditions on a job slot's stopping tasks. If one completes before this plan is
-/// committed, the slot is done and must not get a new task.
+/// committed, the slot is done and must not get a new task. Earlier runs do not count.
 fn stopping_preconditions(service: &Service, tasks: &[&Arc<Task>]) -> Vec<Expect> {
     if !service.spec.mode.is_job() {
         return Vec::new();
     }
     let stops = |task: &&&Arc<Task>| task.desired > TaskState::Running && !task.status.state.is_terminal();
     let expect = |task: &&Arc<Task>| Expect::Revision(ObjectId::Task(task.id), task.meta.revision);
-    tasks.iter().filter(stops).map(expect).collect()
+    tasks.iter().filter(|task| has_latest_spec(service, task)).filter(stops).map(expect).collect()
 }
 
 /// Returns the status message for a task that is waiting for its restart delay.
