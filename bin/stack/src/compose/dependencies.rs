@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_model::labels::SCHEDULE;
+use shoal_model::suggest::did_you_mean;
 
 use super::error::Result;
 use super::fields::At;
@@ -41,20 +42,35 @@ fn drop_missing(
 ) -> Result<()> {
     let keys: BTreeSet<String> = services.iter().map(|service| service.key.clone()).collect();
     for service in services {
-        service.needs.retain(|needed, _| keys.contains(needed));
-
         let Some(needs) = service.source.get("depends_on") else { continue };
         for (needed, at) in At::new("depends_on", needs).entries()? {
             let is_required = at.node.get("required").and_then(|node| node.as_text()) != Some("false");
-            if is_required && !keys.contains(needed) {
-                let why =
-                    if inactive.contains(needed) { "is not in an active profile" } else { "is not defined" };
-                let problem = format!("ignoring the dependency on {needed}, which {why}");
-                warnings.push(service.at().error(problem).to_string());
+            if !is_required || keys.contains(needed) {
+                continue;
             }
+
+            // After a typo, the migration would restart forever, and the new code would not wait for it.
+            // Docker's client rejects conditions, so no file that works with Swarm is affected.
+            let is_inactive = inactive.contains(needed);
+            if !is_inactive && service.needs.get(needed) == Some(&Condition::Completed) {
+                return Err(service.at_key("depends_on").error(undefined(needed, &keys)));
+            }
+
+            let why = if is_inactive { "is not in an active profile" } else { "is not defined" };
+            let problem = format!("ignoring the dependency on {needed}, which {why}");
+            warnings.push(service.at().error(problem).to_string());
         }
+
+        service.needs.retain(|needed, _| keys.contains(needed));
     }
     Ok(())
+}
+
+fn undefined(needed: &str, keys: &BTreeSet<String>) -> String {
+    match did_you_mean(keys.iter().map(String::as_str), needed) {
+        Some(key) => format!("service {needed} is not defined; did you mean {key}?"),
+        None => format!("service {needed} is not defined: add it, or set `required: false`"),
+    }
 }
 
 /// Drops the dependencies among the services of each cycle. Other services still wait for them.

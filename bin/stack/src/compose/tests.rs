@@ -180,6 +180,19 @@ fn missing_and_cyclic_dependencies_are_ignored_with_a_warning() {
 }
 
 #[test]
+fn misspelled_migration_is_rejected_unless_it_is_optional() {
+    let text = "services:
+  migrate: {image: a}
+  web: {image: a, depends_on: {migrat: {condition: service_completed_successfully, required: true}}}";
+
+    assert_eq!(
+        rejected(text),
+        "stack.yml:3: services.web.depends_on: service migrat is not defined; did you mean migrate?"
+    );
+    assert!(read(&[("stack.yml", &text.replace("true", "false"))]).services[1].needs.is_empty());
+}
+
+#[test]
 fn cycle_is_named_once_and_its_dependents_still_wait() {
     let text = "services:
   c: {image: c, depends_on: [a]}
