@@ -8,6 +8,8 @@ use super::project::Context;
 use super::service::{familiar_image, words};
 use super::tree::Data;
 
+const SHELL_OPERATORS: [&str; 6] = ["&&", "||", "|", "<", ">", ">>"];
+
 pub(super) fn steps(context: &mut Context<'_>, service: &mut Fields<'_>) -> Result<Vec<PreStart>> {
     let Some(at) = service.take("pre_start") else { return Ok(Vec::new()) };
     at.items()?.iter().map(|at| step(context, at)).collect()
@@ -21,7 +23,7 @@ fn step(context: &mut Context<'_>, at: &At<'_>) -> Result<PreStart> {
         return Err(at.error("this is not supported: remove it to run the step once for the whole service"));
     }
 
-    let command = fields.take("command").map(|at| words(&at)).transpose()?.unwrap_or_default();
+    let command = fields.take("command").map(|at| arguments(&at)).transpose()?.unwrap_or_default();
     context.spend(at, command.len() * size_of::<String>())?;
     let step = PreStart {
         command: (!command.is_empty()).then_some(command),
@@ -39,6 +41,19 @@ fn step(context: &mut Context<'_>, at: &At<'_>) -> Result<PreStart> {
         return Err(at.error("expected command or image"));
     }
     Ok(step)
+}
+
+/// No shell runs the command, so `migrate && seed` could succeed without running `seed`.
+fn arguments(at: &At<'_>) -> Result<Vec<String>> {
+    let words = words(at)?;
+    if at.node.as_text().is_some()
+        && let Some(operator) = words.iter().find(|word| SHELL_OPERATORS.contains(&word.as_str()))
+    {
+        return Err(at.error(format!(
+            "`{operator}` needs a shell: use `sh -c '...'`, or a list to pass it as an argument"
+        )));
+    }
+    Ok(words)
 }
 
 fn optional_text<'a>(fields: &mut Fields<'a>, key: &'static str) -> Result<Option<&'a str>> {

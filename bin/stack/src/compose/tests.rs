@@ -256,10 +256,19 @@ fn pre_start_steps_keep_their_order_across_files() {
 }
 
 #[test]
+fn pre_start_accepts_shell_operators_in_a_script_or_a_list() {
+    let text = "services: {a: {image: a, pre_start: [{command: sh -c 'a && b'}, {command: [a, '|']}]}}";
+
+    let expected = json!([{"Command": ["sh", "-c", "a && b"]}, {"Command": ["a", "|"]}]);
+    assert_eq!(json!(read(&[("stack.yml", text)]).services[0].pre_start), expected);
+}
+
+#[test]
 fn invalid_pre_start_step_is_rejected_at_its_line() {
     for (step, expected) in [
         ("{command: a, per_replica: true}", ".per_replica: this is not supported"),
         ("{comand: a}", ".comand: unknown key; did you mean command?"),
+        ("{command: a && b}", ".command: `&&` needs a shell"),
         ("{user: a}", ": expected command or image"),
         ("migrate", ": expected a map"),
     ] {
