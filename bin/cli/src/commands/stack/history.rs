@@ -51,6 +51,7 @@ fn row(release: &Release, now: OffsetDateTime) -> Vec<String> {
     let description = match (&release.failure, release.rollback_to) {
         (Some(failure), _) => failure.message.clone(),
         (None, Some(to)) => format!("rollback to release {to}"),
+        (None, None) if release.changes.is_empty() => "redeployed without changes".to_owned(),
         (None, None) => summary(&release.changes),
     };
     vec![
@@ -135,6 +136,9 @@ mod tests {
         let now = OffsetDateTime::UNIX_EPOCH;
         assert_eq!(row(&release, now)[5], "web: image; db: added");
         assert!(details(&release, now).contains("Changes:\n  web.image: app:1"));
+
+        release.changes.clear();
+        assert_eq!(row(&release, now)[5], "redeployed without changes");
 
         release.rollback_to = Some(2);
         assert_eq!(row(&release, now)[5], "rollback to release 2");
