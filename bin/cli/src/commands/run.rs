@@ -18,6 +18,7 @@ use crate::attach::{End, Streams, Upgraded};
 use crate::client::{Client, encode};
 use crate::error::{CliError, ClientError, Outcome};
 use crate::output::print;
+use crate::spec::environment;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,7 +26,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs the command and propagates its exit code.
 pub(crate) async fn run(client: &Client, flags: OneOffArgs) -> Outcome {
     let (streams, is_detached) = (streams(&flags)?, flags.detach);
-    let created = client.call(creation(flags, streams)).await?;
+    let created = client.call(creation(flags, streams)?).await?;
     let job = Job { client, name: created.name.clone(), streams };
     if is_detached {
         print(&format!("{}\n", job.name));
@@ -54,23 +55,20 @@ fn streams(flags: &OneOffArgs) -> Outcome<Streams> {
     Streams::new(flags.interactive.unwrap_or(has_terminal || !is_device), has_terminal)
 }
 
-fn creation(flags: OneOffArgs, streams: Streams) -> CreateRun {
-    let with_value = |variable: String| match variable.contains('=') {
-        true => Some(variable),
-        false => std::env::var(&variable).ok().map(|value| format!("{variable}={value}")),
-    };
+fn creation(flags: OneOffArgs, streams: Streams) -> Outcome<CreateRun> {
+    let env = environment(&[], &flags.env, &|name: &str| std::env::var(name).ok())?;
 
     let request = RunRequest {
         command: Some(flags.command),
         entrypoint: flags.entrypoint.map(|program| vec![program]),
-        env: Some(flags.env.into_iter().filter_map(with_value).collect()),
+        env: Some(env),
         user: flags.user,
         dir: flags.workdir,
         tty: Some(streams.has_terminal),
         stdin: Some(streams.has_input),
         detach: Some(flags.detach),
     };
-    CreateRun { name: flags.service, request }
+    Ok(CreateRun { name: flags.service, request })
 }
 
 async fn interruption(kind: SignalKind) -> CliError {
@@ -82,6 +80,11 @@ async fn interruption(kind: SignalKind) -> CliError {
 /// Returns the exit code that a shell reports for a signal.
 fn ended_by(kind: SignalKind) -> CliError {
     CliError::Exited(u8::try_from(128 + kind.as_raw_value()).unwrap_or(u8::MAX))
+}
+
+/// The report of a start can arrive after the command's first output, which a notice would interrupt.
+fn has_reason_to_wait(run: &Run) -> bool {
+    !matches!(run.message.as_str(), "" | "starting")
 }
 
 struct Job<'a> {
@@ -156,7 +159,7 @@ impl Job<'_> {
         let mut printed = String::new();
         while run.state == state {
             run = self.wait(state).await?;
-            if run.state == state && !run.message.is_empty() && run.message != printed {
+            if run.state == state && has_reason_to_wait(&run) && run.message != printed {
                 print_status!("Waiting for {} to start: {}", self.name, run.message);
                 printed.clone_from(&run.message);
             }
@@ -177,5 +180,29 @@ impl Job<'_> {
                 result => return result,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, Command, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn invalid_variable_is_a_usage_error() {
+        let matches =
+            OneOffArgs::augment_args(Command::new("run")).get_matches_from(["run", "-e", "A B=1", "web"]);
+        let flags = OneOffArgs::from_arg_matches(&matches).unwrap();
+
+        assert!(matches!(creation(flags, Streams::new(false, false).unwrap()), Err(CliError::Usage(_))));
+    }
+
+    #[test]
+    fn starting_is_not_a_reason_to_wait() {
+        let is_reason =
+            |message: &str| has_reason_to_wait(&Run { message: message.into(), ..Run::default() });
+
+        assert_eq!(["", "starting", "no suitable node"].map(is_reason), [false, false, true]);
     }
 }
