@@ -82,6 +82,8 @@ impl Overrides {
         container.resolved_image = self.resolved_image;
         container.command.clear();
         container.args.clear();
+        // As in the Compose Specification. The service's user may not exist in this image.
+        container.user.clear();
     }
 }
 
@@ -169,6 +171,7 @@ mod tests {
             registry_auth: Some(RegistryAuth::Header(Secret(vec![1]))),
             labels: [("traefik.enable".into(), "true".into())].into(),
             hostname: "web".into(),
+            user: "app".into(),
             command: vec!["entrypoint".into()],
             args: vec!["serve".into()],
             env: vec!["A=1".into(), "B=1".into()],
@@ -208,6 +211,14 @@ mod tests {
         assert_eq!(run.task.container.args, ["migrate"]);
         assert_eq!(run.task.container.env, ["B=1", "A=2"]);
         assert!(derived(Purpose::PreStart, &overrides).task.container.command.is_empty());
+    }
+
+    #[test]
+    fn another_image_does_not_inherit_the_user() {
+        for (image, user, expected) in [("", "", "app"), ("tools", "", ""), ("tools", "admin", "admin")] {
+            let overrides = Overrides { image: image.into(), user: user.into(), ..Overrides::default() };
+            assert_eq!(derived(Purpose::PreStart, &overrides).task.container.user, expected);
+        }
     }
 
     #[test]
