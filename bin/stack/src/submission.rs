@@ -5,7 +5,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_api_types::v1::operations::SubmitRelease;
-use shoal_api_types::v1::{ErrorResponse, PlanResponse, Rejection, ReleaseRequest, ReleaseService};
+use shoal_api_types::v1::{
+    ErrorResponse, PlanResponse, ProjectSettings, Rejection, ReleaseRequest, ReleaseService,
+};
 use shoal_api_types::{self as types, ContentSpec, Swarm};
 use shoal_model::labels::ALLOW;
 
@@ -16,13 +18,17 @@ use crate::objects::list_in_stack;
 use crate::{Cause, Error, Result, references, versions};
 
 /// The parts of a release that do not come from the project.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Options {
     /// Remove the stack's services that are not in the project.
     pub prune: bool,
     /// The text of the stack file, to store with the release.
     pub source: Option<String>,
     pub commit: Option<String>,
+    /// What the stack remembers, if it is a Compose project.
+    pub settings: Option<ProjectSettings>,
+    /// Accept that the stack was deployed in the other dialect.
+    pub change_dialect: bool,
 }
 
 /// A release that is ready to be submitted or planned.
@@ -99,7 +105,9 @@ impl Submission {
     }
 }
 
-fn request(project: &Project, Options { prune, source, commit }: Options) -> Result<ReleaseRequest> {
+fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
+    let Options { prune, source, commit, settings, change_dialect } = options;
+
     let services = project.services.iter().map(|service| release_service(service, &project.contents));
     let networks = project.networks.iter().filter_map(|it| Some(decode_at(it.body.as_ref()?, &it.location)));
     Ok(ReleaseRequest {
@@ -111,6 +119,8 @@ fn request(project: &Project, Options { prune, source, commit }: Options) -> Res
         prune: Some(prune),
         commit,
         source,
+        project: settings,
+        change_dialect: Some(change_dialect),
     })
 }
 

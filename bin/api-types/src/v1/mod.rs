@@ -93,7 +93,7 @@ pub use protection::{
     BackupDestination, DestinationRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeLoss,
     VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,
 };
-pub use release::{Release, ReleaseFailure, ReleaseSource, ReleaseStep, StackSummary};
+pub use release::{ProjectSettings, Release, ReleaseFailure, ReleaseSource, ReleaseStep, StackSummary};
 pub use release_request::{
     PreStart, RELEASE_BYTES_MAX, Rejection, ReleaseAccepted, ReleaseRequest, ReleaseService, RollbackRequest,
 };

@@ -1,5 +1,7 @@
 //! Types that describe the releases of a stack.
 
+use std::collections::BTreeMap;
+
 use super::plan::ObjectChange;
 use super::responses;
 
@@ -22,6 +24,8 @@ responses! {
         pub commit: String,
         /// Whether it has the text of its stack file.
         pub has_source: bool,
+        /// The settings of its Compose project, or null if it was made from a stack file.
+        pub project: Option<ProjectSettings>,
         /// Whether it is the latest release that has succeeded.
         pub is_current: bool,
         /// `waiting`, `running`, `awaiting_promotion` or `rolling_back`, and finally `succeeded`,
@@ -37,6 +41,18 @@ responses! {
         /// How the stack's services now differ from this release. Only the current release has
         /// drift, and only while no other is active.
         pub drift: Vec<ObjectChange>,
+    }
+
+    /// What `shoal deploy` remembers for the next deployment. The specs already reflect it.
+    pub struct ProjectSettings {
+        /// Whether the stack is a copy of its project, such as staging.
+        pub is_copy: bool,
+        /// `files` or `volume`, by mounted path of the project.
+        pub paths: BTreeMap<String, String>,
+        /// Values of the label `shoal.route`, by service key.
+        pub routes: BTreeMap<String, String>,
+        /// Values of the label `shoal.volume.backup`, by service key or `*`.
+        pub backups: BTreeMap<String, String>,
     }
 
     /// The cause of a release's failure.

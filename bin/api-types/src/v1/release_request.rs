@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::release::Release;
+use super::release::{ProjectSettings, Release};
 use super::responses;
 use crate::{ContentSpec, NetworkCreate, ServiceSpec, object};
 
@@ -33,6 +33,10 @@ object! {
         commit: String,
         /// The text of the stack file.
         source: String,
+        /// Marks the stack as a Compose project, and stores these settings with the release.
+        project: ProjectSettings,
+        /// Accept a Compose project for a stack that was made from a stack file, or the reverse.
+        change_dialect: bool,
     }
 }
 

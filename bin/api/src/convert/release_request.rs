@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_api_types::{self as types, v1};
 use shoal_model::labels::PRIVILEGED;
 use shoal_model::one_off::Overrides;
-use shoal_model::release::Condition;
+use shoal_model::release::{Condition, PathKind, ProjectSettings};
 use shoal_model::{ContentKind, Quoted};
 use shoal_state::store::State;
 
@@ -18,6 +18,7 @@ const OBJECTS_MAX: usize = 1_000;
 const PRE_START_MAX: usize = 16;
 /// Maximum length of a stack's name, a service's key and a commit.
 const WORD_BYTES_MAX: usize = 128;
+const SETTINGS_BYTES_MAX: usize = 64 << 10;
 
 /// Checks the fields that belong to no object.
 pub(crate) fn check_request(stack: &str, request: &v1::ReleaseRequest) -> Result<(), HttpError> {
@@ -28,6 +29,34 @@ pub(crate) fn check_request(stack: &str, request: &v1::ReleaseRequest) -> Result
     check_count("Networks", request.networks.as_ref().map_or(0, Vec::len), OBJECTS_MAX)?;
     check_count("Secrets", request.secrets.as_ref().map_or(0, Vec::len), OBJECTS_MAX)?;
     check_count("Configs", request.configs.as_ref().map_or(0, Vec::len), OBJECTS_MAX)
+}
+
+pub(crate) fn project_settings(json: &v1::ProjectSettings) -> Result<ProjectSettings, HttpError> {
+    let entries = json.paths.iter().chain(&json.routes).chain(&json.backups);
+    if entries.map(|(key, value)| key.len() + value.len()).sum::<usize>() > SETTINGS_BYTES_MAX {
+        return Err(HttpError::field(
+            "Project",
+            format!("too large: expected at most {SETTINGS_BYTES_MAX} bytes"),
+        ));
+    }
+
+    let mut paths = BTreeMap::new();
+    for (path, name) in &json.paths {
+        let kind = PathKind::named(name).ok_or_else(|| {
+            HttpError::field(
+                "Project.Paths",
+                format!("invalid kind {}: expected files or volume", Quoted(name)),
+            )
+        })?;
+        paths.insert(path.clone(), kind);
+    }
+
+    Ok(ProjectSettings {
+        is_copy: json.is_copy,
+        paths,
+        routes: json.routes.clone(),
+        backups: json.backups.clone(),
+    })
 }
 
 pub(crate) fn check_key(key: &str) -> Result<(), HttpError> {

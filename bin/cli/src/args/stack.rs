@@ -132,6 +132,9 @@ pub struct StackDeploy {
     /// Send your registry credentials to the cluster.
     #[arg(long)]
     pub with_registry_auth: bool,
+    /// Replace a stack that `shoal deploy` has deployed, which reads its files with other rules.
+    #[arg(long)]
+    pub change_dialect: bool,
     /// Wait options.
     #[command(flatten)]
     pub converge: ConvergeArgs,

@@ -2,8 +2,8 @@
 
 use shoal_model::one_off::Overrides;
 use shoal_model::release::{
-    Condition, FailureCause, Origin, Release, ReleaseFailure, ReleasePhase, ReleaseService, StepChange,
-    StepKind, StepPhase, StepStatus,
+    Condition, FailureCause, Origin, PathKind, ProjectSettings, Release, ReleaseFailure, ReleasePhase,
+    ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
 use shoal_model::{Author, ObjectId, ReleaseId, TaskId};
 use shoal_state::releases::{Progress, ReleaseRecord, ReleaseWrite, Releases};
@@ -19,7 +19,14 @@ pub(crate) fn releases() -> Vec<u8> {
         pre_start: vec![Overrides { command: vec!["migrate".into()], ..Overrides::default() }],
         ..ReleaseService::new("web", service().id, service().spec)
     };
+    let project = ProjectSettings {
+        is_copy: true,
+        paths: [("data".into(), PathKind::Volume)].into(),
+        routes: [("web".into(), "a.test:80".into())].into(),
+        backups: [("db".into(), "daily".into())].into(),
+    };
     let release = Release {
+        project: Some(project.into()),
         request_id: Some(2),
         origin: Origin::Rollback { to: 3 },
         commit: Some("c".into()),

@@ -7,7 +7,25 @@ use shoal_model::labels::stack_of;
 use shoal_model::release::{Condition, Release, ReleaseService};
 use shoal_state::store::State;
 
-use super::error::{Reason, Rejection, ReleaseError};
+use super::error::{DialectError, Reason, Rejection, ReleaseError};
+
+/// Checks that a release is of the same kind as its stack: a Compose project or a stack file.
+///
+/// # Errors
+/// If the stack exists, and is of the other kind.
+pub fn check_dialect(state: &State, stack: &str, is_project: bool) -> Result<(), DialectError> {
+    let was_project = match state.releases().latest(stack) {
+        Some(latest) => latest.project.is_some(),
+        None if state.regular_services().any(|it| stack_of(&it.spec.labels) == Some(stack)) => false,
+        None => return Ok(()),
+    };
+
+    match (was_project, is_project) {
+        (true, false) => Err(DialectError::IsProject(stack.to_owned())),
+        (false, true) => Err(DialectError::IsStack(stack.to_owned())),
+        _ => Ok(()),
+    }
+}
 
 pub(super) fn check(state: &State, release: &Release) -> Result<(), ReleaseError> {
     if release.services.is_empty() {

@@ -67,3 +67,18 @@ pub enum RollbackError {
     #[error("invalid release {number}: expected one of the retained successful releases {successful:?}")]
     InvalidTarget { number: u32, successful: Vec<u32> },
 }
+
+/// A release whose files were read with other rules than the stack's. Holds the stack's name.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DialectError {
+    #[error(
+        "stack {0} is a Compose project: run `shoal deploy` in its directory. To replace it with a stack \
+         file, run `shoal stack deploy --change-dialect`"
+    )]
+    IsProject(String),
+    #[error(
+        "stack {0} was deployed from a stack file, whose variables, defaults and relative paths have another \
+         meaning: use `shoal stack deploy`, or review the changes with `shoal deploy --change-dialect --dry-run`"
+    )]
+    IsStack(String),
+}

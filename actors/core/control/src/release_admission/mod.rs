@@ -25,7 +25,8 @@ use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 
 pub use self::contents::{VersionChoice, choose_version};
-pub use self::error::{Reason, Rejection, ReleaseError, RollbackError};
+pub use self::definition::check_dialect;
+pub use self::error::{DialectError, Reason, Rejection, ReleaseError, RollbackError};
 pub use self::images::ReleaseImage;
 pub use self::rollback::{Rollback, rollback};
 use crate::admission::ServiceRequest;
@@ -89,6 +90,7 @@ pub fn unchanged_release<'a>(state: &'a State, release: &Release) -> Option<&'a 
 
     let is_same = latest.status.phase == ReleasePhase::Succeeded
         && (release.source.is_none() || release.source == latest.source)
+        && release.project == latest.project
         && release.services.len() == latest.services.len()
         && release.services.iter().all(|service| is_in_latest(service))
         && is_unchanged(state, &release.stack, &release.services, release.prune);

@@ -63,6 +63,8 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
         origin: Origin::Rollback { to: target.number },
         commit: target.commit.clone(),
         source: target.source.clone(),
+        // A path that has become a volume must stay one.
+        project: state.releases().latest(stack).and_then(|latest| latest.project.clone()),
         prune,
         ..Release::new(ReleaseId::random(rng), stack, author, services)
     };

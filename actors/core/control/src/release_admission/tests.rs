@@ -74,6 +74,24 @@ fn roll_back(cluster: &Cluster, to: Option<u32>) -> Result<Rollback, RollbackErr
 }
 
 #[test]
+fn stack_keeps_the_dialect_of_its_latest_release_through_a_rollback() {
+    let mut cluster = Cluster::default();
+    let check =
+        |cluster: &Cluster| [false, true].map(|is_project| check_dialect(&cluster.state, "shop", is_project));
+    assert_eq!(check(&cluster), [Ok(()), Ok(())]);
+
+    deploy(&mut cluster, vec![service(1, "web", "a")], ReleasePhase::Succeeded);
+    assert_eq!(check(&cluster), [Ok(()), Err(DialectError::IsStack("shop".into()))]);
+
+    let project =
+        Release { project: Some(Arc::default()), ..release(&mut cluster, vec![service(1, "web", "a")]) };
+    assert!(unchanged_release(&cluster.state, &project).is_none());
+    cluster.write(ReleaseWrite::Submit(project).into());
+    assert_eq!(check(&cluster), [Err(DialectError::IsProject("shop".into())), Ok(())]);
+    assert!(roll_back(&cluster, Some(1)).unwrap().release.project.is_some());
+}
+
+#[test]
 fn inconsistent_definitions_are_rejected() {
     let (web, db) = (service(1, "web", "a"), service(2, "db", "a"));
     let awaiting = ReleaseService { needs: [("db".to_owned(), Condition::Completed)].into(), ..web.clone() };

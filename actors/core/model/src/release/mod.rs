@@ -3,6 +3,7 @@
 //! The definition of a [`Release`] is complete and never changes. The leader carries it out, and
 //! records its progress in the [`ReleaseStatus`].
 
+mod project;
 mod status;
 
 use std::collections::BTreeMap;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::project::{PathKind, ProjectSettings};
 pub use self::status::{
     FailureCause, ReleaseFailure, ReleasePhase, ReleaseStatus, StepChange, StepKind, StepPhase, StepStatus,
 };
@@ -35,6 +37,8 @@ pub struct Release {
     pub commit: Option<String>,
     /// The text of the stack file.
     pub source: Option<Arc<str>>,
+    /// Set if the stack is a Compose project. The stack's latest release has the current settings.
+    pub project: Option<Arc<ProjectSettings>>,
     /// Never empty. The releases of a stack share the services that they have in common.
     pub services: Vec<Arc<ReleaseService>>,
     /// Whether the stack's other services are removed.
@@ -91,6 +95,7 @@ impl Release {
             origin: Origin::Deploy,
             commit: None,
             source: None,
+            project: None,
             services: services.into_iter().map(Arc::new).collect(),
             prune: false,
             status: ReleaseStatus::default(),

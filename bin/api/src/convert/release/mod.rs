@@ -6,7 +6,7 @@ mod steps;
 use shoal_api_types::v1;
 use shoal_control::problems::task_failure;
 use shoal_model::UpdateFailure;
-use shoal_model::release::{FailureCause, Origin, Release, ReleaseFailure};
+use shoal_model::release::{FailureCause, Origin, ProjectSettings, Release, ReleaseFailure};
 use shoal_state::store::State;
 
 pub(crate) use self::changes::{pending_changes, revision_changes};
@@ -31,12 +31,22 @@ pub(crate) fn release_json(state: &State, release: &Release, audience: Audience)
         },
         commit: release.commit.clone().unwrap_or_default(),
         has_source: release.source.is_some(),
+        project: release.project.as_deref().map(project_json),
         is_current,
         phase: release.status.phase.as_str().to_owned(),
         failure: release.status.failure.as_ref().map(|failure| failure_json(state, release, failure)),
         steps: steps::of(state, release),
         changes: changes::since_previous(state, release, audience),
         drift: if can_drift { changes::drift(state, release, audience) } else { Vec::new() },
+    }
+}
+
+fn project_json(settings: &ProjectSettings) -> v1::ProjectSettings {
+    v1::ProjectSettings {
+        is_copy: settings.is_copy,
+        paths: settings.paths.iter().map(|(path, kind)| (path.clone(), kind.as_str().to_owned())).collect(),
+        routes: settings.routes.clone(),
+        backups: settings.backups.clone(),
     }
 }
 

@@ -14,7 +14,7 @@ use shoal_state::store::{State, Write};
 use super::error::{Rejections, SubmitError};
 use crate::context::Context;
 use crate::convert::content::{content_spec, content_warning};
-use crate::convert::release_request::{bind_contents, check_key, needs, pre_start};
+use crate::convert::release_request::{bind_contents, check_key, needs, pre_start, project_settings};
 use crate::convert::{network, registry_auth};
 use crate::engine::swarm_conflicts;
 use crate::handlers::dry_run_cluster::PlannedCluster;
@@ -71,6 +71,7 @@ impl<'a> Draft<'a> {
             request_id: request.request_id,
             commit: request.commit.clone(),
             source: request.source.as_deref().map(Arc::from),
+            project: request.project.as_ref().map(project_settings).transpose()?.map(Arc::new),
             prune: request.prune.unwrap_or_default(),
             ..Release::new(id, self.stack, author, services)
         })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
 use shoal_api_types::v1::{RELEASE_BYTES_MAX, ReleaseAccepted};
-use shoal_control::release_admission::{Rollback, rollback};
+use shoal_control::release_admission::{Rollback, check_dialect, rollback};
 use shoal_control::releases::{omitted_services, runs_pre_start};
 use shoal_state::store::State;
 
@@ -67,6 +67,11 @@ fn is_race(error: &HttpError) -> bool {
 }
 
 async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Result<Prepared, SubmitError> {
+    if !call.request.change_dialect.unwrap_or_default() {
+        check_dialect(&state, &call.name, call.request.project.is_some())
+            .map_err(|error| HttpError::conflict(error.to_string()))?;
+    }
+
     let mut draft = Draft::new(context, state, &call.name);
     let mut release = draft.convert(&call.request).await?;
 

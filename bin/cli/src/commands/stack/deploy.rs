@@ -33,7 +33,8 @@ pub(super) async fn deploy(client: &Client, flags: &StackDeploy) -> Outcome {
         |text: &String| (1..=64).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_hexdigit());
     let commit = COMMIT_VARIABLES.iter().filter_map(|name| std::env::var(name).ok()).find(is_hash);
     // The file's text is not stored: it can contain secrets, and depends on this machine's files.
-    let options = Options { prune: flags.prune, source: None, commit };
+    let options =
+        Options { prune: flags.prune, commit, change_dialect: flags.change_dialect, ..Options::default() };
     let submission = Submission::prepare(client, &stack, project, options).await?;
 
     match submit(client, &stack, submission.operation()).await {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use askama::Template;
 use shoal_api::extension::{HttpError, Permission};
+use shoal_control::release_admission::check_dialect;
 use shoal_stack::compose::UNTRUSTED_FILE_NAME;
 
 use super::{NEW, source};
@@ -122,6 +123,8 @@ fn error(&(line, message): &(Option<usize>, &str)) -> Html {
 /// Returns the saved file or a generated one, with a warning if it may not match the stack.
 async fn initial_text(visit: &Visit, stack: &str, page: &mut Page) -> Result<String, HttpError> {
     visit.context.require(Permission::Deploy)?;
+    check_dialect(&visit.state, stack, false).map_err(|error| HttpError::conflict(error.to_string()))?;
+
     let saved = source::saved(visit, stack).await?;
     let Some(saved) = saved.filter(|_| visit.parameter("from") != "services") else {
         if source::revision(&visit.state, stack).is_empty() {

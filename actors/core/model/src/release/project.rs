@@ -1,0 +1,41 @@
+//! What a stack remembers between the deployments of a Compose project.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The choices that are not in the project's files. The client applies them to the specs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectSettings {
+    /// Whether the stack is a copy, such as staging, which shares nothing that the files name.
+    pub is_copy: bool,
+    /// What the mounted paths have become, by their path in the project.
+    pub paths: BTreeMap<String, PathKind>,
+    /// Values of the label `shoal.route`, by service key.
+    pub routes: BTreeMap<String, String>,
+    /// Values of the label `shoal.volume.backup`, by service key or `*`.
+    pub backups: BTreeMap<String, String>,
+}
+
+/// What a mounted path of a project is in the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathKind {
+    Files,
+    Volume,
+}
+
+impl PathKind {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Files => "files",
+            Self::Volume => "volume",
+        }
+    }
+
+    /// The inverse of [`Self::as_str`].
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Files, Self::Volume].into_iter().find(|kind| kind.as_str() == name)
+    }
+}
