@@ -37,6 +37,7 @@ pub mod http;
 pub mod ingress;
 pub mod instances;
 pub mod lab;
+pub mod laptop;
 pub mod load_generator;
 pub mod markdown;
 pub mod measure;

@@ -16,7 +16,7 @@ use shoal_tests::cluster::Peer;
 use shoal_tests::lab::{Host, Lab, binary};
 use shoal_tests::markdown::{self, Document, repository};
 use shoal_tests::runner::Scenario;
-use shoal_tests::{requirements, sh};
+use shoal_tests::{laptop, requirements, sh};
 
 use super::ours;
 
@@ -60,6 +60,8 @@ impl Page {
         let programs = home.join("target/demo");
         fs::create_dir_all(&programs)?;
         symlink(binary("shoal")?, programs.join("shoal"))?;
+        laptop::install_plugins(&home)?;
+        symlink(repository().join("docs"), home.join("docs"))?;
         fs::write(home.join("page.sh"), &self.script)?;
 
         let started = Instant::now();

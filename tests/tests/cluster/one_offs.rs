@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
+use shoal_tests::laptop::Laptop;
 use shoal_tests::runner::Scenario;
 
-use super::remote::Laptop;
 use super::{eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[ours("deployer_runs_one_off_commands", commands).light()];

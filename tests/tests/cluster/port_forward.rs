@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::Lab;
+use shoal_tests::laptop::Laptop;
 use shoal_tests::runner::Scenario;
 
-use super::remote::{Laptop, SSH_HOST};
+use super::remote::{SSH_HOST, start_sshd};
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
@@ -35,7 +36,7 @@ configs:
 fn transfer(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let laptop = Laptop::new(cluster.lab.host(3))?;
-    let _sshd = laptop.start_sshd(&cluster.socket(1))?;
+    let _sshd = start_sshd(laptop, &cluster.socket(1))?;
 
     laptop.check(&format!("shoal -H {SSH_HOST} remote enable"), 0, "")?;
     for name in ["shop", "blog"] {

@@ -7,13 +7,13 @@ use anyhow::{Context as _, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::ingress::{PYTHON, Pebble, await_ok};
 use shoal_tests::lab::{Host, Lab, Process, Systemd, address, binary};
+use shoal_tests::laptop::Laptop;
 use shoal_tests::markdown::repository;
 use shoal_tests::protection::S3;
 use shoal_tests::runner::Scenario;
 use shoal_tests::{postgres, requirements, sh};
 
 use super::package::{BUILD, BUILD_TIMEOUT};
-use super::remote::Laptop;
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{Host, Lab, Process, binary};
+use shoal_tests::lab::{Lab, Process};
+use shoal_tests::laptop::Laptop;
 use shoal_tests::runner::Scenario;
-use shoal_tests::{requirements, sh, wait};
+use shoal_tests::{requirements, wait};
 
-use super::{START_MAX, ensure_contains, eventually, ours};
+use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("remote_user_deploys_through_failover_until_revoked", context_and_failover),
@@ -19,57 +20,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 pub(super) const SSH_HOST: &str = "ssh://root@127.0.0.1:2222";
 
-/// A client's machine: an empty home directory on a lab host.
-#[derive(Clone, Copy)]
-pub(super) struct Laptop<'lab>(pub(super) &'lab Host);
+/// Starts an sshd at [`SSH_HOST`]. Only its sessions see `socket` as the node's default socket.
+pub(super) fn start_sshd<'lab>(laptop: Laptop<'lab>, socket: &Path) -> Result<Process<'lab>> {
+    let sshd = requirements::command("sshd", "openssh-server")?;
+    requirements::command("ssh", "openssh-client")?;
+    laptop.check(SSH_SETUP, 0, "")?;
 
-impl<'lab> Laptop<'lab> {
-    pub(super) fn new(host: &'lab Host) -> Result<Self> {
-        let laptop = Self(host);
-        let home = laptop.home();
-        host.inside().script(&format!("rm -rf {home}; mkdir -p {home}/bin"))?;
-        std::os::unix::fs::symlink(binary("shoal")?, format!("{home}/bin/shoal"))?;
-        Ok(laptop)
-    }
-
-    pub(super) fn home(self) -> String {
-        format!("{}/laptop", self.0.dir().display())
-    }
-
-    pub(super) fn command(self, script: &str) -> Vec<String> {
-        let home = self.home();
-        let path = format!("PATH={home}/bin:{}", std::env::var("PATH").unwrap_or_default());
-        let env = ["env", "--ignore-environment", "--chdir", &home, &format!("HOME={home}"), &path];
-        env.into_iter().chain(["bash", "-e", "-o", "pipefail", "-c", script]).map(str::to_owned).collect()
-    }
-
-    pub(super) fn start(self, name: &str, script: &str) -> Result<Process<'lab>> {
-        Process::start(self.0, name, &self.command(script).iter().map(String::as_str).collect::<Vec<_>>())
-    }
-
-    /// Starts an sshd at [`SSH_HOST`]. Only its sessions see `socket` as the node's default socket.
-    pub(super) fn start_sshd(self, socket: &Path) -> Result<Process<'lab>> {
-        let sshd = requirements::command("sshd", "openssh-server")?;
-        requirements::command("ssh", "openssh-client")?;
-        self.check(SSH_SETUP, 0, "")?;
-
-        let script = format!(
-            "exec unshare --mount sh -ec 'mount -t tmpfs none /run; mkdir /run/sshd /run/shoal
-             ln -s {} /run/shoal/shoal.sock; exec {} -D -e -f sshd_config'",
-            socket.display(),
-            sshd.display()
-        );
-        let server = self.start("sshd", &script)?;
-        eventually("sshd", || ensure_contains(&server.output(), "listening"))?;
-        Ok(server)
-    }
-
-    /// Checks that a script exits with `code` and that its output contains `expected`.
-    pub(super) fn check(self, script: &str, code: i32, expected: &str) -> Result<()> {
-        let output = sh::run(&mut self.0.inside().command(self.command(script)), START_MAX)?;
-        ensure!(output.code == Some(code), "`{script}` exited with {:?}: {}", output.code, output.text());
-        ensure_contains(&output.text(), expected).with_context(|| format!("in the output of `{script}`"))
-    }
+    let script = format!(
+        "exec unshare --mount sh -ec 'mount -t tmpfs none /run; mkdir /run/sshd /run/shoal
+         ln -s {} /run/shoal/shoal.sock; exec {} -D -e -f sshd_config'",
+        socket.display(),
+        sshd.display()
+    );
+    let server = laptop.start("sshd", &script)?;
+    eventually("sshd", || ensure_contains(&server.output(), "listening"))?;
+    Ok(server)
 }
 
 /// The task becomes healthy only when the test creates a file, so the rollout outlasts its manager.
@@ -171,7 +136,7 @@ const SSH_SETUP: &str = r#"
 fn ssh(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let (laptop, socket) = (Laptop::new(cluster.lab.host(1))?, cluster.socket(1));
-    let server = laptop.start_sshd(&socket)?;
+    let server = start_sshd(laptop, &socket)?;
 
     // This needs more concurrent requests than sshd allows sessions.
     let host = SSH_HOST;
