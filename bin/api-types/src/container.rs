@@ -1,5 +1,6 @@
 //! `ContainerSpec` and its nested types.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde_json::Value;
@@ -10,6 +11,8 @@ object! {
     /// The configuration of a task's container.
     ContainerSpec {
         image: String,
+        /// Shoal's extension: the uploads of the image, by architecture.
+        uploaded_image: BTreeMap<String, UploadRef>,
         labels: Map,
         command: Vec<String>,
         args: Vec<String>,
@@ -158,6 +161,38 @@ object! {
         tmpfs_options: TmpfsOptions,
         image_options: Value,
         cluster_options: Value,
+        /// Shoal's extension: the project files that fill the volume.
+        files: ProjectFiles,
+    }
+}
+
+object! {
+    /// A file or directory of a Compose project.
+    ProjectFiles {
+        upload: UploadRef,
+        path: String,
+        is_file: bool,
+    }
+}
+
+/// Identifies an upload of a stack.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default, rename_all = "PascalCase")]
+pub struct UploadRef {
+    /// The digest of the image's configuration.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The digest of the manifest that the manager has generated.
+    pub manifest: String,
+}
+
+impl UploadRef {
+    /// Returns the placeholder that a dry run accepts for an upload that does not exist yet.
+    #[must_use]
+    pub fn pending() -> Self {
+        let zero = format!("sha256:{:064}", 0);
+        Self { id: zero.clone(), manifest: zero }
     }
 }
 

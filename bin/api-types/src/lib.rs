@@ -44,7 +44,8 @@ pub mod v1;
 
 pub use container::{
     AppArmor, BindOptions, ContainerSpec, DnsConfig, Driver, GrantedConfig, GrantedFile, GrantedSecret,
-    Healthcheck, Mount, Privileges, SeLinuxContext, Seccomp, TmpfsOptions, Ulimit, VolumeOptions,
+    Healthcheck, Mount, Privileges, ProjectFiles, SeLinuxContext, Seccomp, TmpfsOptions, Ulimit, UploadRef,
+    VolumeOptions,
 };
 pub use content::{Content, ContentCreated, ContentSpec};
 pub use exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};

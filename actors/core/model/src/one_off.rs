@@ -1,5 +1,6 @@
 //! Derives one-off jobs from services, for `pre_start` steps and `shoal run`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::labels::{
 use crate::objects::{
     ContainerSpec, EndpointMode, EndpointSpec, HealthConfig, Notation, Reference, RegistryAuth,
     ResolvedImage, RestartCondition, RestartPolicy, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
-    tool_label_prefix,
+    UploadRef, tool_label_prefix,
 };
 pub use crate::objects::{OneOff, Purpose};
 
@@ -37,6 +38,8 @@ pub struct Overrides {
     pub image: String,
     /// What `image` was resolved to.
     pub resolved_image: Option<ResolvedImage>,
+    /// The uploads of `image`, if another service of the release runs it.
+    pub uploaded_image: BTreeMap<String, UploadRef>,
     /// The credentials for `image`. Without them, the service's apply within the same registry.
     pub registry_auth: Option<RegistryAuth>,
     /// Additional variables as `KEY=VALUE`.
@@ -48,6 +51,14 @@ pub struct Overrides {
 }
 
 impl Overrides {
+    /// Returns a spec with only the command's own image, if it has one.
+    #[must_use]
+    pub fn image_spec(&self) -> Option<ContainerSpec> {
+        let mut container = ContainerSpec::default();
+        self.replace_image(&mut container);
+        (!self.image.is_empty()).then_some(container)
+    }
+
     fn apply(&self, task: &mut TaskSpec) {
         let container = &mut task.container;
         if !self.image.is_empty() && self.image != container.image {
@@ -80,6 +91,7 @@ impl Overrides {
         container.registry_auth = self.registry_auth.clone().or(inherited);
         container.image.clone_from(&self.image);
         container.resolved_image = self.resolved_image;
+        container.uploaded_image.clone_from(&self.uploaded_image);
         container.command.clear();
         container.args.clear();
         // As in the Compose Specification. The service's user may not exist in this image.

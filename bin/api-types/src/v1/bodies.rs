@@ -26,6 +26,13 @@ impl Binary for Archive {
     const MEDIA_TYPE: &'static str = "application/x-tar";
 }
 
+/// An image without the layers that the receiver has, compressed with Zstandard.
+pub enum UploadBytes {}
+
+impl Binary for UploadBytes {
+    const MEDIA_TYPE: &'static str = "application/zstd";
+}
+
 /// JSON Lines, with one `T` on each line.
 pub struct Lines<T>(PhantomData<T>);
 

@@ -49,6 +49,7 @@ mod schedules;
 #[cfg(test)]
 mod schemas;
 mod tokens;
+mod uploads;
 mod volume;
 mod volume_removal;
 mod wire;
@@ -62,7 +63,7 @@ pub use backups::{
     BACKUP_KEY_HEADER, Backup, BackupContents, BackupKey, BackupKeyRequest, BackupList, BackupObject,
     RestoreStatus, ResumeRequest, Unrecovered,
 };
-pub use bodies::{Archive, BackupBytes, Binary, Created, Lines, OneOf, Streamed, Tunnel};
+pub use bodies::{Archive, BackupBytes, Binary, Created, Lines, OneOf, Streamed, Tunnel, UploadBytes};
 pub use containers::{Container, ContainerPort};
 pub use declaration::{Access, Declaration, Failure, Method, Source};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
@@ -100,6 +101,7 @@ pub use release_request::{
 pub use runs::{Run, RunRequest};
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
+pub use uploads::{Upload, UploadQuery, UploadStatus};
 pub use volume::{
     CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse, Volume,
     VolumeCopy, VolumeMove, VolumePin,

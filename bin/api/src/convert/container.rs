@@ -9,6 +9,7 @@ use shoal_state::store::State;
 use super::grants::{configs_json, grants, secrets_json};
 use super::mount::{mount, mount_json};
 use super::privileges::{privileges, privileges_json};
+use super::upload::{uploaded_image, uploaded_image_json};
 use super::{check_count, count, duration, nanos, non_default, short, signed, validate};
 use crate::http::error::HttpError;
 use shoal_api_types::{self as types, DnsConfig, Healthcheck};
@@ -94,6 +95,7 @@ pub(super) fn container(
     Ok(ContainerSpec {
         image,
         resolved_image: None,
+        uploaded_image: uploaded_image(&at("UploadedImage"), json.uploaded_image.unwrap_or_default())?,
         registry_auth: None,
         labels: json.labels.unwrap_or_default(),
         command: json.command.unwrap_or_default(),
@@ -276,6 +278,7 @@ pub(super) fn container_json(container: &ContainerSpec) -> types::ContainerSpec 
         |u: &Ulimit| types::Ulimit { name: non_default(&u.name), soft: Some(u.soft), hard: Some(u.hard) };
     types::ContainerSpec {
         image: Some(container.image.clone()),
+        uploaded_image: non_default(&uploaded_image_json(&container.uploaded_image)),
         labels: non_default(&container.labels),
         command: non_default(&container.command),
         args: non_default(&container.args),

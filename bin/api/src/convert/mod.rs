@@ -33,6 +33,7 @@ mod swarm;
 mod task;
 mod templates;
 mod unlock_key;
+pub(crate) mod upload;
 mod validate;
 pub(crate) mod volume_move;
 

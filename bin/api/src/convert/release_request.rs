@@ -150,6 +150,7 @@ fn command(
         dir: json.working_dir.clone().unwrap_or_default(),
         privileged: json.privileged.unwrap_or_default(),
         resolved_image: None,
+        uploaded_image: [].into(),
     };
 
     let container = service.task_template.get_or_insert_default().container_spec.get_or_insert_default();

@@ -107,6 +107,10 @@ pub fn resolved_image(container: &ContainerSpec) -> Option<ResolvedImage> {
 /// This difference alone must not restart tasks.
 #[must_use]
 pub fn is_same_image(a: &ContainerSpec, b: &ContainerSpec) -> bool {
+    if !a.uploaded_image.is_empty() || !b.uploaded_image.is_empty() {
+        return a.uploaded_image == b.uploaded_image;
+    }
+
     match (resolved_image(a), resolved_image(b)) {
         (Some(first), Some(second)) => {
             first.is_same(second) && Reference::parse(&a.image).has_tag_of(&Reference::parse(&b.image))

@@ -42,6 +42,7 @@ mod text;
 mod time;
 mod unlock_key;
 mod update;
+mod upload;
 mod volume;
 mod volume_move;
 mod volume_stamp;
@@ -119,6 +120,7 @@ pub use text::{Quoted, is_datacenter_name, is_host_name, is_word, sanitize_text}
 pub use time::Timestamp;
 pub use unlock_key::UnlockKey;
 pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateStatus};
+pub use upload::{ProjectFiles, Upload, UploadLayer, UploadRef};
 pub use volume::{ListedVolume, PinCause, PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 pub use volume_move::{MovePhase, MoveWrite, VolumeMove};
 pub use volume_stamp::{CopyFault, FoundCopy, StampChange, VolumeClaim, VolumeStamp};

@@ -8,13 +8,13 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::constraint::{Attribute, Constraint};
+use super::constraint::{Attribute, Constraint, normalize_arch};
 use super::label_keys::SCHEDULE;
 use super::writable_mount::is_same_path;
 use super::{
     Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, OneOff, Platform,
-    Privileges, Purpose, ResolvedImage, ResourceRequirements, Secret, ServiceId, ServiceNetwork,
-    UpdateStatus,
+    Privileges, ProjectFiles, Purpose, ResolvedImage, ResourceRequirements, Secret, ServiceId,
+    ServiceNetwork, UpdateStatus, UploadRef,
 };
 use crate::fields::{ManagersSince, NEXT, Since};
 
@@ -104,6 +104,9 @@ pub struct Mount {
     pub tmpfs_mode: u32,
     /// Kernel mount options of a tmpfs, each a name and an optional value.
     pub tmpfs_options: Vec<Vec<String>>,
+    /// The project files with which each node fills the volume.
+    #[serde(default, with = "Since::<4>")]
+    pub files: Option<ProjectFiles>,
 }
 
 impl ContainerSpec {
@@ -111,6 +114,18 @@ impl ContainerSpec {
     #[must_use]
     pub fn mount_at(&self, target: &str) -> Option<&Mount> {
         self.mounts.iter().find(|mount| is_same_path(&mount.target, target))
+    }
+
+    /// Returns the uploaded image for a node's architecture, such as `x86_64` or `amd64`.
+    #[must_use]
+    pub fn upload_for(&self, architecture: &str) -> Option<UploadRef> {
+        self.uploaded_image.get(normalize_arch(architecture)).copied()
+    }
+
+    /// Returns all uploads that the container needs: its images and its project files.
+    pub fn uploads(&self) -> impl Iterator<Item = UploadRef> {
+        let files = self.mounts.iter().filter_map(|mount| mount.files.as_ref());
+        self.uploaded_image.values().copied().chain(files.map(|files| files.upload))
     }
 }
 
@@ -176,6 +191,10 @@ pub struct ContainerSpec {
     /// Recorded by the manager that accepted the revision. `None` if `image` contains a digest, or
     /// if the manager has no engine to resolve it.
     pub resolved_image: Option<ResolvedImage>,
+    /// The image for each architecture, such as `amd64`, if a client has uploaded it. `image` is then
+    /// only a name, which is never looked up.
+    #[serde(default, with = "Since::<4>")]
+    pub uploaded_image: BTreeMap<String, UploadRef>,
     pub registry_auth: Option<RegistryAuth>,
     pub labels: BTreeMap<String, String>,
     /// Overrides the image's entrypoint (`Command` in Docker's service API).

@@ -17,6 +17,7 @@ mod restore;
 mod services;
 mod tasks;
 mod tenants;
+mod uploads;
 mod volume_moves;
 mod volumes;
 
@@ -201,6 +202,7 @@ impl Applying<'_> {
         }
         if self.is_checked {
             tenancy::check_write(self.state, self.author.as_deref(), &write)?;
+            crate::uploads::check_write(self.state, &write)?;
             match &write {
                 Write::ServiceCreate(service) => {
                     tenancy::check_routes(self.state, service.id, &service.spec)?
@@ -240,6 +242,7 @@ impl Applying<'_> {
                 Ok(self.state.tokens.apply(write)?)
             }
             Write::Release(write) => self.release(*write),
+            Write::Upload(write) => self.upload(*write),
             Write::Tenant(tenant) => self.tenant(*tenant),
             Write::Ingress(write) => self.ingress(*write),
             Write::Protection(write) => self.protection(*write),
@@ -302,6 +305,7 @@ impl Applying<'_> {
                 self.state.drains.remove(&id);
                 self.forget_volumes_of(id);
                 self.forget_replicas_of(id);
+                self.state.uploads.set_holder(id, false, |_| true);
                 Ok(())
             }
             Write::ServiceCreate(service) => self.service_create(*service),

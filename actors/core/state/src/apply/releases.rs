@@ -11,6 +11,7 @@ use shoal_model::{Author, ObjectId, ReleaseId, Timestamp};
 use super::{ApplyError, Applying};
 use crate::releases::{self, Progress, ReleaseWrite};
 use crate::store::{EventKind, State, Write};
+use crate::uploads;
 
 impl Applying<'_> {
     pub(super) fn release(&mut self, write: ReleaseWrite) -> Result<(), ApplyError> {
@@ -159,12 +160,14 @@ impl Applying<'_> {
     }
 }
 
-/// Requires that a release is new, and that its secrets, configs and networks exist.
+/// Requires that a release is new, and that its uploads, secrets, configs and networks exist.
 fn check_submission(state: &State, release: &Release) -> Result<(), ApplyError> {
     let repeated = release.request_id.and_then(|id| state.releases.requested(&release.stack, id));
     if let Some(first) = repeated.or_else(|| state.releases.get(release.id)) {
         return Err(ApplyError::Exists(ObjectId::Release(first.id)));
     }
+
+    release.services.iter().try_for_each(|service| uploads::check_spec(state, &service.spec))?;
 
     let mut needed = release.services.iter().flat_map(|service| releases::references(&service.spec.task));
     needed.find(|it| state.meta(*it).is_none()).map_or(Ok(()), |gone| Err(ApplyError::NotFound(gone)))

@@ -40,6 +40,7 @@ pub fn image_of(task: &Task) -> (TaskId, ContainerSpec) {
     let spec = ContainerSpec {
         image: container.image.clone(),
         resolved_image: container.resolved_image,
+        uploaded_image: container.uploaded_image.clone(),
         registry_auth: container.registry_auth.clone(),
         ..ContainerSpec::default()
     };

@@ -16,6 +16,7 @@ use super::{ApplyError, Command, ContainerChange, Record, State, Write};
 use crate::tables::catalog::CatalogWrite;
 use crate::tables::kv::{KvWrite, Verb};
 use crate::tables::releases::ReleaseWrite;
+use crate::tables::uploads::UploadWrite;
 
 /// The size of a record's numbers, allocations and index entries.
 pub(crate) const RECORD_BYTES: u64 = 384;
@@ -164,6 +165,8 @@ impl State {
             | Write::ClusterVolumeCreate(_) => Rule::Budget,
             Write::Container(write) => rule_of_container(&write.change),
             Write::Release(write) => rule_of_release(write),
+            Write::Upload(write) if matches!(**write, UploadWrite::Add(_)) => Rule::Budget,
+            Write::Upload(_) => Rule::Exempt,
             Write::Kv(write) => rule_of_kv(write),
             Write::Catalog(write) => rule_of_catalog(write),
             Write::Cluster(_)

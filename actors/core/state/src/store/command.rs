@@ -24,6 +24,7 @@ use crate::tables::peering::PeerWrite;
 use crate::tables::protection::ProtectionWrite;
 use crate::tables::releases::ReleaseWrite;
 use crate::tables::tenancy::Tenant;
+use crate::tables::uploads::UploadWrite;
 
 /// A precondition of a command. If any fails, the whole command is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,6 +225,8 @@ pub enum Write {
         job: ServiceId,
         starts: bool,
     },
+    /// Records or expires uploads, or changes their holders.
+    Upload(Box<UploadWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -316,6 +319,7 @@ impl Write {
             | Self::Protection(_)
             | Self::Notification(_)
             | Self::Release(_)
+            | Self::Upload(_)
             | Self::RemoteApi(_)
             | Self::RootRotate(_) => return None,
         })

@@ -108,4 +108,7 @@ pub enum ApplyError {
     /// A target of notifications cannot be added.
     #[error("{0}")]
     TargetConflict(String),
+    /// A spec refers to an upload that its stack does not have.
+    #[error("{0}")]
+    UnknownUpload(String),
 }

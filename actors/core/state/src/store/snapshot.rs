@@ -9,7 +9,7 @@ use shoal_model::version::ShoalVersion;
 use shoal_model::{
     Attachment, AuditRecord, ChangeLog, Cluster, Content, Network, NetworkId, NetworkInfo, Node, NodeId,
     NodeKeys, NodeTrust, ObjectId, Preemption, Rollout, RootRotation, ScaleStatus, ScheduleStatus, Service,
-    ServiceId, Slot, StopRecord, Task, TaskId, TaskRecord, TaskSpec, Timestamp, UnlockKey, Volume,
+    ServiceId, Slot, StopRecord, Task, TaskId, TaskRecord, TaskSpec, Timestamp, UnlockKey, Upload, Volume,
     VolumeMove,
 };
 
@@ -89,6 +89,7 @@ pub enum Record {
     /// The task spec of a retained revision.
     Revision(ServiceId, u32, Arc<TaskSpec>),
     Release(ReleaseRecord),
+    Upload(Arc<Upload>),
 }
 
 impl State {
@@ -152,6 +153,7 @@ impl State {
             protection,
             notifications,
             releases,
+            uploads,
             backup_key,
             backup_key_exposed,
             recovery,
@@ -213,6 +215,7 @@ impl State {
         list.nest(protection.records_not_in(&other.protection), Record::Protection);
         list.nest(notifications.records_not_in(&other.notifications), Record::Notification);
         list.nest(releases.records_not_in(&other.releases), Record::Release);
+        list.nest(uploads.records_not_in(&other.uploads), Record::Upload);
         list
     }
 

@@ -27,6 +27,7 @@ use crate::tables::peering::Peers;
 use crate::tables::protection::Protection;
 use crate::tables::releases::Releases;
 use crate::tables::tenancy::Tenants;
+use crate::tables::uploads::Uploads;
 
 /// The replicated state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -93,6 +94,7 @@ pub struct State {
     pub(crate) protection: Protection,
     pub(crate) notifications: Notifications,
     pub(crate) releases: Releases,
+    pub(crate) uploads: Uploads,
     pub(crate) backup_key: Option<BackupKey>,
     /// When a node that holds the backup key first stopped being a manager.
     pub(crate) backup_key_exposed: Option<Timestamp>,
@@ -183,6 +185,11 @@ impl State {
     #[must_use]
     pub const fn releases(&self) -> &Releases {
         &self.releases
+    }
+
+    #[must_use]
+    pub const fn uploads(&self) -> &Uploads {
+        &self.uploads
     }
 
     #[must_use]

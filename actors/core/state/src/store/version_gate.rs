@@ -11,6 +11,8 @@ use super::weight::needs_of;
 use super::{Command, State, Write};
 use crate::tables::protection::{Drills, ProtectionWrite, Work, WorkChange};
 use crate::tables::releases::Releases;
+use crate::tables::tenancy::Quota;
+use crate::tables::uploads::Uploads;
 
 /// The nodes that must be able to read a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,6 +108,14 @@ impl Write {
             Self::RunRenew { .. } => Some(Requirement {
                 subject: "a one-off command",
                 since: ShoalVersion::new(0, 4),
+                readers: Readers::Managers,
+            }),
+            Self::Upload(_) => {
+                Some(Requirement { subject: "an upload", since: Uploads::SINCE, readers: Readers::Managers })
+            }
+            Self::Tenant(tenant) if tenant.limits.contains_key(&Quota::Uploads) => Some(Requirement {
+                subject: "the quota for uploads",
+                since: Uploads::SINCE,
                 readers: Readers::Managers,
             }),
             Self::Release(_) => Some(Requirement {

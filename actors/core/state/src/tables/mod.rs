@@ -13,3 +13,4 @@ pub(crate) mod peering;
 pub(crate) mod protection;
 pub(crate) mod releases;
 pub(crate) mod tenancy;
+pub(crate) mod uploads;

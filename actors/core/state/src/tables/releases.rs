@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use shoal_model::one_off::Overrides;
 use shoal_model::release::{Release, ReleaseFailure, ReleasePhase, ReleaseService, StepStatus};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{Author, ReleaseId, TaskSpec};
+use shoal_model::{Author, ContainerSpec, ReleaseId, TaskSpec};
 
 use crate::difference::Difference;
 
@@ -148,6 +149,12 @@ impl Releases {
     /// Returns the distinct task specs of all releases.
     pub fn task_specs(&self) -> impl Iterator<Item = &Arc<TaskSpec>> {
         self.services.values().flat_map(|services| &services.0).map(|service| &service.spec.task)
+    }
+
+    /// Returns the images that the `pre_start` commands of all releases name themselves.
+    pub fn command_images(&self) -> impl Iterator<Item = ContainerSpec> {
+        let services = self.services.values().flat_map(|services| &services.0);
+        services.flat_map(|service| &service.pre_start).filter_map(Overrides::image_spec)
     }
 
     /// Adds a release, which from then on shares its services with the others of its stack.

@@ -88,6 +88,8 @@ pub enum Quota {
     TaskMemory,
     /// The default and the maximum of a task's process limit.
     TaskPids,
+    /// The distinct layers of uploaded images and project files, in bytes.
+    Uploads,
 }
 
 /// Returns whether `text` matches `pattern`, which can start or end with `*`. Ignores case.
@@ -338,7 +340,7 @@ struct QuotaDefinition {
 }
 
 impl Quota {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Tasks,
         Self::Cpu,
         Self::Memory,
@@ -350,6 +352,7 @@ impl Quota {
         Self::Changes,
         Self::TaskMemory,
         Self::TaskPids,
+        Self::Uploads,
     ];
 
     const fn definition(self) -> QuotaDefinition {
@@ -365,6 +368,7 @@ impl Quota {
             Self::Changes => QuotaDefinition { name: "changes", default_limit: 10_000 },
             Self::TaskMemory => QuotaDefinition { name: "task-memory", default_limit: 2 << 30 },
             Self::TaskPids => QuotaDefinition { name: "task-pids", default_limit: 4096 },
+            Self::Uploads => QuotaDefinition { name: "uploads", default_limit: 20 << 30 },
         }
     }
 

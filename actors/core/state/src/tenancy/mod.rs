@@ -33,6 +33,7 @@ use crate::releases::{ReleaseWrite, Releases};
 use crate::rollback::{Scope, restored_spec};
 use crate::store::{ApplyError, Command, ContainerChange, State, Write};
 pub use crate::tables::tenancy::*;
+use crate::tables::uploads::UploadWrite;
 
 /// Follows a stack's name in the name of the config in which the dashboard saves its file.
 pub const STACK_FILE_SUFFIX: &str = "_shoal.source";
@@ -196,6 +197,10 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
             ReleaseWrite::Progress(_) => check(state, author, None, |_| ()),
             ReleaseWrite::Cancel { id, .. } => check(state, author, release_owner(state, *id), |_| ()),
             ReleaseWrite::RemoveAll { stack } => check(state, author, state.tenants.of_stack(stack), |_| ()),
+        },
+        Write::Upload(write) => match &**write {
+            UploadWrite::Add(upload) => check(state, author, state.tenants.of_stack(&upload.stack), |_| ()),
+            UploadWrite::Holder { .. } | UploadWrite::Expire { .. } => check(state, author, None, |_| ()),
         },
         Write::Audit(..) => Ok(()),
         _ => check(state, author, None, |check| match write {

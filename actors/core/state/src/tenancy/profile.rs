@@ -398,7 +398,7 @@ impl Check<'_> {
             grants: _, hostname: _, image: _, command: _, args: _, env: _, dir: _, user: _, groups: _, init: _,
             tty: _, open_stdin: _, read_only: _, stop_signal: _, hosts: _, dns_nameservers: _, dns_search: _,
             dns_options: _, healthcheck: _, cap_drop: _, resolved_image: _, registry_auth: _,
-            stdin_once: _, next_version_field: _,
+            stdin_once: _, uploaded_image: _, next_version_field: _,
         } = container;
         let Privileges { seccomp, is_apparmor_off, selinux, no_new_privileges: _ } = privileges;
         let field = |name: &str| format!("{CONTAINER}.{name}");
@@ -446,6 +446,7 @@ impl Check<'_> {
             kind, source, target, volume_labels, volume_driver, tmpfs_options,
             read_only: _, propagation: _, no_copy: _, tmpfs_size_bytes: _, tmpfs_mode: _, consistency: _,
             non_recursive: _, create_source: _, read_only_non_recursive: _, read_only_force_recursive: _, subpath: _,
+            files: _,
         } = mount;
         let undo = format!("--mount-rm {target}");
 

@@ -17,6 +17,7 @@ use crate::store::weight::weigh;
 use crate::store::{ApplyError, State};
 use crate::tables::releases::Releases;
 use crate::tables::tenancy::{Quota, SLOT_TEMPLATE, Tenant};
+use crate::tables::uploads::stored_bytes;
 
 const NANOS_PER_CPU: f64 = 1e9;
 /// The limit for CPU must be below this number of cores.
@@ -37,7 +38,7 @@ impl Quota {
                 let cores: f64 = text.parse().ok()?;
                 (0.0..CORES_MAX).contains(&cores).then_some((cores * NANOS_PER_CPU) as u64)
             }
-            Self::Memory | Self::State => parse_size(text),
+            Self::Memory | Self::State | Self::Uploads => parse_size(text),
             Self::TaskMemory => parse_size(text).filter(|bytes| *bytes >= TASK_MEMORY_BYTES_MIN),
             // The engine reads 0 as unlimited.
             Self::TaskPids => text.parse::<u32>().ok().filter(|count| *count > 0).map(u64::from),
@@ -49,7 +50,7 @@ impl Quota {
     pub fn format(self, amount: u64) -> String {
         match self {
             Self::Cpu => (amount as f64 / NANOS_PER_CPU).to_string(),
-            Self::Memory | Self::State | Self::TaskMemory => format_size_floor(amount),
+            Self::Memory | Self::State | Self::TaskMemory | Self::Uploads => format_size_floor(amount),
             _ => amount.to_string(),
         }
     }
@@ -219,8 +220,18 @@ fn release_bytes(state: &State, tenant: &Tenant) -> u64 {
     own.records_not_in(&Releases::default()).into_iter().map(|record| RECORD_BYTES + weigh(&record)).sum()
 }
 
+/// Returns what the uploads of a tenant's stacks use. The tenant has no influence on their holders.
+fn uploaded(state: &State, tenant: &Tenant) -> Amounts {
+    let uploads = || tenant.stacks.iter().flat_map(|stack| state.uploads.of_stack(stack));
+
+    let mut amounts = Amounts::default();
+    amounts.add(Quota::Uploads, stored_bytes(uploads()));
+    amounts.add(Quota::State, uploads().map(|upload| RECORD_BYTES + weigh(&upload.layers)).sum());
+    amounts
+}
+
 fn total(state: &State, tenant: &Tenant) -> Amounts {
-    let mut total = Amounts::default();
+    let mut total = uploaded(state, tenant);
 
     // Volumes outlive their services, which count only those that do not exist yet.
     let existing = tenant.stacks.iter().flat_map(|stack| volumes::starting_with(state, format!("{stack}_")));
@@ -297,6 +308,7 @@ fn growth(before: &State, after: &State, tenant: &Tenant, quota: Quota) -> u64 {
         growth.add(Quota::State, release_bytes(after, tenant).saturating_sub(release_bytes(before, tenant)));
     }
 
+    growth.add(quota, uploaded(after, tenant).get(quota).saturating_sub(uploaded(before, tenant).get(quota)));
     growth.get(quota)
 }
 

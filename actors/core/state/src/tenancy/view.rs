@@ -54,6 +54,7 @@ impl State {
 
         for stack in &tenant.stacks {
             view.releases.copy_stack(&self.releases, stack);
+            self.uploads.of_stack(stack).for_each(|upload| view.uploads.put(Arc::clone(upload)));
         }
 
         view.show_volumes(self, tenant);

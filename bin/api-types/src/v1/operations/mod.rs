@@ -22,6 +22,7 @@ mod releases;
 mod runs;
 #[cfg(test)]
 mod tests;
+mod uploads;
 mod volumes;
 
 pub use access::*;
@@ -33,6 +34,7 @@ pub use peers::*;
 pub use protection::*;
 pub use releases::*;
 pub use runs::*;
+pub use uploads::*;
 pub use volumes::*;
 
 use super::declaration::{Declaration, Failure};
@@ -45,7 +47,7 @@ const INVALID: Failure = failure(400, "The request is invalid.");
 const NOT_A_MANAGER: Failure = failure(503, "The node is not a manager, or the cluster is unavailable.");
 
 pub(super) const GROUPS: &[Group] =
-    &[ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, RUNS, VOLUMES];
+    &[ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, RUNS, UPLOADS, VOLUMES];
 
 /// Returns the declarations of all operations.
 pub fn all() -> impl Iterator<Item = &'static Declaration> {

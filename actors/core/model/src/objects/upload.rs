@@ -1,0 +1,68 @@
+//! Images and project files that clients upload to a stack, and that no registry has.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Digest, NodeId, Timestamp};
+
+/// Identifies an upload in both of the engine's image stores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UploadRef {
+    /// The digest of the configuration, which is the image's ID in the classic store.
+    pub id: Digest,
+    /// The digest of the generated manifest, which is the image's ID in the containerd store.
+    pub manifest: Digest,
+}
+
+impl UploadRef {
+    /// Stands for an image that is not built yet. Only dry runs accept it.
+    pub const PENDING: Self = Self { id: Digest([0; 32]), manifest: Digest([0; 32]) };
+
+    /// Returns whether `digest` is the image's ID in one of the stores.
+    #[must_use]
+    pub fn has_digest(self, digest: Digest) -> bool {
+        self.id == digest || self.manifest == digest
+    }
+}
+
+/// An uncompressed layer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UploadLayer {
+    pub digest: Digest,
+    /// Size in bytes.
+    pub size: u64,
+}
+
+/// An image whose content a manager has received for a stack, and has verified.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Upload {
+    pub stack: String,
+    pub image: UploadRef,
+    /// The architecture in the image's configuration, such as `amd64`.
+    pub architecture: String,
+    /// The layers, starting with the base.
+    pub layers: Vec<UploadLayer>,
+    /// The nodes that have reported a copy while they were managers.
+    pub holders: BTreeSet<NodeId>,
+    /// When a client last sent or asked for the upload. Set only by `State::apply`.
+    pub renewed_at: Timestamp,
+}
+
+impl Upload {
+    /// Returns the size of all layers in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.layers.iter().map(|layer| layer.size).fold(0, u64::saturating_add)
+    }
+}
+
+/// The content of a mount that comes from a file or directory of a Compose project.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectFiles {
+    pub upload: UploadRef,
+    /// The path within the project, with slashes.
+    pub path: String,
+    /// Whether the path is a single file.
+    pub is_file: bool,
+}

@@ -1,0 +1,41 @@
+//! Applies the writes of uploads.
+
+use std::sync::Arc;
+
+use shoal_model::Upload;
+
+use super::{ApplyError, Applying};
+use crate::tenancy;
+use crate::uploads::{self, UploadWrite};
+
+impl Applying<'_> {
+    pub(super) fn upload(&mut self, write: UploadWrite) -> Result<(), ApplyError> {
+        match write {
+            UploadWrite::Add(upload) => return self.add_upload(upload),
+            UploadWrite::Holder { id, node, has_copy } => {
+                let has_copy = has_copy && self.state.node(node).is_some();
+                self.state.uploads.set_holder(node, has_copy, |upload| upload.image.id == id);
+            }
+            UploadWrite::Expire { renewed_until } => {
+                let before = self.state.clone();
+                for upload in uploads::expired(&before, renewed_until) {
+                    self.state.uploads.remove(upload);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn add_upload(&mut self, mut upload: Upload) -> Result<(), ApplyError> {
+        let before = self.state.clone();
+        let owner = before.tenants.of_stack(&upload.stack);
+
+        if let Some(known) = before.uploads.get(&upload.stack, upload.image.id) {
+            upload.holders.extend(&known.holders);
+        }
+        upload.holders.retain(|node| before.node(*node).is_some());
+        self.state.uploads.put(Arc::new(Upload { renewed_at: self.at, ..upload }));
+
+        owner.map_or(Ok(()), |tenant| tenancy::check_growth(&before, self.state, tenant))
+    }
+}
