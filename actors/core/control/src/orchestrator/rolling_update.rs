@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_faults::{Bug, is_injected};
-use shoal_model::labels::overlap_conflict;
+use shoal_model::labels::{VOLUME_SINGLE_HOST, overlap_conflict};
 use shoal_model::{
     AuditRecord, FailureAction, ObjectId, PortMode, RestartCondition, RollbackCause, Service, Slot, Task,
     TaskState, Timestamp, UpdateConfig, UpdateFailure, UpdateOrder, UpdateState, UpdateStatus,
@@ -333,11 +333,18 @@ fn replace_next(
 }
 
 /// Returns whether to start the new task before stopping the old one. That is impossible if both
-/// need the same host port on the same node.
+/// need the same host port on the same node, or would write to an anonymous volume that was unknown
+/// when the order was chosen.
 fn starts_first(service: &Service, run: &Run, old: &Task) -> bool {
     let same_port =
         matches!(old.slot, Slot::Node(_)) && service.spec.endpoint.ports_in(PortMode::Host).next().is_some();
-    run.config.order == UpdateOrder::StartFirst && old.status.state == TaskState::Running && !same_port
+    let same_data = VOLUME_SINGLE_HOST.stored_or_default(&service.spec.labels)
+        && old.implicit_volumes.values().any(|mount| mount.directory().is_none());
+
+    run.config.order == UpdateOrder::StartFirst
+        && old.status.state == TaskState::Running
+        && !same_port
+        && !same_data
 }
 
 /// Returns whether every new task that has not failed has run for the whole monitor period.

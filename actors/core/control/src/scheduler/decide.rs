@@ -323,7 +323,8 @@ impl Scheduler {
         pass.count_placed(state, id, slot);
         let (ports, at) = (pass.ports.clone(), pass.now);
         let write = Write::TaskAssign { id, node, ports, message: message.to_owned(), at };
-        if !pass.pins.is_empty() {
+        // Tasks that share a directory follow this assignment, although it has no pin yet.
+        if !pass.pins.is_empty() || pass.demand.volume.is_some() {
             outcome.pin(state, pass, node, &write);
         }
         outcome.assigned.push((id, slot, write));

@@ -209,7 +209,9 @@ impl Outcome {
         };
         let pins: Vec<Write> = pass.pins.iter().map(pin).collect();
         *planned = planned.assuming(pins.iter().chain([assignment]).cloned().collect(), pass.now);
-        self.pins.insert(*id, pins);
+        if !pins.is_empty() {
+            self.pins.insert(*id, pins);
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::labels::{LabelError, Labels, STACK_LABEL, VOLUME_DISPOSABLE};
+use crate::labels::{LabelError, Labels, STACK_LABEL, VOLUME_DISPOSABLE, VOLUME_SINGLE_HOST};
 use crate::objects::{
     Mount, MountKind, NodeId, ServiceId, ServiceMode, ServiceSpec, Slot, Task, TaskId, VolumeScope,
     is_same_path,
@@ -97,7 +97,7 @@ pub fn exclusive_volume(spec: &ServiceSpec) -> Option<String> {
     )
 }
 
-/// Returns the source of a writable bind mount that no other slot of the service writes to. The
+/// Returns the source of a writable bind mount whose data the service has on only one node. The
 /// path is normalized, and its templates are expanded unless they depend on the node.
 #[must_use]
 pub fn exclusive_directory(mount: &Mount, task: &Task, spec: &ServiceSpec) -> Option<VolumeMount> {
@@ -111,7 +111,8 @@ pub fn exclusive_directory(mount: &Mount, task: &Task, spec: &ServiceSpec) -> Op
 
     let VolumeName { text, is_per_task, is_per_node, is_per_slot } =
         VolumeName::of(mount, task, &spec.labels);
-    let is_exclusive = has_one_writer(&spec.mode) || is_per_slot && !is_per_node;
+    let is_exclusive = has_one_writer(&spec.mode)
+        || (is_per_slot || VOLUME_SINGLE_HOST.stored_or_default(&spec.labels)) && !is_per_node;
     let path = if is_per_node { &mount.source } else { &text };
     let name =
         path.split('/').filter(|part| !matches!(*part, "" | ".")).flat_map(|part| ["/", part]).collect();
@@ -146,7 +147,9 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), LabelError> {
     }
 }
 
-fn is_disposable(mount: &Mount, labels: &Labels) -> bool {
+/// Returns whether the data of a mount may be lost.
+#[must_use]
+pub fn is_disposable(mount: &Mount, labels: &Labels) -> bool {
     VOLUME_DISPOSABLE.items(labels).any(|item| item == "*" || identifies(item, mount, labels))
 }
 

@@ -216,6 +216,11 @@ registry! {
         /// pin tasks to a node.
         VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
             Service, text("a list of volume names or mount paths, or *");
+        /// Gives the service's data the meaning that it has on a single host. Replicas and services
+        /// that share a volume or a directory run on one node, and anonymous volumes are kept.
+        /// `shoal deploy` sets it.
+        VOLUME_SINGLE_HOST: bool = "shoal.volume.single-host",
+            Service, values::BOOLEAN, default "false";
     }
     "Replicas and backups of volumes" => {
         /// The number of other nodes that keep a replica of the service's volumes.

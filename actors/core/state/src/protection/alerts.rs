@@ -347,7 +347,8 @@ pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     }
 
     let volumes = Storage::of_slot(ServiceId::default(), spec, Slot::Replica(1)).volumes;
-    if let Some(mount) = volumes.iter().find(|it| !it.is_per_slot && !has_one_writer(&spec.mode)) {
+    let has_one_copy = has_one_writer(&spec.mode) || crate::storage::is_single_host(state, spec);
+    if let Some(mount) = volumes.iter().find(|it| !it.is_per_slot && !has_one_copy) {
         warnings.push(format!(
             "the tasks of {} can each have their own volume {1}, and such volumes are not copied: name it \
              {1}-{{{{.Task.Slot}}}}",

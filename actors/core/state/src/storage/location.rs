@@ -14,6 +14,7 @@ use shoal_model::{
 use super::claims::{DataFault, data_fault, mounts};
 use super::implicit::{described, implicit_volumes, storage_of};
 use super::remedy::recovery_remedy;
+use super::single_host::{Companions, is_single_host};
 use crate::store::State;
 
 type Nodes = BTreeSet<NodeId>;
@@ -118,7 +119,27 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
             (requirement.nodes, requirement.cause) = (Some(nodes), Some(volume));
         }
     }
+
+    if requirement.pins.iter().all(|(_, is_new)| *is_new) {
+        join_companions(state, service, &mut requirement);
+    }
     Ok(requirement)
+}
+
+/// Keeps a task that has no data yet with the services that it shares data with, unless its
+/// constraints or its shared volumes rule that out.
+fn join_companions(state: &State, service: &Service, requirement: &mut Requirement) {
+    let Some(companions) = Companions::of(state, service) else { return };
+
+    let mut nodes = companions.nodes(state);
+    nodes.retain(|id| {
+        state.node(*id).is_none_or(|node| satisfies(node, service))
+            && requirement.nodes.as_ref().is_none_or(|allowed| allowed.contains(id))
+    });
+    if !nodes.is_empty() {
+        requirement.nodes = Some(nodes);
+        requirement.cause = Some(companions.cause(state));
+    }
 }
 
 /// Returns the names of the volumes that pin an assigned task to its node.
@@ -229,9 +250,9 @@ pub(super) fn pinning_mounts(state: &State, service: &Service, task: &Task) -> V
         return mounts;
     }
 
-    let has_one_writer = has_one_writer(&service.spec.mode);
+    let has_one_copy = has_one_writer(&service.spec.mode) || is_single_host(state, &service.spec);
     mounts.retain(|mount| {
-        has_one_writer
+        has_one_copy
             || mount.is_per_slot
             || original_slot(state, service, mount) == Some(task.slot)
             || follows_owner(state, service, mount)

@@ -10,6 +10,7 @@ use shoal_model::{
 };
 
 use super::implicit::{anonymous_prefix, directory_prefix, find, may_keep, pins, slug, starting_with};
+use super::single_host::is_single_host;
 use crate::store::State;
 
 /// Maximum number of anonymous volumes that one slot keeps.
@@ -99,7 +100,7 @@ fn name_anonymous(
     mount: &WritableMount,
 ) -> Result<Named, Uncovered> {
     let WritableMount { source, target, .. } = mount;
-    if ProtectionPolicy::of(&service.spec.labels).is_none() {
+    if ProtectionPolicy::of(&service.spec.labels).is_none() && !is_single_host(state, &service.spec) {
         return Err(Uncovered::NotKept);
     }
     if !may_keep(service, task, target) {

@@ -1,7 +1,7 @@
 //! Tests that each mount which a node reports is a pinned volume, or is named as unprotected.
 
 use proptest::prelude::*;
-use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE};
+use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_SINGLE_HOST};
 use shoal_model::{Backing, ContainerStatus, MountKind, WritableKind, WritableMount};
 use shoal_state::protection::{
     Group, ServiceCheck, TakeoverError, check_replaceable, unprotected_mounts, warnings,
@@ -183,6 +183,34 @@ fn anonymous_volume_is_kept_through_an_update_and_a_redeployment() {
     world.replicated(1, spec("a"));
     world.settle();
     assert_eq!((world.placement(S), implicit(&world)), expected);
+}
+
+#[test]
+fn single_host_service_keeps_its_anonymous_volume_and_stops_first() {
+    let mut world = running(1, spec("a"));
+    world.set_label(VOLUME_SINGLE_HOST.key, "true");
+    world.set_order(UpdateOrder::StartFirst, 1);
+    report(&mut world, &[anonymous(KEPT_PATH)]);
+    let kept = implicit(&world);
+    assert_eq!(kept.len(), 1);
+
+    let old = world.live_ids();
+    world.force_update();
+    world.orchestrate();
+    assert!(world.live_ids().is_disjoint(&old));
+
+    world.settle();
+    assert_eq!((world.placement(S), implicit(&world)), (vec![3], kept));
+}
+
+#[test]
+fn directory_pins_all_replicas_of_a_single_host_service() {
+    let mut world = running(2, with_bind());
+    world.set_label(VOLUME_SINGLE_HOST.key, "true");
+    report(&mut world, &[bind(Backing::Local)]);
+
+    lose_node(&mut world);
+    assert_eq!(world.placement(S), [3, 3]);
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod restart;
 mod rolling_update;
 mod rollout_property;
 mod schedules;
+mod single_host;
 mod start_first;
 mod volume_moves;
 mod volume_protection;
