@@ -6,16 +6,14 @@ use std::io::{IsTerminal as _, Read as _};
 
 use bytes::BytesMut;
 use hyper_util::rt::TokioIo;
-use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::frames::{self, Stream};
-use crate::output::terminal_size;
+use crate::platform::{Resizes, TerminalMode, terminal_size};
 
 const CHUNK_BYTES: usize = 32 << 10;
 /// Maximum number of buffered input chunks.
@@ -53,7 +51,8 @@ impl Streams {
 
     /// Copies the input and the output until the output ends.
     pub(crate) async fn relay(self, connection: Upgraded) -> Outcome<End> {
-        let _raw = self.has_terminal.then(RawTerminal::enter).transpose()?;
+        let failed = |error| CliError::Failed(format!("failed to set up the terminal: {error}"));
+        let _raw = self.has_terminal.then(TerminalMode::raw).transpose().map_err(failed)?;
         let (read, write) = tokio::io::split(connection);
         let input = async {
             if self.has_input {
@@ -73,16 +72,14 @@ impl Streams {
     /// Posts the size of the terminal to `path`, initially and after every resize.
     pub(crate) async fn forward_resizes(self, client: &Client, path: &str) -> Infallible {
         if self.has_terminal
-            && let Ok(mut changes) = signal(SignalKind::window_change())
+            && let Ok(mut changes) = Resizes::new()
         {
             loop {
                 if let Some((columns, rows)) = terminal_size(std::io::stdout()) {
                     // Ignore errors: the command may have exited already.
                     let _ = client.post(&format!("{path}?h={rows}&w={columns}"), &Value::Null).await;
                 }
-                if changes.recv().await.is_none() {
-                    break;
-                }
+                changes.next().await;
             }
         }
         pending().await
@@ -125,30 +122,10 @@ async fn send_input(mut to: WriteHalf<Upgraded>) {
         {}
     });
     while let Some(chunk) = chunks.recv().await {
-        if to.write_all(&chunk).await.is_err() {
+        if to.write_all(&chunk).await.is_err() || to.flush().await.is_err() {
             return;
         }
     }
     // Signal EOF to the command.
     let _ = to.shutdown().await;
-}
-
-/// Guard that puts the terminal in raw mode and restores the previous mode on drop.
-struct RawTerminal(Termios);
-
-impl RawTerminal {
-    fn enter() -> Outcome<Self> {
-        let failed = |error| CliError::Failed(format!("failed to set up the terminal: {error}"));
-        let before = tcgetattr(std::io::stdin()).map_err(failed)?;
-        let mut raw = before.clone();
-        cfmakeraw(&mut raw);
-        tcsetattr(std::io::stdin(), SetArg::TCSANOW, &raw).map_err(failed)?;
-        Ok(Self(before))
-    }
-}
-
-impl Drop for RawTerminal {
-    fn drop(&mut self) {
-        let _ = tcsetattr(std::io::stdin(), SetArg::TCSANOW, &self.0);
-    }
 }

@@ -10,7 +10,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+
+use crate::platform::Signals;
 
 /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
@@ -36,13 +37,12 @@ pub(crate) async fn serve(listen: SocketAddr) -> std::io::Result<()> {
     };
     let name = name(std::env::var(TASK_VARIABLE).ok());
     println!("{name} listening on http://{}", listener.local_addr()?);
-    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut signals = Signals::new()?;
     let mut connections = tokio::task::JoinSet::new();
     loop {
         tokio::select! {
             biased;
-            _ = term.recv() => break,
-            _ = int.recv() => break,
+            _ = signals.next() => break,
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {

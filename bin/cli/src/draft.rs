@@ -1,12 +1,13 @@
 //! Writes a file that gets its name only once it is complete and durable.
 
 use std::ffi::OsString;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
+
+use crate::platform;
 
 /// The mode of a file that only its owner can read.
 pub(crate) const PRIVATE: u32 = 0o600;
@@ -27,8 +28,7 @@ impl Draft {
 
         let temporary = tempfile::Builder::new()
             .prefix(&prefix_of(path))
-            .permissions(Permissions::from_mode(mode))
-            .tempfile_in(directory_of(path))?;
+            .make_in(directory_of(path), |name| platform::create_with_mode(name, mode))?;
         // On a file system without locks, no draft counts as abandoned.
         let _ = temporary.as_file().try_lock();
         Ok(Self { temporary, path: path.to_owned() })

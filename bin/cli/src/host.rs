@@ -5,6 +5,8 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+/// The default API socket of the daemon.
+pub(crate) const SYSTEM_SOCKET: &str = "/run/shoal/shoal.sock";
 /// Maximum number of hosts between which a command fails over.
 const HOSTS_MAX: usize = 32;
 

@@ -9,7 +9,7 @@
 //!
 //! A module imports only from its own layer, without cycles, and from the layers before it:
 //!
-//! 1. `error`, `output`, `clock`, `draft`, `host` and `local_dir` are basic types and helpers.
+//! 1. `platform`, `error`, `output`, `clock`, `draft`, `host` and `local_dir` are basic helpers.
 //! 2. `connection` and `registry` read the settings and reach the nodes.
 //! 3. `client`, `objects`, `names`, `transport` and `completion` send requests.
 //! 4. `args` defines the command line.
@@ -24,6 +24,9 @@
 //! // This command needs no cluster.
 //! assert_eq!(shoal_cli::run(vec!["shoal".into(), "labels".into()]), ExitCode::SUCCESS);
 //! ```
+
+// Some helpers serve only the commands that need Linux.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
 
 /// Like `eprintln!`, but does not panic if stderr is closed.
 macro_rules! print_status {
@@ -49,6 +52,7 @@ mod local_dir;
 mod names;
 mod objects;
 mod output;
+mod platform;
 mod progress;
 mod registry;
 mod retained_logs;
@@ -71,10 +75,12 @@ use shoal_stack::{compose, parse, versions};
 use tokio::sync::OnceCell;
 
 use self::commands::{
-    audit, backup, certificate, cluster, container, content, dial_stdio, discovery, doctor, exec, history,
-    ingress, man, migrate, network, node, peer, plan, port, remote, service, stack, swarm, system, tenant,
-    token, top, ui, up, user, volume,
+    audit, backup, certificate, cluster, container, content, discovery, doctor, exec, history, ingress, man,
+    network, node, peer, plan, port, remote, service, stack, swarm, system, tenant, token, top, ui, user,
+    volume,
 };
+#[cfg(target_os = "linux")]
+use self::commands::{dial_stdio, migrate, up};
 use args::{BackupCommand, Cli, CliCommand, ClusterCommand, StackCommand, SwarmCommand, VolumeCommand};
 pub use client::Client;
 #[doc(hidden)]
@@ -95,6 +101,10 @@ const DOCKER_EQUIVALENTS: [(&str, &str); 4] = [
 
 /// Runs the CLI. `args[0]` is the program name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
+    platform::run_main(|| parse_and_perform(args))
+}
+
+fn parse_and_perform(args: Vec<OsString>) -> ExitCode {
     // If a shell requested completions, this prints them and exits.
     clap_complete::CompleteEnv::with_factory(Cli::command).complete();
     let tried = args.clone();
@@ -196,8 +206,14 @@ async fn run_subcommand<'a>(
     client: impl AsyncFn() -> Outcome<&'a Client>,
 ) -> Outcome {
     match subcommand {
-        CliCommand::Up(flags) => up::up(&flags).await,
-        CliCommand::Down(flags) => up::down(&flags).await,
+#[cfg(not(target_os = "linux"))]
+CliCommand::Up(_) | CliCommand::Down(_) | CliCommand::DemoServer(_) | CliCommand::DialStdio { .. } | CliCommand::Migrate(_) | CliCommand::MigrateReader { .. } | CliCommand::Volume(VolumeCommand::Store(_)) | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => Err(CliError::Usage(
+"this command needs Linux, because it works on the machine that runs it: run it on a node, or in \
+             a Linux virtual machine".into())),
+        #[cfg(target_os = "linux")]
+CliCommand::Up(flags) => up::up(&flags).await,
+        #[cfg(target_os = "linux")]
+CliCommand::Down(flags) => up::down(&flags).await,
         CliCommand::Cluster(ClusterCommand::Create(args)) => Box::pin(cluster::create(&args)).await,
         CliCommand::Cluster(ClusterCommand::Upgrade(args)) => {
             Box::pin(cluster::upgrade::run(client().await?, &args)).await
@@ -214,9 +230,11 @@ async fn run_subcommand<'a>(
         CliCommand::User(subcommand) => user::run(client().await?, subcommand).await,
         CliCommand::Whoami { format } => user::whoami(client().await?, format).await,
         CliCommand::Audit(args) => audit::run(client().await?, &args).await,
-        CliCommand::DialStdio { socket } => dial_stdio::run(socket),
+        #[cfg(target_os = "linux")]
+CliCommand::DialStdio { socket } => dial_stdio::run(socket),
         CliCommand::Peer(subcommand) => peer::run(client().await?, subcommand).await,
-        CliCommand::Volume(VolumeCommand::Store(flags)) => commands::volume_store::run(&flags),
+        #[cfg(target_os = "linux")]
+CliCommand::Volume(VolumeCommand::Store(flags)) => commands::volume_store::run(&flags),
         CliCommand::Volume(subcommand) => volume::run(client().await?, subcommand).await,
         CliCommand::Secret(subcommand) => content::run(client().await?, "secrets", subcommand).await,
         CliCommand::Config(subcommand) => content::run(client().await?, "configs", subcommand).await,
@@ -224,8 +242,10 @@ async fn run_subcommand<'a>(
         CliCommand::Stack(StackCommand::Config { files }) => stack::config(&files),
         CliCommand::Stack(subcommand) => stack::run(client().await?, subcommand).await,
         CliCommand::Container(subcommand) => container::run(client().await?, subcommand).await,
-        CliCommand::Migrate(args) => Box::pin(migrate::run(client().await?, &args)).await,
-        CliCommand::MigrateReader { print } => migrate::reader(print).await,
+        #[cfg(target_os = "linux")]
+CliCommand::Migrate(args) => Box::pin(migrate::run(client().await?, &args)).await,
+        #[cfg(target_os = "linux")]
+CliCommand::MigrateReader { print } => migrate::reader(print).await,
         CliCommand::Plan(args) => plan::run(client().await?, *args).await,
         CliCommand::Apply(args) => plan::apply(client().await?, &args).await,
         CliCommand::Run(flags) => Box::pin(commands::run::run(client().await?, flags)).await,
@@ -245,7 +265,8 @@ async fn run_subcommand<'a>(
         CliCommand::Ui(args) => ui::run(client().await?, &args).await,
         CliCommand::Info { format } => system::info(client().await?, format).await,
         CliCommand::Version { format } => system::version(client().await?, format).await,
-        CliCommand::DemoServer(flags) => demo::serve(flags.listen).await.map_err(CliError::failed),
+        #[cfg(target_os = "linux")]
+CliCommand::DemoServer(flags) => demo::serve(flags.listen).await.map_err(CliError::failed),
         CliCommand::Labels => {
             print(shoal_model::labels::reference_text().trim_end());
             Ok(())

@@ -1,5 +1,7 @@
 //! Typed access to the objects of the Docker API.
 
+use std::collections::BTreeSet;
+
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::{Map, Node, SystemInfo, Task};
@@ -7,10 +9,20 @@ pub(crate) use shoal_stack::api::{WithJson, without_json};
 
 use crate::client::{Client, encode, filters};
 use crate::error::Outcome;
+use crate::output::{items, text};
 
 /// Decodes a response body or a specification.
 pub(crate) fn decode<T: DeserializeOwned>(json: &Value) -> Outcome<T> {
     Ok(shoal_stack::api::decode(json)?)
+}
+
+/// Returns the named volumes that the services mount.
+pub(crate) fn volumes(services: &[Value]) -> BTreeSet<String> {
+    let mounts = services.iter().flat_map(|service| {
+        service.pointer("/Spec/TaskTemplate/ContainerSpec/Mounts").map_or(&[][..], items)
+    });
+    let named = mounts.filter(|mount| text(mount, "/Type") == "volume" && !text(mount, "/Source").is_empty());
+    named.map(|mount| text(mount, "/Source").to_owned()).collect()
 }
 
 /// Fetches a list. Docker may encode an empty list as `null`.

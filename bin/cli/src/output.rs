@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
-use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use shoal_api_types::v1::FieldChange;
@@ -11,6 +10,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::error::{CliError, Outcome};
+pub(crate) use crate::platform::terminal_size;
 
 /// Output format of a command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -20,12 +20,6 @@ pub enum Format {
     Table,
     /// API objects as JSON.
     Json,
-}
-
-/// Returns the terminal's columns and rows, or `None` if `descriptor` is not a terminal.
-pub(crate) fn terminal_size(descriptor: impl AsFd) -> Option<(u16, u16)> {
-    let size = rustix::termios::tcgetwinsize(descriptor).ok()?;
-    (size.ws_col > 0).then_some((size.ws_col, size.ws_row))
 }
 
 /// Removes control, bidirectional and invisible characters, so that text cannot control the

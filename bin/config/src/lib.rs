@@ -23,8 +23,11 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(unix)]
 mod data_dir;
+#[cfg(unix)]
 mod data_version;
+#[cfg(unix)]
 mod disk;
 mod env;
 mod error;
@@ -37,8 +40,11 @@ mod redact;
 mod sources;
 mod values;
 
+#[cfg(unix)]
 pub use data_dir::{DataDir, DataDirError};
+#[cfg(unix)]
 pub use data_version::DataVersionError;
+#[cfg(unix)]
 pub use disk::{disk_space, disks};
 pub use error::ConfigError;
 pub use flags::command;

@@ -2,7 +2,6 @@
 //! need no token and work while the Consul API is off.
 
 use std::io::{IsTerminal as _, Write as _};
-use std::os::unix::ffi::OsStringExt as _;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -34,7 +33,7 @@ pub(crate) async fn kv(client: &Client, subcommand: KvCommand) -> Outcome {
         KvCommand::Put { key, value, file, write } => {
             let value = match file {
                 Some(file) => content::read(&file)?,
-                None => value.unwrap_or_default().into_vec(),
+                None => value.unwrap_or_default().into_encoded_bytes(),
             };
             change(client, Method::PUT, &key, &write, false, value.into()).await?;
         }

@@ -8,6 +8,7 @@ pub(crate) mod certificate;
 pub(crate) mod cluster;
 pub(crate) mod container;
 pub(crate) mod content;
+#[cfg(target_os = "linux")]
 pub(crate) mod dial_stdio;
 pub(crate) mod discovery;
 pub(crate) mod doctor;
@@ -19,6 +20,7 @@ pub(crate) mod ingress;
 pub(crate) mod log_search;
 pub(crate) mod logs;
 pub(crate) mod man;
+#[cfg(target_os = "linux")]
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
@@ -38,6 +40,7 @@ pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod ui;
 pub(crate) mod unlock;
+#[cfg(target_os = "linux")]
 pub(crate) mod up;
 pub(crate) mod user;
 pub(crate) mod volume;
@@ -47,4 +50,5 @@ mod volume_files;
 mod volume_move;
 mod volume_protection;
 mod volume_removal;
+#[cfg(target_os = "linux")]
 pub(crate) mod volume_store;

@@ -73,10 +73,12 @@ async fn add(client: &Client, flags: NotifyAdd) -> Outcome {
 }
 
 fn read_secret(path: &Path) -> Outcome<String> {
-    let file = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
     let mut text = String::new();
-    let read =
-        std::fs::File::open(file).and_then(|file| file.take(SECRET_BYTES_MAX).read_to_string(&mut text));
+    let read = if path == Path::new("-") {
+        std::io::stdin().take(SECRET_BYTES_MAX).read_to_string(&mut text)
+    } else {
+        std::fs::File::open(path).and_then(|file| file.take(SECRET_BYTES_MAX).read_to_string(&mut text))
+    };
     read.map_err(|error| unreadable(path, &error))?;
 
     match text.trim_end_matches(['\r', '\n']) {

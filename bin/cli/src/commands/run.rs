@@ -1,7 +1,6 @@
 //! `shoal run`: runs a command in a new container that has the settings of a service.
 
 use std::io::{IsTerminal as _, stdin, stdout};
-use std::os::unix::fs::FileTypeExt as _;
 use std::time::Duration;
 
 use hyper::Method;
@@ -10,7 +9,6 @@ use shoal_api_types::v1::operations::{CreateRun, WaitForRun};
 use shoal_api_types::v1::{Run, RunRequest};
 use shoal_model::Backoff;
 use shoal_model::one_off::RUN_LINGER;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::OneOffArgs;
@@ -18,6 +16,7 @@ use crate::attach::{End, Streams, Upgraded};
 use crate::client::{Client, encode};
 use crate::error::{CliError, ClientError, Outcome};
 use crate::output::print;
+use crate::platform::{self, Signal, Signals};
 use crate::spec::environment;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -35,8 +34,7 @@ pub(crate) async fn run(client: &Client, flags: OneOffArgs) -> Outcome {
 
     let result = tokio::select! {
         biased;
-        error = interruption(SignalKind::interrupt()) => Err(error),
-        error = interruption(SignalKind::terminate()) => Err(error),
+        error = interruption() => Err(error),
         result = job.attend(created) => result,
     };
 
@@ -49,10 +47,11 @@ fn streams(flags: &OneOffArgs) -> Outcome<Streams> {
     let is_on_terminal = stdin().is_terminal() && stdout().is_terminal();
     let has_terminal =
         flags.tty || is_on_terminal && !flags.no_tty && !flags.detach && flags.interactive != Some(false);
-    // Both terminals and `/dev/null` are devices.
-    let is_device = std::fs::metadata("/dev/stdin").is_ok_and(|it| it.file_type().is_char_device());
 
-    Streams::new(flags.interactive.unwrap_or(has_terminal || !is_device), has_terminal)
+    Streams::new(
+        flags.interactive.unwrap_or_else(|| has_terminal || platform::has_redirected_input()),
+        has_terminal,
+    )
 }
 
 fn creation(flags: OneOffArgs, streams: Streams) -> Outcome<CreateRun> {
@@ -71,15 +70,9 @@ fn creation(flags: OneOffArgs, streams: Streams) -> Outcome<CreateRun> {
     Ok(CreateRun { name: flags.service, request })
 }
 
-async fn interruption(kind: SignalKind) -> CliError {
-    let Ok(mut signals) = signal(kind) else { return std::future::pending().await };
-    signals.recv().await;
-    ended_by(kind)
-}
-
-/// Returns the exit code that a shell reports for a signal.
-fn ended_by(kind: SignalKind) -> CliError {
-    CliError::Exited(u8::try_from(128 + kind.as_raw_value()).unwrap_or(u8::MAX))
+async fn interruption() -> CliError {
+    let Ok(mut signals) = Signals::new() else { return std::future::pending().await };
+    CliError::Exited(signals.next().await.exit_code())
 }
 
 /// The report of a start can arrive after the command's first output, which a notice would interrupt.
@@ -123,7 +116,7 @@ impl Job<'_> {
     /// stop the command, which may be a migration.
     async fn relay(&self, connection: Upgraded, container: &str) -> Outcome<bool> {
         let is_complete = match self.streams.relay(connection).await? {
-            End::BrokenPipe => return Err(ended_by(SignalKind::pipe())),
+            End::BrokenPipe => return Err(CliError::Exited(Signal::BrokenPipe.exit_code())),
             End::Interrupted => false,
             // A daemon that stops also closes the stream.
             End::Closed => match self.client.get(&format!("{container}/json")).await {

@@ -4,9 +4,7 @@
 use std::convert::Infallible;
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +29,7 @@ use crate::client::Client;
 use crate::connection::MANAGER_PROBE;
 use crate::error::{CliError, Outcome};
 use crate::output::{hex, print};
+use crate::platform;
 
 /// Maximum number of concurrent browser connections.
 const CONNECTIONS_MAX: usize = 64;
@@ -90,10 +89,8 @@ pub(crate) async fn run(client: &Client, args: &UiArgs) -> Outcome {
 /// Opens the link in the user's browser, if one is available. Failures are ignored, because the
 /// link is also printed.
 fn open(link: &str) -> Option<Launcher> {
-    ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(std::env::var_os)?;
-    let launcher = Launcher::create(link).ok()?;
-    let mut opener = tokio::process::Command::new("xdg-open");
-    opener.arg(&launcher.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
+    let launcher = platform::has_desktop().then(|| Launcher::create(link))?.ok()?;
+    platform::open_document(&launcher.0).ok()?;
     Some(launcher)
 }
 
@@ -105,7 +102,7 @@ impl Launcher {
     fn create(link: &str) -> io::Result<Self> {
         let directory = std::env::var_os("XDG_RUNTIME_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
         let path = directory.join(format!("shoal-ui-{:016x}.html", rand::rng().next_u64()));
-        let mut file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        let mut file = platform::create_private(&path)?;
         let launcher = Self(path);
         file.write_all(refresh_page(link).as_bytes())?;
         Ok(launcher)

@@ -2,7 +2,6 @@
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 
-use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
 use shoal_api_types::{Node, Swarm, SystemInfo, UnlockKey};
 
@@ -10,6 +9,7 @@ use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, get_list};
 use crate::output::{self, Format};
+use crate::platform::TerminalMode;
 
 /// Maximum number of bytes read for the unlock key.
 const LINE_BYTES_MAX: u64 = 1024;
@@ -31,20 +31,14 @@ pub(crate) async fn unlock(client: &Client) -> Outcome {
 /// Reads a line from stdin, with echo disabled on a terminal.
 fn read_key() -> std::io::Result<String> {
     let stdin = std::io::stdin();
-    let mut before = None;
-    if stdin.is_terminal() {
+    let hidden = stdin.is_terminal().then(TerminalMode::without_echo).transpose()?;
+    if hidden.is_some() {
         // Read the key even if the prompt cannot be written.
         let _ = write!(std::io::stderr(), "Unlock key: ");
-        let shown = tcgetattr(&stdin)?;
-        let mut hidden = shown.clone();
-        hidden.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(&stdin, SetArg::TCSANOW, &hidden)?;
-        before = Some(shown);
     }
     let mut line = String::new();
     let read = stdin.lock().take(LINE_BYTES_MAX).read_line(&mut line);
-    if let Some(before) = before {
-        tcsetattr(&stdin, SetArg::TCSANOW, &before)?;
+    if hidden.is_some() {
         print_status!("");
     }
     read.map(|_| line)

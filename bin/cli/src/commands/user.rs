@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -24,6 +23,7 @@ use crate::error::{CliError, Outcome};
 use crate::host::{split_port, with_default_port};
 use crate::objects::{WithJson, get_list};
 use crate::output::{self, Format};
+use crate::platform;
 
 pub(crate) async fn run(client: &Client, subcommand: UserCommand) -> Outcome {
     match subcommand {
@@ -130,7 +130,7 @@ async fn issue(
     let hosts = hosts(&flags.endpoint, &remote, &managers)?;
     let path = flags.output.clone().unwrap_or_else(|| PathBuf::from(format!("{name}{EXTENSION}")));
     // Create the file first, because the credentials cannot be retrieved again.
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(|error| {
+    let file = platform::create_private(&path).map_err(|error| {
         CliError::Failed(format!("failed to create {}: {error}; choose a file with --output", path.display()))
     })?;
     let saved = async { save(client.call(operation).await?, hosts, file) };
@@ -202,7 +202,8 @@ fn instructions(
     };
     let file = path.display();
     // Without a slash or the extension, `--context` would take the file for the name of a context.
-    let is_recognized = file.to_string().contains('/') || file.to_string().ends_with(EXTENSION);
+    let is_recognized =
+        file.to_string().contains(std::path::is_separator) || file.to_string().ends_with(EXTENSION);
     let prefix = if is_recognized { "" } else { "./" };
     format!(
         "{result}\n\

@@ -41,7 +41,10 @@ pub(crate) async fn run(client: &Client, subcommand: VolumeCommand) -> Outcome {
             volume_move::run(client, &MoveRequest { name: Some(name), from, node: Some(node) }, &converge)
                 .await
         }
+        #[cfg(target_os = "linux")]
         VolumeCommand::Store(flags) => super::volume_store::run(&flags),
+        #[cfg(not(target_os = "linux"))]
+        VolumeCommand::Store(_) => Err(CliError::Usage("this command needs Linux".into())),
         VolumeCommand::Moves { list } => volume_move::ls(client, list).await,
         VolumeCommand::Cancel { name, force } => volume_move::cancel(client, &name, force).await,
         VolumeCommand::Replicas { volume, list } => {

@@ -27,7 +27,7 @@ impl DockerContext {
     /// Loads an exported context if `name` looks like a path, and otherwise a context from the store
     /// in Docker's configuration directory.
     pub(crate) fn load(name: &str, config_dir: Option<&Path>) -> Outcome<Self> {
-        if name.contains('/') || name.ends_with(EXTENSION) {
+        if name.contains(std::path::is_separator) || name.ends_with(EXTENSION) {
             return Self::from_archive(name, &read_limited(name.as_ref()).map_err(|e| unusable(name, e))?);
         }
         let not_found = || {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
@@ -24,6 +24,7 @@ use tokio_rustls::client::TlsStream;
 use super::ssh;
 use super::tls::Credentials;
 use crate::host::{Host, SshHost, split_port};
+use crate::platform::connect_socket;
 
 /// Maximum size of a response that is not streamed. It holds the list of configs, in base64, of a
 /// state with four times the default budget.
@@ -221,7 +222,7 @@ impl Endpoint {
     async fn connect(&self) -> io::Result<Link> {
         let limit = self.connect_timeout;
         match (&self.host, &self.credentials) {
-            (Host::Unix(path), _) => Link::over(within(limit, UnixStream::connect(path)).await?).await,
+            (Host::Unix(path), _) => Link::over(within(limit, connect_socket(path)).await?).await,
             (Host::Plain(addr), _) => Link::over(within(limit, connect_tcp(addr)).await?).await,
             (Host::Tls(addr), Some(credentials)) => {
                 Link::over(handshake(addr, credentials, limit).await?).await

@@ -201,6 +201,9 @@ impl Connection {
                 "You do not have permission to use this socket: run as root or as a member of the \
                  socket's group."
             }
+            (_, Host::Unix(_)) if !cfg!(target_os = "linux") => {
+                "Nodes run on Linux. Select a cluster with --context FILE or --host ssh://USER@HOST."
+            }
             (_, Host::Unix(_) | Host::Plain(_)) => {
                 "Is `node` running there? Use --host or SHOAL_HOST to select another node, or run \
                  `shoal up` to start a local cluster."

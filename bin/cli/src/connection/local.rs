@@ -6,10 +6,9 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use crate::host::SYSTEM_SOCKET;
 use crate::local_dir::{self, NODES};
 
-/// The default API socket of the daemon.
-pub(crate) const SYSTEM_SOCKET: &str = "/run/shoal/shoal.sock";
 const STICKY: u32 = 0o1000;
 
 /// Returns the daemon's default socket or, if that does not exist, a running node of this user's

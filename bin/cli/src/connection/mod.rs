@@ -8,6 +8,8 @@ mod args;
 pub(crate) mod context;
 mod endpoint;
 mod failover;
+mod half_close;
+#[cfg(unix)]
 mod local;
 mod select;
 pub(crate) mod ssh;
@@ -19,5 +21,6 @@ mod tests;
 pub(crate) use args::ConnectionArgs;
 pub(crate) use endpoint::handshake;
 pub(crate) use failover::{Connection, MANAGER_PROBE, RequestBody, STALE};
-pub(crate) use local::{SYSTEM_SOCKET, default_socket};
+#[cfg(unix)]
+pub(crate) use local::default_socket;
 pub(crate) use select::{Scope, connect, docker_config_dir};

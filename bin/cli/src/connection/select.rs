@@ -15,11 +15,11 @@ use super::Connection;
 use super::args::ConnectionArgs;
 use super::context::DockerContext;
 use super::endpoint::get;
-use super::local::default_socket;
 use super::tls::{Credentials, Pem, TlsFiles, read_limited};
 use crate::error::{CliError, Outcome};
 use crate::host::{Host, HostList, with_default_port};
 use crate::output::text;
+use crate::platform::HOME_VARIABLE;
 
 /// The name of the context that stands for the local node.
 const DEFAULT_CONTEXT: &str = "default";
@@ -46,7 +46,12 @@ fn process_environment(name: &str) -> Option<String> {
 
 /// Returns the connection that the flags and the environment select.
 pub(crate) async fn connect(args: &ConnectionArgs, scope: Scope) -> Outcome<Connection> {
-    Selector { args, scope, env: &process_environment }.connect(Host::Unix(default_socket())).await
+    #[cfg(unix)]
+    let socket = super::local::default_socket();
+    #[cfg(not(unix))]
+    let socket = crate::host::SYSTEM_SOCKET.into();
+
+    Selector { args, scope, env: &process_environment }.connect(Host::Unix(socket)).await
 }
 
 /// Returns the directory with Docker's `config.json` and contexts.
@@ -55,7 +60,7 @@ pub(crate) fn docker_config_dir() -> Option<PathBuf> {
 }
 
 fn config_dir(env: Environment<'_>) -> Option<PathBuf> {
-    env("DOCKER_CONFIG").map(PathBuf::from).or_else(|| Some(Path::new(&env("HOME")?).join(".docker")))
+    env("DOCKER_CONFIG").map(PathBuf::from).or_else(|| Some(Path::new(&env(HOME_VARIABLE)?).join(".docker")))
 }
 
 pub(super) struct Selector<'a> {
@@ -133,12 +138,17 @@ impl Selector<'_> {
         self.build(hosts, files.unwrap_or_default())
     }
 
-    /// Returns `None` for the default context.
+    /// Returns `None` for the default context, and for a named pipe, which cannot be a node.
     fn for_context(&self, name: &str) -> Outcome<Option<Connection>> {
         if name == DEFAULT_CONTEXT {
             return Ok(None);
         }
         let DockerContext { hosts, tls } = DockerContext::load(name, config_dir(self.env).as_deref())?;
+        // Docker Desktop selects its own engine this way on Windows.
+        if hosts.iter().any(|host| host.starts_with("npipe://")) {
+            return Ok(None);
+        }
+
         let has_tls = tls.ca.is_some() || tls.cert.is_some();
         self.build(self.parse_docker_hosts(&hosts, has_tls)?, tls).map(Some)
     }

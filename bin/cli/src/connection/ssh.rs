@@ -1,22 +1,19 @@
 //! Reaches a node's socket through the system's `ssh`, which runs `shoal dial-stdio` on the host.
 
-use std::fs::DirBuilder;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, Join};
-use tokio::net::UnixStream;
-use tokio::process::{ChildStdout, Command};
+use tokio::process::{ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::local::SYSTEM_SOCKET;
-use crate::host::SshHost;
+use super::half_close::DropOnShutdown;
+use crate::host::{SYSTEM_SOCKET, SshHost};
+use crate::platform::ssh_control_directory;
 
 /// Number of bytes at the end of ssh's error output that are kept.
 const STDERR_BYTES_MAX: usize = 2048;
@@ -66,7 +63,7 @@ impl SshHost {
             let settings = String::from_utf8_lossy(&output.stdout);
             settings.lines().any(|line| line.strip_prefix("controlpath ").is_some_and(|path| path != "none"))
         });
-        let Some(dir) = control_directory().filter(|_| !is_configured) else { return Vec::new() };
+        let Some(dir) = ssh_control_directory().filter(|_| !is_configured) else { return Vec::new() };
         // The master process removes its socket and exits soon after the last session has ended.
         let path = format!("ControlPath={dir}/{:016x}", rand::random::<u64>());
         vec!["ControlMaster=auto".to_owned(), path, "ControlPersist=5".to_owned()]
@@ -98,18 +95,17 @@ impl SshHost {
         &self,
         sharing_options: &[String],
         connect_timeout: Duration,
-    ) -> io::Result<(Join<ChildStdout, UnixStream>, Process)> {
-        // Unlike a pipe, a socket passes on a shutdown, with which `exec` signals the end of input.
-        let (input, stdin) = std::os::unix::net::UnixStream::pair()?;
-        input.set_nonblocking(true)?;
+    ) -> io::Result<(Join<ChildStdout, DropOnShutdown<ChildStdin>>, Process)> {
         let mut child = self
             .command(sharing_options, connect_timeout, &self.remote_command())
-            .stdin(OwnedFd::from(stdin))
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let (Some(output), Some(mut pipe)) = (child.stdout.take(), child.stderr.take()) else {
+        let (Some(input), Some(output), Some(mut pipe)) =
+            (child.stdin.take(), child.stdout.take(), child.stderr.take())
+        else {
             return Err(io::Error::other("its output is not available"));
         };
         let stderr = Arc::new(Mutex::new(Vec::new()));
@@ -124,17 +120,9 @@ impl SshHost {
             }
             let _ = child.wait().await;
         });
-        Ok((tokio::io::join(output, UnixStream::from_std(input)?), Process { task, stderr }))
+        // A pipe ignores a shutdown, with which `exec` signals the end of input.
+        Ok((tokio::io::join(output, DropOnShutdown::new(input)), Process { task, stderr }))
     }
-}
-
-/// Returns a directory that only this user can access. Its path is short, as sockets require.
-fn control_directory() -> Option<String> {
-    let user = nix::unistd::geteuid().as_raw();
-    let path = format!("/tmp/shoal-ssh-{user}");
-    let _ = DirBuilder::new().mode(0o700).create(&path);
-    let found = std::fs::symlink_metadata(&path).ok()?;
-    (found.is_dir() && found.uid() == user && found.mode() & 0o077 == 0).then_some(path)
 }
 
 /// A running ssh. It exits when its streams are closed, or at the latest with this process.

@@ -1,6 +1,7 @@
 //! The `shoal doctor` command. The daemon runs the checks. If it does not respond, the CLI examines
-//! this host itself.
+//! this host itself, on Linux.
 
+#[cfg(target_os = "linux")]
 mod without_daemon;
 
 use std::time::Duration;
@@ -11,7 +12,7 @@ use shoal_api_types::v1::{Diagnosis, Finding};
 
 use crate::args::DoctorArgs;
 use crate::client::Client;
-use crate::error::{CliError, ClientError, Outcome};
+use crate::error::{CliError, Outcome};
 use crate::output::{self, Format, counted, sanitize};
 
 /// Timeout for the daemon's first response, for the engine's, and for systemd's tools.
@@ -47,9 +48,11 @@ async fn show(client: &Client, args: &DoctorArgs) -> Result<Diagnosis, CliError>
     let diagnosis =
         match client.clone().with_timeout(TIMEOUT).send(Method::GET, "/_ping", &[], Default::default()).await
         {
-            Err(ClientError::Unreachable { why, .. }) => {
+            #[cfg(target_os = "linux")]
+            Err(crate::error::ClientError::Unreachable { why, .. }) => {
                 without_daemon::diagnose(client.host(), why, args).await
             }
+            Err(error) if error.is_unreachable() => return Err(error.into()),
             _ => match client.call(Diagnose { local: args.local }).await {
                 Err(CliError::Client(error)) if error.is_not_found() => {
                     return Err(CliError::Failed(format!(

@@ -11,9 +11,8 @@ use shoal_model::host::{Disk, Fault, engine_faults};
 use super::{ERROR, TIMEOUT, WARNING};
 use crate::args::DoctorArgs;
 use crate::client::Client;
-use crate::connection::SYSTEM_SOCKET;
 use crate::error::{CliError, ClientError};
-use crate::host::Host;
+use crate::host::{Host, SYSTEM_SOCKET};
 
 /// The files that the packaged unit reads.
 const SYSTEM_CONFIG: &str = "/etc/shoal/node.toml";

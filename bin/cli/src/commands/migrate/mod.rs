@@ -21,7 +21,6 @@ use shoal_api_types::SystemVersion;
 use shoal_api_types::v1::operations::Diagnose;
 use shoal_model::labels::MIGRATE_RUN;
 use shoal_stack::api::{Request, dry_run, warnings};
-use tokio::signal::unix::{SignalKind, signal};
 
 use self::apply::{Run, service_path};
 use self::plan::{Group, Plan, join};
@@ -32,6 +31,7 @@ use crate::client::Client;
 use crate::error::{CliError, ClientError, Outcome};
 use crate::host::Host;
 use crate::output::{self, counted, number};
+use crate::platform::Signals;
 use crate::spec::json::object;
 
 /// Time for the cleanup after a signal.
@@ -86,11 +86,10 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
     if !args.yes && !plan.is_empty() {
         confirm(&plan)?;
     }
-    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::failed)?;
+    let mut signals = Signals::new().map_err(CliError::failed)?;
     tokio::select! {
         result = Box::pin(perform(&run, &plan, &snapshot)) => return result,
-        _ = tokio::signal::ctrl_c() => {}
-        _ = terminate.recv() => {}
+        _ = signals.next() => {}
     }
     if !matches!(tokio::time::timeout(INTERRUPT_TIMEOUT, secrets::remove_own(&run)).await, Ok(Ok(()))) {
         print_status!("warning: failed to remove the temporary services {}{}-*", secrets::READER, run.id);

@@ -14,13 +14,13 @@ use shoal_stack::objects::{Object, list_in_stack, remove_releases};
 
 use crate::args::{ConvergeArgs, ListArgs, ProjectArgs, StackCommand};
 use crate::client::Client;
-use crate::commands::up::volumes;
 use crate::commands::volume_removal::Removal;
 use crate::commands::{logs, service};
 use crate::compose::{self, LoadedProject, STACK_LABEL, Sources};
 use crate::error::{CliError, Outcome};
 use crate::names::empty_stack;
 use crate::objects::get_list;
+use crate::objects::volumes;
 use crate::output::{self, Format};
 use crate::progress::{Goal, phase_text, watch_all};
 use crate::tasks;

@@ -18,7 +18,6 @@ use ratatui::crossterm::event::{self, Event};
 use ratatui::crossterm::{cursor, execute};
 use shoal_api_types::v1::Overview;
 use shoal_api_types::v1::operations::GetOverview;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -27,6 +26,7 @@ use crate::args::TopArgs;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::{print, terminal_size};
+use crate::platform::{self, Signal, Signals};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Output width if stdout is not a terminal.
@@ -45,9 +45,8 @@ pub(crate) async fn run(client: &Client, args: TopArgs) -> Outcome {
 
 /// Refreshes the view until the user quits or a signal arrives.
 async fn watch(client: &Client, overview: Overview) -> Outcome {
-    let signal = |kind| signal(kind).map_err(CliError::failed);
-    let (mut stopped, mut interrupted) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let mut hung_up = signal(SignalKind::hangup())?;
+    let mut signals = Signals::new().map_err(CliError::failed)?;
+    let mut hangups = platform::hangups().map_err(CliError::failed)?;
     let fetch = async || {
         sleep(REFRESH_INTERVAL).await;
         client.call(GetOverview {}).await
@@ -65,7 +64,8 @@ async fn watch(client: &Client, overview: Overview) -> Outcome {
                 view.update(result);
             }
             event = events.recv() => match event {
-                Some(Event::Key(key)) => {
+                // Windows also reports the release of a key.
+                Some(Event::Key(key)) if !key.is_release() => {
                     if view.handle_key(key) == ControlFlow::Break(()) {
                         return Ok(());
                     }
@@ -74,10 +74,8 @@ async fn watch(client: &Client, overview: Overview) -> Outcome {
                 Some(_) => {}
                 None => return Ok(()),
             },
-            // Exit with 128 + the signal number, as shells report it.
-            _ = stopped.recv() => return Err(CliError::Exited(128 + 15)),
-            _ = interrupted.recv() => return Err(CliError::Exited(128 + 2)),
-            _ = hung_up.recv() => return Err(CliError::Exited(128 + 1)),
+            signal = signals.next() => return Err(CliError::Exited(signal.exit_code())),
+            _ = hangups.recv() => return Err(CliError::Exited(Signal::Hangup.exit_code())),
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::client::{Client, encode, filters};
 use crate::compose::STACK_LABEL;
 use crate::error::{CliError, Outcome};
 use crate::local_dir::{self, NODES};
+use crate::objects::volumes;
 use crate::output::{self, items, text};
 use crate::progress::{Goal, Watch};
 
@@ -99,15 +100,6 @@ async fn leave(layout: &Layout, record: &ClusterRecord) -> bool {
         }
     }
     all
-}
-
-/// Returns the named volumes that the services mount.
-pub(crate) fn volumes(services: &[Value]) -> BTreeSet<String> {
-    let mounts = services.iter().flat_map(|service| {
-        service.pointer("/Spec/TaskTemplate/ContainerSpec/Mounts").map_or(&[][..], items)
-    });
-    let named = mounts.filter(|mount| text(mount, "/Type") == "volume" && !text(mount, "/Source").is_empty());
-    named.map(|mount| text(mount, "/Source").to_owned()).collect()
 }
 
 /// Prints the volumes that remain. They hold data, so they are not removed with the cluster.

@@ -12,5 +12,5 @@ mod layout;
 mod proxies;
 mod start;
 
-pub(crate) use down::{down, volumes};
+pub(crate) use down::down;
 pub(crate) use start::up;
