@@ -7,6 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -19,8 +20,9 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use serde_json::Value;
 use shoal_actors::leader::autoscaler::{Destinations, FetchMetric};
-use shoal_model::is_local;
+use shoal_http_proxy::Proxy;
 use shoal_model::labels::{LOCAL_URLS, NotAllowed};
+use shoal_model::{is_local, is_local_host};
 use shoal_net::limits::LogLimit;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::OnceCell;
@@ -28,6 +30,8 @@ use tower::{Service as _, service_fn};
 
 /// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// Behind a proxy, queries for external names may get no answer.
+const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn query() -> FetchMetric {
     static FAILURES: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
@@ -87,6 +91,21 @@ async fn connect(host: &str, port: u16, destinations: Destinations) -> Result<Tc
     TcpStream::connect(&allowed[..]).await.map_err(|error| error.to_string())
 }
 
+/// Keeps a URL from reaching the local addresses of the proxy's machine. A name that only the proxy
+/// can resolve is left to the proxy's own rules.
+async fn check_proxied(host: &str, destinations: Destinations) -> Result<(), String> {
+    if destinations == Destinations::Any {
+        return Ok(());
+    }
+
+    let lookup = tokio::time::timeout(PROXIED_LOOKUP_TIMEOUT, lookup_host((host, 0))).await;
+    let mut addresses = lookup.ok().and_then(Result::ok).into_iter().flatten();
+    if is_local_host(host) || addresses.any(|address| is_local(address.ip())) {
+        return Err(format!("{host} is a local address, and {}", NotAllowed(LOCAL_URLS)));
+    }
+    Ok(())
+}
+
 /// Returns the TLS configuration with the system's root certificates, or those in `SSL_CERT_FILE`
 /// and `SSL_CERT_DIR`. They are loaded on first use, and only a success is cached.
 pub(crate) async fn tls_config() -> Result<Arc<ClientConfig>, String> {
@@ -109,11 +128,20 @@ pub(crate) async fn tls_config() -> Result<Arc<ClientConfig>, String> {
 async fn open(
     uri: &Uri,
     host: &str,
+    proxy: Option<&Proxy>,
     (destinations, tls): (Destinations, Option<Arc<ClientConfig>>),
 ) -> Result<MaybeHttpsStream<TokioIo<TcpStream>>, String> {
     let is_https = uri.scheme() == Some(&Scheme::HTTPS);
     let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-    let stream = TokioIo::new(connect(host, port, destinations).await?);
+    let stream = TokioIo::new(match proxy {
+        None => connect(host, port, destinations).await?,
+        Some(proxy) => {
+            check_proxied(host, destinations).await?;
+            let opened =
+                if is_https { proxy.tunnel(&format!("{host}:{port}")).await } else { proxy.connect().await };
+            opened.map_err(|error| error.to_string())?
+        }
+    });
     if !is_https {
         return Ok(MaybeHttpsStream::Http(stream));
     }
@@ -173,14 +201,21 @@ pub(crate) async fn send(
     let uri = head.uri.clone();
     let host = uri.host().ok_or("the URL has no host")?;
     let text = |error: &dyn std::error::Error| error.to_string();
-    let stream = open(&uri, host, (destinations, tls)).await?;
+    let proxy = Proxy::for_destination(&uri).map_err(|error| text(&error))?;
+    let stream = open(&uri, host, proxy.as_ref(), (destinations, tls)).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(stream).await.map_err(|error| text(&error))?;
     // The connection task ends when `sender` and the response are dropped.
     tokio::spawn(connection);
     let authority = uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or(host);
     head.headers.insert(HOST, HeaderValue::try_from(authority).map_err(|error| text(&error))?);
-    head.uri = Uri::try_from(origin_form(&uri)).map_err(|error| text(&error))?;
+
+    let mut target = origin_form(&uri);
+    if let Some(proxy) = proxy.filter(|_| uri.scheme() != Some(&Scheme::HTTPS)) {
+        proxy.authorize(&mut head.headers);
+        target = format!("http://{authority}{target}");
+    }
+    head.uri = Uri::try_from(target).map_err(|error| text(&error))?;
     sender.send_request(Request::from_parts(head, Full::new(body))).await.map_err(|error| text(&error))
 }
 
@@ -205,8 +240,6 @@ pub(crate) mod tests {
     use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
-
-    use shoal_model::is_local_host;
 
     use super::*;
 
@@ -235,7 +268,9 @@ pub(crate) mod tests {
         for host in ["localhost", "127.1", "2130706433", "0x7f.0.0.1", "0.0.0.0", "[::ffff:127.0.0.1]"] {
             let error = connect(host, port, Destinations::Remote).await.unwrap_err();
             assert!(error.contains("--allow local-urls"), "{host}: {error}");
+            check_proxied(host, Destinations::Remote).await.expect_err(host);
         }
+        check_proxied("192.0.2.1", Destinations::Remote).await.unwrap();
         connect("localhost", port, Destinations::Any).await.unwrap();
     }
 

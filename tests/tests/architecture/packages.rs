@@ -29,10 +29,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
     ("shoal-sim", Some("shoal-control"), &["shoal-actors", "shoal-raft", "shoal-net", "shoal-wire"]),
     ("shoal-tests", None, &[]),
     (WORKSPACE_HACK, None, &[]),
+    ("shoal-http-proxy", None, &[]),
     ("shoal-api-types", None, &[]),
     ("shoal-config", Some("shoal-model"), &[]),
     ("shoal-stack", Some("shoal-model"), &["shoal-api-types"]),
-    ("shoal-cli", Some("shoal-model"), &["shoal-api-types", "shoal-config", "shoal-stack"]),
+    (
+        "shoal-cli",
+        Some("shoal-model"),
+        &["shoal-api-types", "shoal-config", "shoal-http-proxy", "shoal-stack"],
+    ),
     // The API package depends on the CLI only in its tests.
     (
         "shoal-api",
@@ -54,6 +59,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
             "shoal-config",
             "shoal-consul",
             "shoal-dashboard",
+            "shoal-http-proxy",
             "shoal-actors",
             "shoal-raft",
             "shoal-net",

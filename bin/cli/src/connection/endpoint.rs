@@ -13,14 +13,15 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
+use shoal_http_proxy::Proxy;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
+use super::half_close::DropOnShutdown;
 use super::ssh;
 use super::tls::Credentials;
 use crate::host::{Host, SshHost, split_port};
@@ -223,7 +224,7 @@ impl Endpoint {
         let limit = self.connect_timeout;
         match (&self.host, &self.credentials) {
             (Host::Unix(path), _) => Link::over(within(limit, connect_socket(path)).await?).await,
-            (Host::Plain(addr), _) => Link::over(within(limit, connect_tcp(addr)).await?).await,
+            (Host::Plain(addr), _) => Link::over(within(limit, connect_tcp(addr, None)).await?).await,
             (Host::Tls(addr), Some(credentials)) => {
                 Link::over(handshake(addr, credentials, limit).await?).await
             }
@@ -262,30 +263,45 @@ pub(crate) async fn handshake(
     addr: &str,
     credentials: &Credentials,
     limit: Duration,
-) -> io::Result<TlsStream<TcpStream>> {
+) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + use<>> {
     let host = split_port(addr).map_or(addr, |(host, _)| host);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    within(limit, async {
-        let stream = connect_tcp(addr).await?;
+    let url = format!("https://{addr}").parse().map_err(io::Error::other)?;
+    let proxy = Proxy::for_destination(&url).map_err(io::Error::other)?;
+
+    let connect = async {
+        // TLS has its own message for the end of input. Most proxies close both directions of a
+        // tunnel when TCP closes one, which would cut off the output of `exec`.
+        let (read, write) = tokio::io::split(connect_tcp(addr, proxy.as_ref()).await?);
+        let stream = tokio::io::join(read, DropOnShutdown::new(write));
         TlsConnector::from(credentials.config.clone()).connect(name, stream).await
+    };
+    within(limit, connect).await.map_err(|error| match (&proxy, error.kind()) {
+        (Some(_), io::ErrorKind::TimedOut) => io::Error::other(format!("{error}, using HTTPS_PROXY")),
+        _ => error,
     })
-    .await
 }
 
-async fn connect_tcp(addr: &str) -> io::Result<TcpStream> {
+async fn connect_tcp(addr: &str, proxy: Option<&Proxy>) -> io::Result<TcpStream> {
     /// Ends an idle stream 30 s after its node has disappeared, which would otherwise go unnoticed.
     const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
         .with_time(Duration::from_secs(10))
         .with_interval(Duration::from_secs(5))
         .with_retries(4);
-    let stream = TcpStream::connect(addr).await?;
+    let stream = match proxy {
+        Some(proxy) => proxy.tunnel(addr).await.map_err(io::Error::other)?,
+        None => TcpStream::connect(addr).await?,
+    };
     stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+    // Wine and older versions of Windows cannot set the number of retries.
+    let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
     Ok(stream)
 }
 
 async fn within<T>(limit: Duration, connect: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let timed_out = |_| io::Error::other(format!("connection timed out after {} s", limit.as_secs()));
+    let timed_out = |_| {
+        io::Error::new(io::ErrorKind::TimedOut, format!("connection timed out after {} s", limit.as_secs()))
+    };
     timeout(limit, connect).await.map_err(timed_out)?
 }
 

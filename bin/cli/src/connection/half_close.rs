@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::AsyncWrite;
 
 /// A writer whose shutdown drops the inner writer instead of shutting it down.
-pub(crate) struct DropOnShutdown<W>(Option<W>);
+pub(super) struct DropOnShutdown<W>(Option<W>);
 
 impl<W> DropOnShutdown<W> {
     pub(super) const fn new(writer: W) -> Self {
