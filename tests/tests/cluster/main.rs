@@ -19,6 +19,7 @@ mod dashboard;
 mod dashboard_stacks;
 mod database;
 mod datacenters;
+mod deploy;
 mod differential;
 mod disks;
 mod docs;
@@ -106,6 +107,7 @@ fn main() -> ExitCode {
         ingress::SCENARIOS,
         migration::SCENARIOS,
         database::SCENARIOS,
+        deploy::SCENARIOS,
         releases::SCENARIOS,
         port_forward::SCENARIOS,
         one_host::SCENARIOS,

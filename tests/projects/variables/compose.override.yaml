@@ -1,0 +1,4 @@
+services:
+  main:
+    environment: [OVERRIDDEN=second]
+    working_dir: /app

@@ -1,0 +1,2 @@
+services:
+  included: {image: busybox, command: sleep 1d, init: true, env_file: part.env}

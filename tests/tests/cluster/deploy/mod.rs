@@ -1,0 +1,96 @@
+//! `shoal deploy`, run by a deployer whose laptop shares no files with the nodes.
+
+mod compose;
+mod recovery;
+mod releases;
+mod uploads;
+
+use anyhow::{Result, ensure};
+use shoal_tests::cluster::Cluster;
+use shoal_tests::lab::Host;
+use shoal_tests::laptop::Checkout;
+use shoal_tests::runner::Scenario;
+
+use super::{eventually, ours};
+
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("project_becomes_a_site_with_one_command", releases::voting),
+    ours("project_releases_lose_no_request", releases::under_load).long(),
+    ours("project_database_loses_no_row_through_release_drain_and_rollback", releases::database).long(),
+    ours("project_containers_observe_the_same_as_with_compose", compose::differential).long(),
+    ours("project_uploads_omit_layers_of_a_classic_manager", uploads::classic).long(),
+    ours("project_uploads_omit_layers_of_a_containerd_manager", uploads::containerd).long(),
+    ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light(),
+    ours("project_survives_the_manager_that_received_it", recovery::lost_manager).long(),
+    ours("project_returns_from_a_bucket", recovery::total_loss).long(),
+];
+
+const SITE: &str = "tests/projects/site";
+const DEPLOYER: &str = "--stack app --allow port:5000 --allow port:5432 --allow port:8080";
+
+/// Checks out a project on `host`, for a deployer of the stack `app`.
+fn check_out<'a>(cluster: &'a Cluster<'_>, host: usize, source: &str) -> Result<Checkout<'a>> {
+    let project = Checkout::create(cluster.lab.host(host), source)?;
+    project.log_in(cluster, DEPLOYER)?;
+    Ok(project)
+}
+
+/// Changes both the image and the project files of [`SITE`], and deploys it.
+fn release(project: Checkout<'_>, version: usize) -> Result<()> {
+    project.run(&format!("echo {version} | tee version static/version; shoal deploy")).map(drop)
+}
+
+/// Waits until `host` serves this version of the image and the project files of [`SITE`].
+fn await_site(host: &Host, version: usize) -> Result<()> {
+    eventually(&format!("version {version} on h{}", host.number()), || {
+        for path in ["/", "/static/version"] {
+            let page = host.http(&host.address_with(8080), path)?.text();
+            ensure!(page.trim() == version.to_string(), "{path} has {page:?}");
+        }
+        Ok(())
+    })
+}
+
+/// Runs `action`, and checks that each of `hosts` sends less than `limit` bytes meanwhile.
+fn ensure_traffic_below<T>(limit: u64, hosts: &[&Host], action: impl FnOnce() -> Result<T>) -> Result<()> {
+    let before = hosts.iter().map(|host| host.sent_bytes()).collect::<Result<Vec<_>>>()?;
+    action()?;
+
+    for (host, before) in hosts.iter().zip(before) {
+        let sent = host.sent_bytes()? - before;
+        println!("h{} sent {sent} of at most {limit} bytes", host.number());
+        ensure!(sent < limit, "h{} sent {sent} bytes, expected less than {limit}", host.number());
+    }
+    Ok(())
+}
+
+/// Returns the sorted IDs of a service's running tasks.
+fn task_ids(cluster: &Cluster<'_>, service: &str) -> Result<Vec<String>> {
+    let mut ids: Vec<_> = cluster.running_tasks(service)?.iter().map(|task| task["ID"].to_string()).collect();
+    ensure!(!ids.is_empty(), "{}", cluster.why(service));
+
+    ids.sort_unstable();
+    Ok(ids)
+}
+
+/// Runs `action`, and checks that it replaces no task of `services`.
+fn ensure_tasks_stay<T>(
+    cluster: &Cluster<'_>,
+    services: &[&str],
+    action: impl FnOnce() -> Result<T>,
+) -> Result<()> {
+    let before = services.iter().map(|service| task_ids(cluster, service)).collect::<Result<Vec<_>>>()?;
+    action()?;
+
+    for (service, before) in services.iter().zip(before) {
+        ensure!(task_ids(cluster, service)? == before, "a task was replaced: {}", cluster.why(service));
+    }
+    Ok(())
+}
+
+/// Deploys an unchanged project, which must neither replace a task nor upload anything.
+fn repeat(cluster: &Cluster<'_>, project: Checkout<'_>, services: &[&str]) -> Result<()> {
+    ensure_tasks_stay(cluster, services, || {
+        ensure_traffic_below(100_000, &[project.host()], || project.run("shoal deploy"))
+    })
+}
