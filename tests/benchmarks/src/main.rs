@@ -9,6 +9,7 @@ mod cluster;
 mod consul;
 mod containers;
 mod dashboard;
+mod deploy;
 mod ingress;
 mod jobs;
 mod large_volumes;
@@ -62,6 +63,8 @@ enum Benchmark {
     Containers(containers::Options),
     /// Dashboard latency and resource use
     Dashboard(dashboard::Options),
+    /// `shoal deploy`, compared with Docker Compose and with Docker Swarm and a registry
+    Deploy(deploy::Options),
     /// The HTTP ingress, compared with Traefik, Caddy and HAProxy
     Ingress,
     /// Job throughput and the start delay of cron jobs
@@ -114,6 +117,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Consul(options) => consul::run(&options),
         Benchmark::Containers(options) => containers::run(&options),
         Benchmark::Dashboard(options) => dashboard::run(&options),
+        Benchmark::Deploy(options) => deploy::run(&options),
         Benchmark::Ingress => ingress::run(),
         Benchmark::Jobs(options) => jobs::run(&options),
         Benchmark::Logs => logs::run(),
