@@ -16,12 +16,14 @@ use shoal_tests::cluster::Peer;
 use shoal_tests::lab::{Host, Lab, binary};
 use shoal_tests::markdown::{self, Document, repository};
 use shoal_tests::runner::Scenario;
-use shoal_tests::{laptop, requirements, sh};
+use shoal_tests::{laptop, postgres, requirements, sh};
 
 use super::ours;
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("documentation_examples_succeed", examples).alone().with_controllers()];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("documentation_examples_succeed", examples).alone().with_controllers(),
+    ours("project_tutorial_succeeds", tutorial).long(),
+];
 
 /// Timeout for all blocks of a page.
 const PAGE_MAX: Duration = Duration::from_secs(600);
@@ -33,18 +35,22 @@ const QUICK_START_SETUP: &str = r#"cargo() { [ "$*" = "build --profile demo" ]; 
 const GUIDE_SETUP: &str = r#"PATH=$PWD/target/demo:$PATH
     shoal up --no-demo
     export SHOAL_HOST=unix://$HOME/.local/state/shoal/node1/shoal.sock"#;
+/// Setup for the tutorial, whose base images cannot be pulled.
+const TUTORIAL_SETUP: &str = include_str!("deploy/guestbook-images.sh");
+/// Hides a daemon that is installed on this machine, which the CLI would prefer.
+const HIDE_DAEMON: &str = "[ ! -d /run/shoal ] || mount -t tmpfs none /run/shoal";
 
 struct Page {
     path: PathBuf,
-    setup: &'static str,
+    setup: String,
     script: String,
 }
 
 impl Page {
-    fn read(path: PathBuf, setup: &'static str) -> Result<Self> {
+    fn read(path: PathBuf, setup: &str) -> Result<Self> {
         let script = Document::parse(&fs::read_to_string(&path)?).script();
         ensure!(!script.trim().is_empty(), "{} has no example that is tested", path.display());
-        Ok(Self { path, setup, script })
+        Ok(Self { path, setup: setup.to_owned(), script })
     }
 
     /// Estimates the duration from the number of commands that wait for tasks.
@@ -65,7 +71,7 @@ impl Page {
         fs::write(home.join("page.sh"), &self.script)?;
 
         let started = Instant::now();
-        let setup = self.setup;
+        let setup = &self.setup;
         let result = shell(
             host,
             &home,
@@ -111,8 +117,7 @@ fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
     let queue = Mutex::new(pages);
     let next = || queue.lock().pop();
     let work = |host: &Host| {
-        // Hide a daemon that is installed on this machine, which the CLI would prefer.
-        host.inside().script("[ ! -d /run/shoal ] || mount -t tmpfs none /run/shoal")?;
+        host.inside().script(HIDE_DAEMON)?;
         std::iter::from_fn(next).try_for_each(|page| page.run(host))
     };
     let failures: Vec<String> = thread::scope(|scope| {
@@ -126,6 +131,18 @@ fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
     let left: Vec<_> = directories.difference(&directories_before).collect();
     ensure!(left.is_empty(), "`shoal down` did not remove {left:?}");
     Ok(())
+}
+
+fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
+    let has_driver = fs::exists("/usr/lib/python3/dist-packages/psycopg2")?;
+    ensure!(has_driver, requirements::absent("psycopg2", "python3-psycopg2"));
+
+    lab.discard_after_use();
+    postgres::import_image(lab, &[1])?;
+    lab.host(1).inside().script(HIDE_DAEMON)?;
+
+    let path = repository().join("docs/getting-started/compose-to-production.md");
+    Page::read(path, &format!("{QUICK_START_SETUP}\n{TUTORIAL_SETUP}"))?.run(lab.host(1))
 }
 
 /// Lists the in-memory directories for task secrets. All lab hosts see the same ones.

@@ -1,0 +1,5 @@
+CREATE TABLE entries (
+    id bigserial PRIMARY KEY,
+    message text NOT NULL,
+    words integer
+);
