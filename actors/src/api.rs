@@ -24,7 +24,7 @@ use shoal_net::pki::peer::PeerToken;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
+use shoal_state::storage::{DataReader, DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
@@ -291,6 +291,15 @@ pub trait EngineApi: Send + Sync {
         _volume: String,
         _is_live: bool,
         _writer: &'a mut dyn DataWriter,
+    ) -> BoxFuture<'a, Result<(), VolumeError>> {
+        Box::pin(async move { Err(VolumeError::Unavailable(ApiError::NotManager.to_string())) })
+    }
+    /// Creates a volume on a node from a tar archive, and waits until the state has it.
+    fn import_volume<'a>(
+        &'a self,
+        _node: NodeId,
+        _volume: String,
+        _reader: &'a mut dyn DataReader,
     ) -> BoxFuture<'a, Result<(), VolumeError>> {
         Box::pin(async move { Err(VolumeError::Unavailable(ApiError::NotManager.to_string())) })
     }

@@ -23,7 +23,7 @@ use shoal_net::transport::Window;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
 use shoal_state::protection::Destination;
-use shoal_state::storage::{DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
+use shoal_state::storage::{DataReader, DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, State};
 
 use super::relocation::resolve_all;
@@ -270,6 +270,18 @@ impl EngineApi for Node {
         Box::pin(async move {
             let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
             caller.export(node, volume, is_live, writer).await
+        })
+    }
+
+    fn import_volume<'a>(
+        &'a self,
+        node: NodeId,
+        volume: String,
+        reader: &'a mut dyn DataReader,
+    ) -> BoxFuture<'a, Result<(), VolumeError>> {
+        Box::pin(async move {
+            let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
+            caller.import(node, volume, reader).await
         })
     }
 

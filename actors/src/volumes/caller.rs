@@ -10,17 +10,18 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use rand_chacha::ChaCha12Rng;
 use shoal_control::volume_protection::PreflightPlan;
+use shoal_model::labels::Labels;
 use shoal_model::version::ShoalVersion;
-use shoal_model::{Backoff, NodeId};
+use shoal_model::{Backoff, MoveId, NodeId};
 use shoal_net::{Endpoint, FrameReceiver, Peer};
 use shoal_raft::RaftHandle;
-use shoal_state::storage::{DataWriter, Preflight, VolumeError};
+use shoal_state::storage::{DataReader, DataWriter, Preflight, VolumeError};
 use shoal_state::store::{Readers, Requirement};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply};
 use shoal_wire::{Kind, codec};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::streams::{ArchivePart, CallData, PART_BYTES_MAX};
+use super::streams::{ArchivePart, CallData, ChannelWriter, PART_BYTES_MAX};
 use super::transfers::VolumeTransfers;
 use super::{OPEN_TIMEOUT, REPLY_INTERVAL, REPLY_TIMEOUT, unavailable};
 use crate::peer_addresses::PeerAddresses;
@@ -31,6 +32,8 @@ const RETRIES_MAX: usize = 5;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 /// The limit for a preflight, which can wait for a round and fetch images.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time within which a node reports a new volume.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct VolumeCaller {
     pub(crate) node: NodeId,
@@ -134,6 +137,40 @@ impl VolumeCaller {
             Ok(())
         };
         try_join(self.call(node, VolumeCall::Export { volume, is_live }, data), writing).await.map(drop)
+    }
+
+    /// Creates a volume on a node from a tar archive, and waits until the state has it. A task that
+    /// is placed any earlier would get an empty volume on another node.
+    pub(crate) async fn import(
+        &self,
+        node: NodeId,
+        volume: String,
+        labels: Labels,
+        reader: &mut dyn DataReader,
+    ) -> Result<(), VolumeError> {
+        let (data, sender) = CallData::default().with_input();
+        let sending = async {
+            let mut writer = ChannelWriter { sender, wrap: std::convert::identity };
+            // If the node has stopped reading, its result has the cause.
+            while let Some(bytes) = reader.read().await.map_err(unavailable)?
+                && writer.write(bytes).await.is_ok()
+            {}
+            Ok(())
+        };
+        let call =
+            VolumeCall::Import { id: MoveId::from_u128(self.random()), volume: volume.clone(), labels };
+        try_join(self.call(node, call, data), sending).await?;
+
+        let mut applied = self.raft.applied();
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        while !self.raft.state().volume(&volume).is_some_and(|it| it.copies.contains_key(&node)) {
+            if !matches!(timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
+                return Err(unavailable(format!(
+                    "volume {volume} was created, but its node has not reported it"
+                )));
+            }
+        }
+        Ok(())
     }
 
     async fn call_remote(

@@ -258,9 +258,9 @@ impl VolumeTransfers {
                 let mut writer = archive_writer(output)?;
                 self.volumes()?.export(&volume, is_live, &mut writer).await?;
             }
-            VolumeCall::Import { id, volume } => {
+            VolumeCall::Import { id, volume, labels } => {
                 let mut reader = ChannelReader { receiver: input.ok_or_else(unsupported)?, bytes: &bytes };
-                self.volumes()?.import(id, &volume, &mut reader).await?;
+                self.volumes()?.import(id, &volume, labels, &mut reader).await?;
             }
             VolumeCall::ImportScratch(volume) => {
                 let mut reader = ChannelReader { receiver: input.ok_or_else(unsupported)?, bytes: &bytes };

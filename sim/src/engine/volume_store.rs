@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use shoal_model::labels::Labels;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, StampChange};
 use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
@@ -177,7 +178,13 @@ impl VolumeStore for Engine {
         unsupported()
     }
 
-    fn import<'a>(&'a self, _: MoveId, volume: &'a str, reader: &'a mut dyn DataReader) -> VolumeFuture<'a> {
+    fn import<'a>(
+        &'a self,
+        _: MoveId,
+        volume: &'a str,
+        _: Labels,
+        reader: &'a mut dyn DataReader,
+    ) -> VolumeFuture<'a> {
         Box::pin(async move {
             self.begin_change().await?;
             let last_row = read_archive(reader).await?;

@@ -47,6 +47,7 @@ pub(super) mod tenants;
 pub(super) mod tokens;
 pub(super) mod users;
 pub(super) mod volume_drills;
+pub(super) mod volume_import;
 pub(super) mod volume_moves;
 pub(super) mod volume_protection;
 pub(super) mod volume_removal;

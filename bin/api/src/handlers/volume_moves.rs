@@ -1,32 +1,21 @@
-//! Moves volumes between nodes, exports them, and imports volumes on this node.
+//! Moves volumes between nodes, and exports them.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::Body;
-use http_body_util::BodyExt as _;
 use shoal_api_types::v1;
-use shoal_api_types::v1::operations::{
-    CancelVolumeMoves, ExportVolume, ImportVolume, ListVolumeMoves, MoveVolumes,
-};
+use shoal_api_types::v1::operations::{CancelVolumeMoves, ExportVolume, ListVolumeMoves, MoveVolumes};
 use shoal_control::volume_moves::{MoveError, MoveRequest, cancel_moves, plan_moves};
-use shoal_model::{BoxFuture, MoveId, MoveWrite, NodeId};
-use shoal_state::storage::{self, DataReader, StreamError, VolumeError};
+use shoal_model::{MoveWrite, NodeId};
+use shoal_state::storage::{self, VolumeError};
 use shoal_state::store::Write;
-use tokio::time::timeout;
 
 use super::nodes;
 use crate::clock;
 use crate::context::Context;
 use crate::convert::volume_move::move_json;
-use crate::http::download::{IDLE_TIMEOUT, download};
+use crate::http::download::download;
 use crate::http::error::HttpError;
-use crate::http::input::Upload;
 use crate::http::reply::{Handled, Reply};
-
-/// Time for which a rejected upload is still read, so that the client sees the response instead of
-/// a broken pipe.
-const LINGER: Duration = Duration::from_secs(5);
 
 impl From<MoveError> for HttpError {
     fn from(error: MoveError) -> Self {
@@ -132,37 +121,4 @@ fn export_source(context: &Context, name: &str, wanted: Option<&str>) -> Result<
         let names = storage::node_names(&state, &nodes);
         HttpError::conflict(format!("volume {name} is on several nodes: select one of {names} with --node"))
     })
-}
-
-struct ArchiveReader(Body);
-
-impl DataReader for ArchiveReader {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
-        Box::pin(async {
-            let frame = timeout(IDLE_TIMEOUT, self.0.frame()).await.map_err(|_| StreamError::TimedOut)?;
-            let frame = frame.transpose().map_err(|error| StreamError::Broken(error.to_string()))?;
-            Ok(frame.map(|frame| frame.into_data().map(Vec::from).unwrap_or_default()))
-        })
-    }
-}
-
-pub(crate) async fn import(
-    context: &Context,
-    Upload { operation, body: archive }: Upload<ImportVolume>,
-) -> Handled<v1::Created> {
-    let store = context.api.volume_store();
-    let volume = operation.name;
-    let id = context.with_rng(MoveId::random);
-    // Run in a separate task, so that the partial data is removed even if the client disconnects.
-    let importing = tokio::spawn(async move {
-        let mut upload = ArchiveReader(archive);
-        let result = match store {
-            Ok(store) => store.import(id, &volume, &mut upload).await.map_err(HttpError::from),
-            Err(error) => Err(error.into()),
-        };
-        tokio::spawn(timeout(LINGER, async move { while let Ok(Some(_)) = upload.read().await {} }));
-        result
-    });
-    importing.await.map_err(|error| HttpError::internal(error.to_string()))??;
-    Ok(Reply::created())
 }

@@ -5,8 +5,8 @@ use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
     ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, releases, remote,
-    runs, schedules, swarm, tenants, tokens, users, volume_drills, volume_moves, volume_protection,
-    volume_removal, volumes,
+    runs, schedules, swarm, tenants, tokens, users, volume_drills, volume_import, volume_moves,
+    volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -73,7 +73,8 @@ fn volumes_routes(routes: Routes) -> Routes {
         .operation(volume_moves::start)
         .operation(volume_moves::cancel)
         .operation(volume_moves::export)
-        .operation(volume_moves::import)
+        .operation(volume_import::import)
+        .operation(volume_import::import_for_stack)
 }
 
 fn peers_routes(routes: Routes) -> Routes {

@@ -1,6 +1,7 @@
 //! Messages for the moves, replicas and backups of volumes.
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::Since;
 use shoal_model::labels::Labels;
 use shoal_model::{ContainerSpec, DrillId, MoveId, NodeId, TaskId, VolumeStamp};
 use shoal_state::backup::BackupKey;
@@ -107,6 +108,8 @@ pub enum VolumeCall {
     Import {
         id: MoveId,
         volume: String,
+        #[serde(with = "Since::<4>")]
+        labels: Labels,
     },
     /// Has a manager check that it can use a destination of backups.
     CheckDestination {

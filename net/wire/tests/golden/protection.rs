@@ -145,7 +145,7 @@ pub(crate) fn protection() -> Vec<u8> {
         VolumeCall::Measure { volume: volume() },
         VolumeCall::CheckReplica { volume: volume() },
         VolumeCall::ExportReplicas { volumes: vec![volume()] },
-        VolumeCall::Import { id, volume: volume() },
+        VolumeCall::Import { id, volume: volume(), labels: [].into() },
         VolumeCall::CheckDestination { destination: destination.into(), key },
         VolumeCall::Export { volume: volume(), is_live: true },
     ];

@@ -1,6 +1,7 @@
 //! The interface through which a node reads and writes the data of its local volumes.
 
 use serde::{Deserialize, Serialize};
+use shoal_model::labels::Labels;
 use shoal_model::{BoxFuture, FoundCopy, MoveId, StampChange, Task};
 
 /// The failure of an operation on a volume's data. Each variant has the complete message.
@@ -133,5 +134,11 @@ pub trait VolumeStore: Send + Sync + 'static {
 
     /// Creates a volume from a tar archive. `id` must be new. After a failure, the volume does not
     /// exist.
-    fn import<'a>(&'a self, id: MoveId, volume: &'a str, reader: &'a mut dyn DataReader) -> VolumeFuture<'a>;
+    fn import<'a>(
+        &'a self,
+        id: MoveId,
+        volume: &'a str,
+        labels: Labels,
+        reader: &'a mut dyn DataReader,
+    ) -> VolumeFuture<'a>;
 }

@@ -159,4 +159,29 @@ operations! {
             failure(503, "The node is in no cluster, or its engine is unavailable."),
         ],
     }
+
+    /// Create a volume of a stack from a tar archive, on a node that suits its services.
+    ImportStackVolume: Put "/stacks/{name}/volumes/{volume}" {
+        access: Deploy,
+        path: {
+            /// The stack's name.
+            name,
+            /// The volume's name, which starts with that of the stack and an underscore.
+            volume,
+        },
+        query: {
+            /// The volumes that must be on the same node, one on each line.
+            beside: Option<String>,
+            /// The placement constraints of the services, one on each line.
+            constraints: Option<String>,
+        },
+        upload: Archive,
+        response: Created,
+        errors: [
+            failure(400, "The name, a constraint or the archive is invalid."),
+            failure(403, "The volume belongs to another tenant, or exceeds the quota."),
+            failure(409, "The volume already exists, or no node is suitable."),
+            NOT_A_MANAGER,
+        ],
+    }
 }

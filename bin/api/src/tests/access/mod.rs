@@ -7,6 +7,7 @@ mod routes;
 mod tenants;
 mod unread;
 mod viewer;
+mod volume_import;
 
 use std::sync::Arc;
 

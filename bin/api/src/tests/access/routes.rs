@@ -35,7 +35,7 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
     POST /shoal/v1/services/{name}/runs, POST /shoal/v1/runs/{name}/wait, \
     POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id}, DELETE /secrets/create, \
-    POST /shoal/v1/tasks/{name}/forward, \
+    POST /shoal/v1/tasks/{name}/forward, PUT /shoal/v1/stacks/{name}/volumes/{volume}, \
     POST /configs/create, POST /configs/{id}/update, DELETE /configs/{id}, DELETE /configs/create, \
     POST /networks/create, DELETE /networks/{id}, DELETE /networks/create, DELETE /networks/prune";
 /// The operations whose responses are confidential, so that each request is audited.
@@ -62,7 +62,10 @@ fn routes() -> Vec<String> {
 
 fn example(route: &str) -> (&str, String) {
     let (method, pattern) = route.split_once(' ').unwrap();
-    (method, pattern.replace("{id}", "x").replace("{name}", "x").replace("{number}", "1"))
+    (
+        method,
+        pattern.replace("{id}", "x").replace("{name}", "x").replace("{number}", "1").replace("{volume}", "x"),
+    )
 }
 
 fn lists(list: &str, route: &str) -> bool {
