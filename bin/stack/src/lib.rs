@@ -10,7 +10,7 @@
 //! 1. `json`, `parse`, `placement`, `ports` and `references` edit specifications.
 //! 2. `compose` loads stack files.
 //! 3. `error` and `api` send requests, which `objects` and `versions` use.
-//! 4. `submission` builds the request for a release.
+//! 4. `submission` builds the request for a release, and `deploy` has the stages of `shoal deploy`.
 //!
 //! # Example
 //!
@@ -27,6 +27,7 @@
 
 pub mod api;
 pub mod compose;
+pub mod deploy;
 mod error;
 pub mod json;
 pub mod objects;

@@ -31,6 +31,11 @@ pub fn of<'a>(spec: &'a ServiceSpec, port: &Port) -> &'a str {
     keys.iter().flatten().find_map(|key| spec.labels().get(key)).map_or("", String::as_str)
 }
 
+/// Like [`of`], for a specification in JSON.
+pub(crate) fn addresses<'a>(spec: &'a Value, port: &Value) -> &'a str {
+    labels(port).iter().flatten().find_map(|key| spec["Labels"][key].as_str()).unwrap_or_default()
+}
+
 /// Moves the ports' addresses into labels. Removes the old labels of `changed`, the ports that were
 /// replaced or unpublished.
 pub fn into_labels(spec: &mut Value, changed: &[Value]) {

@@ -1,0 +1,352 @@
+//! Keeps the stacks of one project apart, such as staging and production.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use shoal_model::labels::{
+    ROUTE, ROUTE_MIDDLEWARES, ROUTE_STICKY, STACK_LABEL, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_DRILL,
+};
+
+use super::spec::{MOUNTS, below, host_data, is_data_volume, mounts};
+use crate::compose::{ComposeErrors, ContentSource, Project, Service};
+use crate::json::{edit_list, items, object, put, text};
+use crate::placement;
+
+/// Prefixes of the labels that claim a host name or write backups.
+const ORIGINAL_LABELS: [&str; 4] = [ROUTE.key, VOLUME_BACKUP.key, VOLUME_DRILL.key, "traefik."];
+const ROUTE_OPTIONS: [&str; 2] = [ROUTE_MIDDLEWARES.key, ROUTE_STICKY.key];
+
+/// Replaces everything that the files name explicitly with the stack's own. Returns the differences
+/// from the files, as messages.
+pub fn isolate(project: &mut Project, stack: &str) -> Result<BTreeSet<String>, ComposeErrors> {
+    check_host_network(project)?;
+
+    let mut isolation = Isolation { stack, notes: BTreeSet::new() };
+    isolation.volumes(project);
+    isolation.host_paths(project);
+    isolation.networks(project);
+    isolation.contents(project);
+    for service in &mut project.services {
+        isolation.ports(service);
+        isolation.labels(service);
+    }
+    Ok(isolation.notes)
+}
+
+fn check_host_network(project: &Project) -> Result<(), ComposeErrors> {
+    let uses_host =
+        |it: &&Service| items(&it.spec["TaskTemplate"]["Networks"]).iter().any(|it| it["Target"] == "host");
+    let problem = "a copy cannot use the host's network, where it would take the original's ports: publish \
+                   ports instead, or pass --copy=false";
+
+    let errors: Vec<_> = project
+        .services
+        .iter()
+        .filter(uses_host)
+        .map(|it| it.location("network_mode").error(problem))
+        .collect();
+    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
+}
+
+struct Isolation<'a> {
+    stack: &'a str,
+    notes: BTreeSet<String>,
+}
+
+impl Isolation<'_> {
+    /// Gives a name the stack's prefix, unless it has it.
+    fn scoped(&mut self, kind: &str, name: &str) -> String {
+        let prefix = format!("{}_", self.stack);
+        if name.starts_with(&prefix) {
+            return name.to_owned();
+        }
+
+        self.notes.insert(format!("{kind} {name} is replaced by {prefix}{name}"));
+        prefix + name
+    }
+
+    fn volumes(&mut self, project: &mut Project) {
+        let mut names = BTreeMap::new();
+        for volume in &mut project.volumes {
+            // Keys are unique, so two volumes never become one.
+            let own =
+                names.entry(volume.name.clone()).or_insert_with(|| format!("{}_{}", self.stack, volume.key));
+            if *own != volume.name {
+                self.notes.insert(format!("volume {} is replaced by {own}", volume.name));
+            }
+            volume.name.clone_from(own);
+            volume.is_external = false;
+        }
+
+        for service in &mut project.services {
+            edit_list(&mut service.spec, MOUNTS, |mounts| {
+                for mount in mounts {
+                    if let Some(name) = names.get(text(mount, "/Source")) {
+                        self.mount_own_volume(mount, name);
+                    }
+                }
+            });
+
+            if let Some(Value::String(list)) =
+                object(&mut service.spec, "Labels").get_mut(VOLUME_DISPOSABLE.key)
+            {
+                let renamed = list.split(',').map(|name| names.get(name.trim()).map_or(name, String::as_str));
+                *list = Vec::from_iter(renamed).join(",");
+            }
+        }
+    }
+
+    fn mount_own_volume(&mut self, mount: &mut Value, name: &str) {
+        put(mount, "Source", name);
+        object(mount, "VolumeOptions/Labels").insert(STACK_LABEL.to_owned(), self.stack.into());
+
+        // The options name the original's storage, such as an NFS export.
+        let options = &mount["VolumeOptions"]["DriverConfig"]["Options"];
+        if !options.is_null() && options["type"] != "tmpfs" {
+            object(mount, "VolumeOptions").remove("DriverConfig");
+            self.notes.insert(format!("volume {name} is a local volume, without its driver_opts"));
+        }
+    }
+
+    fn host_paths(&mut self, project: &mut Project) {
+        let all = project.services.iter().flat_map(|service| mounts(&service.spec));
+        // A directory sorts before its contents, so nested paths keep their relation.
+        let written: BTreeSet<String> = all.filter_map(host_data).map(str::to_owned).collect();
+
+        let mut redirect = |mount: &mut Value| {
+            let path = text(mount, "/Source");
+            let own =
+                written.iter().find_map(|root| Some(format!("{root}-{}{}", self.stack, below(path, root)?)));
+            if let Some(own) = own {
+                self.notes.insert(format!("host path {path} is replaced by {own}"));
+                put(mount, "Source", own);
+                put(mount, "BindOptions/CreateMountpoint", true);
+            }
+        };
+        for service in &mut project.services {
+            edit_list(&mut service.spec, MOUNTS, |mounts| mounts.iter_mut().for_each(&mut redirect));
+        }
+    }
+
+    /// Replaces external networks too: in a shared one, `db` would also resolve to the original's.
+    fn networks(&mut self, project: &mut Project) {
+        let mut names = BTreeMap::new();
+        for network in project.networks.iter_mut().filter(|it| !matches!(it.name.as_str(), "bridge" | "none"))
+        {
+            let own = self.scoped("network", &network.name);
+            if own == network.name && network.body.is_none() {
+                continue;
+            }
+
+            let body = network.body.get_or_insert_with(
+                || json!({"Driver": "overlay", "Scope": "swarm", "Labels": {STACK_LABEL: self.stack}}),
+            );
+            put(body, "Name", own.as_str());
+            if object(body, "").remove("IPAM").is_some() {
+                self.notes.insert(format!("network {own} gets a subnet from the cluster"));
+            }
+            names.insert(std::mem::replace(&mut network.name, own.clone()), own);
+        }
+
+        for service in &mut project.services {
+            edit_list(&mut service.spec, "TaskTemplate/Networks", |networks| {
+                for network in networks {
+                    if let Some(name) = names.get(text(network, "/Target")) {
+                        put(network, "Target", name.as_str());
+                    }
+                }
+            });
+        }
+    }
+
+    fn contents(&mut self, project: &mut Project) {
+        for content in &mut project.contents {
+            let kind = content.kind.singular();
+            if content.source == ContentSource::External {
+                self.notes.insert(format!("the external {kind} {} is used as it is", content.name));
+            } else {
+                content.name = self.scoped(kind, &content.name);
+            }
+        }
+    }
+
+    /// Lets the cluster choose the ports. It cannot bind those to an address, so bound ones are closed.
+    fn ports(&mut self, Service { key, spec, .. }: &mut Service) {
+        let original = placement::ports(spec);
+        let mut kept = Vec::new();
+        for mut port in original.iter().cloned() {
+            let is_bound = !placement::addresses(spec, &port).is_empty();
+            if let Some(number) = object(&mut port, "").remove("PublishedPort") {
+                let result = if is_bound {
+                    "not published: use `shoal port-forward`"
+                } else {
+                    "replaced by a free port"
+                };
+                self.notes.insert(format!("port {number} of {key} is {result}"));
+            }
+            if !is_bound && !kept.contains(&port) {
+                kept.push(port);
+            }
+        }
+
+        edit_list(spec, "EndpointSpec/Ports", |ports| *ports = kept);
+        placement::into_labels(spec, &original);
+    }
+
+    fn labels(&mut self, Service { key, spec, extension, .. }: &mut Service) {
+        let mut has_omitted = extension.is_some();
+        for pointer in ["/Labels", "/TaskTemplate/ContainerSpec/Labels"] {
+            if let Some(Value::Object(labels)) = spec.pointer_mut(pointer) {
+                let count = labels.len();
+                labels.retain(|label, _| !is_for_original(label));
+                has_omitted |= labels.len() < count;
+            }
+        }
+
+        if has_omitted {
+            self.notes.insert(format!("{key} gets host names and backups only from --route and --backup"));
+        }
+    }
+}
+
+fn is_for_original(label: &str) -> bool {
+    let label = label.to_ascii_lowercase();
+    ORIGINAL_LABELS.iter().any(|prefix| label.starts_with(prefix))
+        && !label.starts_with("traefik.http.middlewares.")
+        && !ROUTE_OPTIONS.contains(&label.as_str())
+}
+
+/// Removes the options of the original's routes from services that did not get a route of their own.
+/// The others keep them, because a middleware may restrict access.
+pub fn drop_unused_route_options(project: &mut Project) {
+    for service in &mut project.services {
+        let labels = object(&mut service.spec, "Labels");
+        if !labels.contains_key(ROUTE.key) {
+            labels.retain(|label, _| !ROUTE_OPTIONS.contains(&label.as_str()));
+        }
+    }
+}
+
+/// Rejects a project that would start to use the data of another stack, as a second checkout of the
+/// same files would. `deployed` has the specs of the cluster's services. The cluster itself rejects
+/// another stack's networks, ports and host names.
+///
+/// External volumes and host paths count only if a service with the same key has them, and not if the
+/// user has said that the stack `is_original`.
+pub fn check_takeover(
+    project: &mut Project,
+    stack: &str,
+    deployed: &[Value],
+    is_original: bool,
+) -> Result<(), ComposeErrors> {
+    let mut errors = Vec::new();
+    for service in &project.services {
+        for mount in mounts(&service.spec) {
+            let source = text(mount, "/Source");
+            let Some((owner, users)) = other_stack(deployed, stack, source) else { continue };
+
+            let is_own_volume = project.volumes.iter().any(|it| it.name == source && !it.is_external);
+            let has_twin = users.contains(&format!("{owner}_{}", service.key).as_str());
+            let is_written = is_data_volume(mount) || host_data(mount).is_some();
+            let at = service.location("volumes");
+
+            if is_own_volume || is_written && has_twin && !is_original {
+                let sharing = if is_own_volume { "declare it as external" } else { "pass --copy=false" };
+                errors.push(at.error(format!(
+                    "stack {owner} uses {source}: pass `-p {owner}` to update that stack, or --copy for separate \
+                     data. To share it, {sharing}"
+                )));
+            } else if is_written {
+                project.warnings.push(at.error(format!("stack {owner} also uses {source}")).to_string());
+            }
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
+}
+
+/// Returns a stack that mounts `source`, and all services that do, unless `stack` already mounts it.
+fn other_stack<'a>(deployed: &'a [Value], stack: &str, source: &str) -> Option<(&'a str, Vec<&'a str>)> {
+    let users: Vec<_> =
+        deployed.iter().filter(|spec| mounts(spec).iter().any(|it| it["Source"] == source)).collect();
+    let stacks: BTreeSet<_> = users.iter().filter_map(|spec| spec["Labels"][STACK_LABEL].as_str()).collect();
+
+    let owner = stacks.first().filter(|_| !source.is_empty() && !stacks.contains(stack))?;
+    Some((owner, users.iter().map(|spec| text(spec, "/Name")).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::testing::compose_project;
+
+    const FILE: &str = "services:
+  db:
+    image: db
+    ports: ['127.0.0.1:5432:5432', '8080:80']
+    networks: [back, proxy]
+    volumes: ['data:/a', 'old:/b', 'nfs:/c', '/srv/db:/d', '/srv/db/logs:/e:ro', '/etc/localtime:/f']
+    configs: [conf]
+    labels: {traefik.http.routers.a.rule: Host(`a.test`)}
+    deploy:
+      labels: {shoal.route: 'a.test:80', shoal.route.middlewares: auth, shoal.volume.backup: daily}
+networks: {back: {name: back}, proxy: {external: true}}
+volumes: {data: {name: pgdata}, old: {external: true}, nfs: {driver_opts: {device: ':/export'}}}
+configs: {conf: {name: conf, content: x}}
+";
+
+    fn project(stack: &str) -> Project {
+        compose_project(stack, &[("compose.yaml", FILE)]).0
+    }
+
+    #[test]
+    fn copy_shares_nothing_that_the_file_names() {
+        let mut copy = project("qa");
+        isolate(&mut copy, "qa").unwrap();
+
+        let spec = &copy.services[0].spec;
+        let sources = Vec::from_iter(mounts(spec).iter().map(|it| text(it, "/Source")));
+        assert_eq!(
+            sources,
+            ["qa_data", "qa_old", "qa_nfs", "/srv/db-qa", "/srv/db-qa/logs", "/etc/localtime"]
+        );
+
+        let networks = items(&spec["TaskTemplate"]["Networks"]).iter().map(|it| text(it, "/Target"));
+        assert_eq!(Vec::from_iter(networks), ["qa_back", "qa_proxy"]);
+        assert!(copy.networks.iter().all(|it| it.body.as_ref().unwrap()["Name"] == it.name));
+        assert_eq!(copy.contents[0].name, "qa_conf");
+        assert_eq!(placement::ports(spec).len(), 1);
+
+        for original in ["a.test", "daily", "5432", "8080", "export"] {
+            assert!(!spec.to_string().contains(original), "{original} is in {spec}");
+        }
+    }
+
+    #[test]
+    fn copy_keeps_middlewares_only_with_a_route_of_its_own() {
+        for has_route in [true, false] {
+            let mut copy = project("qa");
+            isolate(&mut copy, "qa").unwrap();
+            if has_route {
+                put(&mut copy.services[0].spec, "Labels/shoal.route", "qa.test:80");
+            }
+            drop_unused_route_options(&mut copy);
+
+            assert_eq!(copy.services[0].spec["Labels"][ROUTE_MIDDLEWARES.key] == "auth", has_route);
+        }
+    }
+
+    #[test]
+    fn second_checkout_is_rejected_unless_it_is_a_copy() {
+        let deployed = [project("shop").services.remove(0).spec];
+        assert!(check_takeover(&mut project("shop"), "shop", &deployed, false).is_ok());
+
+        let mut second = project("qa");
+        let errors = check_takeover(&mut second, "qa", &deployed, false).unwrap_err().to_string();
+        assert!(errors.contains("shop uses pgdata") && errors.contains("shop uses /srv/db:"), "{errors}");
+        assert!(errors.contains("shop uses old"), "{errors}");
+        assert_eq!(check_takeover(&mut second, "qa", &deployed, true).unwrap_err().0.len(), 1);
+
+        isolate(&mut second, "qa").unwrap();
+        assert!(check_takeover(&mut second, "qa", &deployed, false).is_ok());
+    }
+}

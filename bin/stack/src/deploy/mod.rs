@@ -1,0 +1,8 @@
+//! The stages of `shoal deploy` that need no I/O. Each one reads or edits a loaded project.
+
+pub mod addresses;
+pub mod bake;
+pub mod copy;
+pub mod paths;
+pub mod settings;
+mod spec;

@@ -1,0 +1,279 @@
+//! Turns `x-shoal` keys, flags and a stack's remembered settings into service labels.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+use shoal_api_types::v1::ProjectSettings;
+use shoal_model::PublishedHost;
+use shoal_model::labels::{ROUTE, VOLUME_BACKUP};
+
+use super::spec::{is_data_volume, is_public, mounts};
+use crate::compose::{ComposeErrors, Extension, Project, Service};
+use crate::json::object;
+use crate::placement::ports;
+
+/// The value of a flag that makes the stack forget a setting.
+const OFF: &str = "off";
+/// Stands for all services that have data.
+const ALL: &str = "*";
+
+/// Records the values of `--route`. They replace the remembered routes of their services.
+pub fn remember_routes(
+    settings: &mut ProjectSettings,
+    project: &Project,
+    flags: &[String],
+) -> Result<(), String> {
+    let mut routes: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for flag in flags {
+        let (key, value) = split(flag);
+        if value == OFF {
+            forget(&mut settings.routes, key)?;
+            continue;
+        }
+
+        let service = key.map_or_else(|| front_service(project), |key| find(project, key))?;
+        routes.entry(service.key.clone()).or_default().push(route(service, value)?);
+    }
+
+    settings.routes.extend(routes.into_iter().map(|(key, routes)| (key, routes.join(","))));
+    Ok(())
+}
+
+/// Records the values of `--backup`.
+pub fn remember_backups(
+    settings: &mut ProjectSettings,
+    project: &Project,
+    flags: &[String],
+) -> Result<(), String> {
+    for flag in flags {
+        let (key, value) = split(flag);
+        if value == OFF {
+            forget(&mut settings.backups, key)?;
+            continue;
+        }
+
+        key.map(|key| find(project, key)).transpose()?;
+        settings.backups.insert(key.unwrap_or(ALL).to_owned(), interval(value)?);
+    }
+    Ok(())
+}
+
+/// Returns the routes and backups that the project's `x-shoal` keys ask for.
+pub fn declared(project: &Project) -> Result<ProjectSettings, ComposeErrors> {
+    let mut settings = ProjectSettings::default();
+    let mut errors = Vec::new();
+
+    let of_project = project.extension.iter().map(|extension| (None, extension));
+    let of_services = project.services.iter().filter_map(|it| Some((Some(it), it.extension.as_ref()?)));
+    for (service, extension) in of_project.chain(of_services) {
+        errors
+            .extend(declare(&mut settings, service, extension).err().map(|it| extension.location.error(it)));
+    }
+    for extension in project.volumes.iter().filter_map(|volume| volume.extension.as_ref()) {
+        errors.push(extension.location.error("not supported on a volume: move it to the volume's service"));
+    }
+
+    if errors.is_empty() { Ok(settings) } else { Err(ComposeErrors(errors)) }
+}
+
+/// Sets the labels, and warns of settings without an effect. The specs must have all their mounts.
+pub fn apply(project: &mut Project, settings: &ProjectSettings) {
+    let has_data = |service: &Service| mounts(&service.spec).iter().any(is_data_volume);
+
+    for service in &mut project.services {
+        let has_own = !service.spec["Labels"][VOLUME_BACKUP.key].is_null();
+        let default = settings.backups.get(ALL).filter(|_| has_data(service) && !has_own);
+        let backup = settings.backups.get(&service.key).or(default);
+
+        for (label, value) in [(ROUTE.key, settings.routes.get(&service.key)), (VOLUME_BACKUP.key, backup)] {
+            if let Some(value) = value {
+                object(&mut service.spec, "Labels").insert(label.to_owned(), value.as_str().into());
+            }
+        }
+    }
+
+    if settings.backups.contains_key(ALL) && !project.services.iter().any(has_data) {
+        project.warnings.push("nothing is backed up, because no service mounts a volume".to_owned());
+    }
+    for (flag, values) in [("route", &settings.routes), ("backup", &settings.backups)] {
+        for key in values.keys().filter(|key| *key != ALL) {
+            if find(project, key).is_err() {
+                project.warnings.push(format!(
+                    "the {flag} of {key} is not applied, because the project has no such service: remove it \
+                     with --{flag} {key}={OFF}"
+                ));
+            }
+        }
+    }
+}
+
+fn declare(
+    settings: &mut ProjectSettings,
+    service: Option<&Service>,
+    extension: &Extension,
+) -> Result<(), String> {
+    for (key, value) in extension.value.as_object().ok_or("expected a map with route or backup")? {
+        match (key.as_str(), service) {
+            ("route", Some(service)) => {
+                let values = value.as_array().map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
+                let routes: Result<Vec<_>, _> =
+                    values.iter().map(|it| route(service, string(key, it)?)).collect();
+                settings.routes.insert(service.key.clone(), routes?.join(","));
+            }
+            ("route", None) => {
+                return Err("a route needs a service: move it to that service's x-shoal".into());
+            }
+            ("backup", _) => {
+                let owner = service.map_or(ALL, |service| &service.key);
+                settings.backups.insert(owner.to_owned(), interval(string(key, value)?)?);
+            }
+            _ => return Err(format!("unknown key {key:?}: expected route or backup")),
+        }
+    }
+    Ok(())
+}
+
+fn string<'a>(key: &str, value: &'a Value) -> Result<&'a str, String> {
+    value.as_str().ok_or_else(|| format!("invalid {key}: expected a string"))
+}
+
+/// Splits `[SERVICE=]VALUE`.
+fn split(flag: &str) -> (Option<&str>, &str) {
+    flag.split_once('=').map_or((None, flag), |(key, value)| (Some(key), value))
+}
+
+fn forget(values: &mut BTreeMap<String, String>, key: Option<&str>) -> Result<(), String> {
+    match key {
+        Some(key) if values.contains_key(ALL) && !values.contains_key(key) => {
+            return Err(format!(
+                "the setting applies to all services: pass {OFF}, and then name those that keep it"
+            ));
+        }
+        Some(key) => drop(values.remove(key)),
+        None => values.clear(),
+    }
+    Ok(())
+}
+
+fn find<'a>(project: &'a Project, key: &str) -> Result<&'a Service, String> {
+    project.services.iter().find(|service| service.key == key).ok_or_else(|| {
+        let keys: Vec<_> = project.services.iter().map(|service| service.key.as_str()).collect();
+        format!("invalid service {key:?}: expected one of {}", keys.join(", "))
+    })
+}
+
+/// Returns the only service, or the only one with a public port.
+fn front_service(project: &Project) -> Result<&Service, String> {
+    let has_public_port =
+        |service: &Service| ports(&service.spec).iter().any(|it| is_public(&service.spec, it));
+    let mut candidates =
+        project.services.iter().filter(|it| project.services.len() == 1 || has_public_port(it));
+
+    match (candidates.next(), candidates.next()) {
+        (Some(service), None) => Ok(service),
+        _ => Err("the service is ambiguous: expected SERVICE=HOST[:PORT]".to_owned()),
+    }
+}
+
+/// Validates a route. Its port defaults to the only TCP port that the service publishes.
+fn route(service: &Service, text: &str) -> Result<String, String> {
+    let parse =
+        |text: &str| text.parse::<PublishedHost>().map(|it| it.to_string()).map_err(|it| it.to_string());
+    if text.contains(':') {
+        return parse(text);
+    }
+
+    let published = ports(&service.spec);
+    let targets: BTreeSet<_> = published
+        .iter()
+        .filter(|it| it["Protocol"] == "tcp")
+        .filter_map(|it| it["TargetPort"].as_u64())
+        .collect();
+    let (address, scheme) =
+        text.rsplit_once('/').filter(|(_, end)| matches!(*end, "http" | "https")).unwrap_or((text, "https"));
+
+    match targets.first() {
+        Some(port) if targets.len() == 1 => parse(&format!("{address}:{port}/{scheme}")),
+        _ => Err(format!(
+            "invalid route {text:?}: expected HOST:PORT, with the port on which {} listens",
+            service.key
+        )),
+    }
+}
+
+fn interval(text: &str) -> Result<String, String> {
+    match VOLUME_BACKUP.parse(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err(format!(
+            "invalid interval {text:?}: expected hourly, daily, weekly, or a duration such as 6h"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::testing::compose_project;
+
+    const FILE: &str = "services:
+  db: {image: db, ports: ['127.0.0.1:5432:5432'], volumes: ['data:/data']}
+  web: {image: web, ports: ['80:8000'], x-shoal: {route: [a.test, b.test/http]}}
+volumes: {data: {}}
+x-shoal: {backup: daily}
+";
+
+    fn project(text: &str) -> Project {
+        compose_project("shop", &[("compose.yaml", text)]).0
+    }
+
+    fn labels<'a>(project: &'a Project, key: &str) -> Vec<&'a str> {
+        project.services.iter().map(|it| it.spec["Labels"][key].as_str().unwrap_or_default()).collect()
+    }
+
+    #[test]
+    fn extension_keys_become_labels_and_only_services_with_data_are_backed_up() {
+        let mut project = project(FILE);
+        let settings = declared(&project).unwrap();
+        apply(&mut project, &settings);
+
+        assert_eq!(labels(&project, ROUTE.key), ["", "a.test:8000/https,b.test:8000/http"]);
+        assert_eq!(labels(&project, VOLUME_BACKUP.key), ["daily", ""]);
+    }
+
+    #[test]
+    fn route_goes_to_the_public_service_and_stays_until_it_is_replaced_or_turned_off() {
+        let project = project(FILE);
+        let mut settings = ProjectSettings::default();
+        let mut deploy = |flags: &[String]| {
+            remember_routes(&mut settings, &project, flags).unwrap();
+            settings.routes.get("web").cloned().unwrap_or_default()
+        };
+
+        assert_eq!(deploy(&["c.test".into()]), "c.test:8000/https");
+        assert_eq!(deploy(&[]), "c.test:8000/https");
+        assert_eq!(deploy(&["web=d.test:81".into()]), "d.test:81/https");
+        assert_eq!(deploy(&["off".into()]), "");
+    }
+
+    #[test]
+    fn ambiguous_or_invalid_flags_are_rejected() {
+        let project = project(&FILE.replace("127.0.0.1:", ""));
+        let mut settings = ProjectSettings::default();
+
+        for flag in ["a.test", "wbe=a.test", "web=https://a.test"] {
+            assert!(remember_routes(&mut settings, &project, &[flag.into()]).is_err(), "{flag}");
+        }
+        for flag in ["often", "bd=daily"] {
+            assert!(remember_backups(&mut settings, &project, &[flag.into()]).is_err(), "{flag}");
+        }
+        assert!(remember_backups(&mut settings, &project, &["daily".into(), "db=off".into()]).is_err());
+    }
+
+    #[test]
+    fn invalid_extension_keys_are_reported_together_with_their_lines() {
+        let errors =
+            declared(&project(&FILE.replace("route", "rout").replace("daily", "often"))).unwrap_err();
+
+        assert_eq!(Vec::from_iter(errors.0.iter().map(|it| it.location.line)), [5, 3]);
+    }
+}
