@@ -13,7 +13,7 @@
 //! 2. `connection` and `registry` read the settings and reach the nodes.
 //! 3. `client`, `objects`, `names`, `transport` and `completion` send requests.
 //! 4. `args` defines the command line.
-//! 5. `attach`, `spec`, `progress` and `tasks` are shared by several commands.
+//! 5. `attach`, `spec`, `progress`, `project` and `tasks` are shared by several commands.
 //! 6. `commands` has one module for each command.
 //!
 //! # Example
@@ -54,6 +54,7 @@ mod objects;
 mod output;
 mod platform;
 mod progress;
+mod project;
 mod registry;
 mod retained_logs;
 mod spec;
@@ -92,12 +93,8 @@ pub use output::print;
 use shoal_api_types::SystemVersion;
 
 /// Top-level `docker` commands and their Shoal equivalents, suggested after an unknown subcommand.
-const DOCKER_EQUIVALENTS: [(&str, &str); 4] = [
-    ("ps", "shoal service ps SERVICE, shoal node ps, or shoal stack ps STACK"),
-    ("ls", "shoal service ls"),
-    ("deploy", "shoal stack deploy"),
-    ("scale", "shoal service scale SERVICE=COUNT"),
-];
+const DOCKER_EQUIVALENTS: [(&str, &str); 3] =
+    [("ls", "shoal service ls"), ("compose", "shoal deploy"), ("scale", "shoal service scale SERVICE=COUNT")];
 
 /// Runs the CLI. `args[0]` is the program name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
@@ -202,10 +199,15 @@ fn scope(subcommand: &CliCommand) -> Scope {
 
 /// `client` is called only by commands that need a node, so that the others work with any settings.
 async fn run_subcommand<'a>(
-    subcommand: CliCommand,
+    mut subcommand: CliCommand,
     client: impl AsyncFn() -> Outcome<&'a Client>,
 ) -> Outcome {
+    project::expand_names(&mut subcommand, &client).await?;
+
     match subcommand {
+CliCommand::Deploy(flags) if flags.print => Box::pin(commands::deploy::print(&flags)).await,
+CliCommand::Deploy(flags) => Box::pin(commands::deploy::run(client().await?, &flags)).await,
+CliCommand::Ps(args) => commands::ps::run(client().await?, &args).await,
 #[cfg(not(target_os = "linux"))]
 CliCommand::Up(_) | CliCommand::Down(_) | CliCommand::DemoServer(_) | CliCommand::DialStdio { .. } | CliCommand::Migrate(_) | CliCommand::MigrateReader { .. } | CliCommand::Volume(VolumeCommand::Store(_)) | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => Err(CliError::Usage(
 "this command needs Linux, because it works on the machine that runs it: run it on a node, or in \

@@ -25,8 +25,20 @@ impl Transport for Client {
     }
 
     fn warn(&self, warning: String) {
-        print_status!("warning: {warning}");
+        self.warn_once(&warning);
     }
+}
+
+/// A client for a preliminary check, whose warnings a later one replaces.
+pub(crate) struct WithoutWarnings<'a>(pub(crate) &'a Client);
+
+#[async_trait]
+impl Transport for WithoutWarnings<'_> {
+    async fn request(&self, request: &Request) -> Result<Value, Error> {
+        Transport::request(self.0, request).await
+    }
+
+    fn warn(&self, _: String) {}
 }
 
 impl From<Error> for CliError {

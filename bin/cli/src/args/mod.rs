@@ -8,6 +8,7 @@ mod backup;
 mod cluster;
 mod container;
 mod content;
+mod deploy;
 mod discovery;
 mod ingress;
 mod local;
@@ -39,6 +40,7 @@ pub use backup::{BackupCommand, BackupFile, DestinationCommand, DestinationCrede
 pub use cluster::{ClusterCommand, ClusterCreate, ClusterUpgrade, InstallArgs, SetupArgs};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
+pub use deploy::{BuildArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
 pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
@@ -87,6 +89,10 @@ pub struct Cli {
 /// Top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
+    /// Build the Compose project in this directory, and run it in the cluster.
+    Deploy(Box<DeployArgs>),
+    /// List the tasks of the Compose project in this directory.
+    Ps(ProjectPsArgs),
     /// Start a local three-node cluster with a demo service.
     Up(UpArgs),
     /// Stop and remove the cluster started by `shoal up`.

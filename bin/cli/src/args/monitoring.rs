@@ -12,11 +12,14 @@ use crate::output::Format;
 /// Flags of `logs`.
 #[derive(Debug, Clone, Args)]
 pub struct LogSearchArgs {
-    /// Services, which may have been removed [default: all].
+    /// The stack whose services have short names.
+    #[command(flatten)]
+    pub project: super::ProjectName,
+    /// Services, which may have been removed [default: those of the current project, or else all].
     #[arg(value_name = "SERVICE", add = ArgValueCandidates::new(completion::services))]
     pub services: Vec<String>,
     /// Only show the services of this stack.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "project_name")]
     pub stack: Option<String>,
     /// Only show a slot such as web.1, or the task whose ID starts with this value.
     #[arg(long)]

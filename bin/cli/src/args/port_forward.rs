@@ -10,6 +10,9 @@ use crate::completion;
 /// Flags of `port-forward`.
 #[derive(Debug, Clone, Args)]
 pub struct PortForwardArgs {
+    /// The stack whose services have short names.
+    #[command(flatten)]
+    pub project: super::ProjectName,
     /// Service (any healthy task) or task slot (such as web.1).
     #[arg(add = ArgValueCandidates::new(completion::services))]
     pub service: String,

@@ -8,6 +8,9 @@ use crate::completion;
 /// Options of `run`.
 #[derive(Debug, Args)]
 pub struct OneOffArgs {
+    /// The stack whose services have short names.
+    #[command(flatten)]
+    pub project: super::ProjectName,
     /// Forward stdin (default with a pseudo-TTY, and if stdin is a pipe or a file).
     #[arg(long, short, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub interactive: Option<bool>,

@@ -151,6 +151,9 @@ pub struct LogOptions {
 /// Flags of `exec`.
 #[derive(Debug, Clone, Args)]
 pub struct ExecArgs {
+    /// The stack whose services have short names.
+    #[command(flatten)]
+    pub project: super::ProjectName,
     /// Forward stdin to the command.
     #[arg(long, short)]
     pub interactive: bool,

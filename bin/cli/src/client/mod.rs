@@ -89,6 +89,18 @@ impl Client {
         warnings
     }
 
+    /// Prints a warning, unless the dry run of the same request has printed it.
+    pub(crate) fn warn_once(&self, warning: &str) {
+        if self.spec_warnings.lock().insert(warning.to_owned()) {
+            print_status!("warning: {warning}");
+        }
+    }
+
+    /// Returns the certificates of a TLS connection.
+    pub(crate) fn tls_files(&self) -> Option<&crate::connection::tls::TlsFiles> {
+        self.connection.tls_files.as_deref()
+    }
+
     /// Returns whether [`Self::take_warnings`] has returned a warning.
     pub(crate) fn has_printed(&self, warning: &str) -> bool {
         self.spec_warnings.lock().contains(warning)

@@ -120,6 +120,7 @@ mod tests {
     #[test]
     fn variable_without_a_value_gets_the_local_one() {
         let flags = ExecArgs {
+            project: Default::default(),
             interactive: false,
             tty: false,
             no_tty: false,

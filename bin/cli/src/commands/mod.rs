@@ -8,6 +8,7 @@ pub(crate) mod certificate;
 pub(crate) mod cluster;
 pub(crate) mod container;
 pub(crate) mod content;
+pub(crate) mod deploy;
 #[cfg(target_os = "linux")]
 pub(crate) mod dial_stdio;
 pub(crate) mod discovery;
@@ -29,6 +30,7 @@ pub(crate) mod peer;
 pub(crate) mod plan;
 pub(crate) mod port;
 pub(crate) mod port_forward;
+pub(crate) mod ps;
 pub(crate) mod remote;
 pub(crate) mod run;
 pub(crate) mod service;

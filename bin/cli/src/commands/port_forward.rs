@@ -23,7 +23,7 @@ const CONNECTIONS_MAX: usize = 100;
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub(crate) async fn run(client: &Client, args: &PortForwardArgs) -> Outcome {
-    let PortForwardArgs { service, ports } = args;
+    let PortForwardArgs { service, ports, .. } = args;
     let forwarder = Forwarder { client, args, task: Mutex::new(select_task(client, service).await?) };
 
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.local)).await.map_err(|error| {

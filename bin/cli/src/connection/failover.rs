@@ -14,7 +14,7 @@ use hyper::{Request, Response, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::endpoint::{Endpoint, Failure, ResponseBody, get};
-use super::tls::Credentials;
+use super::tls::{Credentials, TlsFiles};
 use crate::error::{ClientError, rejected};
 use crate::host::Host;
 
@@ -51,6 +51,8 @@ pub(crate) struct Connection {
     is_established: AtomicBool,
     /// A hint for connection errors, if the hosts were not selected explicitly.
     hint: Option<String>,
+    /// The source of the credentials, for programs that make their own connections.
+    pub(crate) tls_files: Option<Box<TlsFiles>>,
 }
 
 impl Connection {
@@ -63,6 +65,7 @@ impl Connection {
             current: AtomicUsize::new(0),
             is_established: AtomicBool::new(false),
             hint: None,
+            tls_files: None,
         }
     }
 

@@ -192,7 +192,11 @@ impl Selector<'_> {
                 *file = Some(Pem::read(path)?);
             }
         }
-        Ok(Connection::new(hosts.first, hosts.others, Some(&Credentials::new(&files, token.as_deref())?)))
+
+        let credentials = Credentials::new(&files, token.as_deref())?;
+        let mut connection = Connection::new(hosts.first, hosts.others, Some(&credentials));
+        connection.tls_files = Some(Box::new(files));
+        Ok(connection)
     }
 }
 

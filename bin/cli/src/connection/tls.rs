@@ -1,6 +1,6 @@
 //! Credentials for `tcp://` hosts: the trusted CA, the client certificate and the token.
 
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -62,6 +62,16 @@ impl TlsFiles {
         Self::collect(|name| {
             Some(dir.join(name)).filter(|path| path.exists()).map(|path| Pem::read(&path)).transpose()
         })
+    }
+
+    /// Writes the files to `dir`, where only this user can read them.
+    pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
+        for (name, pem) in Self::NAMES.into_iter().zip([&self.ca, &self.cert, &self.key]) {
+            if let Some(pem) = pem {
+                crate::platform::create_private(&dir.join(name))?.write_all(&pem.data)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn load(&self) -> Outcome<Arc<ClientConfig>> {

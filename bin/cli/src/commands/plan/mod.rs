@@ -1,7 +1,7 @@
 //! `shoal plan` and `shoal apply`. A plan runs the normal command with a dry-run client; see
 //! [`Planning`].
 
-mod render;
+pub(super) mod render;
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};

@@ -11,7 +11,7 @@ const TASKS_MAX: usize = 12;
 const FIELDS_MAX: usize = 12;
 
 /// Returns whether to use color: stdout is a terminal and `NO_COLOR` is unset or empty.
-pub(super) fn is_colored() -> bool {
+pub(crate) fn is_colored() -> bool {
     std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
@@ -47,7 +47,7 @@ impl Page {
     }
 }
 
-pub(super) fn render(prediction: &Forecast, all: bool, colored: bool) -> String {
+pub(crate) fn render(prediction: &Forecast, all: bool, colored: bool) -> String {
     if !prediction.has_changes && prediction.lost_volumes.is_empty() {
         let nothing = if is_scaled(prediction) { "" } else { "Nothing would change.\n" };
         return format!("{nothing}{}", loads(prediction));

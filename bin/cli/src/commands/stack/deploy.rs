@@ -5,7 +5,7 @@ use shoal_stack::submission::{Options, Submission};
 
 use super::releases::{follow, submit};
 use super::{invalid, load, profiles, warn};
-use crate::args::StackDeploy;
+use crate::args::{ConvergeArgs, StackDeploy};
 use crate::client::Client;
 use crate::compose::{self, Service};
 use crate::error::{CliError, ClientError, Outcome};
@@ -29,16 +29,29 @@ pub(super) async fn deploy(client: &Client, flags: &StackDeploy) -> Outcome {
         project.services.iter_mut().try_for_each(add_credentials)?;
     }
 
-    let is_hash =
-        |text: &String| (1..=64).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_hexdigit());
-    let commit = COMMIT_VARIABLES.iter().filter_map(|name| std::env::var(name).ok()).find(is_hash);
     // The file's text is not stored: it can contain secrets, and depends on this machine's files.
-    let options =
-        Options { prune: flags.prune, commit, change_dialect: flags.change_dialect, ..Options::default() };
+    let options = Options {
+        prune: flags.prune,
+        commit: commit(),
+        change_dialect: flags.change_dialect,
+        ..Options::default()
+    };
     let submission = Submission::prepare(client, &stack, project, options).await?;
 
-    match submit(client, &stack, submission.operation()).await {
-        Ok(accepted) => follow(client, accepted, &flags.converge).await,
+    release(client, &submission, &flags.converge).await
+}
+
+/// Returns the commit that a CI job builds.
+pub(crate) fn commit() -> Option<String> {
+    let is_hash =
+        |text: &String| (1..=64).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_hexdigit());
+    COMMIT_VARIABLES.iter().filter_map(|name| std::env::var(name).ok()).find(is_hash)
+}
+
+/// Submits a release and, unless detached, waits for its result.
+pub(crate) async fn release(client: &Client, submission: &Submission, flags: &ConvergeArgs) -> Outcome {
+    match submit(client, &submission.operation().name, submission.operation()).await {
+        Ok(accepted) => follow(client, accepted, flags).await,
         Err(CliError::Client(ClientError::ReleaseRejected { rejections, .. })) => {
             Err(submission.rejected(&rejections).into())
         }
@@ -50,7 +63,7 @@ pub(super) async fn deploy(client: &Client, flags: &StackDeploy) -> Outcome {
     }
 }
 
-fn add_credentials(service: &mut Service) -> Outcome {
+pub(crate) fn add_credentials(service: &mut Service) -> Outcome {
     service.registry_auth = registry::auth_for(service.image())?;
     for step in &mut service.pre_start {
         if let Some(image) = &step.image {

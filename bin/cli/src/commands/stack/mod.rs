@@ -1,6 +1,6 @@
 //! The `shoal stack` commands.
 
-mod deploy;
+pub(super) mod deploy;
 mod history;
 mod releases;
 
@@ -67,9 +67,7 @@ pub(crate) async fn run(client: &Client, subcommand: StackCommand) -> Outcome {
 }
 
 fn load(files: &ProjectArgs) -> Outcome<LoadedProject> {
-    let environment = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
+    let environment = crate::project::environment();
     let sources =
         Sources { files: files.compose_file.clone(), env_files: files.env_file.clone(), environment };
     compose::load(&sources).map_err(invalid)

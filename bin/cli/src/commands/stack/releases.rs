@@ -42,8 +42,8 @@ where
 
 /// Reports an accepted release and, unless detached, waits for its result.
 pub(super) async fn follow(client: &Client, accepted: ReleaseAccepted, flags: &ConvergeArgs) -> Outcome {
-    for warning in client.take_warnings(&serde_json::json!({"Warnings": accepted.warnings})) {
-        print_status!("warning: {warning}");
+    for warning in shoal_stack::api::warnings(&serde_json::json!({"Warnings": accepted.warnings})) {
+        client.warn_once(&warning);
     }
     for object in &accepted.created {
         output::print(&format!("created {object}"));

@@ -215,6 +215,7 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
     lines.push(("Consul API", format!("{} (after `{shoal} swarm update --consul-api`)", consul.join(" "))));
     match engine::client(&record.engine) {
         Some(_) => {
+            lines.push(("Your app", format!("{shoal} deploy (in the directory of its compose.yaml)")));
             lines.push(("Docker", format!("docker -H {host} service ls")));
             let socket = layout.cluster_socket(0);
             lines.push(("One host", format!("export DOCKER_HOST=unix://{}", socket.display())));

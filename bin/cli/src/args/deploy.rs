@@ -1,0 +1,117 @@
+//! Arguments of `shoal deploy`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use clap_complete::ArgValueCandidates;
+use shoal_stack::deploy::paths::PathFlag;
+
+use super::{ConvergeArgs, PsArgs};
+use crate::completion;
+
+/// Selects the stack of a Compose project.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ProjectName {
+    /// Name of the project's stack [default: that of the Compose project in this directory].
+    #[arg(long, short, value_name = "NAME", add = ArgValueCandidates::new(completion::stacks))]
+    pub project_name: Option<String>,
+}
+
+/// Flags of `deploy`.
+#[derive(Debug, Args)]
+pub struct DeployArgs {
+    /// Compose file. Later files override earlier ones [default: compose.yaml and its override].
+    #[arg(long, short, value_name = "FILE")]
+    pub file: Vec<PathBuf>,
+    /// The stack.
+    #[command(flatten)]
+    pub project: ProjectName,
+    /// Read variables from a file (repeatable) [default: .env].
+    #[arg(long, value_name = "FILE")]
+    pub env_file: Vec<PathBuf>,
+    /// Enable the services of a profile, or * for all (repeatable).
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub profile: Vec<String>,
+    /// Remove services that are no longer in the project.
+    #[arg(long, visible_alias = "prune")]
+    pub remove_orphans: bool,
+    /// Send your registry credentials to the cluster.
+    #[arg(long)]
+    pub with_registry_auth: bool,
+    /// Replace a stack that `stack deploy` has deployed, which reads its files with other rules.
+    #[arg(long)]
+    pub change_dialect: bool,
+    /// Check the project and show the changes, without building or deploying.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the specs of a first deployment as JSON, without a cluster.
+    #[arg(long, conflicts_with = "dry_run")]
+    pub print: bool,
+    /// Wait options.
+    #[command(flatten)]
+    pub converge: ConvergeArgs,
+    /// Settings that the stack remembers.
+    #[command(flatten, next_help_heading = "Remembered for later deployments")]
+    pub remembered: RememberedArgs,
+    /// Build options.
+    #[command(flatten, next_help_heading = "Builds")]
+    pub builds: BuildArgs,
+}
+
+/// The flags of `deploy` that a stack remembers.
+#[derive(Debug, Args)]
+pub struct RememberedArgs {
+    /// Serve a service on a host name over HTTPS, or off (repeatable).
+    #[arg(long, value_name = "[SERVICE=]HOST[:PORT]")]
+    pub route: Vec<String>,
+    /// Back up volumes: hourly, daily, weekly, a duration, or off (repeatable).
+    #[arg(long, value_name = "[SERVICE=]INTERVAL")]
+    pub backup: Vec<String>,
+    /// Make a mounted path project files, an empty volume or an imported one (repeatable).
+    #[arg(long, value_name = "PATH=files|empty|import")]
+    pub path: Vec<PathFlag>,
+    /// Use none of the volumes, networks, ports, host names and backups that the files name [default:
+    /// true for a new stack whose name is not the project's].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub copy: Option<bool>,
+}
+
+/// The flags of `deploy` that concern builds.
+#[derive(Debug, Args)]
+pub struct BuildArgs {
+    /// Set a build argument (repeatable). Without a value, it gets the local one.
+    #[arg(long, value_name = "K[=V]")]
+    pub build_arg: Vec<String>,
+    /// Do not use the build cache.
+    #[arg(long)]
+    pub no_cache: bool,
+    /// Pull newer versions of the base images.
+    #[arg(long)]
+    pub pull: bool,
+    /// Push the images to their registries instead of uploading them.
+    #[arg(long)]
+    pub push: bool,
+    /// Buildx builder [default: that of the local engine].
+    #[arg(long, value_name = "NAME", env = "BUILDX_BUILDER")]
+    pub builder: Option<String>,
+    /// Build in the engine of this node instead of a local one (administrators only).
+    #[arg(long, value_name = "NODE")]
+    pub build_node: Option<String>,
+    /// Accepted for compatibility with Compose. The images are always built.
+    #[arg(long, hide = true)]
+    pub build: bool,
+}
+
+/// Flags of `ps`.
+#[derive(Debug, Args)]
+pub struct ProjectPsArgs {
+    /// Services [default: all services of the project].
+    #[arg(value_name = "SERVICE", add = ArgValueCandidates::new(completion::services))]
+    pub services: Vec<String>,
+    /// The stack.
+    #[command(flatten)]
+    pub project: ProjectName,
+    /// Filter and output options.
+    #[command(flatten)]
+    pub ps: PsArgs,
+}

@@ -1,0 +1,255 @@
+//! `shoal deploy`: builds a Compose project and submits it as one release.
+//!
+//! [`run`] has the order of the stages. Whatever can reject the project comes before the build, and
+//! nothing is sent before the build has succeeded. [`shoal_stack::deploy`] has the decisions.
+
+mod build;
+mod engine;
+mod files;
+mod import;
+mod report;
+mod upload;
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use shoal_api_types::Node;
+use shoal_api_types::v1::operations::ListStacks;
+use shoal_api_types::v1::{Forecast, ProjectSettings};
+use shoal_stack::api::Transport;
+use shoal_stack::deploy::{addresses, copy, settings};
+use shoal_stack::objects::check_name;
+use shoal_stack::submission::{Options, Submission};
+
+use self::build::{Builds, with_pending_images};
+use self::files::Paths;
+use super::stack::deploy::{add_credentials, commit, release};
+use crate::args::{DeployArgs, RememberedArgs};
+use crate::client::{Client, filters};
+use crate::compose::{self, Dialect, Project, Sources};
+use crate::error::{CliError, Outcome};
+use crate::host::Host;
+use crate::objects::get_list;
+use crate::output;
+use crate::project::{environment, latest_release};
+use crate::transport::WithoutWarnings;
+
+pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
+    let mut deployment = Deployment::load(flags)?;
+    deployment.recall(client).await?;
+    check_compose_is_down(client, &deployment.stack).await?;
+    let mut paths = deployment.convert(Some(client)).await?;
+    let new_ports = deployment.compare_with_cluster(client).await?;
+
+    let options = deployment.options();
+    let Deployment { stack, mut project, .. } = deployment;
+    let nodes: Vec<Node> = get_list(client, "/nodes").await?;
+    let builds = Builds::plan(&mut project, &nodes, &flags.builds)?;
+    for service in &mut project.services {
+        if flags.with_registry_auth || flags.builds.push && service.build.is_some() {
+            add_credentials(service)?;
+        }
+    }
+
+    if flags.dry_run {
+        let (_, forecast) = plan(client, &stack, with_pending_images(&project, &nodes), options).await?;
+        report::changes(&forecast, &new_ports);
+        if builds.is_some() {
+            print_status!("Nothing was built, so every service with a build counts as changed.");
+        }
+        return Ok(());
+    }
+
+    import::check(&paths.imports).await?;
+    if let Some(builds) = builds {
+        plan(&WithoutWarnings(client), &stack, with_pending_images(&project, &nodes), options.clone())
+            .await?;
+        builds.run(client, &stack, &mut project, flags.converge.quiet).await?;
+    }
+
+    let (submission, forecast) = plan(client, &stack, project.clone(), options).await?;
+    paths.upload(client, &stack).await?;
+    if forecast.has_changes {
+        report::changes(&forecast, &new_ports);
+    }
+
+    import::run(client, &stack, &project, &paths.imports).await?;
+    release(client, &submission, &flags.converge).await?;
+
+    if !flags.converge.detach
+        && let Err(error) = report::addresses(client, &stack, &nodes).await
+    {
+        print_status!("warning: failed to list the addresses: {error}");
+    }
+    Ok(())
+}
+
+/// Runs `shoal deploy --print`, which does not contact a node.
+pub(crate) async fn print(flags: &DeployArgs) -> Outcome {
+    let mut deployment = Deployment::load(flags)?;
+    deployment.convert(None).await?;
+
+    let Project { services, networks, .. } = &deployment.project;
+    output::print(&output::json(&json!({
+        "Name": deployment.stack,
+        "Services": BTreeMap::from_iter(services.iter().map(|service| (&service.key, &service.spec))),
+        "Networks": Vec::from_iter(networks.iter().filter_map(|network| network.body.as_ref())),
+    })));
+    Ok(())
+}
+
+/// Fails if Compose has the project in the node's own engine, as it can with `shoal up`. Both use the
+/// same names for volumes and networks, so two databases would write to the same files.
+async fn check_compose_is_down(client: &Client, stack: &str) -> Outcome {
+    // Only the node's socket always gives access to its engine.
+    if !matches!(client.host(), Host::Unix(_) | Host::Ssh(_)) {
+        return Ok(());
+    }
+
+    // A task can inherit the first label from its image, but not the second.
+    let project = format!("com.docker.compose.project={stack}");
+    let filter = filters(&[("label", &[&project, "com.docker.compose.config-hash"])]);
+    let found = get_list::<Value>(client, &format!("/containers/json?all=true&{filter}")).await;
+    if found.is_ok_and(|containers| !containers.is_empty()) {
+        return Err(CliError::Failed(format!(
+            "Compose has containers of {stack} in the node's engine: run `docker compose down` there first, \
+             which keeps the volumes, or deploy a copy with -p NAME"
+        )));
+    }
+    Ok(())
+}
+
+/// Asks the cluster whether it would accept the project, and what would change.
+async fn plan(
+    api: &dyn Transport,
+    stack: &str,
+    project: Project,
+    options: Options,
+) -> Outcome<(Submission, Forecast)> {
+    let submission = Submission::prepare(api, stack, project, options).await?;
+    let mut forecast = submission.plan(api).await?.forecast.unwrap_or_default();
+
+    forecast.objects.retain(|object| object.kind != "release");
+    Ok((submission, forecast))
+}
+
+/// A project on its way from the files to complete specs.
+struct Deployment<'a> {
+    flags: &'a DeployArgs,
+    stack: String,
+    project: Project,
+    /// The settings in the project's `x-shoal` keys.
+    declared: ProjectSettings,
+    /// The settings that the release stores. They take precedence.
+    remembered: ProjectSettings,
+}
+
+impl<'a> Deployment<'a> {
+    fn load(flags: &'a DeployArgs) -> Outcome<Self> {
+        let sources = Sources {
+            files: flags.file.clone(),
+            env_files: flags.env_file.clone(),
+            environment: environment(),
+            dialect: Dialect::Compose,
+            name: flags.project.project_name.clone(),
+        };
+        let mut loaded = compose::load(&sources).map_err(invalid)?;
+        let stack =
+            loaded.name().ok_or_else(|| CliError::Usage("the project has no name: pass -p NAME".into()))?;
+        check_name(&stack).map_err(CliError::Usage)?;
+        report::sources(&loaded, &stack);
+
+        let profiles = flags.profile.iter().cloned().collect();
+        let mut project = compose::project(&mut loaded, &stack, &profiles).map_err(invalid)?;
+        project.warnings.extend(loaded.warnings());
+
+        let declared = settings::declared(&project).map_err(invalid)?;
+        let is_copy = loaded.own_name().is_some_and(|own| own != stack);
+        Ok(Self {
+            flags,
+            stack,
+            project,
+            declared,
+            remembered: ProjectSettings { is_copy, ..ProjectSettings::default() },
+        })
+    }
+
+    /// Reads the settings of an existing stack. Only a flag makes it a copy, which has other volumes.
+    async fn recall(&mut self, client: &Client) -> Outcome {
+        let stacks = match client.call(ListStacks {}).await {
+            Err(CliError::Client(error)) if error.is_not_found() => {
+                return Err(CliError::Failed(format!(
+                    "{} is not a node of Shoal 0.4 or later: upgrade the cluster",
+                    client.host()
+                )));
+            }
+            stacks => stacks?,
+        };
+
+        if stacks.iter().any(|stack| stack.name == self.stack) {
+            self.remembered =
+                latest_release(client, &self.stack).await?.and_then(|it| it.project).unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    /// Completes the specs, except for the images that are built.
+    async fn convert(&mut self, client: Option<&Client>) -> Outcome<Paths> {
+        let RememberedArgs { route, backup, path, copy } = &self.flags.remembered;
+        let Self { stack, project, declared, remembered, .. } = self;
+        let usage = |flag: &str, problem: String| CliError::Usage(format!("{flag}: {problem}"));
+
+        remembered.is_copy = copy.unwrap_or(remembered.is_copy);
+        settings::remember_routes(remembered, project, route).map_err(|it| usage("--route", it))?;
+        settings::remember_backups(remembered, project, backup).map_err(|it| usage("--backup", it))?;
+        if remembered.is_copy {
+            report::copy(stack, &copy::isolate(project, stack).map_err(invalid)?);
+        }
+
+        let mut paths = files::resolve(client, stack, project, &remembered.paths, path).await?;
+        remembered.paths = std::mem::take(&mut paths.remembered);
+
+        if remembered.is_copy {
+            settings::apply(project, remembered);
+            copy::drop_unused_route_options(project);
+        } else {
+            declared.routes.extend(remembered.routes.clone());
+            declared.backups.extend(remembered.backups.clone());
+            settings::apply(project, declared);
+        }
+        project.apply_defaults(&BTreeMap::new());
+
+        print_warnings(project);
+        Ok(paths)
+    }
+
+    /// Rejects the use of another stack's data, and returns the ports that are not open yet.
+    async fn compare_with_cluster(&mut self, client: &Client) -> Outcome<Vec<String>> {
+        let services: Vec<Value> = get_list(client, "/services").await?;
+        let specs: Vec<Value> = services.iter().map(|service| service["Spec"].clone()).collect();
+
+        copy::check_takeover(&mut self.project, &self.stack, &specs).map_err(invalid)?;
+        print_warnings(&mut self.project);
+        Ok(addresses::new_ports(&self.project, &specs))
+    }
+
+    fn options(&self) -> Options {
+        Options {
+            prune: self.flags.remove_orphans,
+            source: None,
+            commit: commit(),
+            settings: Some(self.remembered.clone()),
+            change_dialect: self.flags.change_dialect,
+        }
+    }
+}
+
+fn print_warnings(project: &mut Project) {
+    for warning in project.warnings.drain(..) {
+        print_status!("warning: {warning}");
+    }
+}
+
+fn invalid(error: impl Into<shoal_stack::Error>) -> CliError {
+    error.into().into()
+}

@@ -1,0 +1,80 @@
+//! Prints what a deployment will change, and where the result can be reached.
+
+use std::collections::BTreeSet;
+
+use shoal_api_types::v1::Forecast;
+use shoal_api_types::v1::operations::ListRoutes;
+use shoal_api_types::{Node, Service};
+use shoal_stack::deploy::addresses;
+use shoal_stack::objects::list_in_stack;
+
+use crate::client::Client;
+use crate::commands::plan::render;
+use crate::compose::LoadedProject;
+use crate::error::Outcome;
+use crate::host::{Host, split_port};
+use crate::output;
+
+/// Names the files, because an override often has settings for development.
+pub(super) fn sources(loaded: &LoadedProject, stack: &str) {
+    let names: Vec<_> = loaded
+        .files()
+        .iter()
+        .map(|file| file.strip_prefix(loaded.directory()).unwrap_or(file).to_string_lossy())
+        .collect();
+    print_status!("Project {stack}, from {}", names.join(", "));
+}
+
+pub(super) fn copy(stack: &str, notes: &BTreeSet<String>) {
+    print_status!(
+        "{stack} is a copy, which does not use the project's volumes, ports, host names or backups. If it \
+         should use them, pass --copy=false."
+    );
+    for note in notes {
+        print_status!("  {note}");
+    }
+}
+
+pub(super) fn changes(forecast: &Forecast, new_ports: &[String]) {
+    output::print_verbatim(&render::render(forecast, false, render::is_colored()));
+
+    if !new_ports.is_empty() {
+        output::print(&format!("These ports will be open:\n  {}", new_ports.join("\n  ")));
+    }
+}
+
+pub(super) async fn addresses(client: &Client, stack: &str, nodes: &[Node]) -> Outcome {
+    let services: Vec<Service> = list_in_stack(client, "/services?", stack).await?;
+    let routes = client.call(ListRoutes {}).await?;
+    let host = public_host(client.host(), nodes);
+
+    let mut rows = Vec::new();
+    for service in &services {
+        let key = service.name().strip_prefix(&format!("{stack}_")).unwrap_or_else(|| service.name());
+        rows.extend(addresses::of_service(service, &routes, host).into_iter().map(|address| (key, address)));
+    }
+    if rows.is_empty() {
+        print_status!("No service has a port or a host name. Add one with --route SERVICE=HOST:PORT.");
+    }
+
+    // The site comes last, where the user looks.
+    rows.sort_by_key(|(key, address)| (address.starts_with("http"), *key));
+    let width = rows.iter().map(|(key, _)| key.len()).max().unwrap_or_default();
+    for (key, address) in rows {
+        output::print(&format!("{key:<width$}  {address}"));
+    }
+    Ok(())
+}
+
+/// Prefers the name that the user connects to, because the nodes' own addresses are often private.
+fn public_host<'a>(connected: &'a Host, nodes: &'a [Node]) -> &'a str {
+    let name = match connected {
+        Host::Tls(authority) => split_port(authority).map(|(name, _)| name),
+        // Any other name may be an alias that only ssh knows.
+        Host::Ssh(ssh) if ssh.host.contains(['.', ':']) => Some(ssh.host.as_str()),
+        Host::Ssh(_) | Host::Unix(_) | Host::Plain(_) => None,
+    };
+
+    name.or_else(|| nodes.iter().filter(|node| node.state() == "ready").map(Node::addr).min())
+        .unwrap_or("localhost")
+}

@@ -1,0 +1,130 @@
+//! Finds the stack of the Compose project in the current directory, whose services have short names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_api_types::v1::Release;
+use shoal_api_types::v1::operations::InspectRelease;
+
+use crate::args::{CliCommand, ProjectName};
+use crate::client::Client;
+use crate::compose::{self, Dialect, Sources};
+use crate::error::{CliError, Outcome};
+
+/// Returns the variables of this process, without those that are not UTF-8.
+pub(crate) fn environment() -> BTreeMap<String, String> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
+/// Returns the name that the flag, `COMPOSE_PROJECT_NAME` or the files give the project.
+pub(crate) fn stack_name(flag: &ProjectName) -> Outcome<String> {
+    if let Some(name) = explicit_name(flag) {
+        return Ok(name);
+    }
+
+    let sources = Sources { environment: environment(), dialect: Dialect::Compose, ..Sources::default() };
+    let name = compose::load(&sources)
+        .map_err(|error| error.to_string())
+        .and_then(|it| it.name().ok_or_else(|| "it has no name".to_owned()));
+    name.map_err(|cause| {
+        CliError::Usage(format!(
+            "failed to find the project: {cause}\nName its stack with -p, or run `shoal stack ls`."
+        ))
+    })
+}
+
+fn explicit_name(flag: &ProjectName) -> Option<String> {
+    flag.project_name
+        .clone()
+        .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok())
+        .filter(|it| !it.is_empty())
+}
+
+pub(crate) async fn latest_release(client: &Client, stack: &str) -> Outcome<Option<Release>> {
+    match client.call(InspectRelease { name: stack.to_owned(), number: "latest".into() }).await {
+        Err(CliError::Client(error)) if error.is_not_found() => Ok(None),
+        release => release.map(Some),
+    }
+}
+
+/// Replaces the short service names in a command. Outside a deployed project, nothing changes.
+pub(crate) async fn expand_names<'a>(
+    command: &mut CliCommand,
+    client: &impl AsyncFn() -> Outcome<&'a Client>,
+) -> Outcome {
+    let (flag, names) = match command {
+        CliCommand::Exec(args) => (&args.project, std::slice::from_mut(&mut args.task)),
+        CliCommand::Run(args) => (&args.project, std::slice::from_mut(&mut args.service)),
+        CliCommand::PortForward(args) => (&args.project, std::slice::from_mut(&mut args.service)),
+        CliCommand::Ps(args) => (&args.project, args.services.as_mut_slice()),
+        CliCommand::Logs(args) if args.stack.is_none() => (&args.project, args.services.as_mut_slice()),
+        _ => return Ok(()),
+    };
+    let Some(short) = ShortNames::find(client().await?, flag).await else { return Ok(()) };
+
+    for name in names {
+        short.expand(name);
+    }
+    if let CliCommand::Logs(args) = command {
+        match &mut args.task {
+            Some(slot) if slot.contains('.') => short.expand(slot),
+            None if args.services.is_empty() => args.stack = Some(short.stack),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+struct ShortNames {
+    stack: String,
+    /// The keys of the services. `None` if the user named the stack: no name may then reach another.
+    keys: Option<BTreeSet<String>>,
+}
+
+impl ShortNames {
+    async fn find(client: &Client, flag: &ProjectName) -> Option<Self> {
+        let stack = stack_name(flag).ok()?;
+        if flag.project_name.is_some() {
+            return Some(Self { stack, keys: None });
+        }
+
+        let release = latest_release(client, &stack).await.ok()?.filter(|it| it.project.is_some())?;
+        Some(Self { stack, keys: Some(release.steps.into_iter().map(|step| step.key).collect()) })
+    }
+
+    /// Expands a service's key, or a slot such as `web.1`.
+    fn expand(&self, name: &mut String) {
+        let prefix = format!("{}_", self.stack);
+        let is_short = match &self.keys {
+            Some(keys) => keys.contains(name.split('.').next().unwrap_or_default()),
+            None => !name.starts_with(&prefix),
+        };
+
+        if is_short {
+            name.insert_str(0, &prefix);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_stacks_are_reachable_unless_the_stack_was_named() {
+        let expanded = |keys| {
+            let short = ShortNames { stack: "shop".into(), keys };
+            ["web", "web.2", "shop_web", "blog_db"].map(str::to_owned).map(|mut name| {
+                short.expand(&mut name);
+                name
+            })
+        };
+
+        assert_eq!(
+            expanded(Some(["web".to_owned()].into())),
+            ["shop_web", "shop_web.2", "shop_web", "blog_db"]
+        );
+        assert_eq!(expanded(None), ["shop_web", "shop_web.2", "shop_web", "shop_blog_db"]);
+    }
+}
