@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 use shoal_model::{NodeId, ServiceId, TaskId, Timestamp};
 
 /// Maximum length of a line's text in bytes. A longer line is stored as several.
@@ -83,6 +84,10 @@ pub struct TenantLogs {
     pub created_at: Timestamp,
     /// The tenant's current services, whose earlier tasks may predate the tenant.
     pub services: BTreeSet<ServiceId>,
+    /// The names and creation times of the user's other tenants. An older node returns only the logs of
+    /// their current services.
+    #[serde(with = "InfoSince::<4>")]
+    pub others: Vec<(String, Timestamp)>,
 }
 
 /// A search. A line must match all fields, and the default value of each matches every line.
@@ -122,6 +127,10 @@ impl LogQuery {
         let is_task = |task: &String| *task == source.name || source.task.to_string().starts_with(task);
         let is_owner = |it: &TenantLogs| {
             (it.name == source.tenant && it.created_at == source.tenant_created_at)
+                || it
+                    .others
+                    .iter()
+                    .any(|(name, at)| *name == source.tenant && *at == source.tenant_created_at)
                 || it.services.contains(&source.service)
         };
         self.admits_service(&source.service_name)
@@ -264,11 +273,13 @@ mod tests {
         let tenant = TenantLogs {
             name: "shop".into(),
             services: [ServiceId::from_u128(2)].into(),
+            others: vec![("blog".into(), Timestamp(0)), ("former".into(), Timestamp(1))],
             ..TenantLogs::default()
         };
         let query = LogQuery { tenant: Some(tenant), ..LogQuery::default() };
         let sources = [(1, "shop"), (2, ""), (3, ""), (4, "former")].map(|it| source(it.0, "shop_web", it.1));
         assert_eq!(sources.map(|it| query.admits_source(&it)), [true, true, false, false]);
+        assert!(query.admits_source(&source(6, "blog_web", "blog")));
         let predecessor = LogSource { tenant_created_at: Timestamp(1), ..source(5, "shop_web", "shop") };
         assert!(!query.admits_source(&predecessor));
     }

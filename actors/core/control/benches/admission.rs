@@ -135,7 +135,7 @@ fn updates(criterion: &mut Criterion) {
         group.bench_function("apply_without_checks", |bencher| {
             bencher.iter(|| apply(&mut state.clone(), unchecked.clone()));
         });
-        group.bench_function("view", |bencher| bencher.iter(|| black_box(state.view_of(TENANT))));
+        group.bench_function("view", |bencher| bencher.iter(|| black_box(state.view_of([TENANT]))));
     }
 }
 

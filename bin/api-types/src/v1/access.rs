@@ -31,8 +31,10 @@ responses! {
         pub name: String,
         /// `viewer`, `deployer` or `administrator`.
         pub role: String,
-        /// The tenant of a deployer.
+        /// The first of `Tenants`.
         pub tenant: Option<String>,
+        /// The tenants of a deployer, in alphabetical order.
+        pub tenants: Vec<String>,
         /// The user's grants in the Consul API, including those of the role.
         pub grants: Vec<String>,
         /// When the credentials were issued. Null for a local user or an external certificate.
@@ -55,7 +57,7 @@ responses! {
         pub key: String,
         /// The addresses and the CA certificate of the API.
         pub remote: RemoteAccess,
-        /// The tenant of a new deployer.
+        /// The only tenant of a new deployer, or the one that has adopted its stacks.
         pub tenant: Option<Tenant>,
         /// Consequences of creating or changing the tenant.
         pub warnings: Vec<String>,
@@ -141,7 +143,9 @@ object! {
         /// The tenant of a deployer. By default, that of `Stacks`, or a new one that is named after
         /// the first stack.
         tenant: String,
-        /// Stacks that the tenant adopts.
+        /// Tenants in addition to `Tenant`.
+        tenants: Vec<String>,
+        /// Stacks whose tenants the user joins. `Tenant` adopts those that have none.
         stacks: Vec<String>,
         /// Grants to add to the tenant, as `KIND:VALUE`.
         tenant_grants: Vec<String>,
@@ -160,8 +164,10 @@ object! {
     UpdateUserRequest {
         /// `viewer`, `deployer` or `administrator`. By default, the current role.
         role: String,
-        /// The tenant of a deployer. By default, the current one.
+        /// The tenant of a deployer. Without it and `Tenants`, the current ones stay.
         tenant: String,
+        /// Tenants in addition to `Tenant`.
+        tenants: Vec<String>,
         /// Grants in the Consul API to add.
         grants_add: Vec<String>,
         /// Grants to remove. Those of the role cannot be removed.

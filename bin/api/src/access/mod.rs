@@ -2,7 +2,7 @@
 //!
 //! 1. Before routing, a middleware identifies the caller and applies the route's entry in
 //!    [`rules`]. A request without a rule is denied to everyone but administrators.
-//! 2. The handlers of a deployer's request get only its tenant's part of the state. [`engine_view`]
+//! 2. The handlers of a deployer's request get only its tenants' part of the state. [`engine_view`]
 //!    does the same for the responses of engines.
 //! 3. The state machine checks each write against the tenant that owns its object.
 //!
@@ -13,7 +13,7 @@ pub(crate) mod read_only;
 pub(crate) mod redact;
 pub(crate) mod rules;
 
-use shoal_model::Task;
+use shoal_model::{ObjectId, Task};
 use shoal_state::auth::Permission;
 use shoal_state::store::State;
 use shoal_state::tenancy;
@@ -46,7 +46,7 @@ impl Context {
             return Err(self.deny(Permission::Administer, reason));
         }
 
-        if let Some(tenant) = self.tenant() {
+        if let Some(tenant) = self.tenant_for(state.tenants().owner(ObjectId::Service(task.service_id))) {
             tenancy::check_changes(state, tenant, clock::now())?;
         }
         Ok(())

@@ -84,7 +84,7 @@ pub(crate) async fn engine_response(
     let (head, content) = response.into_parts();
     let bytes = body::collect(content, ENGINE_BYTES_MAX).await?;
     let mut value: Value = remote::parse(&bytes, VALUES_MAX)?;
-    if context.tenant().is_some() {
+    if context.is_deployer() {
         engine_view::filter(&context.api.state()?, segments, &mut value)?;
     }
     if is_needed(context) && matches!(segments, ["containers", ..]) {

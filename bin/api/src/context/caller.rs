@@ -10,6 +10,8 @@ use shoal_actors::api::NodeApi;
 use shoal_model::{AuditKind, AuditRecord, Author};
 use shoal_net::pki::sha256;
 use shoal_state::auth::{Permission, Role, User};
+use shoal_state::store::Write;
+use shoal_state::tenancy::{self, Tenant};
 use x509_parser::x509::X509Name;
 
 use super::Context;
@@ -29,15 +31,15 @@ pub(crate) enum Caller {
     User(Arc<User>),
 }
 
-/// A user's role and the stacks of its tenant. Its connections and exec instances end when these
+/// A user's role and the stacks of its tenants. Its connections and exec instances end when these
 /// change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Rights(Role, Option<BTreeSet<String>>);
+pub(crate) struct Rights(Role, BTreeSet<String>);
 
 impl Rights {
     pub(crate) fn of(user: &User, node: &dyn NodeApi) -> Self {
         let stacks = |name| Some(node.state().ok()?.tenants().get(name)?.stacks.clone());
-        Self(user.role.clone(), user.role.tenant().and_then(stacks))
+        Self(user.role.clone(), user.role.tenants().filter_map(stacks).flatten().collect())
     }
 }
 
@@ -96,10 +98,36 @@ impl Context {
         self.user().map(|user| (user.token, Rights::of(user, &*self.server.node)))
     }
 
-    /// Returns the tenant of a deployer.
+    /// Returns the tenants of a deployer. Other clients have none.
+    pub fn tenants(&self) -> impl Iterator<Item = &str> {
+        self.user().into_iter().flat_map(|user| user.role.tenants())
+    }
+
     #[must_use]
-    pub fn tenant(&self) -> Option<&str> {
-        self.user()?.role.tenant()
+    pub fn is_deployer(&self) -> bool {
+        self.tenants().next().is_some()
+    }
+
+    /// Returns whether the client is a deployer of `owner`.
+    pub(crate) fn is_deployer_of(&self, owner: Option<&Tenant>) -> bool {
+        owner.is_some_and(|owner| self.tenants().any(|name| name == owner.name))
+    }
+
+    /// Returns the tenant for which a deployer acts on an object of `owner`. For a foreign object, that
+    /// is its first tenant, whose request is then denied.
+    pub(crate) fn tenant_for(&self, owner: Option<&Tenant>) -> Option<&str> {
+        let own = self.tenants().find(|name| owner.is_some_and(|owner| owner.name == *name));
+        own.or_else(|| self.tenants().next())
+    }
+
+    /// Returns the tenant for which a deployer makes these writes.
+    pub(super) fn author_of(&self, writes: &[Write]) -> Option<&str> {
+        let tenants: Vec<_> = self.tenants().collect();
+        let first = *tenants.first()?;
+
+        let write = writes.first().filter(|_| tenants.len() > 1);
+        let owner = write.and_then(|write| tenancy::author_of(&self.api.state().ok()?, &tenants, write));
+        Some(owner.unwrap_or(first))
     }
 
     #[must_use]

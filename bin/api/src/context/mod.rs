@@ -128,15 +128,16 @@ impl Context {
             is_recorded: Arc::default(),
             ..self.identity.clone()
         });
-        if let Some(tenant) = context.tenant().map(str::to_owned) {
-            context.api = Arc::new(TenantApi { node: Arc::clone(&self.server.node), tenant });
+        if context.is_deployer() {
+            let tenants = context.tenants().map(str::to_owned).collect();
+            context.api = Arc::new(TenantApi { node: Arc::clone(&self.server.node), tenants });
         }
         context
     }
 
-    /// Returns a command of this client. That of a deployer can change only its tenant's objects.
+    /// Returns a command of this client. That of a deployer can change only one tenant's objects.
     pub(crate) fn command(&self, mut expects: Vec<Expect>, writes: Vec<Write>) -> Command {
-        expects.extend(self.tenant().map(|tenant| Expect::Tenant(tenant.to_owned())));
+        expects.extend(self.author_of(&writes).map(|tenant| Expect::Tenant(tenant.to_owned())));
         Command { term: None, at: clock::now(), expects, writes }
     }
 
@@ -149,9 +150,11 @@ impl Context {
     /// numbers with `seed`.
     pub(crate) fn planning(&self, cluster: Arc<dyn NodeApi>, seed: u64, is_validating: bool) -> Self {
         // A tenant that knows the seed of another owner's plan must not get the same IDs.
-        let rng = match self.tenant() {
-            Some(tenant) => StdRng::from_seed(sha256(format!("{seed} {tenant}").as_bytes())),
-            None => StdRng::seed_from_u64(seed),
+        let rng = if self.is_deployer() {
+            let tenants = Vec::from_iter(self.tenants()).join(" ");
+            StdRng::from_seed(sha256(format!("{seed} {tenants}").as_bytes()))
+        } else {
+            StdRng::seed_from_u64(seed)
         };
         let dry_run = DryRun { seed, is_validating, rng: Mutex::new(rng) };
         Self { api: cluster, dry_run: Some(Arc::new(dry_run)), ..self.with_full_access() }

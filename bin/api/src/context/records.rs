@@ -8,7 +8,7 @@ use shoal_state::store::{Command, Write};
 use tokio::task::JoinHandle;
 
 use super::{Context, WRITE_TIMEOUT};
-use crate::audit;
+use crate::{audit, clock};
 
 impl Context {
     /// Records an action on `object` that no write of this request describes, such as opening a
@@ -28,13 +28,15 @@ impl Context {
     ) -> JoinHandle<()> {
         self.set_recorded();
         let api = Arc::clone(&self.server.node);
-        let (author, command) = (self.client(), self.command(Vec::new(), Vec::new()));
+        let (author, context, at) = (self.client(), self.clone(), clock::now());
         tokio::spawn(async move {
             let state = api.state().unwrap_or_default();
             let name = object.map(|object| audit::object_name(object, &state, &state)).unwrap_or_default();
             let record = author.await.record(kind, name, description);
             shoal_actors::audit::log(&record);
-            let command = Command { writes: vec![Write::audit(object, record)], ..command };
+            let command = Command { at, ..context.command(Vec::new(), vec![Write::audit(object, record)]) };
+            // The client's connection must not count as open while there is no leader.
+            drop(context);
             let _ = tokio::time::timeout(WRITE_TIMEOUT, api.propose(command)).await;
         })
     }

@@ -21,7 +21,7 @@ use shoal_state::store::{Command, State};
 
 pub(super) struct TenantApi {
     pub(super) node: Arc<dyn NodeApi>,
-    pub(super) tenant: String,
+    pub(super) tenants: Vec<String>,
 }
 
 fn unavailable<T>() -> Result<T, ApiError> {
@@ -54,13 +54,13 @@ impl NodeApi for TenantApi {
     }
 
     fn state(&self) -> Result<State, ApiError> {
-        Ok(self.node.state()?.view_of(&self.tenant))
+        Ok(self.node.state()?.view_of(self.tenants.iter().map(String::as_str)))
     }
 
     fn read(&self) -> BoxFuture<'_, Result<(State, Freshness), ApiError>> {
         Box::pin(async move {
             let (state, freshness) = self.node.read().await?;
-            Ok((state.view_of(&self.tenant), freshness))
+            Ok((state.view_of(self.tenants.iter().map(String::as_str)), freshness))
         })
     }
 
@@ -149,9 +149,13 @@ impl MonitoringApi for TenantApi {
 
     fn search_logs(&self, query: LogQuery) -> LogResults {
         let view = self.state().unwrap_or_default();
+        let created_at = |name: &str| view.tenants().get(name).map(|it| it.created_at).unwrap_or_default();
+        let mut tenants = self.tenants.iter().map(|name| (name.clone(), created_at(name)));
+        let (name, created_at) = tenants.next().unwrap_or_default();
         let tenant = Some(TenantLogs {
-            name: self.tenant.clone(),
-            created_at: view.tenants().get(&self.tenant).map(|it| it.created_at).unwrap_or_default(),
+            name,
+            created_at,
+            others: tenants.collect(),
             services: view.services().map(|service| service.id).collect(),
         });
 

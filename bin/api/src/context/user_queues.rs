@@ -69,7 +69,7 @@ impl Default for SharedPermits {
 
 impl SharedPermits {
     async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
-        let own = self.tenants.enter(user.role.tenant().map(str::to_owned)).await?;
+        let own = self.tenants.enter(user.role.tenants().next().map(str::to_owned)).await?;
         Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
     }
 }
@@ -151,7 +151,7 @@ mod tests {
     }
 
     fn deployer(id: u8, tenant: u8) -> User {
-        User::new(String::new(), Role::Deployer { tenant: tenant.to_string() }, [id; 32], [id; 32])
+        User::new(String::new(), Role::deployer(tenant.to_string()), [id; 32], [id; 32])
     }
 
     #[tokio::test]

@@ -32,7 +32,8 @@ pub(crate) async fn create(context: &Context, CreateRun { name, request }: Creat
     let job = run::job(state, context.with_rng(|rng| ServiceId::random(rng)), parent, request)?;
     let status = run::status(state, &job);
     let facts = Facts { now: clock::now(), is_fresh: snapshot.is_fresh(), image: ImageFact::Skipped };
-    let admitted = admit(state, context.tenant(), ServiceRequest::OneOff { job: Box::new(job) }, &facts);
+    let request = ServiceRequest::OneOff { job: Box::new(job) };
+    let admitted = admit(state, context.tenant_for(request.owner(state)), request, &facts);
     if let Err(AdmissionError::Denied(reason)) = &admitted {
         context.record_denial(reason.to_string());
     }

@@ -216,8 +216,9 @@ async fn submit(
     request: ServiceRequest,
 ) -> Result<Vec<String>, HttpError> {
     let mut facts = Facts { now: clock::now(), is_fresh: snapshot.is_fresh(), image: ImageFact::Pending };
+    let tenant = context.tenant_for(request.owner(&snapshot.state));
     let admit = |facts: &Facts| {
-        admit(&snapshot.state, context.tenant(), request.clone(), facts).inspect_err(|error| {
+        admit(&snapshot.state, tenant, request.clone(), facts).inspect_err(|error| {
             if let AdmissionError::Denied(reason) = error {
                 context.record_denial(reason.to_string());
             }

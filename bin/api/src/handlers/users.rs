@@ -15,13 +15,13 @@ use shoal_net::pki::sha256;
 use shoal_state::auth::{self, AUDIT_RECORDS_MAX, Permission, Role, Token, TokenWrite, User};
 use shoal_state::backup::Awaited;
 use shoal_state::store::{State, Write};
-use shoal_state::tenancy::Tenant;
 
 use super::events::parse_time;
 use super::remote::remote_json;
 use super::set_edit::SetEdit;
-use super::tenant_change::{self, Change, new_tenant};
+use super::tenant_change;
 use super::tokens::{LIFETIME_DAYS_MAX, grants_json, parse_lifetime};
+use super::user_tenants::{self, Membership};
 use crate::clock;
 use crate::context::{Context, TOKEN_PREFIX};
 use crate::http::error::HttpError;
@@ -78,9 +78,8 @@ pub(crate) async fn create(
     }
 
     let state = context.read().await?.state;
-    let change = deployer_tenant(context, &state, &request)?;
-    let tenant = change.as_ref().map(|it| it.tenant.name.clone()).or(request.tenant);
-    let role = parse_role(request.role.as_deref().unwrap_or_default(), tenant)?;
+    let Membership { tenants, change } = user_tenants::of_new_user(context, &state, &request)?;
+    let role = parse_role(request.role.as_deref().unwrap_or_default(), tenants)?;
     let grants = Grants([role.grants().0, parse_grants("Grants", request.grants)?.0].concat());
 
     let holder = Holder { name, role, grants: Arc::new(grants) };
@@ -99,60 +98,6 @@ pub(crate) async fn create(
 
     context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
     Ok(Reply::json(&response))
-}
-
-/// Returns the tenant of a new deployer, with the stacks and grants that the request adds to it.
-fn deployer_tenant(
-    context: &Context,
-    state: &State,
-    request: &v1::CreateUserRequest,
-) -> Result<Option<Change>, HttpError> {
-    let v1::CreateUserRequest { role, tenant, stacks, tenant_grants, networks, .. } = request.clone();
-    let stacks = stacks.unwrap_or_default();
-    let networks = networks.into_iter().flatten().map(|name| format!("network:{name}"));
-    let grants: Vec<_> = networks.chain(tenant_grants.unwrap_or_default()).collect();
-
-    if role.as_deref() != Some("deployer") {
-        if !stacks.is_empty() {
-            return Err(HttpError::field("Stacks", "only a deployer has these"));
-        }
-        if !grants.is_empty() {
-            return Err(HttpError::field("TenantGrants", "only a deployer has these"));
-        }
-        return Ok(None);
-    }
-
-    let base = match tenant {
-        Some(name) if !stacks.is_empty() && state.tenants().get(&name).is_none() => new_tenant(state, &name)?,
-        Some(name) => tenant_change::find(state, &name)?.clone(),
-        None => tenant_of_stacks(state, &stacks)?,
-    };
-
-    let added =
-        v1::TenantRequest { stacks_add: Some(stacks), grants_add: Some(grants), ..Default::default() };
-    tenant_change::prepare(context, state, &base, added).map(Some)
-}
-
-/// Returns the tenant that has exactly these stacks, or a new one that is named after the first.
-fn tenant_of_stacks(state: &State, stacks: &[String]) -> Result<Tenant, HttpError> {
-    let Some(stack) = stacks.first() else {
-        return Err(HttpError::field("Stacks", "missing value: a deployer needs a stack or a tenant"));
-    };
-    let Some(owner) = state.tenants().of_stack(stack) else {
-        auth::check_token_name(stack).map_err(|error| HttpError::field("Stacks", error.to_string()))?;
-        return new_tenant(state, stack);
-    };
-
-    // Otherwise the user, or the tenant's other users, would silently get more stacks.
-    if owner.stacks != stacks.iter().cloned().collect() {
-        let name = &owner.name;
-        let all = Vec::from_iter(owner.stacks.clone()).join(", ");
-        return Err(HttpError::conflict(format!(
-            "stack {stack} belongs to tenant {name}, whose stacks are {all}: to add the user to it, pass \
-             --tenant {name}"
-        )));
-    }
-    Ok(owner.clone())
 }
 
 pub(crate) async fn renew(
@@ -235,11 +180,14 @@ pub(crate) async fn update(context: &Context, UpdateUser { name, request }: Upda
     let old = user_json(base, token);
 
     let role_name = request.role.unwrap_or(old.role);
-    let tenant = request.tenant.or_else(|| old.tenant.filter(|_| role_name == "deployer"));
-    if let Some(tenant) = &tenant {
+    let mut tenants = Vec::from_iter(request.tenant.into_iter().chain(request.tenants.unwrap_or_default()));
+    if tenants.is_empty() && role_name == "deployer" {
+        tenants = old.tenants;
+    }
+    for tenant in &tenants {
         tenant_change::find(&state, tenant)?;
     }
-    let role = parse_role(&role_name, tenant)?;
+    let role = parse_role(&role_name, tenants)?;
 
     let mut extra: BTreeSet<String> = old.grants.iter().skip(base.role.grants().0.len()).cloned().collect();
     let edit = SetEdit {
@@ -264,8 +212,8 @@ pub(crate) async fn update(context: &Context, UpdateUser { name, request }: Upda
 }
 
 /// Describes a user's role for an audit record.
-fn describe(v1::User { role, tenant, .. }: &v1::User) -> String {
-    tenant.as_ref().map_or_else(|| role.clone(), |tenant| format!("{role} of {tenant}"))
+fn describe(v1::User { role, tenants, .. }: &v1::User) -> String {
+    if tenants.is_empty() { role.clone() } else { format!("{role} of {}", tenants.join(", ")) }
 }
 
 pub(crate) async fn remove(context: &Context, RemoveUser { name }: RemoveUser) -> Handled<Empty> {
@@ -325,11 +273,12 @@ fn parse_grants(field: &str, grants: Option<Vec<String>>) -> Result<Grants, Http
     grants.map_err(|error| HttpError::field(field, error.to_string()))
 }
 
-fn parse_role(name: &str, tenant: Option<String>) -> Result<Role, HttpError> {
-    match (name, tenant) {
+fn parse_role(name: &str, tenants: Vec<String>) -> Result<Role, HttpError> {
+    let mut other_tenants = BTreeSet::from_iter(tenants);
+    match (name, other_tenants.pop_first()) {
         ("viewer", None) => Ok(Role::Viewer),
         ("administrator", None) => Ok(Role::Administrator),
-        ("deployer", Some(tenant)) => Ok(Role::Deployer { tenant }),
+        ("deployer", Some(tenant)) => Ok(Role::Deployer { tenant, other_tenants }),
         ("deployer", None) => {
             Err(HttpError::field("Tenant", "missing value: a deployer needs a tenant (--tenant)"))
         }
@@ -366,7 +315,8 @@ fn user_json(user: &User, token: &Token) -> v1::User {
     v1::User {
         name: user.name.clone(),
         role: user.role.to_string(),
-        tenant: user.role.tenant().map(str::to_owned),
+        tenant: user.role.tenants().next().map(str::to_owned),
+        tenants: user.role.tenants().map(str::to_owned).collect(),
         grants: grants_json(&token.grants),
         created_at: Some(clock::text(token.created_at)),
         expires_at: token.expires_at.map(clock::text),

@@ -7,6 +7,7 @@ use http_body_util::BodyExt as _;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{ImportStackVolume, ImportVolume};
 use shoal_model::constraint::Constraint;
+use shoal_model::labels::{Labels, STACK_LABEL};
 use shoal_model::{BoxFuture, MoveId, NodeId, Quoted};
 use shoal_state::storage::{DataReader, StreamError, import_node, is_implicit_name};
 use shoal_state::store::State;
@@ -54,7 +55,7 @@ pub(crate) async fn import(
     let importing = tokio::spawn(async move {
         let mut upload = ArchiveReader(archive);
         let result = match store {
-            Ok(store) => store.import(id, &volume, &mut upload).await.map_err(HttpError::from),
+            Ok(store) => store.import(id, &volume, Labels::new(), &mut upload).await.map_err(HttpError::from),
             Err(error) => Err(error.into()),
         };
         upload.linger();
@@ -85,7 +86,9 @@ async fn import_on_chosen_node(
     check_owner(context, &import.volume)?;
 
     let node = choose_node(&state, &import)?;
-    Ok(context.server.node.import_volume(node, import.volume, upload).await?)
+    // Without it, the node would not let a tenant's task mount the volume.
+    let labels = Labels::from([(STACK_LABEL.to_owned(), import.name)]);
+    Ok(context.server.node.import_volume(node, import.volume, labels, upload).await?)
 }
 
 fn check_name(stack: &str, volume: &str) -> Result<(), HttpError> {
@@ -106,7 +109,7 @@ fn check_name(stack: &str, volume: &str) -> Result<(), HttpError> {
 fn check_owner(context: &Context, volume: &str) -> Result<(), HttpError> {
     let state = context.server.node.state()?;
     let owner = state.tenants().reserving(volume);
-    if context.tenant().is_some_and(|tenant| owner.is_none_or(|owner| owner.name != tenant)) {
+    if context.is_deployer() && !context.is_deployer_of(owner) {
         return Err(HttpError::forbidden(format!("volume {volume} does not belong to one of your stacks")));
     }
 

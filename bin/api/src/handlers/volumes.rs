@@ -171,8 +171,7 @@ pub(crate) async fn remove(
 /// volume that is only granted can belong to another owner.
 fn shows_output(context: &Context, state: &State, volume: &str) -> bool {
     let owner = state.tenants().reserving(volume);
-    context.allows(Permission::Administer)
-        || owner.is_some_and(|it| context.tenant() == Some(it.name.as_str()))
+    context.allows(Permission::Administer) || context.is_deployer_of(owner)
 }
 
 fn volume_json(

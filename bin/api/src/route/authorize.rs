@@ -172,7 +172,7 @@ async fn restricted(
     let is_unambiguous = matches!(segments[..], ["ui" | "shoal", ..])
         || segments.iter().all(|segment| read_only::is_plain(segment));
     let rule = rule.filter(|_| is_unambiguous).unwrap_or(Rule::Confidential);
-    let is_tenant = context.tenant().is_some();
+    let is_tenant = context.is_deployer();
     let permission = match rule {
         Rule::Unfiltered if is_tenant => Permission::Administer,
         Rule::Needs(permission) => permission,

@@ -104,9 +104,9 @@ pub struct UserAdd {
     /// Stack that a deployer may change. Creates its tenant if it has none (repeatable).
     #[arg(long, add = ArgValueCandidates::new(completion::stacks))]
     pub stack: Vec<String>,
-    /// Tenant of a deployer [default: the tenant of the stacks].
+    /// Tenant of a deployer (repeatable) [default: the tenants of the stacks].
     #[arg(long, add = ArgValueCandidates::new(completion::tenants))]
-    pub tenant: Option<String>,
+    pub tenant: Vec<String>,
     /// Grant to add to the tenant, such as port:8080 or secret:db_password (repeatable).
     #[arg(long, value_name = "KIND:VALUE")]
     pub allow: Vec<String>,
@@ -131,9 +131,9 @@ pub struct UserUpdate {
     /// New role of the user.
     #[arg(long, group = "change", value_parser = ["viewer", "deployer", "administrator"])]
     pub role: Option<String>,
-    /// New tenant of a deployer. To change its stacks, use `shoal tenant update`.
+    /// Replace a deployer's tenants (repeatable). To change their stacks, use `shoal tenant update`.
     #[arg(long, group = "change", add = ArgValueCandidates::new(completion::tenants))]
-    pub tenant: Option<String>,
+    pub tenant: Vec<String>,
     /// Add a grant in the Consul API (repeatable).
     #[arg(long, group = "change", value_name = "GRANT")]
     pub grant_add: Vec<String>,

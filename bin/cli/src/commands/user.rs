@@ -57,7 +57,7 @@ pub(crate) async fn whoami(client: &Client, format: Format) -> Outcome {
     let mut lines = vec![
         ("User", user.name.clone()),
         ("Role", user.role.clone()),
-        ("Tenant", user.tenant.clone().unwrap_or_default()),
+        ("Tenant", tenants(&user)),
         ("Grants", user.grants.join(", ")),
         ("Expires", user.expires_at.clone().unwrap_or_default()),
         ("Host", client.host().to_string()),
@@ -77,13 +77,7 @@ fn ls(users: &[WithJson<User>], list: ListArgs) {
     let row = |user: &WithJson<User>| {
         let expiry = if user.expired { "expired" } else { user.expires_at.as_deref().unwrap_or("never") };
         let age = output::age(user.created_at.as_deref().unwrap_or_default(), crate::clock::now());
-        vec![
-            user.name.clone(),
-            user.role.clone(),
-            user.tenant.clone().unwrap_or_default(),
-            age,
-            expiry.to_owned(),
-        ]
+        vec![user.name.clone(), user.role.clone(), tenants(user), age, expiry.to_owned()]
     };
     let rows: Vec<_> = users.iter().map(row).collect();
     output::print(&output::untruncated_table(&["NAME", "ROLE", "TENANT", "ISSUED", "EXPIRES"], &rows));
@@ -94,7 +88,8 @@ async fn add(client: &Client, flags: &UserAdd) -> Outcome {
         name: Some(flags.name.clone()),
         role: Some(flags.role.clone()),
         stacks: Some(flags.stack.clone()),
-        tenant: flags.tenant.clone(),
+        tenant: flags.tenant.first().cloned(),
+        tenants: other_tenants(&flags.tenant),
         tenant_grants: Some(flags.allow.clone()),
         networks: Some(flags.network.clone()),
         grants: Some(flags.grant.clone()),
@@ -103,10 +98,20 @@ async fn add(client: &Client, flags: &UserAdd) -> Outcome {
     issue(client, &flags.name, &flags.credentials, CreateUser { request }).await
 }
 
+/// A manager of 0.3 knows only the field for one tenant.
+fn other_tenants(all: &[String]) -> Option<Vec<String>> {
+    (all.len() > 1).then(|| all[1..].to_vec())
+}
+
+fn tenants(user: &User) -> String {
+    if user.tenants.is_empty() { user.tenant.clone().unwrap_or_default() } else { user.tenants.join(", ") }
+}
+
 async fn update(client: &Client, flags: UserUpdate) -> Outcome {
     let request = UpdateUserRequest {
         role: flags.role,
-        tenant: flags.tenant,
+        tenant: flags.tenant.first().cloned(),
+        tenants: other_tenants(&flags.tenant),
         grants_add: Some(flags.grant_add),
         grants_remove: Some(flags.grant_rm),
     };

@@ -108,12 +108,13 @@ pub(crate) fn list(visit: &Visit, kind: ContentKind) -> Page {
     });
     page.table(visit, table(kind, items(&visit.state, kind)));
     if visit.context.allows(Permission::Deploy) {
-        let stack = match visit.context.tenant().and_then(|name| visit.state.tenants().get(name)) {
-            Some(tenant) => {
-                Field::select("stack", "Stack", &tenant.stacks.iter().map(String::as_str).collect::<Vec<_>>())
-            }
-            _ => Field::text("stack", "Stack")
-                .hint("Optional. Its deployers can then use it, and it is removed with the stack."),
+        let tenants = visit.context.tenants().filter_map(|name| visit.state.tenants().get(name));
+        let stacks: Vec<_> = tenants.flat_map(|tenant| &tenant.stacks).map(String::as_str).collect();
+        let stack = if stacks.is_empty() {
+            Field::text("stack", "Stack")
+                .hint("Optional. Its deployers can then use it, and it is removed with the stack.")
+        } else {
+            Field::select("stack", "Stack", &stacks)
         };
         let name =
             Field::text("name", "Name").required().hint("In a stack, the name gets the prefix STACK_.");

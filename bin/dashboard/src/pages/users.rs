@@ -26,7 +26,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
     let table = Table::new("users", &users, |user| user.name.clone())
         .column("Name", |user| Cell::text(&user.name))
         .column("Role", |user| Cell::text(&user.role))
-        .column("Tenant", |user| cells::names(user.tenant.as_slice()))
+        .column("Tenant", |user| cells::names(&user.tenants))
         .wide_only()
         .column("Status", |user| Cell::status(if user.expired { "expired" } else { "active" }))
         .column("Expires", |user| cells::time(user.expires_at.as_deref().unwrap_or_default()))
@@ -95,7 +95,7 @@ fn credentials(created: &CreateUserResponse) -> Page {
     let addresses = remote.endpoints.iter().map(|endpoint| code(&format!("https://{endpoint}/ui/")));
     let details = Details::default()
         .row("Role", &user.role)
-        .row("Tenant", user.tenant.clone().unwrap_or_default())
+        .row("Tenant", user.tenants.join(", "))
         .row("Expires", user.expires_at.clone().unwrap_or_default())
         .row("Log in at", Html::join(addresses, " "))
         .row(

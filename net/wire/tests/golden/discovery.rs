@@ -110,7 +110,7 @@ pub(crate) fn tokens_and_requests() -> Vec<u8> {
 
 pub(crate) fn users_and_audit_records() -> Vec<u8> {
     use shoal_state::auth::{self, Credential, RemoteApi, Token, TokenWrite, User};
-    let deployer = auth::Role::Deployer { tenant: "shop".into() };
+    let deployer = auth::Role::deployer("shop".into());
     let (name, grants) = ("ci".to_owned(), Arc::new(deployer.grants()));
     let token =
         Token { name: name.clone(), digest: [1; 32], grants, created_at: Timestamp(2), expires_at: None };
@@ -259,4 +259,12 @@ pub(crate) fn feed() -> Vec<u8> {
     ];
     let changes = changes.map(|(key, record)| (key, record.map(Arc::new))).into();
     bytes(&(FeedRequest { min_index: 7 }, FeedUpdate { changes, completes: Some(8) }))
+}
+
+pub(crate) fn user_with_several_tenants() -> Vec<u8> {
+    let role =
+        shoal_state::auth::Role::Deployer { tenant: "shop".into(), other_tenants: ["blog".into()].into() };
+    let logs =
+        shoal_agent::logs::TenantLogs { others: vec![("blog".into(), Timestamp(7))], ..Default::default() };
+    codec::encode(&(role, logs), ShoalVersion::new(0, 4)).unwrap()
 }

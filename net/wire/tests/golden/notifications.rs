@@ -76,7 +76,12 @@ pub(crate) fn log_search() -> Vec<u8> {
         task: Some("web.1".into()),
         excluded_tasks: [task].into(),
         excluded_streams: LogStream::ALL.into(),
-        tenant: Some(TenantLogs { name: "t".into(), created_at: Timestamp(7), services: [service].into() }),
+        tenant: Some(TenantLogs {
+            name: "t".into(),
+            created_at: Timestamp(7),
+            services: [service].into(),
+            others: Vec::new(),
+        }),
         since: 3,
         until: Some(4),
         text: "a".into(),

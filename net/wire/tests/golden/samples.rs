@@ -205,6 +205,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("peering", peering()),
         ("tokens and forwarded requests", tokens_and_requests()),
         ("users and audit records", users_and_audit_records()),
+        ("user with several tenants", user_with_several_tenants()),
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
         ("route report", route_report()),

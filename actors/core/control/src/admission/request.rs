@@ -1,7 +1,9 @@
 //! The inputs of [`admit`](super::admit).
 
 use shoal_agent::image::{Refresh, Resolution};
-use shoal_model::{Promote, Service, ServiceId, ServiceSpec, Timestamp};
+use shoal_model::{ObjectId, Promote, Service, ServiceId, ServiceSpec, Timestamp};
+use shoal_state::store::State;
+use shoal_state::tenancy::{Tenant, service_owner};
 
 /// A client's request to create or change a service.
 #[derive(Debug, Clone)]
@@ -22,6 +24,22 @@ pub enum ServiceRequest {
     /// Continues a rollout that awaits promotion. Docker's API can only express this as an update,
     /// which must not change the spec.
     Promote { target: Target, update: Update, how: Promote },
+}
+
+impl ServiceRequest {
+    /// Returns the tenant that owns the service, or would own the new one.
+    #[must_use]
+    pub fn owner<'a>(&self, state: &'a State) -> Option<&'a Tenant> {
+        match self {
+            Self::Create { spec, .. } => service_owner(state, None, spec),
+            Self::OneOff { job } => service_owner(state, None, &job.spec),
+            Self::Update { target, .. }
+            | Self::Release { target, .. }
+            | Self::Rollback { target }
+            | Self::Restore { target, .. }
+            | Self::Promote { target, .. } => state.tenants().owner(ObjectId::Service(target.id)),
+        }
+    }
 }
 
 /// A service at the spec version that the client has read.

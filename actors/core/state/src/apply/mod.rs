@@ -236,7 +236,8 @@ impl Applying<'_> {
             Write::Backup(write) => self.backup(*write),
             Write::Token(write) => {
                 // The user would join a later tenant with that name.
-                if let Some(name) = write.tenant().filter(|name| self.state.tenants.get(name).is_none()) {
+                let is_removed = |name: &&str| self.state.tenants.get(name).is_none();
+                if let Some(name) = write.role().and_then(|role| role.tenants().find(is_removed)) {
                     return Err(ApplyError::TenantConflict(format!("tenant {name} was removed")));
                 }
                 Ok(self.state.tokens.apply(write)?)

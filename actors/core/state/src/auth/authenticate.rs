@@ -145,9 +145,8 @@ fn token(state: &State, digest: &[u8; 32], now: Timestamp) -> Result<(Principal,
     let token = state.tokens().with_digest(digest).filter(|token| !token.is_expired(now));
     let token = token.ok_or(Denied::InvalidToken)?;
     let mut grants = Arc::clone(&token.grants);
-    if let Some(tenant) =
-        state.tokens().user(digest).and_then(|user| state.tenants().get(user.role.tenant()?))
-    {
+    let names = state.tokens().user(digest).into_iter().flat_map(|user| user.role.tenants());
+    for tenant in names.filter_map(|name| state.tenants().get(name)) {
         let own = tenant.names().filter_map(|name| format!("service:{name}:read").parse().ok());
         Arc::make_mut(&mut grants).0.extend(own.flat_map(|it: Grants| it.0));
     }

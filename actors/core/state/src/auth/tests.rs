@@ -211,7 +211,7 @@ fn tokens_are_unique_and_survive_a_snapshot() {
 }
 
 fn deployer(tenant: &str) -> Role {
-    Role::Deployer { tenant: tenant.into() }
+    Role::deployer(tenant.into())
 }
 
 /// Creates a tenant with one stack of the same name.

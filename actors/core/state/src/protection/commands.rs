@@ -53,7 +53,7 @@ impl Failure {
 /// confines it, so an adopted one has an administrator's spec until then.
 fn author(spec: &ServiceSpec) -> Role {
     let confinement = spec.task.confinement.as_ref();
-    confinement.map_or(Role::Administrator, |it| Role::Deployer { tenant: it.tenant.clone() })
+    confinement.map_or(Role::Administrator, |it| Role::deployer(it.tenant.clone()))
 }
 
 /// Returns the time limit of a command for which a service requests this one.

@@ -222,8 +222,8 @@ fn releases_belong_to_the_tenant_of_their_stack() {
     let mut cluster = cluster();
     cluster.write_all(vec![create_tenant("shop"), create_tenant("blog")]);
     submit(&mut cluster, web(1, 1));
-    assert_eq!(cluster.state.view_of("shop").releases, cluster.state.releases);
-    assert_eq!(cluster.state.view_of("blog").releases, Releases::default());
+    assert_eq!(cluster.state.view_of(["shop"]).releases, cluster.state.releases);
+    assert_eq!(cluster.state.view_of(["blog"]).releases, Releases::default());
 
     let writes = [
         ReleaseWrite::Submit(release(&mut cluster, web(2, 1))),

@@ -158,6 +158,20 @@ pub fn check_container_name(state: &State, name: &str) -> Result<(), ApplyError>
     check(state, None, None, |check| check.unreserved("Name", name, NO_UNDO))
 }
 
+/// Returns the one of a deployer's tenants that owns what `write` changes. A command has one author,
+/// so it cannot combine the rights or quotas of several tenants.
+#[must_use]
+pub fn author_of<'a>(state: &State, tenants: &[&'a str], write: &Write) -> Option<&'a str> {
+    let is_owner = |name: &&str| match write {
+        Write::Audit(object, _) => {
+            object.and_then(|it| state.tenants.owner(it)).is_some_and(|it| it.name == *name)
+        }
+        // Only the owner gets the same decision as an administrator.
+        _ => check_write(state, Some(name), write) == check_write(state, None, write),
+    };
+    tenants.iter().copied().find(is_owner)
+}
+
 /// Requires that `author` may make `write`, and that the result suits the object's owner.
 pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) -> Result<(), ApplyError> {
     if author.is_none() && state.tenants.iter().len() == 0 {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
 use shoal_model::{ContentKind, ObjectId, ServiceId, Volume, covers_host};
 
 use super::volumes;
@@ -20,11 +20,11 @@ fn copy<K: Ord + Clone, V: Clone>(to: &mut OrdMap<K, V>, from: &OrdMap<K, V>, ke
 }
 
 impl State {
-    /// Returns a state with only a tenant's objects, those granted to it, the nodes and the
+    /// Returns a state with only these tenants' objects, those granted to them, the nodes and the
     /// cluster's settings. Anything that is not copied here is invisible, including any new part of
     /// the state.
     #[must_use]
-    pub fn view_of(&self, tenant: &str) -> Self {
+    pub fn view_of<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Self {
         let mut view = Self {
             applied: self.applied,
             needs: self.needs,
@@ -37,42 +37,51 @@ impl State {
             audit_log: self.audit_log.clone(),
             ..Self::default()
         };
-        view.show_users(self, tenant);
 
-        let Some(tenant) = self.tenants.get(tenant) else { return view };
-        view.tenants.put(Arc::new(tenant.clone()));
-        for object in self.tenants.objects(&tenant.name) {
-            view.tenants.set_owner(object, Some(tenant.name.clone()));
-            view.show(self, object);
+        let mut tenants = Vec::new();
+        for name in names {
+            view.show_users(self, name);
+            tenants.extend(self.tenants.get(name));
         }
 
-        for object in tenant.grants.iter().flat_map(|grant| self.granted(grant)) {
-            if self.tenants.owner(object).is_none() {
-                view.show(self, object);
+        tenants.iter().for_each(|tenant| view.show_tenant(self, tenant));
+        // The pins of a shared volume depend on all visible services.
+        tenants.iter().for_each(|tenant| view.show_volumes(self, tenant));
+        view
+    }
+
+    fn show_tenant(&mut self, all: &Self, tenant: &Tenant) {
+        self.tenants.put(Arc::new(tenant.clone()));
+        for object in all.tenants.objects(&tenant.name) {
+            self.tenants.set_owner(object, Some(tenant.name.clone()));
+            self.show(all, object);
+        }
+
+        for object in tenant.grants.iter().flat_map(|grant| all.granted(grant)) {
+            if all.tenants.owner(object).is_none() {
+                self.show(all, object);
             }
         }
 
         for stack in &tenant.stacks {
-            view.releases.copy_stack(&self.releases, stack);
-            self.uploads.of_stack(stack).for_each(|upload| view.uploads.put(Arc::clone(upload)));
+            self.releases.copy_stack(&all.releases, stack);
+            all.uploads.of_stack(stack).for_each(|upload| self.uploads.put(Arc::clone(upload)));
         }
 
-        view.show_volumes(self, tenant);
-        view.show_certificates(self, tenant);
-        view
+        self.show_certificates(all, tenant);
     }
 
     /// Returns the names of a tenant's users, in alphabetical order.
     #[must_use]
     pub fn users_of(&self, tenant: &str) -> Vec<String> {
-        let users = self.tokens.users().filter(|user| user.role.tenant() == Some(tenant));
+        let users = self.tokens.users().filter(|user| user.role.has_tenant(tenant));
         // A renewal adds another user with the same name.
         let names: BTreeSet<String> = users.map(|user| user.name.clone()).collect();
         names.into_iter().collect()
     }
 
     fn show_users(&mut self, all: &Self, tenant: &str) {
-        for user in all.tokens.users().filter(|user| user.role.tenant() == Some(tenant)) {
+        for user in all.tokens.users().filter(|user| user.role.has_tenant(tenant)) {
             if let Some(token) = all.tokens.with_digest(&user.token) {
                 self.tokens.insert(Arc::clone(token));
             }
@@ -145,7 +154,9 @@ impl State {
     }
 
     fn show_volumes(&mut self, all: &Self, tenant: &Tenant) {
-        self.node_volumes = all.node_volumes.keys().map(|node| (*node, OrdSet::<String>::new())).collect();
+        for node in all.node_volumes.keys() {
+            self.node_volumes.entry(*node).or_default();
+        }
 
         let of_stacks = tenant.stacks.iter().map(|stack| format!("{stack}_"));
         let of_grants = volumes::granted(tenant).map(|name| volumes::literal_start(name).to_owned());

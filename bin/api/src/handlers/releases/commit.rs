@@ -42,7 +42,7 @@ pub(super) async fn admit(
     // A request can be far larger than a release, and each `pre_start` command copies its service.
     checked_size(&Write::from(ReleaseWrite::Submit(release.clone())))?;
 
-    let tenant = context.tenant().map(str::to_owned);
+    let tenant = context.tenant_for(state.tenants().of_stack(&release.stack)).map(str::to_owned);
     let mut rng = StdRng::seed_from_u64(context.with_rng(|rng| rng.next_u64()));
     let (copy, tried) = (state.clone(), release.clone());
 
@@ -95,7 +95,7 @@ impl Prepared {
     /// Repeats the admission of a deployer's release on the whole state, because its view has
     /// neither the ports of other owners nor the state's size.
     async fn check_other_owners(&self, context: &Context) -> Result<(), SubmitError> {
-        if context.tenant().is_none() || context.dry_run.is_some() {
+        if !context.is_deployer() || context.dry_run.is_some() {
             return Ok(());
         }
 

@@ -85,8 +85,8 @@ pub(crate) async fn show(visit: &Visit, stack: Option<&str>) -> Result<Page, Htt
         Some(stack) => initial_text(visit, stack, &mut page).await?,
         None => visit.context.require(Permission::Deploy).map(|()| EXAMPLE.to_owned())?,
     };
-    let tenant = visit.context.tenant().and_then(|name| visit.state.tenants().get(name));
-    let stacks = tenant.into_iter().flat_map(|tenant| &tenant.stacks);
+    let tenants = visit.context.tenants().filter_map(|name| visit.state.tenants().get(name));
+    let stacks = tenants.flat_map(|tenant| &tenant.stacks);
     let suggestions: Vec<&String> =
         stacks.filter(|it| source::revision(&visit.state, it).is_empty()).collect();
     let name = visit.form.get("name").or_else(|| suggestions.first().map(|name| name.as_str()));

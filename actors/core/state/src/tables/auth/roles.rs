@@ -1,8 +1,10 @@
 //! Users, their roles, and the permissions that each role has.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::ManagersSince;
 use shoal_model::grants::{Access, Grant, Grants, NamePattern, Resource};
 use shoal_model::{Task, Timestamp};
 
@@ -14,9 +16,11 @@ pub const HIDDEN: &str = "<hidden>";
 pub enum Role {
     /// Reads the cluster's objects and all logs, but no confidential values.
     Viewer,
-    /// Sees and manages only the objects of one tenant.
+    /// Sees and manages only the objects of its tenants.
     Deployer {
         tenant: String,
+        #[serde(with = "ManagersSince::<4>")]
+        other_tenants: BTreeSet<String>,
     },
     Administrator,
 }
@@ -41,6 +45,12 @@ impl Permission {
 }
 
 impl Role {
+    /// Returns the role of a deployer with one tenant.
+    #[must_use]
+    pub const fn deployer(tenant: String) -> Self {
+        Self::Deployer { tenant, other_tenants: BTreeSet::new() }
+    }
+
     #[must_use]
     pub const fn allows(&self, permission: Permission) -> bool {
         matches!(
@@ -49,13 +59,22 @@ impl Role {
         )
     }
 
+    /// Returns the tenants of a deployer, which has at least one.
+    pub fn tenants(&self) -> impl Iterator<Item = &str> {
+        let names = match self {
+            Self::Deployer { tenant, other_tenants } => Some([tenant].into_iter().chain(other_tenants)),
+            Self::Viewer | Self::Administrator => None,
+        };
+        names.into_iter().flatten().map(String::as_str)
+    }
+
     #[must_use]
-    pub fn tenant(&self) -> Option<&str> {
-        if let Self::Deployer { tenant } = self { Some(tenant) } else { None }
+    pub fn has_tenant(&self, name: &str) -> bool {
+        self.tenants().any(|own| own == name)
     }
 
     /// Returns the role's grants in the Consul API. Only administrators have keys, because values
-    /// may be confidential. A deployer also gets its tenant's services when it authenticates.
+    /// may be confidential. A deployer also gets its tenants' services when it authenticates.
     #[must_use]
     pub fn grants(&self) -> Grants {
         if *self == Self::Administrator {
@@ -65,7 +84,7 @@ impl Role {
             resource: kind(NamePattern::Prefix(String::new())),
             access: Access::Read,
         };
-        let services = self.tenant().is_none().then(|| read(Resource::Service));
+        let services = (*self == Self::Viewer).then(|| read(Resource::Service));
         Grants(services.into_iter().chain([read(Resource::Node)]).collect())
     }
 }

@@ -44,11 +44,11 @@ pub enum TokenWrite {
 }
 
 impl TokenWrite {
-    /// Returns the tenant that a user joins.
-    pub(crate) fn tenant(&self) -> Option<&str> {
+    /// Returns the role that a user gets.
+    pub(crate) fn role(&self) -> Option<&Role> {
         match self {
-            Self::CreateUser(_, user) => user.role.tenant(),
-            Self::UpdateUser { role, .. } => role.tenant(),
+            Self::CreateUser(_, user) => Some(&user.role),
+            Self::UpdateUser { role, .. } => Some(role),
             Self::Create(_) | Self::Remove(_) | Self::RenewUser { .. } => None,
         }
     }

@@ -9,6 +9,7 @@ mod quotas;
 mod races;
 mod releases;
 mod runs;
+mod several;
 mod view;
 
 use serde_json::{Value, json};
