@@ -9,6 +9,7 @@ use shoal_api_types::v1::operations::{CreateRun, WaitForRun};
 use shoal_control::admission::{AdmissionError, Admitted, Facts, ImageFact, ServiceRequest, admit};
 use shoal_model::{AuditKind, ObjectId, Purpose, Service, ServiceId, Slot, Task, TaskState};
 use shoal_state::store::{Expect, State, Write};
+use shoal_state::tenancy;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, timeout_at};
 
@@ -27,7 +28,11 @@ pub(crate) async fn create(context: &Context, CreateRun { name, request }: Creat
     // An ID prefix could turn a typo into a command in another service.
     let parent = state.regular_services().find(|it| it.spec.name == name || Some(it.id) == name.parse().ok());
     let parent = parent.ok_or_else(|| HttpError::not_found(format!("service {name} not found")))?;
-    context.require_exec(state, &Task::sample(parent.id, &parent.spec, Slot::Replica(1)))?;
+
+    // The job is a new service, so it is isolated even if an adopted parent is not yet.
+    let mut spec = parent.spec.clone();
+    tenancy::confine(state, None, &mut spec);
+    context.require_exec(state, &Task::sample(parent.id, &spec, Slot::Replica(1)))?;
 
     let job = run::job(state, context.with_rng(|rng| ServiceId::random(rng)), parent, request)?;
     let status = run::status(state, &job);

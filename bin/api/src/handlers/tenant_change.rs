@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 
 use shoal_api_types::v1;
+use shoal_model::ObjectId;
 use shoal_model::labels::stack_of;
-use shoal_model::{Metric, ObjectId};
 use shoal_state::auth::check_token_name;
 use shoal_state::store::State;
 use shoal_state::tenancy::{self, Obstacle, ParseTenantGrantError, Quota, Tenant, TenantGrant};
 
 use super::set_edit::SetEdit;
 use crate::clock;
-use crate::context::Context;
 use crate::http::error::HttpError;
 
 const TENANTS_MAX: usize = 1024;
@@ -72,15 +71,10 @@ pub(super) fn new_tenant(state: &State, name: &str) -> Result<Tenant, HttpError>
 ///
 /// # Errors
 /// 400 for an invalid field, and 409 with all obstacles and their remedies.
-pub(super) fn prepare(
-    context: &Context,
-    state: &State,
-    base: &Tenant,
-    request: v1::TenantRequest,
-) -> Result<Change, HttpError> {
+pub(super) fn prepare(state: &State, base: &Tenant, request: v1::TenantRequest) -> Result<Change, HttpError> {
     let tenant = edited(base, request)?;
     let mut after = state.assuming(tenancy::history_removals(state, &tenant), clock::now());
-    let mut tenant = tenancy::adopt(&after, tenant);
+    let tenant = tenancy::adopt(&after, tenant);
 
     let obstacles = tenancy::register(&mut after, tenant.clone());
     if !obstacles.is_empty() {
@@ -89,12 +83,6 @@ pub(super) fn prepare(
 
     let is_adopted = |object: &ObjectId| state.tenants().owner(*object).is_none();
     let adopted: Vec<_> = after.tenants().objects(&base.name).filter(is_adopted).collect();
-
-    // The default limit would otherwise stop a large task after its next deployment.
-    let task_bytes = largest_task_bytes(context, state, &adopted).saturating_mul(2);
-    if task_bytes > Quota::TaskMemory.default_limit() {
-        tenant.limits.entry(Quota::TaskMemory).or_insert_with(|| task_bytes.next_multiple_of(1 << 20));
-    }
 
     let response = v1::TenantResponse {
         tenant: tenant_json(&after, &tenant),
@@ -161,14 +149,6 @@ fn parse_limit(text: &str) -> Result<Limit, ParseLimitError> {
     }
 }
 
-/// Returns the memory that the largest task of these objects uses now.
-fn largest_task_bytes(context: &Context, state: &State, objects: &[ObjectId]) -> u64 {
-    let cache = context.api.node_metrics();
-    let tasks = cache.tasks(state).filter(|(task, ..)| objects.contains(&ObjectId::Service(task.service_id)));
-
-    tasks.filter_map(|(.., sample)| sample.get(Metric::Memory)).fold(0.0, f32::max) as u64
-}
-
 fn describe_change(tenant: &Tenant) -> String {
     let action = if tenant.version == 0 { "created" } else { "updated" };
 
@@ -207,9 +187,15 @@ fn warnings(before: &State, after: &State, tenant: &Tenant, adopted: &[ObjectId]
     let names = services.map(|it| &*it.spec.name).collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
         warnings.push(format!(
-            "the tasks of {names} are not isolated yet. The next deployment replaces them, and limits each to \
-             {} of memory. To do that now, run `shoal service update --force SERVICE`",
-            Quota::TaskMemory.format(tenant.limit(Quota::TaskMemory))
+            "the tasks of {names} are not isolated yet, and keep running until their service changes. Until \
+             then, deployers can use `shoal run`, but not `shoal exec`. To restart a service isolated, run \
+             `shoal service update --force SERVICE`"
+        ));
+        warnings.push(format!(
+            "an isolated task can use {} of memory: to change that, run `shoal tenant update {} --quota \
+             task-memory=SIZE`",
+            Quota::TaskMemory.format(tenant.limit(Quota::TaskMemory)),
+            tenant.name
         ));
     }
 

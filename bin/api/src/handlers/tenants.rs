@@ -67,7 +67,7 @@ async fn change(
     request: v1::TenantRequest,
 ) -> Handled<v1::TenantResponse> {
     let is_dry_run = request.dry_run == Some(true);
-    let Change { tenant, description, response } = prepare(context, state, base, request)?;
+    let Change { tenant, description, response } = prepare(state, base, request)?;
 
     let is_reduced = !base.stacks.is_subset(&tenant.stacks) || !base.grants.is_subset(&tenant.grants);
     let mut writes = vec![Write::Tenant(tenant.into())];

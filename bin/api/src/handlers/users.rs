@@ -78,7 +78,7 @@ pub(crate) async fn create(
     }
 
     let state = context.read().await?.state;
-    let Membership { tenants, change } = user_tenants::of_new_user(context, &state, &request)?;
+    let Membership { tenants, change } = user_tenants::of_new_user(&state, &request)?;
     let role = parse_role(request.role.as_deref().unwrap_or_default(), tenants)?;
     let grants = Grants([role.grants().0, parse_grants("Grants", request.grants)?.0].concat());
 

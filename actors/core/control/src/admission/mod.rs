@@ -143,6 +143,8 @@ impl<'a> Admission<'a> {
         // A client that rolls back by sending the previous spec also gets that revision's image.
         let base = update.base.of(service).unwrap_or(old);
         let image_warning = self.record_image(Some(base), &mut spec, update.refresh)?;
+        // A tag that has moved can be the first change of an adopted service.
+        tenancy::confine(self.state, Some(service), &mut spec);
         rules::check_strategy(service, &spec)?;
         let warnings = [
             warnings::autoscale_range(&spec),

@@ -116,7 +116,7 @@ fn release_obstacles(state: &State, tenant: &Tenant) -> Vec<Obstacle> {
 
 /// Completes a new or changed tenant for the stacks that it gains. Their ports, host names and
 /// volumes become grants, as do the objects with their prefix that they use. Quotas that are not
-/// set start above the current use.
+/// set start above the current use, and put no memory limit on a service that has none.
 #[must_use]
 pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
     let gained = Tenant { stacks: gained_stacks(state, &tenant).cloned().collect(), ..Tenant::default() };
@@ -124,8 +124,12 @@ pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
         return tenant;
     }
 
+    let mut unlimited_bytes = 0;
     for service in state.services() {
         if stack_of(&service.spec.labels).is_some_and(|stack| gained.stacks.contains(stack)) {
+            if service.spec.task.resources.limits.memory_bytes == 0 {
+                unlimited_bytes = largest_node_bytes(state);
+            }
             tenant.grants.extend(grants_in_use(state, &gained, &service.spec));
         }
     }
@@ -133,13 +137,26 @@ pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
     let mut after = state.clone();
     register(&mut after, tenant.clone());
     for (quota, used) in usage(&after, &tenant, Timestamp(0)) {
-        let limit = if quota.is_per_task() { used } else { used.saturating_mul(2) };
+        let limit = match quota {
+            Quota::TaskMemory => used.max(unlimited_bytes),
+            _ if quota.is_per_task() => used,
+            _ => used.saturating_mul(2),
+        };
         if limit > quota.default_limit() && quota != Quota::Changes {
             tenant.limits.entry(quota).or_insert(limit);
         }
     }
 
     tenant
+}
+
+fn largest_node_bytes(state: &State) -> u64 {
+    state
+        .nodes
+        .values()
+        .filter_map(|node| Some(node.description.as_ref()?.resources.memory_bytes))
+        .max()
+        .unwrap_or(0)
 }
 
 /// Returns the grants that a service gets when it is adopted. `gained` has only the new stacks.

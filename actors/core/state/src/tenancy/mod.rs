@@ -25,7 +25,8 @@ pub use quota::{allows_run, check_changes, has_too_many_stopping_tasks, usage};
 use shoal_model::labels::{STACK_LABEL, stack_of};
 use shoal_model::release::Release;
 use shoal_model::{
-    Confinement, ContentSpec, NetworkId, ObjectId, ReleaseId, Service, ServiceId, ServiceSpec,
+    Confinement, ContentSpec, NetworkId, ObjectId, ReleaseId, Service, ServiceId, ServiceSpec, TaskSpec,
+    needs_new_containers,
 };
 
 use crate::ingress;
@@ -84,8 +85,35 @@ pub(crate) fn assign_owner(state: &mut State, object: ObjectId) {
 
 /// Sets the restrictions of the service's owner in `spec`, and removes the short name that `stack
 /// deploy` adds from shared networks, where many stacks have a `web`.
+///
+/// An adopted service gets the restrictions with its first change, so that deploying the rest of its
+/// stack does not restart a database.
 pub fn confine(state: &State, old: Option<&Service>, spec: &mut ServiceSpec) {
-    let tenant = service_owner(state, old, spec);
+    restrict(state, service_owner(state, old, spec), spec);
+
+    // A manager of 0.3 restricts the service with any write.
+    let Some(old) = old.filter(|_| state.needs >= Releases::SINCE) else { return };
+    if old.spec.task.confinement.is_none()
+        && spec.task.confinement.is_some()
+        && is_same_workload(&old.spec, spec)
+    {
+        Arc::make_mut(&mut spec.task).confinement = None;
+    }
+}
+
+/// Returns whether `new`, without its restrictions, keeps the running tasks of `old` and adds none.
+/// Labels count, because they can have commands that run in those tasks.
+fn is_same_workload(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let ServiceSpec { name: _, labels, task, endpoint, mode, update: _, rollback: _ } = new;
+    let unrestricted = TaskSpec { confinement: None, ..TaskSpec::clone(task) };
+
+    !mode.is_job()
+        && (labels, endpoint, mode) == (&old.labels, &old.endpoint, &old.mode)
+        && (&task.placement, &task.restart) == (&old.task.placement, &old.task.restart)
+        && !needs_new_containers(&old.task, &unrestricted)
+}
+
+fn restrict(state: &State, tenant: Option<&Tenant>, spec: &mut ServiceSpec) {
     let confinement = tenant.map(confinement);
     if spec.task.confinement != confinement {
         Arc::make_mut(&mut spec.task).confinement = confinement;

@@ -317,11 +317,49 @@ fn change_of_a_tenant_applies_to_new_tasks_without_an_update() {
     assert_eq!(after.spec.task.confinement.as_ref().unwrap().pids, 100);
 }
 
+/// Returns a cluster in which the administrators run the service `blog_db`.
+fn before_adoption() -> Cluster {
+    let (mut cluster, mut db) = (cluster(), service(1, "blog_db", Vec::new(), &[]));
+    db.spec.labels.insert(STACK_LABEL.into(), "blog".into());
+    cluster.deploy(db);
+    cluster
+}
+
+#[test]
+fn adopted_service_is_confined_by_its_first_change() {
+    let mut cluster = before_adoption();
+    change_tenant(&mut cluster, |tenant| _ = tenant.stacks.insert("blog".into()));
+    let is_confined_by = |needs, change: fn(&mut ServiceSpec)| {
+        let mut cluster = cluster.clone();
+        cluster.state.needs = needs;
+        let mut spec = cluster.state.service(WEB).unwrap().spec.clone();
+        change(&mut spec);
+        as_deployer(&mut cluster, Write::ServiceSpec(WEB, spec)).unwrap();
+        cluster.state.service(WEB).unwrap().spec.task.confinement.is_some()
+    };
+
+    assert!(!is_confined_by(Releases::SINCE, |_| {}));
+    assert!(is_confined_by(shoal_model::version::ShoalVersion::BASE, |_| {}));
+    assert!(is_confined_by(Releases::SINCE, |spec| Arc::make_mut(&mut spec.task).force_update += 1));
+    assert!(is_confined_by(Releases::SINCE, |spec| _ = spec.labels.insert("a".into(), "b".into())));
+    assert!(is_confined_by(Releases::SINCE, |spec| spec.mode = ServiceMode::Replicated { replicas: 9 }));
+}
+
+#[test]
+fn adoption_does_not_limit_the_memory_of_a_service_without_a_limit() {
+    let mut cluster = before_adoption();
+    let node = cluster.state.nodes.get_mut(&node_id(1)).unwrap();
+    Arc::make_mut(node).description.get_or_insert_default().resources.memory_bytes = 512 << 30;
+    let blog = Tenant { name: "blog".into(), stacks: ["blog".into()].into(), ..Tenant::default() };
+    assert_eq!(adopt(&cluster.state, blog.clone()).limit(Quota::TaskMemory), 512 << 30);
+
+    cluster.change_task(WEB, |task| task.resources.limits.memory_bytes = 1 << 30);
+    assert_eq!(adopt(&cluster.state, blog).limit(Quota::TaskMemory), Quota::TaskMemory.default_limit());
+}
+
 #[test]
 fn copy_of_a_task_from_before_the_adoption_is_confined() {
-    let (mut cluster, mut web) = (cluster(), service(1, "blog_web", Vec::new(), &[]));
-    web.spec.labels.insert(STACK_LABEL.into(), "blog".into());
-    cluster.deploy(web);
+    let mut cluster = before_adoption();
     change_tenant(&mut cluster, |tenant| _ = tenant.stacks.insert("blog".into()));
     cluster.scale(WEB, 2);
     let (old, id) = (TaskId::from_u128(1), TaskId::from_u128(2));
