@@ -31,6 +31,8 @@ jobs:
             stages: format deny workflows
           - name: Documentation
             stages: book api-docs
+          - name: CLI for macOS and Windows
+            stages: portable
           # These stages share one build.
           - name: Clippy and tests
             stages: clippy tests host-tests

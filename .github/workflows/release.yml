@@ -27,7 +27,7 @@ jobs:
           git config --global --add safe.directory "$PWD"
           apt-get update
           apt-get install --yes --no-install-recommends busybox-static gcc-aarch64-linux-gnu \
-            libc6-dev-arm64-cross rpm
+            libc6-dev-arm64-cross openssh-client rpm
           rustup toolchain install
           rustup target add aarch64-unknown-linux-gnu
           cargo install --locked cargo-sbom@0.10.0
@@ -49,9 +49,38 @@ jobs:
           path: target/packages
           if-no-files-found: error
 
+  cli:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { runner: macos-15, platform: macos-arm64 }
+          - { runner: windows-2025, platform: windows-amd64 }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Build and test the CLI
+        run: |
+          rustup toolchain install
+          if [ "$GITHUB_REF_TYPE" = tag ]; then
+            export SHOAL_DOWNLOAD_URL=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME
+          fi
+          packaging/build-cli ${{ matrix.platform }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: cli-${{ matrix.platform }}
+          path: target/packages
+          if-no-files-found: error
+
   draft:
     if: github.ref_type == 'tag'
-    needs: build
+    needs: [build, cli]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -59,7 +88,9 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: packages
+          merge-multiple: true
+      - name: Add the checksums of the CLIs
+        run: sha256sum shoal-cli-*-{macos,windows}-* >>SHA256SUMS
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}
