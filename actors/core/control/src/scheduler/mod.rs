@@ -193,7 +193,7 @@ impl Scheduler {
         demand
     }
 
-    /// Adds a service's strategy, overcommit and affinities to the demand of its tasks.
+    /// Adds a service's strategy, overcommit and expressions to the demand of its tasks.
     fn apply_settings(
         &self,
         state: &State,
@@ -208,6 +208,7 @@ impl Scheduler {
             .affinities()
             .iter()
             .map(|it| self.affinity_rule(state, it, owner, &is_ignored))
+            .chain(settings.classic_constraints().iter().map(|it| self.table.constraint_rule(it)))
             .collect();
     }
 

@@ -208,6 +208,10 @@ registry! {
         /// with `~` is a preference. Running tasks are not moved.
         PLACEMENT_AFFINITY: Vec<Expression> = "shoal.placement.affinity",
             Service, values::AFFINITIES;
+        /// Places new tasks on the nodes that match classic Swarm's constraints. The key is `node`, or
+        /// a node or engine label. A value that starts with `~` is a preference.
+        PLACEMENT_CONSTRAINT: Vec<Expression> = "shoal.placement.constraint",
+            Service, values::CONSTRAINTS;
         /// The node whose Docker Engine has the image. Without it, the image comes from the
         /// registry or a manager.
         IMAGE_SOURCE: String = "shoal.image.source",

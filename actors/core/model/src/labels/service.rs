@@ -6,8 +6,8 @@ use super::registry::UPDATE_PREFIX;
 use super::validate::validate;
 use super::{
     AT_MOST_ONE, FAILURE_DELAY, HEAL_WEBHOOK, JOB_RERUN, JobOptions, LabelError, PLACEMENT_AFFINITY,
-    PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, REBALANCE, ROUTE,
-    ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_STICKY, RolloutSettings, ScaleOptions, Scope, heal,
+    PLACEMENT_CONSTRAINT, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, REBALANCE,
+    ROUTE, ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_STICKY, RolloutSettings, ScaleOptions, Scope, heal,
 };
 use crate::labels::starts_first;
 use crate::objects::strategy::Strategy;
@@ -76,6 +76,12 @@ impl<'a> ServiceSettings<'a> {
     #[must_use]
     pub fn affinities(self) -> Vec<Expression> {
         PLACEMENT_AFFINITY.stored(&self.spec.labels).unwrap_or_default()
+    }
+
+    /// Returns the constraints in the syntax of classic Swarm.
+    #[must_use]
+    pub fn classic_constraints(self) -> Vec<Expression> {
+        PLACEMENT_CONSTRAINT.stored(&self.spec.labels).unwrap_or_default()
     }
 
     /// Returns whether tasks are redistributed after nodes become available again.

@@ -225,6 +225,12 @@ pub(super) const AFFINITIES: ValueType<Vec<Expression>> =
     detailed("a list such as service==db,service!=~web*", |text| {
         list(text, "affinities", EXPRESSIONS_MAX, affinity)
     });
+pub(super) const CONSTRAINTS: ValueType<Vec<Expression>> =
+    detailed("a list such as node==web*,storage==~ssd", |text| {
+        list(text, "constraints", EXPRESSIONS_MAX, |item| {
+            Expression::parse(ExpressionKind::Constraint, item).map_err(|error| error.to_string())
+        })
+    });
 pub(super) const GRANTS: ValueType<Grants> =
     detailed("up to 64 grants, such as service:db:write,key:app/*:read", |text| {
         text.parse::<Grants>().map_err(|error| error.to_string())

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use shoal_model::labels::{Labels, PLACEMENT_AFFINITY, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY};
+use shoal_model::labels::{
+    Labels, PLACEMENT_AFFINITY, PLACEMENT_CONSTRAINT, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY,
+};
 use shoal_model::{
     ClusterContainer, ClusterContainerSpec, ClusterVolume, ContainerId, ContainerState, Digest, EngineImage,
     Expression, ExpressionKind, Node, NodeDescription, NodeId, NodeRestriction, Platform, ResolvedImage,
@@ -581,6 +583,16 @@ fn service_affinity_matches_tasks_placed_in_the_same_pass() {
         assert_eq!(cluster.nodes_of(2), expected, "{affinity}");
     }
     assert!(PLACEMENT_AFFINITY.parse("image==redis").is_err());
+}
+
+#[test]
+fn classic_constraints_limit_the_nodes_of_a_service() {
+    for (constraint, expected) in [("node==*2", [2, 2]), ("node!=h1,node==~other", [2, 3])] {
+        let mut cluster = cluster_of(3);
+        cluster.deploy(1, 2, 0, &[(PLACEMENT_CONSTRAINT.key, constraint)]);
+        cluster.decide();
+        assert_eq!(cluster.nodes_of(1), expected, "{constraint}");
+    }
 }
 
 #[test]
