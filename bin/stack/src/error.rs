@@ -1,6 +1,6 @@
 //! Errors of operations on stacks, secrets and configs.
 
-use crate::compose::ComposeError;
+use crate::compose::{ComposeError, ComposeErrors};
 
 /// Why an operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +51,12 @@ impl Error {
 impl From<ComposeError> for Error {
     fn from(error: ComposeError) -> Self {
         Self::File { errors: vec![error], cause: Cause::Invalid }
+    }
+}
+
+impl From<ComposeErrors> for Error {
+    fn from(ComposeErrors(errors): ComposeErrors) -> Self {
+        Self::File { errors, cause: Cause::Invalid }
     }
 }
 

@@ -20,7 +20,7 @@
 //! let mut loaded = load_untrusted("services: {web: {image: nginx}}")?;
 //! let project = project(&mut loaded, "shop", &Default::default())?;
 //! assert_eq!(project.services[0].name, "shop_web");
-//! # Ok::<(), shoal_stack::compose::ComposeError>(())
+//! # Ok::<(), shoal_stack::compose::ComposeErrors>(())
 //! ```
 
 #![forbid(unsafe_code)]

@@ -53,7 +53,7 @@ impl Submission {
             return Err(project.location.error(problem).into());
         }
 
-        drop_forbidden_host_access(api, &mut project.services).await?;
+        check_host_access(api, &mut project).await?;
         check_networks(api, stack, &project.networks).await?;
         for content in project.contents.iter().filter(|it| it.source == ContentSource::External) {
             let found = versions::current(api, content.kind.noun(), &content.name).await;
@@ -174,14 +174,20 @@ fn decode_at<T: DeserializeOwned>(body: &Value, location: &Location) -> Result<T
 }
 
 /// Removes host access such as `privileged` from the services, with a warning, unless the cluster
-/// allows it.
-async fn drop_forbidden_host_access(api: &dyn Transport, services: &mut [Service]) -> Result {
+/// allows it. Compose would apply it, so that dialect fails instead.
+async fn check_host_access(api: &dyn Transport, project: &mut Project) -> Result {
+    let services = &mut project.services;
     if services.iter().all(|service| service.host_access.is_empty()) {
         return Ok(());
     }
     let cluster: Swarm = get(api, "/swarm").await?;
     let allowed = cluster.spec.labels().get(ALLOW.key).map_or("", String::as_str);
     let allowed: Vec<&str> = allowed.split(',').map(str::trim).collect();
+    if project.dialect.is_compose() {
+        let errors: Vec<_> = services.iter().flat_map(|it| it.forbidden_host_access(&allowed)).collect();
+        return if errors.is_empty() { Ok(()) } else { Err(Error::File { errors, cause: Cause::Denied }) };
+    }
+
     for warning in services.iter_mut().flat_map(|service| service.restrict_host_access(&allowed)) {
         api.warn(warning);
     }

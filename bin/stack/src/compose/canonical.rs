@@ -5,8 +5,13 @@ use std::collections::BTreeSet;
 
 use super::budget::Budget;
 use super::error::{ComposeError, Result};
+use super::fields::At;
+use super::resolve::{Resolver, is_path, mount_parts};
 use super::tree::{Data, Entry, Node};
 use super::variables::Variables;
+
+/// Maximum length of a name in `extra_hosts` that is copied for each of its addresses.
+const HOST_NAME_BYTES_MAX: usize = 255;
 
 /// Substitutes variables in all values. Keys are left unchanged.
 pub(crate) fn interpolate(node: &mut Node, variables: &mut Variables, budget: &mut Budget) -> Result<()> {
@@ -37,11 +42,8 @@ pub(crate) fn interpolate(node: &mut Node, variables: &mut Variables, budget: &m
     Ok(())
 }
 
-/// Makes a path absolute.
-type Resolve<'a> = &'a dyn Fn(&str) -> String;
-
 /// Normalizes a file's tree.
-pub(crate) fn canonical(root: &mut Node, resolve: Resolve<'_>) {
+pub(crate) fn canonical(root: &mut Node, resolve: &Resolver<'_>) {
     for (kind, key) in [("secrets", "file"), ("configs", "file")] {
         each(root, kind, |one| change(one, key, |file| whole_path(file, resolve)));
     }
@@ -49,9 +51,87 @@ pub(crate) fn canonical(root: &mut Node, resolve: Resolve<'_>) {
         each(root, kind, |one| change(one, "labels", |labels| to_map(labels, "=")));
     }
     each(root, "services", |service| normalize_service(service, resolve));
+
+    if resolve.dialect.is_compose() {
+        each(root, "services", |service| {
+            change(service, "build", |build| normalize_build(build, resolve));
+            change(service, "extra_hosts", hosts_to_list);
+        });
+        each(root, "volumes", |volume| change(volume, "driver_opts", |it| normalize_device(it, resolve)));
+    }
 }
 
-fn normalize_service(service: &mut Node, resolve: Resolve<'_>) {
+/// Fills in what the services of an included project take from its own directory and variables.
+pub(super) fn complete_included(root: &mut Node, dir: &str, variables: &Variables) {
+    let inherit = |map: &mut Node| {
+        let Data::Map(entries) = &mut map.data else { return };
+        for entry in entries.iter_mut().filter(|entry| entry.value.data == Data::Null) {
+            entry.value.data = variables.get(&entry.key).map_or(Data::Null, quoted);
+        }
+    };
+
+    each(root, "services", |service| {
+        change(service, "environment", inherit);
+        change(service, "build", |build| {
+            change(build, "args", inherit);
+            add_context(build, dir);
+        });
+    });
+}
+
+fn normalize_build(build: &mut Node, resolve: &Resolver<'_>) {
+    if let Some(context) = build.as_text().map(str::to_owned) {
+        build.data = Data::Map(Vec::new());
+        add_context(build, &context);
+    }
+    for key in ["args", "labels", "additional_contexts", "ssh"] {
+        change(build, key, |node| to_map(node, "="));
+    }
+
+    let resolve_context = |node: &mut Node| rewrite(node, |context| resolve.build_context(context));
+    change(build, "context", resolve_context);
+    each(build, "additional_contexts", resolve_context);
+    each(build, "ssh", |key| whole_path(key, resolve));
+}
+
+/// Sets the context of a build that has none.
+fn add_context(build: &mut Node, context: &str) {
+    if build.get("context").is_none()
+        && let Data::Map(entries) = &mut build.data
+    {
+        let value = Node::new(&build.location, quoted(context));
+        entries.push(Entry { key: "context".to_owned(), location: build.location.clone(), value });
+    }
+}
+
+/// Resolves the directory of a volume that is a bind mount.
+fn normalize_device(options: &mut Node, resolve: &Resolver<'_>) {
+    let flags = options.get("o").and_then(Node::as_text).unwrap_or_default();
+    if flags.split(',').any(|flag| flag == "bind") {
+        change(options, "device", |device| rewrite(device, |path| resolve.mount_source(path)));
+    }
+}
+
+/// Converts a map of `extra_hosts` into a list, so that both forms can be merged.
+fn hosts_to_list(node: &mut Node) {
+    let Data::Map(entries) = &node.data else { return };
+    let mut items = Vec::new();
+    for entry in entries {
+        let Ok(addresses) = At::new("", &entry.value).texts() else { return };
+        if entry.key.len() > HOST_NAME_BYTES_MAX {
+            return;
+        }
+        let item = |address: &String| Node::new(&entry.location, quoted(&format!("{}={address}", entry.key)));
+        items.extend(addresses.iter().map(item));
+    }
+    node.data = Data::List(items);
+}
+
+fn quoted(text: &str) -> Data {
+    Data::Text { text: text.to_owned(), is_plain: false }
+}
+
+fn normalize_service(service: &mut Node, resolve: &Resolver<'_>) {
     for key in ["environment", "labels", "annotations", "sysctls"] {
         change(service, key, |node| to_map(node, "="));
     }
@@ -86,21 +166,14 @@ fn normalize_service(service: &mut Node, resolve: Resolve<'_>) {
         let Data::List(volumes) = &mut volumes.data else { return };
         for volume in volumes {
             if volume.get("type").and_then(Node::as_text) == Some("bind") {
-                change(volume, "source", |source| whole_path(source, resolve));
+                change(volume, "source", |source| rewrite(source, |path| resolve.mount_source(path)));
             }
-            if let Data::Text { text, .. } = &mut volume.data
-                && let Some((source, rest)) = text.split_once(':')
-                && is_path(source)
-            {
-                *text = format!("{}:{rest}", resolve(source));
-            }
+            rewrite(volume, |text| match mount_parts(text)[..] {
+                [source, _, ..] if is_path(source) => resolve.mount_source(source) + &text[source.len()..],
+                _ => text.to_owned(),
+            });
         }
     });
-}
-
-/// Returns whether a volume source is a host path rather than a volume name.
-pub(crate) fn is_path(source: &str) -> bool {
-    source.starts_with(['/', '.', '~'])
 }
 
 fn each(root: &mut Node, kind: &str, mut edit: impl FnMut(&mut Node)) {
@@ -135,7 +208,7 @@ fn to_map(node: &mut Node, separator: &str) {
         // Leave the list unchanged, so that the code that interprets it reports the invalid item.
         let Some(text) = item.as_text() else { return };
         let (key, value) = text.split_once(separator).map_or((text, None), |(key, value)| (key, Some(value)));
-        let data = value.map_or(Data::Null, |value| Data::Text { text: value.to_owned(), is_plain: false });
+        let data = value.map_or(Data::Null, quoted);
         if !keys.insert(key) {
             continue;
         }
@@ -146,8 +219,12 @@ fn to_map(node: &mut Node, separator: &str) {
     node.data = Data::Map(entries);
 }
 
-fn whole_path(node: &mut Node, resolve: Resolve<'_>) {
+fn whole_path(node: &mut Node, resolve: &Resolver<'_>) {
+    rewrite(node, |path| resolve.absolute(path));
+}
+
+fn rewrite(node: &mut Node, edit: impl FnOnce(&str) -> String) {
     if let Data::Text { text, .. } = &mut node.data {
-        *text = resolve(text);
+        *text = edit(text);
     }
 }

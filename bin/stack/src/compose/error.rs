@@ -59,4 +59,22 @@ impl fmt::Display for ComposeError {
 
 impl std::error::Error for ComposeError {}
 
+/// The errors of a project. It displays one per line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ComposeErrors(pub Vec<ComposeError>);
+
+impl fmt::Display for ComposeErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+    }
+}
+
+impl std::error::Error for ComposeErrors {}
+
+impl From<ComposeError> for ComposeErrors {
+    fn from(error: ComposeError) -> Self {
+        Self(vec![error])
+    }
+}
+
 pub(crate) type Result<T, E = ComposeError> = std::result::Result<T, E>;

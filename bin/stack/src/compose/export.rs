@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use shoal_api_types::Network;
 
-use super::error::{Result, SourcePosition};
+use super::error::{ComposeErrors, Result, SourcePosition};
 use super::project::{Kind, STACK_LABEL, project};
 use super::service::IMAGE_LABEL;
 use super::tree::{Data, Entry, Node};
@@ -114,7 +114,7 @@ pub struct Export {
 
 /// Generates a file from the `specs` of a stack's services and the cluster's networks. Then loads
 /// the file and compares it with the specs, so that nothing is omitted silently.
-pub fn export(stack: &str, specs: &[Value], networks: &[Network]) -> Result<Export> {
+pub fn export(stack: &str, specs: &[Value], networks: &[Network]) -> Result<Export, ComposeErrors> {
     let specs: Vec<Value> = specs.iter().map(|spec| comparable(spec, networks)).collect();
     let mut file = File { stack, networks, root: json!({"services": {}}) };
     specs.iter().for_each(|spec| file.add_service(spec));

@@ -178,6 +178,23 @@ impl<'a> Fields<'a> {
         (entry.value.data != Data::Null).then_some(value)
     }
 
+    /// Takes a string. An empty one counts as missing.
+    pub(crate) fn text(&mut self, key: &'static str) -> Result<Option<String>> {
+        self.take(key).filter(|at| !at.is_empty()).map(|at| at.text().map(str::to_owned)).transpose()
+    }
+
+    pub(crate) fn texts(&mut self, key: &'static str) -> Result<Vec<String>> {
+        self.take(key).map_or_else(|| Ok(Vec::new()), |at| at.texts())
+    }
+
+    pub(crate) fn items(&mut self, key: &'static str) -> Result<Vec<At<'a>>> {
+        self.take(key).map_or_else(|| Ok(Vec::new()), |at| at.items())
+    }
+
+    pub(crate) fn flag(&mut self, key: &'static str) -> Result<bool> {
+        self.take(key).map_or(Ok(false), |at| at.flag())
+    }
+
     fn at(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path, PathBuf, is_separator};
 
 use super::budget::Budget;
 
@@ -59,29 +58,33 @@ impl Host {
         if self == Self::Denied {
             return path.to_owned();
         }
-        let home = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'));
-        let whole = match (home, std::env::var("HOME")) {
-            (Some(rest), Ok(home)) => return format!("{home}{rest}"),
-            _ if path.starts_with('/') => return path.to_owned(),
-            _ => dir.join(path),
-        };
-        let mut plain = PathBuf::new();
-        for part in whole.components() {
-            match part {
-                Component::CurDir => {}
-                Component::ParentDir => drop(plain.pop()),
-                other => plain.push(other),
-            }
+        let home = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with(is_separator));
+        match home.zip(std::env::home_dir()) {
+            Some((rest, home)) => format!("{}{rest}", home.display()),
+            None if path.starts_with('/') => path.to_owned(),
+            None => clean(&dir.join(path)).to_string_lossy().into_owned(),
         }
-        plain.to_string_lossy().into_owned()
     }
+}
+
+/// Removes `.` and `..` from an absolute path, without following links.
+pub(super) fn clean(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::CurDir => {}
+            Component::ParentDir => drop(plain.pop()),
+            other => plain.push(other),
+        }
+    }
+    plain
 }
 
 /// Returns the current directory. Prefers `$PWD`, like the Docker CLI, so that relative bind
 /// sources keep their symbolic links.
 pub(super) fn working_directory(environment: &BTreeMap<String, String>) -> PathBuf {
-    let inode = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
+    let real = |path: &Path| path.canonicalize().ok();
     let logical = environment.get("PWD").map(PathBuf::from);
-    let logical = logical.filter(|path| path.is_absolute() && inode(path) == inode(Path::new(".")));
+    let logical = logical.filter(|path| path.is_absolute() && real(path) == real(Path::new(".")));
     logical.or_else(|| std::env::current_dir().ok()).unwrap_or_else(|| PathBuf::from("/"))
 }

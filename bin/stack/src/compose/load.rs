@@ -1,15 +1,18 @@
 //! Loads a project's Compose files, along with `.env` and the files that they include or extend.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::budget::Budget;
-use super::canonical::{canonical, interpolate};
+use super::canonical::{canonical, complete_included, interpolate};
+use super::dialect::Dialect;
+use super::discover::{self, NAME_VARIABLE};
 use super::error::{ComposeError, Result, SourcePosition};
 use super::fields::At;
-use super::host::{Host, working_directory};
+use super::host::{Host, clean, working_directory};
 use super::merge::{merge, sweep};
+use super::resolve::Resolver;
 use super::tree::{Data, Node, parse};
 use super::untrusted;
 use super::variables::{Variables, read_file};
@@ -18,9 +21,6 @@ use super::variables::{Variables, read_file};
 const DEPTH_MAX: usize = 16;
 /// Maximum number of services in a stack.
 const SERVICES_MAX: usize = 1_000;
-/// Default Compose file names. The first one that exists is used.
-const DEFAULT_FILES: [&str; 5] =
-    ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml", "docker-stack.yml"];
 
 /// Input files and variables of a project.
 #[derive(Debug, Default)]
@@ -32,6 +32,9 @@ pub struct Sources {
     pub env_files: Vec<PathBuf>,
     /// Process environment, which takes precedence over variable files.
     pub environment: BTreeMap<String, String>,
+    pub dialect: Dialect,
+    /// The name that the user chose instead of the project's own.
+    pub name: Option<String>,
 }
 
 /// A merged project tree with its variables and memory budget.
@@ -41,12 +44,39 @@ pub struct LoadedProject {
     pub(crate) variables: Variables,
     pub(crate) budget: Budget,
     pub(crate) host: Host,
+    pub(crate) dialect: Dialect,
+    pub(crate) directory: PathBuf,
+    files: Vec<PathBuf>,
+    name: Option<String>,
+    own_name: Option<String>,
 }
 
 impl LoadedProject {
-    /// Returns the top-level `name`.
+    /// Returns the name to deploy the project under.
     pub fn name(&self) -> Option<String> {
-        self.root.get("name")?.as_text().map(str::to_owned)
+        self.name.clone().or_else(|| self.own_name())
+    }
+
+    /// Returns the name that the project has if the user chooses none.
+    pub fn own_name(&self) -> Option<String> {
+        self.own_name.clone().or_else(|| self.root.get("name")?.as_text().map(str::to_owned))
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Returns the Compose files and variable files that were read.
+    pub fn files(&self) -> &[PathBuf] {
+        &self.files
+    }
+
+    /// Returns the keys of all services, whatever their profiles.
+    pub fn service_keys(&self) -> Vec<String> {
+        match self.root.get("services").map(|node| &node.data) {
+            Some(Data::Map(entries)) => entries.iter().map(|entry| entry.key.clone()).collect(),
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the warnings about the files' syntax and variables.
@@ -63,40 +93,29 @@ impl LoadedProject {
 
 /// Reads and merges a project's files into one tree.
 pub fn load(sources: &Sources) -> Result<LoadedProject> {
-    let here = working_directory(&sources.environment);
-    let files = match &sources.files[..] {
-        [] => match DEFAULT_FILES.iter().map(|name| here.join(name)).find(|path| path.exists()) {
-            Some(found) => vec![found],
-            None => {
-                let problem = format!(
-                    "no Compose file found (looked for {}): specify one with -c",
-                    DEFAULT_FILES.join(", ")
-                );
-                return Err(file_error(&here, problem));
-            }
-        },
-        files => files.to_vec(),
-    };
-    let first = files.first().map(|file| here.join(file)).unwrap_or_default();
-    let dir = if files.first().is_some_and(|file| file == Path::new("-")) {
-        here
-    } else {
-        first.parent().map(Path::to_path_buf).unwrap_or(here)
-    };
-    let mut loader = Loader {
-        variables: Variables::new(sources.environment.clone()),
-        budget: Budget::default(),
-        host: Host::Local,
-    };
-    let usual = dir.join(".env");
-    if sources.env_files.is_empty() && usual.exists() {
-        loader.read_variables(&usual)?;
+    load_in(&working_directory(&sources.environment), sources)
+}
+
+/// Implements [`load`] for the current directory `here`.
+pub(super) fn load_in(here: &Path, sources: &Sources) -> Result<LoadedProject> {
+    let variables = Variables::new(sources.environment.clone(), sources.dialect);
+    let mut loader =
+        Loader { dialect: sources.dialect, ..Loader::new(variables, Budget::default(), Host::Local) };
+    let paths = loader.locate(here, sources)?;
+    let files = loader.read_texts(&paths)?;
+
+    let (mut name, mut own_name) = (sources.name.clone(), None);
+    if sources.dialect.is_compose() {
+        own_name = loader.own_name(&files)?;
+        name = name.or_else(|| loader.variables.non_empty(NAME_VARIABLE).map(str::to_owned));
+        if let Some(name) = name.as_ref().or(own_name.as_ref()) {
+            loader.variables.fix(NAME_VARIABLE, name);
+        }
     }
-    for file in &sources.env_files {
-        loader.read_variables(file)?;
-    }
-    let root = loader.read_all(&files, &dir, 0)?;
-    loader.finish(root)
+
+    let dir = loader.directory.clone();
+    let root = loader.parse_all(&files, &dir, 0)?;
+    Ok(LoadedProject { name, own_name, ..loader.finish(root)? })
 }
 
 /// Loads a stack file that someone else wrote. It can use no file and no variable of this machine,
@@ -104,7 +123,7 @@ pub fn load(sources: &Sources) -> Result<LoadedProject> {
 pub fn load_untrusted(text: &str) -> Result<LoadedProject> {
     let path = Path::new(untrusted::FILE_NAME);
     untrusted::check_size(text).map_err(|problem| file_error(path, problem))?;
-    let mut loader = Loader { variables: Variables::none(), budget: untrusted::budget(), host: Host::Denied };
+    let mut loader = Loader::new(Variables::none(), untrusted::budget(), Host::Denied);
     let root = loader.parse(text, path, Path::new(""), 0)?;
     loader.finish(root)
 }
@@ -128,47 +147,139 @@ struct Loader {
     variables: Variables,
     budget: Budget,
     host: Host,
+    dialect: Dialect,
+    /// The project directory.
+    directory: PathBuf,
+    /// The files that were read.
+    files: Vec<PathBuf>,
+}
+
+struct File {
+    path: PathBuf,
+    text: String,
 }
 
 impl Loader {
+    fn new(variables: Variables, budget: Budget, host: Host) -> Self {
+        Self {
+            variables,
+            budget,
+            host,
+            dialect: Dialect::Stack,
+            directory: PathBuf::new(),
+            files: Vec::new(),
+        }
+    }
+
     fn finish(self, mut root: Node) -> Result<LoadedProject> {
         sweep(&mut root);
         check_service_count(&root)?;
-        Ok(LoadedProject { root, variables: self.variables, budget: self.budget, host: self.host })
+        let Self { variables, budget, host, dialect, directory, files } = self;
+        Ok(LoadedProject {
+            root,
+            variables,
+            budget,
+            host,
+            dialect,
+            directory,
+            files,
+            name: None,
+            own_name: None,
+        })
+    }
+
+    /// Sets the project directory, reads the variable files and returns the Compose files.
+    fn locate(&mut self, here: &Path, sources: &Sources) -> Result<Vec<PathBuf>> {
+        let is_compose = self.dialect.is_compose();
+        let selected = match &sources.env_files[..] {
+            [] => discover::selected_env_files(&self.variables).filter(|_| is_compose),
+            files => Some(files.to_vec()),
+        };
+        let default_in = |dir: &Path| discover::default_env_file(dir).filter(|_| selected.is_none());
+
+        // The current directory's `.env` can set `COMPOSE_FILE`.
+        let nearest = default_in(here).filter(|_| is_compose && sources.files.is_empty());
+        selected.iter().flatten().chain(&nearest).try_for_each(|file| self.read_variables(file))?;
+
+        let files = match &sources.files[..] {
+            [] if is_compose => discover::compose_files(here, &self.variables),
+            [] => discover::stack_files(here),
+            files => Ok(files.to_vec()),
+        };
+        let files = files.map_err(|problem| file_error(here, problem))?;
+        let first = files.first().map(|file| here.join(file)).unwrap_or_default();
+        self.directory = clean(first.parent().unwrap_or(here));
+
+        // The nearest file takes precedence, so it is read last.
+        if let Some(own) = default_in(&self.directory).filter(|own| Some(own) != nearest.as_ref()) {
+            std::iter::once(&own).chain(&nearest).try_for_each(|file| self.read_variables(file))?;
+        }
+        Ok(files)
+    }
+
+    /// Finds the project's name before the files are interpolated, because they can refer to it.
+    fn own_name(&mut self, files: &[File]) -> Result<Option<String>> {
+        if let Some(name) = self.variables.in_files(NAME_VARIABLE).filter(|name| !name.is_empty()) {
+            return Ok(Some(name.to_owned()));
+        }
+
+        for File { path, text } in files.iter().rev() {
+            let mut root = parse(&self.shown(path), text, &mut self.budget.clone(), &mut BTreeSet::new())?;
+            let Some(mut name) = root.remove("name") else { continue };
+            interpolate(&mut name, &mut self.variables, &mut self.budget)?;
+            if let Some(name) = name.as_text().and_then(discover::normalize_name) {
+                return Ok(Some(name));
+            }
+        }
+        Ok(self.directory.file_name().and_then(|name| discover::normalize_name(&name.to_string_lossy())))
+    }
+
+    /// Returns a file's name in messages.
+    fn shown(&self, path: &Path) -> Arc<str> {
+        if path == Path::new("-") {
+            return "stdin".into();
+        }
+        let short = path.strip_prefix(&self.directory).ok().filter(|_| self.dialect.is_compose());
+        short.unwrap_or(path).to_string_lossy().into()
+    }
+
+    fn read_text(&mut self, path: &Path) -> Result<String> {
+        if !self.files.iter().any(|known| known == path) {
+            self.files.push(path.to_owned());
+        }
+        self.host.read_text(path, &mut self.budget).map_err(|error| file_error(path, error))
+    }
+
+    fn read_texts(&mut self, paths: &[PathBuf]) -> Result<Vec<File>> {
+        paths.iter().map(|path| Ok(File { path: path.clone(), text: self.read_text(path)? })).collect()
     }
 
     fn read_variables(&mut self, path: &Path) -> Result<()> {
-        let text = self.host.read_text(path, &mut self.budget).map_err(|error| file_error(path, error))?;
+        let text = self.read_text(path)?;
         read_file(&text, &mut self.variables, &mut self.budget).map(drop).map_err(|(line, problem)| {
             let location = SourcePosition { line, ..file_error(path, "").location };
             ComposeError { location, path: String::new(), problem }
         })
     }
 
-    fn read_all(&mut self, files: &[PathBuf], dir: &Path, depth: usize) -> Result<Node> {
+    fn parse_all(&mut self, files: &[File], dir: &Path, depth: usize) -> Result<Node> {
         let mut all: Option<Node> = None;
         for file in files {
-            let root = self.read(file, dir, depth)?;
+            let root = self.parse(&file.text, &file.path, dir, depth)?;
             all = Some(match all {
-                Some(base) => merge(base, root, &[]),
+                Some(base) => merge(base, root, &[], self.dialect),
                 None => root,
             });
         }
         Ok(all.unwrap_or_else(|| Node::new(&file_error(dir, "").location, Data::Map(Vec::new()))))
     }
 
-    fn read(&mut self, path: &Path, dir: &Path, depth: usize) -> Result<Node> {
+    /// Parses a Compose file and resolves its `include` and `extends` keys.
+    fn parse(&mut self, text: &str, path: &Path, dir: &Path, depth: usize) -> Result<Node> {
         if depth > DEPTH_MAX {
             return Err(file_error(path, "include or extends is circular or nested too deeply"));
         }
-        let text = self.host.read_text(path, &mut self.budget).map_err(|error| file_error(path, error))?;
-        self.parse(&text, path, dir, depth)
-    }
-
-    /// Parses a Compose file and resolves its `include` and `extends` keys.
-    fn parse(&mut self, text: &str, path: &Path, dir: &Path, depth: usize) -> Result<Node> {
-        let name: Arc<str> =
-            if path == Path::new("-") { "stdin".into() } else { path.to_string_lossy().into() };
+        let name = self.shown(path);
         let mut root = parse(&name, text, &mut self.budget, &mut self.variables.warnings)?;
         if !matches!(root.data, Data::Map(_)) {
             let problem = "expected a map with top-level keys such as services".to_owned();
@@ -176,13 +287,16 @@ impl Loader {
         }
         check_service_count(&root)?;
         interpolate(&mut root, &mut self.variables, &mut self.budget)?;
-        canonical(&mut root, &|path| self.host.absolute(path, dir));
+        canonical(
+            &mut root,
+            &Resolver { host: self.host, dialect: self.dialect, dir, project: &self.directory },
+        );
         if self.host == Host::Denied {
             untrusted::check(&root)?;
         }
         self.extend_all(&mut root, path, dir, depth)?;
-        match remove(&mut root, "include") {
-            Some(include) => Ok(merge(self.include(&include, dir, depth)?, root, &[])),
+        match root.remove("include") {
+            Some(include) => Ok(merge(self.include(&include, dir, depth)?, root, &[], self.dialect)),
             None => Ok(root),
         }
     }
@@ -194,26 +308,48 @@ impl Loader {
                 (vec![one.text()?.to_owned()], None, Vec::new())
             } else {
                 let mut fields = one.fields()?;
-                let texts = |at: Option<At<'_>>| at.map_or_else(|| Ok(Vec::new()), |at| at.texts());
-                let files = texts(fields.take("path"))?;
-                let below =
-                    fields.take("project_directory").map(|at| at.text().map(str::to_owned)).transpose()?;
-                let env_files = texts(fields.take("env_file"))?;
+                let files = fields.texts("path")?;
+                let below = fields.text("project_directory")?;
+                let env_files = fields.texts("env_file")?;
                 fields.finish()?;
                 (files, below, env_files)
             };
             let files: Vec<PathBuf> = files.iter().map(|file| self.host.absolute(file, dir).into()).collect();
             let first = files.first().ok_or_else(|| one.error("no file specified: path is required"))?;
-            let below = match below {
+            let below: PathBuf = match below {
                 Some(below) => self.host.absolute(&below, dir).into(),
                 None => first.parent().map(Path::to_path_buf).unwrap_or_default(),
             };
-            for file in env_files {
-                self.read_variables(Path::new(&self.host.absolute(&file, dir)))?;
-            }
-            all = merge(all, self.read_all(&files, &below, depth + 1)?, &[]);
+            let env_files = env_files.iter().map(|file| self.host.absolute(file, dir).into()).collect();
+            all = merge(all, self.read_included(&files, env_files, &below, depth + 1)?, &[], self.dialect);
         }
         Ok(all)
+    }
+
+    /// Reads an included project. In the Compose dialect, it has its own `.env` and keeps its
+    /// variables to itself.
+    fn read_included(
+        &mut self,
+        paths: &[PathBuf],
+        mut env_files: Vec<PathBuf>,
+        dir: &Path,
+        depth: usize,
+    ) -> Result<Node> {
+        let scope = self.dialect.is_compose().then(|| self.variables.enter(&mut self.budget));
+        let scope = scope.transpose().map_err(|problem| file_error(dir, problem))?;
+        if scope.is_some() && env_files.is_empty() {
+            env_files.extend(discover::default_env_file(dir));
+        }
+        env_files.iter().try_for_each(|file| self.read_variables(file))?;
+
+        let files = self.read_texts(paths)?;
+        let mut root = self.parse_all(&files, dir, depth)?;
+        if let Some(scope) = scope {
+            complete_included(&mut root, &dir.to_string_lossy(), &self.variables);
+            root.remove("name");
+            self.variables.leave(scope);
+        }
+        Ok(root)
     }
 
     fn extend_all(&mut self, root: &mut Node, path: &Path, dir: &Path, depth: usize) -> Result<()> {
@@ -237,7 +373,7 @@ impl Loader {
         dir: &Path,
         depth: usize,
     ) -> Result<()> {
-        let Some(extends) = remove(service, "extends") else { return Ok(()) };
+        let Some(extends) = service.remove("extends") else { return Ok(()) };
         let at = At::new(format!("services.{name}.extends"), &extends);
         if depth > DEPTH_MAX {
             return Err(at.error("extends is circular or nested too deeply"));
@@ -253,7 +389,10 @@ impl Loader {
             (file, wanted)
         };
         let other = match file.filter(|file| file != path) {
-            Some(file) => Some(self.read(&file, file.parent().unwrap_or(dir), depth + 1)?),
+            Some(file) => {
+                let text = self.read_text(&file)?;
+                Some(self.parse(&text, &file, file.parent().unwrap_or(dir), depth + 1)?)
+            }
             None => None,
         };
         let root = other.as_ref().unwrap_or(root);
@@ -265,13 +404,7 @@ impl Loader {
         self.budget.spend(base.bytes()).map_err(|problem| at.error(problem))?;
         self.extend(&mut base, &wanted, root, path, dir, depth + 1)?;
         let own = std::mem::replace(service, Node::new(&extends.location, Data::Null));
-        *service = merge(base, own, &["services", name]);
+        *service = merge(base, own, &["services", name], self.dialect);
         Ok(())
     }
-}
-
-fn remove(node: &mut Node, key: &str) -> Option<Node> {
-    let Data::Map(entries) = &mut node.data else { return None };
-    let at = entries.iter().position(|entry| entry.key == key)?;
-    Some(entries.remove(at).value)
 }

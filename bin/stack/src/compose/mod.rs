@@ -3,11 +3,22 @@
 //! Each file is parsed into a tree with line numbers (`tree`), its variables are substituted
 //! (`variables`) and its short syntax is expanded (`canonical`). The files are then merged
 //! (`merge`, `load`), and only then are the keys interpreted (`project`, `service`).
+//!
+//! Every stage follows one [`Dialect`]. The Compose dialect adds passes over all services (`aliases`,
+//! `directives`, `build`, `defaults`), and collects errors instead of stopping at the first.
 
+mod aliases;
 mod budget;
+mod build;
 mod canonical;
+mod command;
+mod defaults;
 mod dependencies;
 mod deploy;
+mod dialect;
+mod directives;
+mod discover;
+mod environment;
 mod error;
 mod export;
 mod fields;
@@ -18,13 +29,19 @@ mod mounts;
 mod pre_start;
 mod project;
 mod rejection;
+mod resolve;
 mod scalar;
 mod service;
 mod tree;
+mod unsupported;
 mod untrusted;
 mod variables;
 mod write;
 
+#[cfg(test)]
+mod dialect_tests;
+#[cfg(test)]
+pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
@@ -39,13 +56,17 @@ const FUZZ_SEPARATOR: &str = "\n#---\n";
 /// # Panics
 /// Panics if the files cannot be written or the printed form does not round-trip.
 pub fn fuzz(directory: &std::path::Path, text: &str) {
-    let _ = load_untrusted(text).and_then(|mut it| project(&mut it, "app", &Default::default()));
+    let _ = load_untrusted(text).map(|mut it| project(&mut it, "app", &Default::default()));
     let mut parts = text.splitn(4, FUZZ_SEPARATOR);
     let store =
         |name: &str, text: &str| std::fs::write(directory.join(name), text).expect("a writable directory");
     for name in ["stack.yml", "override.yml", ".env", "other"] {
         store(name, parts.next().unwrap_or_default());
     }
+    let files = vec![directory.join("stack.yml"), directory.join("override.yml")];
+    let sources = Sources { files, dialect: Dialect::Compose, ..Sources::default() };
+    let _ = load(&sources).map(|mut it| project(&mut it, "app", &Default::default()));
+
     let read = |names: &[&str]| {
         let files = names.iter().map(|name| directory.join(name)).collect();
         let environment =
@@ -64,11 +85,16 @@ pub fn fuzz(directory: &std::path::Path, text: &str) {
     }
 }
 
-pub use error::{ComposeError, Location, SourcePosition};
+pub use build::{Build, BuildSecret};
+pub use defaults::ImageFacts;
+pub use dialect::Dialect;
+pub use error::{ComposeError, ComposeErrors, Location, SourcePosition};
 pub use export::{Export, export};
 pub use host::Host;
 pub use load::{LoadedProject, Sources, load, load_untrusted};
+pub use mounts::ProjectMount;
 pub use project::{
-    Condition, Content, ContentSource, Grant, Kind, Network, Project, STACK_LABEL, Service, project,
+    Condition, Content, ContentSource, Extension, Grant, Kind, NamedVolume, Network, Project, STACK_LABEL,
+    Service, project,
 };
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};

@@ -1,26 +1,108 @@
 //! Converts a service's volumes, tmpfs mounts and published ports.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use super::canonical::is_path;
-use super::error::Result;
+use super::error::{Location, Result};
 use super::fields::At;
+use super::merge::compose_subject;
 use super::project::Context;
-use crate::json::put;
+use super::resolve::{has_drive, is_path, mount_parts};
+use crate::json::{edit_list, items, object, put, text};
+use crate::placement::HOST_IPS;
 
 /// Approximate memory use of one port in a spec, in bytes.
 const PORT_BYTES: usize = 1 << 10;
 
-pub(super) fn volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
-    if at.node.as_text().is_some() { short_volume(context, at) } else { long_volume(context, at) }
+/// A mount of a path on the machine that loads the project.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProjectMount {
+    /// The path from the project directory, with slashes: `data/db`, `.`, `../shared` or `~/media`.
+    pub path: String,
+    /// The absolute path on this machine.
+    pub local: PathBuf,
+    pub target: String,
+    pub read_only: bool,
+    pub location: Location,
+}
+
+/// Converts a service's `volumes` into the mounts for its spec, and those of this machine's paths.
+pub(super) fn volumes(
+    context: &mut Context<'_>,
+    mut list: Vec<At<'_>>,
+) -> Result<(Vec<Value>, Vec<ProjectMount>)> {
+    let is_compose = context.dialect.is_compose();
+    if is_compose {
+        // The last mount of a target wins.
+        let mut targets = BTreeSet::new();
+        list.reverse();
+        list.retain(|at| targets.insert(compose_subject(at.node, "volumes")));
+        list.reverse();
+    }
+
+    let (mut mounts, mut project_mounts) = (Vec::new(), Vec::new());
+    for at in &list {
+        let mount =
+            if at.node.as_text().is_some() { short_volume(context, at) } else { long_volume(context, at) };
+        if !is_compose {
+            mounts.push(mount?);
+        } else if let Some(mount) = context.tolerate(mount.and_then(|mount| as_in_compose(at, mount))) {
+            match project_mount(context, at, &mount) {
+                Some(local) => project_mounts.push(local),
+                None => mounts.push(mount),
+            }
+        }
+    }
+    Ok((mounts, project_mounts))
+}
+
+/// Cleans a mount's target, and lets the short syntax create a missing directory on the node.
+fn as_in_compose(at: &At<'_>, mut mount: Value) -> Result<Value> {
+    let names = text(&mount, "/Target").split('/').filter(|name| !matches!(*name, "" | "."));
+    let target = format!("/{}", names.collect::<Vec<_>>().join("/"));
+    put(&mut mount, "Target", target);
+
+    let source = text(&mount, "/Source");
+    if has_drive(source) {
+        return Err(at.error(format!("nodes have no path {source}: use a relative path or a named volume")));
+    }
+    // A directory in the place of a missing socket or device would break its owner.
+    let is_data = source.starts_with('/') && !source.ends_with(".sock") && !source.starts_with("/dev/");
+    if is_data && at.node.as_text().is_some() && mount["ReadOnly"] != true {
+        put(&mut mount, "BindOptions/CreateMountpoint", true);
+    }
+    Ok(mount)
+}
+
+fn project_mount(context: &mut Context<'_>, at: &At<'_>, mount: &Value) -> Option<ProjectMount> {
+    let is_bind = mount["Type"] == "bind";
+    let source = text(mount, if is_bind { "/Source" } else { "/VolumeOptions/DriverConfig/Options/device" });
+    let path = source.strip_prefix("./").or_else(|| source.starts_with('~').then_some(source))?;
+    if !is_bind {
+        context.warn(
+            at,
+            &format!("this volume is mounted like {source}, so it does not start with the image's files"),
+        );
+    }
+
+    let parts = [path.trim_end_matches('/'), text(mount, "/VolumeOptions/Subpath")];
+    let path = parts.join("/").trim_matches('/').to_owned();
+    Some(ProjectMount {
+        local: context.host.absolute(&path, context.directory).into(),
+        path: if path.is_empty() { ".".to_owned() } else { path },
+        target: text(mount, "/Target").to_owned(),
+        read_only: mount["ReadOnly"] == true,
+        location: at.location(),
+    })
 }
 
 /// Parses the short volume syntax, `[SOURCE:]TARGET[:OPTIONS]`.
 fn short_volume(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
     let text = at.text()?;
-    let parts: Vec<&str> = text.split(':').collect();
+    let parts = mount_parts(text);
     let (source, target, options) = match parts[..] {
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
@@ -174,13 +256,18 @@ pub(super) fn tmpfs(context: &mut Context<'_>, at: &At<'_>) -> Result<Value> {
                 );
             }
             None if matches!(option, "ro" | "rw") => put(&mut mount, "ReadOnly", option == "ro"),
+            None if option == "exec" && context.dialect.is_compose() => {
+                put(&mut mount, "TmpfsOptions/Options", json!([["exec"]]));
+                context.warn(at, "the option exec has no effect before Docker Engine 27");
+            }
             // The engine sets these options by default.
             None if matches!(option, "noexec" | "nosuid" | "nodev") => {}
             _ => unknown = Some(option),
         }
     }
     if let Some(option) = unknown {
-        context.warn(at, &format!("ignoring unsupported option {option:?}: expected size, mode or ro"));
+        let warning = format!("ignoring unsupported option {option:?}: expected size, mode or ro");
+        context.unsupported(at, &warning, &format!("remove the option {option}, or use a volume"));
     }
     Ok(mount)
 }
@@ -235,6 +322,11 @@ pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>>
     let is_bound = has_address && published != (0..=0);
     if is_bound {
         context.warn_extension(at);
+    } else if has_address && context.dialect.is_compose() {
+        let problem = "this port is not published, because a random port would be open on all addresses: \
+                       specify a published port, or use `shoal port-forward`";
+        context.warn(at, problem);
+        return Ok(Vec::new());
     } else if has_address {
         let problem = "ignoring the host address, as the Docker CLI does: the port is published on all \
                        addresses unless you specify a published port";
@@ -253,4 +345,24 @@ pub(super) fn port(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<Value>>
         crate::ports::port(&fields.join(",")).map_err(|problem| at.error(problem))
     };
     targets.cycle().zip(published.cycle()).take(count).map(port).collect()
+}
+
+/// Combines the ports that differ only in their addresses, such as `127.0.0.1` and `::1`.
+pub(super) fn combine_ports(ports: Vec<Value>) -> Vec<Value> {
+    let mut combined = BTreeMap::new();
+    for mut port in ports {
+        let addresses = object(&mut port, "").remove(HOST_IPS);
+        combined.entry(port.to_string()).or_insert_with(|| (port, Vec::new())).1.push(addresses);
+    }
+
+    let bind = |(mut port, addresses): (Value, Vec<Option<Value>>)| {
+        // An entry without an address already covers all of them.
+        if addresses.iter().all(Option::is_some) {
+            let all: BTreeSet<&str> =
+                addresses.iter().flatten().flat_map(items).filter_map(Value::as_str).collect();
+            edit_list(&mut port, HOST_IPS, |list| list.extend(all.into_iter().map(Value::from)));
+        }
+        port
+    };
+    combined.into_values().map(bind).collect()
 }

@@ -27,9 +27,9 @@ fn step(context: &mut Context<'_>, at: &At<'_>) -> Result<PreStart> {
     context.spend(at, command.len() * size_of::<String>())?;
     let step = PreStart {
         command: (!command.is_empty()).then_some(command),
-        image: optional_text(&mut fields, "image")?.map(familiar_image),
-        user: optional_text(&mut fields, "user")?.map(str::to_owned),
-        working_dir: optional_text(&mut fields, "working_dir")?.map(str::to_owned),
+        image: fields.text("image")?.as_deref().map(familiar_image),
+        user: fields.text("user")?,
+        working_dir: fields.text("working_dir")?,
         env: fields.take("environment").map(|at| environment(context, &at)).transpose()?,
         privileged: fields.take("privileged").map(|at| at.flag()).transpose()?,
         registry_auth: None,
@@ -56,10 +56,6 @@ fn arguments(at: &At<'_>) -> Result<Vec<String>> {
     Ok(words)
 }
 
-fn optional_text<'a>(fields: &mut Fields<'a>, key: &'static str) -> Result<Option<&'a str>> {
-    fields.take(key).filter(|at| !at.is_empty()).map(|at| at.text()).transpose()
-}
-
 /// Returns `NAME=value` lines. A name without a value takes that of the project's variable, if any.
 fn environment(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<String>> {
     let mut lines = Vec::new();
@@ -70,7 +66,7 @@ fn environment(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<String>> {
         };
         if let Some(value) = value {
             context.spend(&at, value.len())?;
-            lines.push(format!("{name}={value}"));
+            lines.push(context.literal(format!("{name}={value}")));
         }
     }
     Ok(lines)

@@ -1,7 +1,7 @@
 //! Converts a merged Compose tree into a stack's services, networks, secrets and configs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use shoal_api_types::v1::PreStart;
@@ -9,27 +9,37 @@ pub use shoal_model::labels::STACK_LABEL;
 pub use shoal_model::release::Condition;
 
 use super::budget::Budget;
-use super::dependencies;
-use super::error::{ComposeError, Location, Result};
+use super::build::{self, Build};
+use super::dialect::Dialect;
+use super::error::{ComposeError, ComposeErrors, Location, Result};
 use super::fields::{At, Fields};
 use super::host::Host;
 use super::load::LoadedProject;
+use super::mounts::ProjectMount;
 use super::service::service;
-use super::tree::Node;
+use super::tree::{Data, Node};
 use super::variables::Variables;
-use crate::json::{edit_map, put};
+use super::{aliases, defaults, dependencies, directives, unsupported};
+use crate::json::{edit_map, object, put};
 
 pub(super) const EXTENSION: &str =
     "Shoal applies this, but `docker stack deploy` ignores it and would undo it";
 /// Maximum length of object keys and names. The limit bounds memory use, because each use of a key
 /// or name makes a copy.
 const NAME_BYTES_MAX: usize = 255;
+/// The number of errors after which the conversion stops.
+const ERRORS_MAX: usize = 200;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Project {
+    pub dialect: Dialect,
+    /// The directory that relative paths start from.
+    pub directory: PathBuf,
     pub services: Vec<Service>,
     pub networks: Vec<Network>,
     pub contents: Vec<Content>,
+    pub volumes: Vec<NamedVolume>,
+    pub extension: Option<Extension>,
     /// Warnings about valid settings that are ignored or behave differently than in Docker.
     pub warnings: Vec<String>,
     pub(crate) host: Host,
@@ -37,7 +47,7 @@ pub struct Project {
     pub(crate) location: Location,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Service {
     /// Key in the Compose file.
     pub key: String,
@@ -46,6 +56,11 @@ pub struct Service {
     /// API specification, without secrets and configs because their IDs are not known yet.
     pub spec: Value,
     pub grants: Vec<Grant>,
+    /// Set only in the Compose dialect.
+    pub build: Option<Build>,
+    /// Mounts of this machine's paths, which are not in `spec`. Only in the Compose dialect.
+    pub project_mounts: Vec<ProjectMount>,
+    pub extension: Option<Extension>,
     /// Dependencies from `depends_on`, by service key.
     pub needs: BTreeMap<String, Condition>,
     /// Commands that run once before the service gets new containers.
@@ -58,7 +73,47 @@ pub struct Service {
     pub(super) source: Node,
 }
 
+/// The value of an `x-shoal` key.
+#[derive(Debug, Clone)]
+pub struct Extension {
+    /// All scalars are strings.
+    pub value: Value,
+    pub location: Location,
+}
+
+impl Extension {
+    pub(super) fn take(fields: &mut Fields<'_>) -> Option<Self> {
+        fields.take("x-shoal").map(|at| Self { value: to_json(at.node), location: at.location() })
+    }
+}
+
+fn to_json(node: &Node) -> Value {
+    match &node.data {
+        Data::Null => Value::Null,
+        Data::Text { text, .. } => text.as_str().into(),
+        Data::List(items) => items.iter().map(to_json).collect(),
+        Data::Map(entries) => {
+            entries.iter().map(|entry| (entry.key.clone(), to_json(&entry.value))).collect()
+        }
+    }
+}
+
+/// A top-level volume.
+#[derive(Debug, Clone)]
+pub struct NamedVolume {
+    pub key: String,
+    pub name: String,
+    pub is_external: bool,
+    pub extension: Option<Extension>,
+    pub location: Location,
+}
+
 impl Service {
+    /// Returns the location of one of the service's keys, or of the service if the key is missing.
+    pub fn location(&self, key: &str) -> Location {
+        self.at_key(key).location()
+    }
+
     /// Returns the service's definition, for errors.
     pub(super) fn at(&self) -> At<'_> {
         At::new(format!("services.{}", self.key), &self.source)
@@ -95,7 +150,7 @@ impl Kind {
 }
 
 /// A service's reference to a secret or config.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
     pub kind: Kind,
     /// Key of the secret or config in the Compose file.
@@ -104,7 +159,7 @@ pub struct Grant {
     pub file: Value,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Network {
     pub name: String,
     /// Body of the create request, or `None` for an external network.
@@ -112,7 +167,7 @@ pub struct Network {
     pub location: Location,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Content {
     pub kind: Kind,
     pub key: String,
@@ -131,7 +186,7 @@ pub enum ContentSource {
     Text(String),
 }
 
-/// A top-level volume, which services refer to by key.
+/// What a mount needs from a top-level volume, which it refers to by key.
 #[derive(Debug, Default)]
 pub(super) struct Volume {
     pub(super) name: String,
@@ -145,14 +200,20 @@ pub(super) struct Volume {
 pub(super) struct Context<'a> {
     pub(super) stack: &'a str,
     pub(super) host: Host,
+    pub(super) dialect: Dialect,
+    pub(super) directory: &'a Path,
     pub(super) volumes: BTreeMap<String, Volume>,
     /// Network names by key.
     pub(super) networks: BTreeMap<String, String>,
     /// Secret and config names by kind and key.
     pub(super) contents: BTreeMap<(Kind, String), String>,
+    /// The values of secrets by key, for builds.
+    pub(super) secret_sources: BTreeMap<String, ContentSource>,
     pub(super) variables: &'a mut Variables,
     pub(super) budget: &'a mut Budget,
     pub(super) warnings: Vec<String>,
+    /// The errors after which the conversion has continued.
+    pub(super) errors: Vec<ComposeError>,
 }
 
 impl Context<'_> {
@@ -162,12 +223,46 @@ impl Context<'_> {
 
     /// Warns about a setting that Shoal applies although Docker's client ignores it.
     pub(super) fn warn_extension(&mut self, at: &At<'_>) {
-        self.warn(at, EXTENSION);
+        if !self.dialect.is_compose() {
+            self.warn(at, EXTENSION);
+        }
+    }
+
+    /// Reports a setting that Shoal cannot apply. A stack file gets `warning`, because Docker's
+    /// client ignores the setting too. Compose applies it, so that dialect gets an error.
+    pub(super) fn unsupported(&mut self, at: &At<'_>, warning: &str, alternative: &str) {
+        match self.dialect {
+            Dialect::Stack => self.warn(at, warning),
+            Dialect::Compose => self.errors.push(at.error(unsupported::problem(alternative))),
+        }
+    }
+
+    /// Records an error if the conversion should continue after it, and otherwise returns it.
+    fn recover<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        let can_continue =
+            self.dialect.is_compose() && self.errors.len() < ERRORS_MAX && self.budget.spend(0).is_ok();
+        match result {
+            Err(error) if can_continue => {
+                self.errors.push(error);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    /// Escapes what a node would expand as a template. Compose has no templates.
+    pub(super) fn literal(&self, text: String) -> String {
+        if self.dialect.is_compose() { text.replace("{{", r#"{{"{{"}}"#) } else { text }
     }
 
     /// Turns an error into a warning. For settings that Docker's client ignores, and which can
-    /// therefore have any value in a file that works with it.
+    /// therefore have any value in a file that works with it. In the Compose dialect, the error is
+    /// recorded instead.
     pub(super) fn tolerate<T>(&mut self, result: Result<T>) -> Option<T> {
+        if self.dialect.is_compose() {
+            return result.map_err(|error| self.errors.push(error)).ok();
+        }
+
         let warn = |error: ComposeError| {
             let problem = format!("ignored, as in the Docker CLI: {}", error.problem);
             self.warnings.push(ComposeError { problem, ..error }.to_string());
@@ -187,70 +282,224 @@ impl Context<'_> {
 
 /// Converts a loaded tree into a project. Skips services whose profiles are not in `profiles`, which
 /// default to the variable `COMPOSE_PROFILES`.
-pub fn project(loaded: &mut LoadedProject, stack: &str, profiles: &BTreeSet<String>) -> Result<Project> {
-    let LoadedProject { root, variables, budget, host } = loaded;
-    let profiles = active_profiles(profiles, variables);
+pub fn project(
+    loaded: &mut LoadedProject,
+    stack: &str,
+    profiles: &BTreeSet<String>,
+) -> Result<Project, ComposeErrors> {
+    let profiles = active_profiles(profiles, &loaded.variables);
     let mut context = Context {
         stack,
-        host: *host,
+        host: loaded.host,
+        dialect: loaded.dialect,
+        directory: &loaded.directory,
         volumes: BTreeMap::new(),
         networks: BTreeMap::new(),
         contents: BTreeMap::new(),
-        variables,
-        budget,
+        secret_sources: BTreeMap::new(),
+        variables: &mut loaded.variables,
+        budget: &mut loaded.budget,
         warnings: Vec::new(),
+        errors: Vec::new(),
     };
-    let mut top = At::new("", root).fields()?;
-    let (_, _) = (top.take("name"), top.take("version"));
-    let mut networks = BTreeMap::new();
-    for (key, at) in all(&mut top, "networks")? {
-        let network = network(&mut context, key, &at)?;
-        context.networks.insert(key.to_owned(), network.name.clone());
-        networks.insert(key.to_owned(), network);
-    }
-    for (key, at) in all(&mut top, "volumes")? {
-        let volume = volume(&mut context, key, &at)?;
-        context.volumes.insert(key.to_owned(), volume);
-    }
-    let mut contents = Vec::new();
-    for (kind, noun) in [(Kind::Secret, "secrets"), (Kind::Config, "configs")] {
-        for (key, at) in all(&mut top, noun)? {
-            let content = content(&mut context, kind, key, &at)?;
-            context.contents.insert((kind, key.to_owned()), content.name.clone());
-            contents.push(content);
+
+    match convert(&mut context, &loaded.root, &profiles) {
+        Ok(project) if context.errors.is_empty() => Ok(project),
+        result => {
+            let mut errors = context.errors;
+            errors.extend(result.err());
+            errors.sort_by_key(|error| (error.location.file.clone(), error.location.line));
+            Err(ComposeErrors(errors))
         }
     }
-    let defined = all(&mut top, "services")?;
-    top.finish()?;
-    let mut services = Vec::new();
-    let mut omitted = BTreeSet::new();
+}
+
+type Definitions<'a> = Vec<(&'a str, At<'a>)>;
+
+fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) -> Result<Project> {
+    let mut top = At::new("", root).fields()?;
+    let (_, _) = (top.take("name"), top.take("version"));
+    let extension = Extension::take(&mut top);
+    let (active, inactive) = select(all(&mut top, "services")?, profiles)?;
+    let networks = declare_networks(context, &mut top)?;
+    let volumes = declare_volumes(context, &mut top)?;
+    let mut contents = declare_contents(context, &mut top, &active)?;
+    context.recover(top.finish())?;
+
+    let services = services(context, &active, inactive)?;
+    let networks = needed_networks(context, networks, &services, root)?;
+
+    // A secret that only a build uses stays on this machine.
+    let granted: BTreeSet<_> =
+        services.iter().flat_map(|it| &it.grants).map(|it| (it.kind, &it.key)).collect();
+    let is_optional = |it: &Content| context.dialect.is_compose() || it.source == ContentSource::External;
+    contents.retain(|it| !is_optional(it) || granted.contains(&(it.kind, &it.key)));
+
+    Ok(Project {
+        dialect: context.dialect,
+        directory: context.directory.to_owned(),
+        services,
+        networks,
+        contents,
+        volumes,
+        extension,
+        warnings: std::mem::take(&mut context.warnings),
+        host: context.host,
+        location: At::new("services", root.get("services").unwrap_or(root)).location(),
+    })
+}
+
+/// Returns the services of the active profiles, and the keys of the others.
+fn select<'a>(
+    defined: Definitions<'a>,
+    profiles: &BTreeSet<String>,
+) -> Result<(Definitions<'a>, BTreeSet<&'a str>)> {
+    let (mut active, mut inactive) = (Vec::new(), BTreeSet::new());
     for (key, at) in defined {
         let wanted = at.node.get("profiles").map(|node| At::new("profiles", node).texts()).transpose()?;
         let wanted = wanted.unwrap_or_default();
         if wanted.is_empty() || profiles.contains("*") || wanted.iter().any(|one| profiles.contains(one)) {
-            services.push(service(&mut context, key, &at)?);
+            active.push((key, at));
         } else {
-            omitted.insert(key);
+            inactive.insert(key);
         }
     }
-    dependencies::resolve(&mut services, &omitted, &mut context.warnings)?;
-    let used = used_networks(&services);
-    if used.contains(&context.own("default")) && !networks.contains_key("default") {
-        let name = context.own("default");
+    Ok((active, inactive))
+}
+
+// An invalid object is declared too, so that its uses cause no further errors.
+fn declare_networks(context: &mut Context<'_>, top: &mut Fields<'_>) -> Result<BTreeMap<String, Network>> {
+    let mut networks = BTreeMap::new();
+    for (key, at) in all(top, "networks")? {
+        let network = network(context, key, &at);
+        let network = context.recover(network)?;
+        context.networks.insert(key.to_owned(), network.as_ref().map_or(key, |it| &it.name).to_owned());
+        networks.extend(network.map(|network| (key.to_owned(), network)));
+    }
+    Ok(networks)
+}
+
+fn declare_volumes(context: &mut Context<'_>, top: &mut Fields<'_>) -> Result<Vec<NamedVolume>> {
+    let mut volumes = Vec::new();
+    for (key, at) in all(top, "volumes")? {
+        let volume = volume(context, key, &at);
+        let (named, mounted) = context.recover(volume)?.unzip();
+        context.volumes.insert(key.to_owned(), mounted.unwrap_or_default());
+        volumes.extend(named);
+    }
+    Ok(volumes)
+}
+
+fn declare_contents(
+    context: &mut Context<'_>,
+    top: &mut Fields<'_>,
+    services: &[(&str, At<'_>)],
+) -> Result<Vec<Content>> {
+    let mut contents = Vec::new();
+    for kind in [Kind::Secret, Kind::Config] {
+        let mut declared = all(top, kind.noun())?;
+        if context.dialect.is_compose() {
+            // Compose needs no value for one that is not used.
+            let used = used_contents(services, kind);
+            declared.retain(|(key, _)| used.contains(key));
+        }
+
+        for (key, at) in declared {
+            let content = content(context, kind, key, &at);
+            let content = context.recover(content)?;
+            context
+                .contents
+                .insert((kind, key.to_owned()), content.as_ref().map_or(key, |it| &it.name).to_owned());
+            contents.extend(content);
+        }
+    }
+
+    let secrets = contents.iter().filter(|it| it.kind == Kind::Secret);
+    context.secret_sources = secrets.map(|it| (it.key.clone(), it.source.clone())).collect();
+    Ok(contents)
+}
+
+/// Returns the keys of the secrets or configs that services and their builds refer to.
+fn used_contents<'a>(services: &[(&str, At<'a>)], kind: Kind) -> BTreeSet<&'a str> {
+    let users = services.iter().flat_map(|(_, at)| [Some(at.node), at.node.get("build")]).flatten();
+    let uses = users.filter_map(|user| At::new("", user.get(kind.noun())?).items().ok()).flatten();
+    uses.filter_map(|at| at.node.get("source").unwrap_or(at.node).as_text()).collect()
+}
+
+fn services<'a>(
+    context: &mut Context<'_>,
+    active: &[(&'a str, At<'_>)],
+    mut skipped: BTreeSet<&'a str>,
+) -> Result<Vec<Service>> {
+    let mut services = Vec::new();
+    for (key, at) in active {
+        match valid_part(context, key, at)? {
+            Some(service) => services.push(service),
+            None => skipped.extend([*key]),
+        }
+    }
+
+    let is_compose = context.dialect.is_compose();
+    if is_compose {
+        aliases::resolve(context, &mut services, &skipped);
+        directives::resolve(context, &mut services);
+        build::share(context, &mut services)?;
+    }
+    let resolved = dependencies::resolve(&mut services, &skipped, &mut context.warnings);
+    context.recover(resolved)?;
+    if is_compose {
+        services.iter_mut().for_each(defaults::set_policies);
+    }
+    Ok(services)
+}
+
+/// Converts a service. After an error, it starts again without the invalid key, in order to find the
+/// errors in the other keys.
+fn valid_part(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Option<Service>> {
+    let mut node = at.node.clone();
+    loop {
+        let known = context.errors.len();
+        let error = match service(context, key, &At::new(at.path.clone(), &node)) {
+            Ok(service) => return Ok(Some(service)),
+            Err(error) => error,
+        };
+
+        let culprit = error.path.strip_prefix(&at.path).and_then(|rest| rest.split(['.', '[']).nth(1));
+        // The key that is missing now may be one that was removed.
+        if culprit.is_none() && node != *at.node {
+            return Ok(None);
+        }
+        if culprit.and_then(|key| node.remove(key)).is_none() {
+            return context.recover(Err(error));
+        }
+
+        // The next attempt records the other errors again.
+        context.errors.truncate(known);
+        context.recover::<()>(Err(error))?;
+    }
+}
+
+/// Returns the networks that the services use, including the default network.
+fn needed_networks(
+    context: &mut Context<'_>,
+    mut declared: BTreeMap<String, Network>,
+    services: &[Service],
+    root: &Node,
+) -> Result<Vec<Network>> {
+    declared.entry("default".to_owned()).or_insert_with(|| {
+        let (name, stack) = (context.own("default"), context.stack);
         let body =
             json!({"Name": name, "Driver": "overlay", "Scope": "swarm", "Labels": {STACK_LABEL: stack}});
-        let location = At::new("networks.default", root).location();
-        networks.insert("default".to_owned(), Network { name, body: Some(body), location });
-    }
+        Network { name, body: Some(body), location: At::new("networks.default", root).location() }
+    });
+
     // Several keys can name the same network, which is created once.
-    let mut unlisted = used;
-    let networks: Vec<_> = networks.into_values().filter(|network| unlisted.remove(&network.name)).collect();
-    networks.iter().try_for_each(check_driver)?;
-    let granted: BTreeSet<_> =
-        services.iter().flat_map(|it| &it.grants).map(|it| (it.kind, &it.key)).collect();
-    contents.retain(|it| it.source != ContentSource::External || granted.contains(&(it.kind, &it.key)));
-    let location = At::new("services", root.get("services").unwrap_or(root)).location();
-    Ok(Project { services, networks, contents, warnings: context.warnings, host: context.host, location })
+    let mut unlisted = used_networks(services);
+    let networks: Vec<_> = declared.into_values().filter(|network| unlisted.remove(&network.name)).collect();
+    for network in &networks {
+        context.recover(check_driver(network))?;
+    }
+    Ok(networks)
 }
 
 fn active_profiles(requested: &BTreeSet<String>, variables: &Variables) -> BTreeSet<String> {
@@ -260,7 +509,7 @@ fn active_profiles(requested: &BTreeSet<String>, variables: &Variables) -> BTree
     }
 }
 
-fn all<'a>(top: &mut Fields<'a>, key: &'static str) -> Result<Vec<(&'a str, At<'a>)>> {
+fn all<'a>(top: &mut Fields<'a>, key: &'static str) -> Result<Definitions<'a>> {
     let all = top.take(key).map(|at| at.entries()).transpose()?.unwrap_or_default();
     all.iter().try_for_each(|(key, at)| check_name(key, at))?;
     Ok(all)
@@ -320,6 +569,12 @@ fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network>
     }
     if let Some(options) = fields.take("driver_opts") {
         edit_map(&mut body, "Options", &options.pairs(&mut context.warnings)?, &[]);
+        if context.dialect.is_compose() {
+            drop_bridge_options(context, &mut body, &options)?;
+        }
+    }
+    if context.dialect.is_compose() && body["Driver"] == "bridge" {
+        put(&mut body, "Driver", "overlay");
     }
     for (key, name) in [("attachable", "Attachable"), ("internal", "Internal"), ("enable_ipv6", "EnableIPv6")]
     {
@@ -351,12 +606,32 @@ fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network>
         }
         ipam.finish()?;
         for at in ignored.iter().flatten() {
-            context.warn(at, "this has no effect in a cluster");
+            context.warn(at, unsupported::NO_EFFECT);
         }
         put(&mut body, "IPAM/Config", ranges);
     }
     fields.finish()?;
     Ok(Network { name, body: (!is_external).then_some(body), location: at.location() })
+}
+
+/// Removes the options that an overlay network lacks. Those that restrict access are errors.
+fn drop_bridge_options(context: &mut Context<'_>, body: &mut Value, options: &At<'_>) -> Result<()> {
+    for (key, at) in options.entries()? {
+        let Some(option) = key.strip_prefix("com.docker.network.bridge.") else { continue };
+        object(body, "Options").remove(key);
+
+        let alternative = match option {
+            "host_binding_ipv4" if at.text()? != "0.0.0.0" => "write the address in each entry of ports",
+            "enable_icc" if !at.flag()? => "put the services in separate networks",
+            "enable_ip_masquerade" if !at.flag()? => "use `internal: true`",
+            _ => {
+                context.warn(&at, unsupported::NO_EFFECT);
+                continue;
+            }
+        };
+        context.errors.push(at.error(unsupported::problem(alternative)));
+    }
+    Ok(())
 }
 
 /// Rejects a used network whose services could not resolve each other. The Docker CLI fails too.
@@ -370,7 +645,7 @@ fn check_driver(network: &Network) -> Result<()> {
     }
 }
 
-fn volume(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Volume> {
+fn volume(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<(NamedVolume, Volume)> {
     let mut fields = at.fields()?;
     let (name, is_external) = identity(context, key, &mut fields)?;
     let mut options = json!({});
@@ -385,8 +660,11 @@ fn volume(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Volume> {
         let more: BTreeMap<_, _> = more.pairs(&mut context.warnings)?.into_iter().collect();
         put(&mut options, "DriverConfig/Options", json!(more));
     }
+    let extension = Extension::take(&mut fields);
     fields.finish()?;
-    Ok(Volume { name, options, bytes: at.node.bytes() })
+
+    let mounted = Volume { name: name.clone(), options, bytes: at.node.bytes() };
+    Ok((NamedVolume { key: key.to_owned(), name, is_external, extension, location: at.location() }, mounted))
 }
 
 fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Result<Content> {

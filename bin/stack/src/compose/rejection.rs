@@ -2,6 +2,7 @@
 
 use super::error::ComposeError;
 use super::fields::At;
+use super::merge::compose_subject;
 use super::project::Service;
 use super::tree::Data;
 
@@ -37,7 +38,7 @@ const KEYS: [(&str, &str); 28] = [
     ("ContainerSpec.Privileges", "security_opt"),
 ];
 /// Compose lists whose items have the same order in the file and in the spec.
-const ORDER_PRESERVING_KEYS: [&str; 3] = ["deploy.placement.constraints", "dns", "volumes"];
+const ORDER_PRESERVING_KEYS: [&str; 2] = ["deploy.placement.constraints", "dns"];
 
 impl Service {
     /// Converts an API error message into an error with the file, line and key that caused it.
@@ -69,10 +70,20 @@ impl Service {
             at = At::new(format!("{}.{key}", at.path), &entry.value);
         }
         let index = rest.split('.').next().and_then(|index| index.parse::<usize>().ok());
-        let item = index
-            .filter(|_| ORDER_PRESERVING_KEYS.contains(&keys))
-            .and_then(|index| at.items().ok()?.into_iter().nth(index));
+        let item = index.and_then(|index| self.item(&at, keys, index));
         let is_exact = label.is_some() || item.is_some() || (rest.is_empty() && !field.is_empty());
         item.unwrap_or(at).error(if is_exact { problem } else { message })
+    }
+
+    /// Returns the item of the list at `keys` that has `index` in the spec.
+    fn item<'a>(&self, list: &At<'a>, keys: &str, index: usize) -> Option<At<'a>> {
+        let mut items = list.items().ok()?.into_iter();
+        if keys != "volumes" {
+            return items.nth(index).filter(|_| ORDER_PRESERVING_KEYS.contains(&keys));
+        }
+
+        // Project mounts are added to the spec later, so the order differs.
+        let target = self.spec["TaskTemplate"]["ContainerSpec"]["Mounts"][index]["Target"].as_str()?;
+        items.rfind(|item| compose_subject(item.node, keys) == target.trim_end_matches('/'))
     }
 }

@@ -8,12 +8,17 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use shoal_model::labels::{LABEL_PREFIX, SHM_SIZE};
 
-use super::error::{Location, Result};
+use super::environment::environment;
+use super::error::{ComposeError, Location, Result};
 use super::fields::{At, Fields};
-use super::project::{Condition, Context, EXTENSION, Grant, Kind, STACK_LABEL, Service, unreadable};
+use super::mounts::{self, ProjectMount};
+use super::project::{
+    Condition, Context, EXTENSION, Extension, Grant, Kind, STACK_LABEL, Service, unreadable,
+};
 use super::tree::Data;
-use super::variables::{EnvEntries, read_raw_file};
-use super::{deploy, mounts, pre_start};
+use super::unsupported::{self, NO_EFFECT};
+use super::variables::read_raw_file;
+use super::{build, command, deploy, pre_start};
 use crate::json::{edit_list, edit_map, object, put};
 use crate::{parse, placement};
 
@@ -22,41 +27,8 @@ pub(super) const CONTAINER_LABELS: &str = "TaskTemplate/ContainerSpec/Labels";
 /// Label that holds the image reference as written in the file. Docker's tools read it.
 pub(super) const IMAGE_LABEL: &str = "com.docker.stack.image";
 const ENGINE_SOCKET: &str = "/var/run/docker.sock";
-/// Compose keys that have no effect in a cluster. They are ignored with a warning.
-const IGNORED_KEYS: [&str; 25] = [
-    "blkio_config",
-    "cgroup",
-    "cgroup_parent",
-    "cgroupns_mode",
-    "container_name",
-    "cpu_count",
-    "cpu_percent",
-    "cpu_period",
-    "cpu_quota",
-    "cpu_rt_period",
-    "cpu_rt_runtime",
-    "cpu_shares",
-    "cpuset",
-    "device_cgroup_rules",
-    "domainname",
-    "external_links",
-    "links",
-    "mac_address",
-    "mem_swappiness",
-    "memswap_limit",
-    "oom_kill_disable",
-    "runtime",
-    "storage_opt",
-    "userns_mode",
-    "uts",
-];
-/// Compose keys for local builds and runs. They are ignored without a warning.
-const LOCAL_ONLY_KEYS: [&str; 7] =
-    ["attach", "build", "develop", "expose", "profiles", "pull_policy", "platform"];
-/// Unsupported Compose keys. They are rejected, because ignoring them would change the service's
-/// behavior.
-const UNSUPPORTED_KEYS: [&str; 7] =
-    ["credential_spec", "models", "post_start", "pre_stop", "provider", "volumes_from", "volume_driver"];
+/// The kernel's default for `cpu_period`, in microseconds.
+const CPU_PERIOD: i64 = 100_000;
 /// String keys that are copied unchanged, with their `ContainerSpec` fields.
 const STRING_KEYS: [(&str, &str); 5] = [
     ("isolation", "Isolation"),
@@ -76,7 +48,10 @@ const LIST_KEYS: [(&str, &str); 4] = [
 
 pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Service> {
     let mut fields = at.fields()?;
-    let image = fields.take("image");
+    let is_compose = context.dialect.is_compose();
+    let image = fields.take("image").map(|at| at.text()).transpose()?;
+    let build = fields.take("build").filter(|_| is_compose);
+    let build = build.map(|section| build::build(context, &section, at)).transpose()?;
     // Include the empty objects that the Docker CLI always sends. The API returns specs exactly as
     // written, so omitting them would look like a change when a user switches clients.
     let mut spec = json!({
@@ -90,20 +65,18 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
     environment(context, &mut spec, &mut fields)?;
     labels(context, &mut spec, &mut fields)?;
     health(&mut spec, &mut fields)?;
+    if let Some(at) = fields.take("platform").filter(|at| is_compose && !at.is_empty()) {
+        platform(&mut spec, at.text()?);
+    }
+    if is_compose {
+        cpu_quota(&mut spec, &mut fields)?;
+    }
     limits(&mut spec, &mut fields)?;
     let host_access = host_access(context, &mut spec, &mut fields)?;
     security(context, &mut spec, &mut fields)?;
-    storage(context, &mut spec, &mut fields)?;
+    let project_mounts = storage(context, &mut spec, &mut fields)?;
     networks(context, key, &mut spec, &mut fields)?;
-    let mut ports = Vec::new();
-    for port in fields.take("ports").map(|at| at.items()).transpose()?.unwrap_or_default() {
-        ports.extend(mounts::port(context, &port)?);
-    }
-    if !ports.is_empty() {
-        ports.sort_by_key(|port| port["PublishedPort"].as_u64());
-        put(&mut spec, "EndpointSpec/Ports", ports);
-        placement::into_labels(&mut spec, &[]);
-    }
+    ports(context, &mut spec, &mut fields)?;
     let has_policy = at.node.get("deploy").is_some_and(|deploy| deploy.get("restart_policy").is_some());
     if let Some(at) = fields.take("restart").filter(|_| !has_policy) {
         restart(context, &mut spec, &at)?;
@@ -114,45 +87,88 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
     if let Some(at) = fields.take("deploy") {
         deploy::deploy(&mut spec, &at, &mut context.warnings)?;
     }
-    let grants = [(Kind::Secret, "secrets"), (Kind::Config, "configs")];
-    let grants = grants.map(|(kind, noun)| granted(context, kind, fields.take(noun)));
-    let [secrets, configs] = grants;
+    let mut grants = granted(context, Kind::Secret, fields.take("secrets"))?;
+    grants.extend(granted(context, Kind::Config, fields.take("configs"))?);
     let needs = needs(&mut fields)?;
     let pre_start = pre_start::steps(context, &mut fields)?;
-    for key in LOCAL_ONLY_KEYS {
-        let _ = fields.take(key);
-    }
-    for key in IGNORED_KEYS {
-        if let Some(at) = fields.take(key) {
-            context.warn(&at, "this has no effect in a cluster");
-        }
-    }
-    for key in UNSUPPORTED_KEYS {
-        if let Some(at) = fields.take(key).filter(|at| !at.is_empty()) {
-            return Err(at.error("this is not supported in a cluster"));
-        }
-    }
+    let extension = Extension::take(&mut fields);
+    unsupported::check(context, &mut fields)?;
     fields.finish()?;
     // Report unknown keys before a missing image, because one of them may be a misspelled `image`.
-    let image = image.ok_or_else(|| {
-        at.error("image is missing: Shoal does not build images, so build one first and set image")
-    })?;
-    put(&mut spec, &format!("{CONTAINER}/Image"), familiar_image(image.text()?));
+    let image = match image {
+        None | Some("") if build.is_some() => format!("{}-{key}", context.stack).to_ascii_lowercase(),
+        Some(image) => image.to_owned(),
+        None if is_compose => return Err(at.error("image is missing: set image or build")),
+        None => return Err(at.error("image is missing: set image, or build it with `shoal deploy`")),
+    };
     for labels in ["Labels", CONTAINER_LABELS] {
         object(&mut spec, labels).insert(STACK_LABEL.to_owned(), context.stack.into());
     }
-    edit_map(&mut spec, "Labels", &[(IMAGE_LABEL.to_owned(), image.text()?.to_owned())], &[]);
-    Ok(Service {
+    let mut service = Service {
         key: key.to_owned(),
         name: context.own(key),
         spec,
-        grants: secrets?.into_iter().chain(configs?).collect(),
+        grants,
+        build,
+        project_mounts,
+        extension,
         needs,
         pre_start,
         host_access,
         registry_auth: None,
         source: at.node.clone(),
-    })
+    };
+    service.set_image(&image);
+    Ok(service)
+}
+
+fn ports(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
+    let is_compose = context.dialect.is_compose();
+    let has_no_ports = matches!(crate::json::text(spec, "/TaskTemplate/Networks/0/Target"), "host" | "none");
+
+    let mut ports = Vec::new();
+    for at in fields.items("ports")? {
+        if is_compose && has_no_ports {
+            context.warn(&at, "ignored, as in Compose: this network_mode publishes no ports");
+        } else {
+            ports.extend(mounts::port(context, &at)?);
+        }
+    }
+    if is_compose {
+        ports = mounts::combine_ports(ports);
+    }
+
+    if !ports.is_empty() {
+        ports.sort_by_key(|port| port["PublishedPort"].as_u64());
+        put(spec, "EndpointSpec/Ports", ports);
+        placement::into_labels(spec, &[]);
+    }
+    Ok(())
+}
+
+/// Limits a service to the nodes of a platform such as `linux/arm64/v8`.
+fn platform(spec: &mut Value, platform: &str) {
+    let (os, rest) = match platform.split_once('/') {
+        Some(parts) => parts,
+        None if platform == "linux" => return,
+        None => ("linux", platform),
+    };
+    put(
+        spec,
+        "TaskTemplate/Placement/Platforms",
+        json!([{"OS": os, "Architecture": rest.split('/').next()}]),
+    );
+}
+
+fn cpu_quota(spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
+    let mut positive = |key| -> Result<Option<i64>> {
+        Ok(fields.take(key).map(|at| at.number()).transpose()?.filter(|number| *number > 0))
+    };
+    let period = positive("cpu_period")?.unwrap_or(CPU_PERIOD);
+    if let Some(quota) = positive("cpu_quota")? {
+        put(spec, "TaskTemplate/Resources/Limits/NanoCPUs", quota.saturating_mul(1_000_000_000) / period);
+    }
+    Ok(())
 }
 
 /// Normalizes an image reference like the Docker CLI: strips Docker Hub's prefixes and adds
@@ -177,7 +193,7 @@ pub(super) fn familiar_image(image: &str) -> String {
 /// override `cap_drop`.
 fn capabilities(spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
     let mut read = |key| -> Result<BTreeSet<String>> {
-        let names = fields.take(key).map(|at| at.texts()).transpose()?.unwrap_or_default();
+        let names = fields.texts(key)?;
         let names: Vec<String> = names.iter().map(|name| name.trim().to_ascii_uppercase()).collect();
         if names.iter().any(|name| name == "ALL") {
             return Ok(["ALL".to_owned()].into());
@@ -199,11 +215,33 @@ pub(super) fn words(at: &At<'_>) -> Result<Vec<String>> {
     if at.node.as_text().is_some() { at.read(parse::shell_words) } else { at.texts() }
 }
 
+/// Reads `entrypoint` or `command` like Compose.
+fn compose_words(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Vec<String>> {
+    let mut words = at.texts()?;
+    if at.node.as_text().is_some() {
+        let line = at.read(command::split)?;
+        if let Some(operator) = line.operator {
+            context.warn(
+                at,
+                &format!("the text from `{operator}` on is ignored, as in Compose: use `sh -c '...'`"),
+            );
+        }
+        words = line.words;
+    }
+
+    // In a spec, an empty list keeps the image's entrypoint, and one empty word removes it.
+    if key == "entrypoint" && words.is_empty() {
+        words.push(String::new());
+    }
+    Ok(words)
+}
+
 fn process(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
     let mut set = |name: &str, value: Value| put(spec, &format!("{CONTAINER}/{name}"), value);
     for (key, name) in [("entrypoint", "Command"), ("command", "Args")] {
         if let Some(at) = fields.take(key) {
-            let words = words(&at)?;
+            let words =
+                if context.dialect.is_compose() { compose_words(context, key, &at)? } else { words(&at)? };
             context.spend(&at, words.len() * size_of::<Value>())?;
             set(name, words.into());
         }
@@ -240,24 +278,7 @@ fn process(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>)
         set("Hosts", hosts(context, &at)?.into());
     }
     if let Some(at) = fields.take("ulimits") {
-        let mut all = Vec::new();
-        for (name, at) in at.entries()? {
-            let (soft, hard) = if at.node.as_text().is_some() {
-                (at.number()?, at.number()?)
-            } else {
-                let mut fields = at.fields()?;
-                let mut take = |key| match fields.take(key) {
-                    Some(at) => at.number(),
-                    None => Err(at.error(format!("{key} is missing"))),
-                };
-                let both = (take("soft")?, take("hard")?);
-                fields.finish()?;
-                both
-            };
-            all.push(json!({"Name": name, "Soft": soft, "Hard": hard}));
-        }
-        all.sort_by(|a, b| a["Name"].as_str().cmp(&b["Name"].as_str()));
-        set("Ulimits", all.into());
+        set("Ulimits", ulimits(&at)?.into());
     }
     if let Some(at) = fields.take("logging") {
         let mut logging = at.fields()?;
@@ -273,8 +294,29 @@ fn process(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>)
     Ok(())
 }
 
+pub(super) fn ulimits(at: &At<'_>) -> Result<Vec<Value>> {
+    let mut all = Vec::new();
+    for (name, at) in at.entries()? {
+        let (soft, hard) = if at.node.as_text().is_some() {
+            (at.number()?, at.number()?)
+        } else {
+            let mut fields = at.fields()?;
+            let mut take = |key| match fields.take(key) {
+                Some(at) => at.number(),
+                None => Err(at.error(format!("{key} is missing"))),
+            };
+            let both = (take("soft")?, take("hard")?);
+            fields.finish()?;
+            both
+        };
+        all.push(json!({"Name": name, "Soft": soft, "Hard": hard}));
+    }
+    all.sort_by(|a, b| a["Name"].as_str().cmp(&b["Name"].as_str()));
+    Ok(all)
+}
+
 /// Converts `extra_hosts` (`name:address`, `name=address` or a map) into `address name` lines.
-fn hosts(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<String>> {
+pub(super) fn hosts(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<String>> {
     if let Data::Map(_) = at.node.data {
         let mut all = Vec::new();
         let mut entries = at.entries()?;
@@ -301,81 +343,8 @@ fn host_line(name: &str, address: &str) -> String {
     format!("{} {name}", address.trim_start_matches('[').trim_end_matches(']'))
 }
 
-/// Builds the environment from `env_file` and then `environment`, by the Docker CLI's rules.
-fn environment(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
-    let mut sources = Vec::new();
-    for file in fields.take("env_file").map(|at| at.items()).transpose()?.unwrap_or_default() {
-        let mut lines = env_file(context, &file)?;
-        lines.retain(|(key, value)| value.is_some() || context.variables.get(key).is_some());
-        sources.push((lines, file));
-    }
-    if let Some(environment) = fields.take("environment") {
-        let mut lines = EnvEntries::new();
-        for (key, at) in environment.entries()? {
-            let value = (at.node.data != Data::Null).then(|| at.value(&mut context.warnings));
-            lines.push((key.to_owned(), value.transpose()?));
-        }
-        sources.push((lines, environment));
-    }
-    let mut all = BTreeMap::new();
-    for (lines, at) in sources {
-        for (key, value) in lines {
-            let inherited = match value.as_deref() {
-                None => context.variables.get(&key),
-                Some("") => context.variables.in_environment(&key),
-                Some(_) => None,
-            };
-            // A key without a value unsets the image's variable.
-            let line =
-                inherited.or(value.as_deref()).map_or_else(|| key.clone(), |value| format!("{key}={value}"));
-            context.spend(&at, line.len())?;
-            all.insert(key, line);
-        }
-    }
-    let lines: BTreeSet<String> = all.into_values().collect();
-    edit_list(spec, &format!("{CONTAINER}/Env"), |list| list.extend(lines.into_iter().map(Value::from)));
-    Ok(())
-}
-
-/// Reads an `env_file` entry. With the short syntax, values are literal as in the Docker CLI. The
-/// Compose-only long syntax interprets quotes and variables unless its format is `raw`.
-fn env_file(context: &mut Context<'_>, at: &At<'_>) -> Result<EnvEntries> {
-    let is_short = at.node.as_text().is_some();
-    let (path, is_required, is_raw) = if is_short {
-        (at.text()?, true, true)
-    } else {
-        let mut fields = at.fields()?;
-        let path = fields.take("path").ok_or_else(|| at.error("path is missing"))?.text()?;
-        let is_required = fields.take("required").map(|at| at.flag()).transpose()?.unwrap_or(true);
-        let is_raw = fields.take("format").map(|at| at.text()).transpose()? == Some("raw");
-        fields.finish()?;
-        (path, is_required, is_raw)
-    };
-    let text = match context.host.read_text(Path::new(path), context.budget) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
-            return Ok(EnvEntries::new());
-        }
-        read => read.map_err(|error| unreadable(at, path, &error))?,
-    };
-    let lines = match is_raw {
-        true => read_raw_file(&text, context.budget),
-        false => context.variables.read_private_file(&text, context.budget),
-    };
-    let lines = lines.map_err(|(line, problem)| at.error(format!("{path}:{line}: {problem}")))?;
-    let looks_interpreted = |value: &String| value.starts_with(['"', '\'']) || value.contains("${");
-    if is_short
-        && let Some((key, _)) = lines.iter().find(|(_, value)| value.as_ref().is_some_and(looks_interpreted))
-    {
-        let problem = format!(
-            "the value of {key} keeps its quotes and ${{…}}: use the `path: FILE` syntax to interpret them"
-        );
-        context.warn(at, &problem);
-    }
-    Ok(lines)
-}
-
 fn labels(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
-    for file in fields.take("label_file").map(|at| at.items()).transpose()?.unwrap_or_default() {
+    for file in fields.items("label_file")? {
         let path = file.text()?;
         let text = context
             .host
@@ -502,8 +471,9 @@ fn host_access(
         if at.text()? == "host" {
             requested.push((key, "host".to_owned()));
             restricted.push((key, at.location()));
-        } else {
-            context.warn(&at, "ignoring this value: only host is supported");
+        } else if !(context.dialect.is_compose() && matches!(at.text()?, "" | "private" | "shareable")) {
+            let alternative = "use host, or run both programs in one container";
+            context.unsupported(&at, "ignoring this value: only host is supported", alternative);
         }
     }
     let requested: Vec<_> =
@@ -515,6 +485,19 @@ fn host_access(
 impl Service {
     pub fn image(&self) -> &str {
         crate::json::text(&self.spec, "/TaskTemplate/ContainerSpec/Image")
+    }
+
+    pub fn set_image(&mut self, image: &str) {
+        put(&mut self.spec, &format!("{CONTAINER}/Image"), familiar_image(image));
+        edit_map(&mut self.spec, "Labels", &[(IMAGE_LABEL.to_owned(), image.to_owned())], &[]);
+    }
+
+    /// Returns an error for each kind of host access that is not in `allowed`.
+    pub(crate) fn forbidden_host_access(&self, allowed: &[&str]) -> Vec<ComposeError> {
+        let forbidden =
+            self.host_access.iter().filter(|(key, _)| !allowed.contains(key) && !allowed.contains(&"all"));
+        let problem = "the cluster does not allow this: remove it, or run";
+        forbidden.map(|(key, at)| at.error(format!("{problem} `shoal swarm update --allow {key}`"))).collect()
     }
 
     /// Removes host access, such as `privileged`, that is not in `allowed`. Returns a warning for
@@ -536,7 +519,7 @@ impl Service {
 
 fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
     let privileges = format!("{CONTAINER}/Privileges");
-    for at in fields.take("security_opt").map(|at| at.items()).transpose()?.unwrap_or_default() {
+    for at in fields.items("security_opt")? {
         let text = at.text()?;
         let (key, value) = text.split_once(['=', ':']).unwrap_or((text, "true"));
         let mut set = |name: &str, value: Value| put(spec, &format!("{privileges}/{name}"), value);
@@ -544,15 +527,17 @@ fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>
             ("no-new-privileges", "true" | "false") => set("NoNewPrivileges", (value == "true").into()),
             ("seccomp", "unconfined") => set("Seccomp/Mode", "unconfined".into()),
             ("seccomp", path) => {
+                let base = if context.dialect.is_compose() { context.directory } else { Path::new("") };
                 let profile = context
                     .host
-                    .read_text(Path::new(path), context.budget)
+                    .read_text(&base.join(path), context.budget)
                     .map_err(|error| unreadable(&at, path, &error));
                 let Some(profile) = context.tolerate(profile) else { continue };
                 set("Seccomp/Mode", "custom".into());
                 set("Seccomp/Profile", STANDARD.encode(profile).into());
             }
             ("apparmor", "unconfined") => set("AppArmor/Mode", "disabled".into()),
+            ("apparmor", "docker-default") if context.dialect.is_compose() => {}
             ("label", "disable") => set("SELinuxContext/Disable", true.into()),
             ("label", part) => {
                 let names = [("user", "User"), ("role", "Role"), ("type", "Type"), ("level", "Level")];
@@ -567,7 +552,8 @@ fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>
             }
             _ => {
                 let expected = "no-new-privileges, seccomp, label or apparmor=unconfined";
-                context.warn(&at, &format!("ignoring unsupported option: expected {expected}"));
+                let warning = format!("ignoring unsupported option: expected {expected}");
+                context.unsupported(&at, &warning, &format!("use {expected}"));
                 continue;
             }
         }
@@ -576,13 +562,14 @@ fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>
     Ok(())
 }
 
-fn storage(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
-    let mut all = Vec::new();
-    for at in fields.take("volumes").map(|at| at.items()).transpose()?.unwrap_or_default() {
-        all.push(mounts::volume(context, &at)?);
-    }
+fn storage(
+    context: &mut Context<'_>,
+    spec: &mut Value,
+    fields: &mut Fields<'_>,
+) -> Result<Vec<ProjectMount>> {
+    let (mut all, project_mounts) = mounts::volumes(context, fields.items("volumes")?)?;
     let mut targets: BTreeSet<String> = all.iter().map(|mount| mount["Target"].to_string()).collect();
-    for at in fields.take("tmpfs").map(|at| at.items()).transpose()?.unwrap_or_default() {
+    for at in fields.items("tmpfs")? {
         let mount = mounts::tmpfs(context, &at).and_then(|mount| {
             let is_taken = !targets.insert(mount["Target"].to_string());
             if is_taken { Err(at.error("another mount has the same target")) } else { Ok(mount) }
@@ -598,21 +585,23 @@ fn storage(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>)
         all.push(json!({"Type": "bind", "Source": ENGINE_SOCKET, "Target": ENGINE_SOCKET}));
     }
     edit_list(spec, &format!("{CONTAINER}/Mounts"), |list| list.extend(all));
-    Ok(())
+    Ok(project_mounts)
 }
 
 fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
     let (mode, networks) = (fields.take("network_mode"), fields.take("networks"));
-    if let Some(mode) = mode {
+    let is_default = |mode: &At<'_>| matches!(mode.text(), Ok("" | "default"));
+    if let Some(mode) = mode.filter(|mode| !(context.dialect.is_compose() && is_default(mode))) {
         let name = mode.text()?;
         if networks.is_none() && matches!(name, "host" | "bridge" | "none") {
             context.warn_extension(&mode);
             put(spec, "TaskTemplate/Networks", json!([{"Target": name}]));
             return Ok(());
         }
-        context.warn(
+        context.unsupported(
             &mode,
             "ignored, as in the Docker CLI: only host, bridge and none are supported, and not with networks",
+            "use either networks and the other service's name, or one of host, bridge and none",
         );
     }
     let mut all = Vec::new();
@@ -627,14 +616,18 @@ fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut
             }
         };
         let mut fields = at.fields()?;
-        let mut aliases = fields.take("aliases").map(|at| at.texts()).transpose()?.unwrap_or_default();
+        let mut aliases = fields.texts("aliases")?;
         // The engine's predefined networks have no DNS names.
         if !matches!(name.as_str(), "host" | "bridge" | "none") {
             aliases.push(key.to_owned());
         }
         for key in ["ipv4_address", "ipv6_address", "link_local_ips", "mac_address", "interface_name"] {
             if let Some(at) = fields.take(key) {
-                context.warn(&at, "this has no effect in a cluster");
+                context.unsupported(
+                    &at,
+                    NO_EFFECT,
+                    "remove it, and reach the service by its name or an alias",
+                );
             }
         }
         let mut attachment = json!({"Target": name});

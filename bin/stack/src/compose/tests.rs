@@ -8,21 +8,16 @@ use serde_json::{Value, json};
 use super::*;
 
 fn try_read(files: &[(&str, &str)], profiles: &[&str]) -> Result<(Project, LoadedProject), String> {
-    let dir = tempfile::tempdir().unwrap();
-    for (name, text) in files {
-        let path = dir.path().join(name);
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, text).unwrap();
-    }
+    let dir = testing::directory(files);
     let own = files.iter().map(|(name, _)| *name).filter(|name| name.starts_with("stack"));
     let sources = Sources {
         files: own.map(|name| dir.path().join(name)).collect(),
-        env_files: Vec::new(),
         environment: BTreeMap::from([("SHELL_SET".into(), "yes".into())]),
+        ..Sources::default()
     };
     let own_path = format!("{}/", dir.path().display());
-    let bare = |error: ComposeError| error.to_string().replace(&own_path, "");
-    let mut loaded = load(&sources).map_err(bare)?;
+    let bare = |error: ComposeErrors| error.to_string().replace(&own_path, "");
+    let mut loaded = load(&sources).map_err(|error| bare(error.into()))?;
     let profiles: BTreeSet<String> = profiles.iter().map(|name| (*name).to_owned()).collect();
     let project = project(&mut loaded, "app", &profiles).map_err(bare)?;
     Ok((project, loaded))

@@ -72,6 +72,13 @@ impl Node {
         }
     }
 
+    /// Removes `key` from a map, and returns its value.
+    pub(crate) fn remove(&mut self, key: &str) -> Option<Self> {
+        let Data::Map(entries) = &mut self.data else { return None };
+        let at = entries.iter().position(|entry| entry.key == key)?;
+        Some(entries.remove(at).value)
+    }
+
     pub(crate) fn as_text(&self) -> Option<&str> {
         match &self.data {
             Data::Text { text, .. } => Some(text),

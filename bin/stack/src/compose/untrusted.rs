@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<Project> {
-        project(&mut load_untrusted(text)?, "app", &BTreeSet::new())
+        project(&mut load_untrusted(text)?, "app", &BTreeSet::new()).map_err(|mut errors| errors.0.remove(0))
     }
 
     #[test]
@@ -157,7 +157,10 @@ mod tests {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
         let files = [source.join("compose"), source].into_iter().flat_map(|it| it.read_dir().unwrap());
         for path in files.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
-            if ["host.rs", "tests.rs", "compose/mod.rs"].iter().any(|exempt| path.ends_with(exempt)) {
+            if ["host.rs", "tests.rs", "testing.rs", "compose/mod.rs"]
+                .iter()
+                .any(|exempt| path.ends_with(exempt))
+            {
                 continue;
             }
             let text = std::fs::read_to_string(&path).unwrap();

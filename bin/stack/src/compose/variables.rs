@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::budget::Budget;
+use super::dialect::Dialect;
 use super::tree::NODE_BYTES;
 
 /// Maximum nesting depth of default values.
@@ -13,6 +14,7 @@ const BYTES_MAX: usize = 4 << 20;
 /// A project's variables, and the names that were referenced but not set.
 #[derive(Debug, Default)]
 pub(crate) struct Variables {
+    dialect: Dialect,
     /// The process environment, which takes precedence.
     environment: BTreeMap<String, String>,
     /// Variables from `.env` and `--env-file`.
@@ -24,9 +26,15 @@ pub(crate) struct Variables {
     pub(crate) warnings: BTreeSet<String>,
 }
 
+/// The variables to restore after reading files whose variables are private.
+pub(crate) struct Scope {
+    environment: BTreeMap<String, String>,
+    values: BTreeMap<String, String>,
+}
+
 impl Variables {
-    pub(crate) fn new(environment: BTreeMap<String, String>) -> Self {
-        Self { environment, ..Self::default() }
+    pub(crate) fn new(environment: BTreeMap<String, String>, dialect: Dialect) -> Self {
+        Self { dialect, environment, ..Self::default() }
     }
 
     /// Returns the variables of a file that has no environment.
@@ -35,31 +43,45 @@ impl Variables {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.in_environment(name).or_else(|| self.values.get(name).map(String::as_str))
+        self.in_environment(name).or_else(|| self.in_files(name))
     }
 
     pub(crate) fn in_environment(&self, name: &str) -> Option<&str> {
         self.environment.get(name).map(String::as_str)
     }
 
-    /// Reads a file with [`read_file`] without making its variables visible to the project.
-    pub(crate) fn read_private_file(
-        &mut self,
-        text: &str,
-        budget: &mut Budget,
-    ) -> Result<EnvEntries, (usize, String)> {
-        let bytes = self.values.iter().map(|(name, value)| NODE_BYTES + name.len() + value.len()).sum();
-        budget.spend(bytes).map_err(|problem| (1, problem))?;
-        let values = self.values.clone();
-        let lines = read_file(text, self, budget);
-        self.values = values;
-        lines
+    pub(crate) fn non_empty(&self, name: &str) -> Option<&str> {
+        self.get(name).filter(|value| !value.is_empty())
     }
 
-    /// Adds variables without overwriting existing ones.
-    pub(crate) fn fill(&mut self, more: impl IntoIterator<Item = (String, String)>) {
-        for (name, value) in more {
-            self.values.entry(name).or_insert(value);
+    /// Returns a variable's value in the files, even if the environment overrides it.
+    pub(crate) fn in_files(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(String::as_str)
+    }
+
+    /// Sets a variable that no file can override.
+    pub(crate) fn fix(&mut self, name: &str, value: &str) {
+        self.environment.insert(name.to_owned(), value.to_owned());
+    }
+
+    /// Starts a scope in which files can add variables, but not override the current ones.
+    pub(crate) fn enter(&mut self, budget: &mut Budget) -> Result<Scope, String> {
+        budget.spend(self.values.iter().map(|(name, value)| NODE_BYTES + name.len() + value.len()).sum())?;
+
+        let mut visible = self.values.clone();
+        visible.extend(self.environment.clone());
+        let environment = std::mem::replace(&mut self.environment, visible);
+        Ok(Scope { environment, values: std::mem::take(&mut self.values) })
+    }
+
+    pub(crate) fn leave(&mut self, scope: Scope) {
+        (self.environment, self.values) = (scope.environment, scope.values);
+    }
+
+    /// Adds a file's variable. In the Compose dialect the last value wins, and otherwise the first.
+    fn define(&mut self, name: &str, value: &str) {
+        if self.dialect.is_compose() || !self.values.contains_key(name) {
+            self.values.insert(name.to_owned(), value.to_owned());
         }
     }
 
@@ -75,6 +97,7 @@ impl Variables {
         if depth > DEPTH_MAX {
             return Err(format!("variable defaults are nested more than {DEPTH_MAX} levels deep"));
         }
+        let is_compose = self.dialect.is_compose();
         let (mut out, mut rest) = (String::new(), text);
         let (mut has_stray_dollar, mut has_unset) = (false, false);
         while let Some(at) = rest.find('$') {
@@ -82,11 +105,14 @@ impl Variables {
             rest = &rest[at + 1..];
             let (name, after) = rest.split_at(name_length(rest));
             if let Some(inner) = rest.strip_prefix('{') {
-                let end = closing(inner)
+                let end = is_compose
+                    .then(|| closing(inner, "{"))
+                    .flatten()
+                    .or_else(|| closing(inner, "${"))
                     .ok_or("invalid interpolation: ${ has no closing }; write $$ for a dollar sign")?;
                 out.push_str(&self.braced(&inner[..end], depth)?);
                 rest = &inner[end + 1..];
-            } else if is_default {
+            } else if is_default && !is_compose {
                 out.push('$');
                 if self.get(name).is_some() {
                     self.warnings.insert(format!("${name} in a default is not expanded: write ${{{name}}}"));
@@ -96,7 +122,7 @@ impl Variables {
                 has_stray_dollar |= !rest.starts_with('$');
                 rest = rest.strip_prefix('$').unwrap_or(rest);
             } else {
-                if after.strip_prefix(':').unwrap_or(after).starts_with(['-', '?']) {
+                if !is_compose && after.strip_prefix(':').unwrap_or(after).starts_with(['-', '?']) {
                     self.warnings.insert(format!(
                         "the Docker CLI reads the text after ${name} as a default or an error \
                          message: write ${{{name}}}"
@@ -110,7 +136,7 @@ impl Variables {
                 return Err("value is too long after interpolation".to_owned());
             }
         }
-        if has_stray_dollar && has_unset {
+        if has_stray_dollar && has_unset && !is_compose {
             // Probably a password hash such as `$2y$05$abc`, which would be silently truncated.
             return Err(
                 "invalid interpolation: a $ is followed by an unset variable; write $$ for each dollar sign"
@@ -165,12 +191,12 @@ impl Variables {
     }
 }
 
-/// Returns the position of the `}` that closes a `${`, skipping nested expressions.
-fn closing(text: &str) -> Option<usize> {
+/// Returns the position of the `}` that closes a `${`, skipping pairs that start with `opener`.
+fn closing(text: &str, opener: &str) -> Option<usize> {
     let mut depth = 0;
     for (at, byte) in text.bytes().enumerate() {
         match byte {
-            b'{' if at > 0 && text.as_bytes()[at - 1] == b'$' => depth += 1,
+            b'{' if text[..=at].ends_with(opener) => depth += 1,
             b'}' if depth == 0 => return Some(at),
             b'}' => depth -= 1,
             _ => {}
@@ -195,6 +221,7 @@ pub(crate) fn read_file(
     budget: &mut Budget,
 ) -> Result<EnvEntries, (usize, String)> {
     let mut found = Vec::new();
+    let is_compose = variables.dialect.is_compose();
     let mut lines = text.lines().enumerate();
     while let Some((at, line)) = lines.next() {
         let invalid = |problem: String| (at + 1, problem);
@@ -203,7 +230,8 @@ pub(crate) fn read_file(
             continue;
         }
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
-        let (key, value) = line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value)));
+        let pair = line.split_once(|it: char| it == '=' || (is_compose && it == ':'));
+        let (key, value) = pair.map_or((line, None), |(key, value)| (key, Some(value)));
         let key = key.trim_end();
         if key.is_empty() || key.contains(char::is_whitespace) {
             return Err(invalid("invalid line: expected KEY=VALUE".to_owned()));
@@ -218,7 +246,7 @@ pub(crate) fn read_file(
                 let mut quoted = value[1..].to_owned();
                 let mut line_start = 0;
                 let end = loop {
-                    if let Some(end) = end_of_quote(&quoted[line_start..], quote) {
+                    if let Some(end) = end_of_quote(&quoted[line_start..], quote, is_compose) {
                         break line_start + end;
                     }
                     let Some((_, more)) = lines.next() else {
@@ -229,16 +257,20 @@ pub(crate) fn read_file(
                     quoted.push_str(more);
                 };
                 quoted.truncate(end);
-                if quote == '"' { variables.expand(&unescape(&quoted)).map_err(invalid)? } else { quoted }
+                if quote == '"' {
+                    variables.expand(&unescape(&quoted)).map_err(invalid)?
+                } else {
+                    quoted.replace("\\'", "'")
+                }
             }
             _ => {
                 let end = value.find(" #").unwrap_or(value.len());
-                let bare = if value.starts_with('#') { "" } else { value[..end].trim_end() };
+                let bare = if value.starts_with('#') && !is_compose { "" } else { value[..end].trim_end() };
                 variables.expand(bare).map_err(invalid)?
             }
         };
         budget.spend(2 * value.len()).map_err(invalid)?;
-        variables.fill([(key.to_owned(), value.clone())]);
+        variables.define(key, &value);
         found.push((key.to_owned(), Some(value)));
     }
     Ok(found)
@@ -262,11 +294,11 @@ pub(crate) fn read_raw_file(text: &str, budget: &mut Budget) -> Result<EnvEntrie
     Ok(found)
 }
 
-fn end_of_quote(text: &str, quote: char) -> Option<usize> {
+fn end_of_quote(text: &str, quote: char, is_compose: bool) -> Option<usize> {
     let mut is_escaped = false;
     text.char_indices().find_map(|(at, c)| {
         let ends = c == quote && !is_escaped;
-        is_escaped = quote == '"' && c == '\\' && !is_escaped;
+        is_escaped = (is_compose || quote == '"') && c == '\\' && !is_escaped;
         ends.then_some(at)
     })
 }
@@ -297,7 +329,10 @@ mod tests {
     use super::*;
 
     fn some() -> Variables {
-        Variables::new(BTreeMap::from([("A".into(), "a".into()), ("E".into(), String::new())]))
+        Variables::new(
+            BTreeMap::from([("A".into(), "a".into()), ("E".into(), String::new())]),
+            Dialect::Stack,
+        )
     }
 
     #[test]

@@ -68,12 +68,16 @@ pub(crate) async fn run(client: &Client, subcommand: StackCommand) -> Outcome {
 
 fn load(files: &ProjectArgs) -> Outcome<LoadedProject> {
     let environment = crate::project::environment();
-    let sources =
-        Sources { files: files.compose_file.clone(), env_files: files.env_file.clone(), environment };
+    let sources = Sources {
+        files: files.compose_file.clone(),
+        env_files: files.env_file.clone(),
+        environment,
+        ..Sources::default()
+    };
     compose::load(&sources).map_err(invalid)
 }
 
-fn invalid(error: compose::ComposeError) -> CliError {
+fn invalid(error: impl ToString) -> CliError {
     CliError::Usage(error.to_string())
 }
 

@@ -125,7 +125,7 @@ pub(super) async fn generate(visit: &Visit, stack: &str) -> Result<Export, HttpE
 }
 
 async fn in_background<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, compose::ComposeError> + Send + 'static,
+    work: impl FnOnce() -> Result<T, compose::ComposeErrors> + Send + 'static,
 ) -> Result<T, HttpError> {
     let permit = PERMITS.acquire().await;
     // The thread keeps the permit, because it continues if the client disconnects.

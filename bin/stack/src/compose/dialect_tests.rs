@@ -1,0 +1,1 @@
+//! Tests for the Compose dialect. The expected values follow `docker compose config`.

@@ -1,0 +1,68 @@
+//! Finds a project's files and name when the user does not specify them.
+
+use std::path::{Path, PathBuf};
+
+use super::variables::Variables;
+
+/// The variable that sets the project name, and through which a file can read it.
+pub(super) const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+
+/// Default file names. The first one of a list that exists is used.
+const STACK_FILES: [&str; 5] =
+    ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml", "docker-stack.yml"];
+const COMPOSE_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDE_FILES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+pub(super) fn stack_files(here: &Path) -> Result<Vec<PathBuf>, String> {
+    let file = first_existing(here, &STACK_FILES).ok_or_else(|| not_found(&STACK_FILES, "-c"))?;
+    Ok(vec![file])
+}
+
+/// Returns the files in `COMPOSE_FILE`, or else the nearest default file and its override.
+pub(super) fn compose_files(here: &Path, variables: &Variables) -> Result<Vec<PathBuf>, String> {
+    if let Some(files) = variables.non_empty("COMPOSE_FILE") {
+        let usual = if cfg!(windows) { ";" } else { ":" };
+        let separator = variables.non_empty("COMPOSE_PATH_SEPARATOR").unwrap_or(usual);
+        return Ok(files.split(separator).map(|file| here.join(file)).collect());
+    }
+
+    let files_in = |dir: &Path| {
+        let mut files = vec![first_existing(dir, &COMPOSE_FILES)?];
+        files.extend(first_existing(dir, &OVERRIDE_FILES));
+        Some(files)
+    };
+    here.ancestors().find_map(files_in).ok_or_else(|| not_found(&COMPOSE_FILES, "-f"))
+}
+
+/// Returns the variable files that the environment selects instead of `.env`.
+pub(super) fn selected_env_files(variables: &Variables) -> Option<Vec<PathBuf>> {
+    match variables.non_empty("COMPOSE_ENV_FILES") {
+        Some(files) => Some(files.split(',').map(PathBuf::from).collect()),
+        None => matches!(variables.get("COMPOSE_DISABLE_ENV_FILE"), Some("1" | "true")).then(Vec::new),
+    }
+}
+
+/// Returns a directory's `.env`. Python projects often have a directory of that name.
+pub(super) fn default_env_file(dir: &Path) -> Option<PathBuf> {
+    Some(dir.join(".env")).filter(|path| path.exists() && !path.is_dir())
+}
+
+/// Removes the characters that Compose does not allow in a project name.
+pub(super) fn normalize_name(name: &str) -> Option<String> {
+    let mut name = name.to_ascii_lowercase();
+    name.retain(|it| it.is_ascii_alphanumeric() || matches!(it, '_' | '-'));
+    Some(name.trim_start_matches(['_', '-']).to_owned()).filter(|name| !name.is_empty())
+}
+
+fn first_existing(dir: &Path, names: &[&str]) -> Option<PathBuf> {
+    names.iter().map(|name| dir.join(name)).find(|path| path.exists())
+}
+
+fn not_found(names: &[&str], flag: &str) -> String {
+    format!("no Compose file found (looked for {}): specify one with {flag}", names.join(", "))
+}
