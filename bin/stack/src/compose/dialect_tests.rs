@@ -1,1 +1,288 @@
 //! Tests for the Compose dialect. The expected values follow `docker compose config`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::load::load_in;
+use super::testing::{compose_project, directory};
+use super::*;
+
+fn sources() -> Sources {
+    Sources { dialect: Dialect::Compose, ..Sources::default() }
+}
+
+fn read(text: &str) -> Project {
+    compose_project("app", &[("compose.yaml", text)]).0
+}
+
+fn errors(text: &str) -> Vec<ComposeError> {
+    let dir = directory(&[("compose.yaml", text)]);
+    project(&mut load_in(dir.path(), &sources()).unwrap(), "app", &BTreeSet::new()).unwrap_err().0
+}
+
+fn named<'a>(project: &'a Project, key: &str) -> &'a Service {
+    project.services.iter().find(|service| service.key == key).unwrap()
+}
+
+fn task<'a>(project: &'a Project, key: &str) -> &'a Value {
+    &named(project, key).spec["TaskTemplate"]
+}
+
+fn container<'a>(project: &'a Project, key: &str) -> &'a Value {
+    &task(project, key)["ContainerSpec"]
+}
+
+#[test]
+fn project_is_found_from_a_subdirectory_with_its_override() {
+    let dir = directory(&[
+        ("My.Shop/docker-compose.yml", "services: {web: {image: a}}"),
+        ("My.Shop/compose.override.yaml", "services: {web: {image: '$COMPOSE_PROJECT_NAME-$TAG'}}"),
+        ("My.Shop/.env", "TAG=1\nTAG=2"),
+        ("My.Shop/src/.env/python", ""),
+    ]);
+
+    let loaded = load_in(&dir.path().join("My.Shop/src"), &sources()).unwrap();
+
+    assert_eq!(loaded.name().unwrap(), "myshop");
+    assert_eq!(loaded.files().len(), 3);
+    assert!(loaded.to_yaml().contains("myshop-2"));
+}
+
+#[test]
+fn env_file_selects_files_profiles_and_the_own_name() {
+    let dir = directory(&[
+        (".env", "COMPOSE_FILE=other.yaml\nCOMPOSE_PROFILES=extra\nCOMPOSE_PROJECT_NAME=shop"),
+        ("other.yaml", "name: unused\nservices: {web: {image: $COMPOSE_PROJECT_NAME, profiles: [extra]}}"),
+    ]);
+
+    let mut loaded = load_in(dir.path(), &Sources { name: Some("staging".into()), ..sources() }).unwrap();
+
+    assert_eq!([loaded.name().unwrap(), loaded.own_name().unwrap()], ["staging", "shop"]);
+    assert_eq!(
+        project(&mut loaded, "staging", &BTreeSet::new()).unwrap().services[0].image(),
+        "staging:latest"
+    );
+}
+
+#[test]
+fn variables_have_the_values_that_compose_gives_them() {
+    let text = "services: {web: {image: a, env_file: [one, two], environment: \
+                {OWN: o, PWD: '', NESTED: '${NO:-$A$$}', JSON: '${A:-{a}}', FORMAT: '{{.X}}'}}}";
+    let one = "\u{feff}export A=3\r\nB=\"$A $OWN\" # note\r\nC=1\r\nC: 'a\\'b'\r\n";
+
+    let (project, _) =
+        compose_project("app", &[("compose.yaml", text), (".env", "A=2"), ("one", one), ("two", "D=$C")]);
+
+    let format = r#"FORMAT={{"{{"}}.X}}"#;
+    let expected = ["A=3", "B=2 o", "C=a'b", "D=a'b", format, "JSON=2", "NESTED=2$", "OWN=o", "PWD="];
+    assert_eq!(container(&project, "web")["Env"], json!(expected));
+    assert!(project.warnings.is_empty());
+}
+
+#[test]
+fn override_is_merged_by_the_rules_of_compose() {
+    let base = "
+services:
+  web: {build: ./web, command: run, ports: ['127.0.0.1:80:80'], extra_hosts: {a: 10.0.0.1}}
+networks: {default: {driver: bridge, internal: true}}";
+    let over = "
+services:
+  web: {build: {target: dev}, command: null, ports: ['[::1]:80:80'], extra_hosts: ['b:10.0.0.2']}
+networks: {default: {attachable: true}}";
+
+    let (project, dir) = compose_project("app", &[("compose.yaml", base), ("compose.override.yaml", over)]);
+
+    let (web, network) = (named(&project, "web"), project.networks[0].body.as_ref().unwrap());
+    assert_eq!(Path::new(&web.build.as_ref().unwrap().context), dir.path().join("web"));
+    assert_eq!(web.spec["Labels"]["shoal.publish.80/tcp"], "127.0.0.1,::1");
+    assert_eq!(container(&project, "web")["Args"], Value::Null);
+    assert_eq!(container(&project, "web")["Hosts"], json!(["10.0.0.1 a", "10.0.0.2 b"]));
+    assert_eq!((&network["Driver"], &network["Internal"]), (&json!("overlay"), &json!(true)));
+}
+
+#[test]
+fn included_project_has_its_own_directory_and_variables() {
+    let included = "services: {db: {build: {}, environment: [A, B], volumes: ['./data:/data']}}";
+    let (project, dir) = compose_project(
+        "app",
+        &[
+            ("compose.yaml", "include: [db/compose.yaml]\nservices: {web: {image: a, environment: [B]}}"),
+            (".env", "A=outer"),
+            ("db/compose.yaml", included),
+            ("db/.env", "A=inner\nB=inner"),
+        ],
+    );
+
+    let db = named(&project, "db");
+    assert_eq!(Path::new(&db.build.as_ref().unwrap().context), dir.path().join("db"));
+    assert_eq!(db.project_mounts[0].path, "db/data");
+    assert_eq!(container(&project, "db")["Env"], json!(["A=outer", "B=inner"]));
+    assert_eq!(container(&project, "web")["Env"], json!(["B"]));
+}
+
+#[test]
+fn local_paths_become_project_mounts_and_others_stay_in_the_spec() {
+    let project = read(
+        "
+services:
+  web:
+    image: a
+    volumes: [./old:/app, .:/app/, '${PWD}/a/../conf:/conf:ro', ../up:/up, bound:/bound, /srv/x:/x]
+volumes: {bound: {driver_opts: {type: none, o: bind, device: ./data}}}",
+    );
+
+    let mounts = named(&project, "web").project_mounts.iter();
+    let mounts: Vec<_> = mounts.map(|it| (it.path.as_str(), it.target.as_str(), it.read_only)).collect();
+    assert_eq!(
+        mounts,
+        [(".", "/app", false), ("conf", "/conf", true), ("../up", "/up", false), ("data", "/bound", false)]
+    );
+
+    let bind = json!({"Type": "bind", "Source": "/srv/x", "Target": "/x", "BindOptions": {"CreateMountpoint": true}});
+    assert_eq!(container(&project, "web")["Mounts"], json!([bind]));
+    let rejection = named(&project, "web").rejection("Spec.TaskTemplate.ContainerSpec.Mounts.0.Source: no");
+    assert_eq!(rejection.path, "services.web.volumes[5]");
+}
+
+#[test]
+fn drive_letter_is_part_of_the_source() {
+    assert_eq!(resolve::mount_parts(r"C:\app:/app:ro"), [r"C:\app", "/app", "ro"]);
+    assert_eq!(resolve::mount_parts("c:/app:ro"), ["c", "/app", "ro"]);
+    assert!(
+        errors(r"services: {web: {image: a, volumes: ['Q:\x:/x']}}")[0].problem.contains("relative path")
+    );
+}
+
+#[test]
+fn built_image_is_shared_and_build_secrets_are_not_deployed() {
+    let project = read(
+        "
+services:
+  web: {image: shop, build: {args: [A=1, UNSET], secrets: [{source: token, target: npm}]}}
+  worker: {image: 'shop:latest'}
+  other: {build: 'https://example.com/a.git#main'}
+secrets: {token: {file: token}, unused: {environment: UNSET}}",
+    );
+
+    let build = named(&project, "web").build.as_ref().unwrap();
+    assert_eq!(build.args, BTreeMap::from([("A".into(), "1".into())]));
+    assert_eq!(build.secrets[0].id, "npm");
+    assert_eq!(named(&project, "worker").build.as_ref(), Some(build));
+    assert_eq!(named(&project, "other").image(), "app-other:latest");
+    assert_eq!(named(&project, "other").build.as_ref().unwrap().context, "https://example.com/a.git#main");
+    assert!(project.contents.is_empty());
+}
+
+#[test]
+fn container_names_and_links_become_aliases() {
+    let project =
+        read("services: {web: {image: a, links: ['db:mysql']}, db: {image: a, container_name: main}}");
+
+    assert_eq!(task(&project, "db")["Networks"][0]["Aliases"], json!(["db", "main", "mysql"]));
+    assert_eq!(task(&project, "web")["Networks"][0]["Aliases"], json!(["web", "app-web-1"]));
+    assert_eq!(named(&project, "web").needs["db"], Condition::Started);
+
+    let ambiguous = "services: {a: {image: a, links: ['b:peer']}, b: {image: a, links: ['a:peer']}}";
+    assert!(errors(ambiguous)[0].problem.starts_with("peer is also a name of service b"));
+}
+
+#[test]
+fn classic_variables_become_placement() {
+    let project = read(
+        "
+services:
+  web: {image: a, environment: [A=1, 'constraint:disk==~ssd*', 'affinity:container==main']}
+  db: {image: a, container_name: main}",
+    );
+
+    let labels = &named(&project, "web").spec["Labels"];
+    assert_eq!(labels["shoal.placement.constraint"], "disk==~ssd*");
+    assert_eq!(labels["shoal.placement.affinity"], "service==app_db");
+    assert_eq!(container(&project, "web")["Env"], json!(["A=1"]));
+}
+
+#[test]
+fn loopback_port_never_becomes_public() {
+    let project = read("services: {web: {image: a, ports: ['127.0.0.1::80', {target: 81, host_ip: '::1'}]}}");
+    assert_eq!(named(&project, "web").spec["EndpointSpec"], json!({}));
+    assert_eq!(project.warnings.len(), 2);
+
+    let by_network = "services: {web: {image: a, ports: ['80:80']}}
+networks: {default: {driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}}}";
+    assert!(errors(by_network)[0].problem.contains("each entry of ports"));
+}
+
+#[test]
+fn commands_are_split_like_compose() {
+    let project = read(r#"services: {web: {image: a, entrypoint: '', command: 'a #b "c\nd" $$(e f) 2>g'}}"#);
+
+    assert_eq!(container(&project, "web")["Command"], json!([""]));
+    assert_eq!(container(&project, "web")["Args"], json!(["a", "#b", "c\nd", "$(e f)"]));
+    assert!(project.warnings[0].contains("sh -c"));
+}
+
+#[test]
+fn only_checked_services_without_data_start_first() {
+    let mut project = read(
+        "
+x-checked: &checked {image: a, healthcheck: {test: 'true'}}
+services:
+  web: {<<: *checked, depends_on: {job: {condition: service_completed_successfully}}}
+  checked-by-image: {image: a}
+  unchecked: {image: a}
+  data: {<<: *checked, volumes: [/data]}
+  data-in-image: *checked
+  host: {<<: *checked, network_mode: host}
+  explicit: {<<: *checked, deploy: {update_config: {parallelism: 2}}}
+  job: *checked",
+    );
+
+    project.apply_defaults(&BTreeMap::from([
+        ("checked-by-image".into(), ImageFacts { has_healthcheck: true, volumes: Vec::new() }),
+        ("data-in-image".into(), ImageFacts { has_healthcheck: true, volumes: vec!["/data".into()] }),
+    ]));
+
+    let first = project.services.iter().filter(|it| it.spec["UpdateConfig"]["Order"] == "start-first");
+    assert_eq!(first.map(|it| it.key.as_str()).collect::<Vec<_>>(), ["web", "checked-by-image"]);
+    assert_eq!(named(&project, "web").spec["UpdateConfig"]["FailureAction"], "rollback");
+    assert_eq!(task(&project, "web")["RestartPolicy"]["Condition"], "on-failure");
+    assert_eq!(task(&project, "job")["RestartPolicy"]["Condition"], "none");
+}
+
+#[test]
+fn all_errors_are_reported_once_with_their_lines() {
+    let found = errors(
+        "services:
+  web:
+    image: a
+    runtime: nvidia
+    volumes_from: [db]
+    ports: [http]
+    networks: {lan: {ipv4_address: 10.0.0.2}}
+    volumes: [data:/data]
+  db:
+    imag: a
+    network_mode: service:web
+volumes: {data: {drive: local}}
+networks: {lan: {driver: macvlan}}",
+    );
+
+    let lines: Vec<_> = found.iter().map(|error| error.location.line).collect();
+    assert_eq!(lines, [4, 5, 6, 7, 10, 11, 12, 13], "{found:#?}");
+    assert_eq!(
+        found[1].to_string(),
+        "compose.yaml:5: services.web.volumes_from: this is not supported in a cluster: mount the same \
+         named volumes in both services"
+    );
+}
+
+#[test]
+fn forbidden_host_access_is_an_error() {
+    let project = read("services: {web: {image: a, privileged: true, pid: host}}");
+
+    let found = project.services[0].forbidden_host_access(&["pid"]);
+
+    assert_eq!(found.iter().map(|it| it.path.as_str()).collect::<Vec<_>>(), ["services.web.privileged"]);
+}
