@@ -22,8 +22,8 @@ use shoal_agent::task::{
 use shoal_model::host::CleanupThreshold;
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    BoxFuture, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode,
-    Task, TaskId, WritableMount,
+    BoxFuture, ContainerSpec, ContainerStatus, DrillId, ListedVolume, NetworkId, NodeDescription, NodeId,
+    PortMode, Task, TaskId, WritableMount,
 };
 use shoal_state::storage::{DrillRunner, ReplicaStore, VolumeError, VolumeStore};
 
@@ -39,7 +39,7 @@ use crate::logs::Collector;
 use crate::mounts::{self, EngineDirectory};
 use crate::probe::Prober;
 use crate::processes::Processes;
-use crate::volume_data::{Replicas, VolumeData};
+use crate::volume_data::{FilesRequest, Replicas, VolumeData, series_of};
 use crate::volumes::{self, VolumeEvents};
 use crate::{config, confinement, describe, labels, networks, state, wait};
 
@@ -296,6 +296,7 @@ impl DockerController {
         if let Some(store) = self.volume_store() {
             check_claims(&*store, task, None).await?;
         }
+        Box::pin(self.provide_project_paths(task, None, progress, &mut body)).await?;
         let name = task.name();
         let status = loop {
             let unknown = self.log_defaults.apply(body.host_config.get_or_insert_default());
@@ -337,6 +338,52 @@ impl DockerController {
         let Some((data, _)) = self.volume_stores() else { return Ok(()) };
         data.fill_directories(task).await?;
         data.provide(task).await.map_err(volume_error)
+    }
+
+    /// Prepares the project files and the nested data paths that `body` mounts.
+    pub(crate) async fn provide_project_paths(
+        &self,
+        task: &Task,
+        drill: Option<DrillId>,
+        progress: &Progress,
+        body: &mut ContainerCreateBody,
+    ) -> Result<(), ControllerError> {
+        let docker = self.docker()?;
+        let Some((data, _)) = self.volume_stores() else { return Ok(()) };
+
+        for mount in &task.spec.container.mounts {
+            let Some(files) = &mount.files else { continue };
+            let image = Box::pin(self.images.get_upload(docker, task.id, files.upload, progress)).await?;
+
+            // The container that fills the volume would inherit them.
+            if images::inspect(docker, &image).await?.is_some_and(|it| it.labels.len() + it.volumes.len() > 0)
+            {
+                let problem = "invalid upload of project files: expected no labels and no volumes";
+                return Err(ControllerError::Task(problem.into()));
+            }
+
+            let (source, target) = (mount.source.clone(), mount.target.clone());
+            let request = FilesRequest { source, target, is_file: files.is_file, image, drill };
+            data.mount_files(task, request, body).await.map_err(mount_error)?;
+        }
+        data.provide_subpaths(task, body).await.map_err(mount_error)
+    }
+
+    /// Returns the work that passes on what has been written to a container's project files.
+    fn carry_files(
+        &self,
+        container: &ContainerInspectResponse,
+    ) -> Option<BoxFuture<'static, Result<(), VolumeError>>> {
+        let names = container.mounts.iter().flatten().filter_map(|point| point.name.clone());
+        let copies: BTreeSet<_> = names.filter(|name| series_of(name).is_some()).collect();
+        let data = Arc::clone(&self.volume_stores().filter(|_| !copies.is_empty())?.0);
+
+        Some(Box::pin(async move {
+            for volume in copies {
+                data.carry_files(&volume).await?;
+            }
+            Ok(())
+        }))
     }
 
     /// Handles the result of a create request and connects the container's remaining networks.
@@ -428,6 +475,9 @@ impl DockerController {
         config::check_health_command(&container)?;
         // An earlier call may have timed out after the start. A job must not run twice.
         if state::from_inspect(&container).0 == RunState::Created {
+            if let Some(carrying) = self.carry_files(&container) {
+                carrying.await.map_err(mount_error)?;
+            }
             let docker = self.docker()?;
             let start = || within(CHANGE_TIMEOUT, docker.start_container(&id, None::<StartContainerOptions>));
             let mut result = start().await;
@@ -456,7 +506,20 @@ impl DockerController {
         container: &ContainerInspectResponse,
     ) -> Result<Vec<WritableMount>, ControllerError> {
         let points = container.mounts.as_deref().unwrap_or_default();
-        mounts::writable(self.docker()?, &self.engine_dir, points).await.map_err(Failure::unavailable)
+        let all =
+            mounts::writable(self.docker()?, &self.engine_dir, points).await.map_err(Failure::unavailable)?;
+        let Some((data, _)) = self.volume_stores() else { return Ok(all) };
+
+        // Project files are data only once the application has changed them.
+        let mut reported = Vec::new();
+        for mount in all {
+            if series_of(&mount.source).is_none() {
+                reported.push(mount);
+            } else if let Ok(Some((source, backing))) = Box::pin(data.modified_copy(&mount.source)).await {
+                reported.push(WritableMount { source, backing, ..mount });
+            }
+        }
+        Ok(reported)
     }
 
     fn start_failure(&self, task: TaskId, failure: Failure) -> ControllerError {
@@ -555,7 +618,13 @@ impl DockerController {
         let call = self.docker()?.stop_container(&id, Some(options));
         let result = within(grace.saturating_add(STOP_TIMEOUT_MARGIN), call).await;
         self.forget_absent(task.id, result.map_err(|failure| failure.into_inspect_error(task.id)))?;
-        match state::from_inspect(&self.inspect_state(task.id).await?).0 {
+
+        let container = self.inspect_state(task.id).await?;
+        // The successor may be running already. After a failure, the next start makes up for it.
+        if let Some(carrying) = self.carry_files(&container) {
+            tokio::spawn(carrying);
+        }
+        match state::from_inspect(&container).0 {
             RunState::Exited(exit) => Ok(exit),
             RunState::Created => Ok(ExitStatus::default()),
             RunState::Running { .. } => {
@@ -622,6 +691,13 @@ fn volume_error(error: VolumeError) -> ControllerError {
     }
 }
 
+fn mount_error(error: VolumeError) -> ControllerError {
+    match error {
+        VolumeError::Unavailable(cause) => ControllerError::Unavailable(cause),
+        error => ControllerError::Task(error.to_string()),
+    }
+}
+
 fn is_missing_network(task: &Task, failure: &Failure) -> bool {
     failure.status() == Some(404) && !task.networks.is_empty() && failure.message().contains("network")
 }
@@ -641,6 +717,12 @@ impl Controller for DockerController {
 
     fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
         Box::pin(async {
+            if let Some((data, _)) = self.volume_stores()
+                && let Err(error) = data.sweep_files().await
+            {
+                tracing::info!(%error, "postponed the removal of unused project files");
+            }
+
             match self.images.cleanup.as_ref().zip(self.images.source.get()) {
                 Some((cleanup, cluster)) => cleanup.run(self.docker()?, &**cluster).await,
                 None => Ok(CleanupOutcome::Unsupported),

@@ -113,6 +113,7 @@ impl<'a> DrillContainer<'a> {
         log_limit::apply(host, None);
 
         Box::pin(confinement::apply(docker, task, &mut image, &mut body)).await?;
+        Box::pin(controller.provide_project_paths(task, Some(self.id), &progress, &mut body)).await?;
         body.image = Some(image.expected_id.unwrap_or(image.reference));
         Ok(body)
     }
@@ -139,7 +140,7 @@ impl<'a> DrillContainer<'a> {
 
     async fn check_volumes(&self, check: &DrillCheck) -> Result<(), VolumeError> {
         for mount in &check.task.spec.container.mounts {
-            if mount.kind == MountKind::Volume && !mount.source.is_empty() {
+            if mount.kind == MountKind::Volume && !mount.source.is_empty() && mount.files.is_none() {
                 self.controller.scratch()?.check_scratch(&mount.source).await?;
             }
         }

@@ -17,6 +17,9 @@ use crate::call::{Failure, INSPECT_TIMEOUT, within};
 /// Time for examining the sources of one container. A network file system can hang.
 const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Where a container mounts the volumes of which it binds a part. `/dev` is never read-only.
+const WHOLE_VOLUMES: &str = "/dev/.shoal/";
+
 /// The `statfs` types of file systems that several hosts can mount. Any other counts as local,
 /// because a task that waits for its node loses nothing.
 const SHARED_TYPES: [u32; 14] = [
@@ -80,7 +83,7 @@ pub(crate) async fn writable(
     engine: &EngineDirectory,
     points: &[MountPoint],
 ) -> Result<Vec<WritableMount>, Failure> {
-    let mut mounts: Vec<_> = points.iter().filter_map(unexamined).collect();
+    let mut mounts: Vec<_> = without_part_binds(points).iter().filter_map(unexamined).collect();
     mounts.sort_by(|a, b| a.target.cmp(&b.target));
     if mounts.is_empty() {
         return Ok(mounts);
@@ -106,6 +109,38 @@ pub(crate) async fn writable(
     });
     let examined = tokio::time::timeout(EXAMINE_TIMEOUT, examining).await;
     Ok(examined.ok().and_then(Result::ok).unwrap_or(mounts))
+}
+
+/// Makes the volume mount with index `at` show only `part`, a path on the host. The volume stays
+/// mounted elsewhere, so that the engine knows that it is in use.
+pub(crate) fn bind_part(mounts: &mut Vec<Mount>, at: usize, part: &Path) {
+    let whole = &mut mounts[at];
+    let bind = Mount {
+        typ: Some(MountType::BIND),
+        source: Some(part.to_string_lossy().into_owned()),
+        target: whole.target.replace(format!("{WHOLE_VOLUMES}{at}")),
+        read_only: whole.read_only,
+        ..Mount::default()
+    };
+
+    whole.volume_options.get_or_insert_default().subpath = None;
+    mounts.push(bind);
+}
+
+/// Shows each result of [`bind_part`] as the volume mount that it stands for.
+fn without_part_binds(points: &[MountPoint]) -> Vec<MountPoint> {
+    let is_whole = |it: &MountPoint| it.destination.as_ref().is_some_and(|it| it.starts_with(WHOLE_VOLUMES));
+    let (wholes, mut others): (Vec<_>, Vec<_>) = points.iter().cloned().partition(is_whole);
+
+    for point in &mut others {
+        let source = Path::new(point.source.as_deref().unwrap_or_default());
+        if let Some(whole) =
+            wholes.iter().find(|it| it.source.as_ref().is_some_and(|it| source.starts_with(it)))
+        {
+            point.name.clone_from(&whole.name);
+        }
+    }
+    others
 }
 
 fn unexamined(point: &MountPoint) -> Option<WritableMount> {

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 
 use crate::call::{Failure, within};
 use crate::raw::Request;
-use crate::volume_data::{STAGING_PREFIX, directory, stamp};
+use crate::volume_data::{STAGING_PREFIX, directory, series_of, stamp};
 
 /// Timeout for listing volumes. It is long because the engine queries every volume plugin and
 /// retries an unresponsive one for 15 s or more.
@@ -40,7 +40,7 @@ pub(crate) async fn list(docker: &Docker) -> Result<BTreeMap<String, ListedVolum
 }
 
 fn is_temporary(name: &str) -> bool {
-    name.starts_with(STAGING_PREFIX) || name.starts_with(ScratchVolume::PREFIX)
+    name.starts_with(STAGING_PREFIX) || name.starts_with(ScratchVolume::PREFIX) || series_of(name).is_some()
 }
 
 /// A subscription to volume events. It stays open between calls, so no event is lost, and it reads

@@ -6,6 +6,7 @@
 mod archive;
 pub mod backup;
 mod capture;
+mod carry;
 mod content;
 #[cfg(test)]
 mod cost_tests;
@@ -27,6 +28,7 @@ mod pass;
 mod path_move;
 mod pipe;
 mod preflight;
+mod project_files;
 mod receive;
 mod record;
 mod reflink;
@@ -45,6 +47,7 @@ mod sent_points;
 mod snapshot;
 mod spool;
 pub(crate) mod stamp;
+mod subpath;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -66,6 +69,8 @@ use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, Volume
 use tokio::sync::{Mutex, Notify, RwLock};
 
 use self::index::{Index, fingerprint};
+use self::project_files::SeriesLocks;
+pub(crate) use self::project_files::{FilesRequest, series_of};
 use self::receive::{Received, receive_for_move};
 use self::record::{Header, Record};
 pub(crate) use self::replicas::Replicas;
@@ -114,6 +119,7 @@ pub(crate) struct VolumeData {
     linking: Arc<Mutex<()>>,
     /// Held while the content of a host directory is replaced.
     refilling: Arc<Mutex<()>>,
+    series: Arc<parking_lot::Mutex<SeriesLocks>>,
 }
 
 pub(crate) fn engine_error(failure: &Failure) -> VolumeError {
@@ -217,6 +223,7 @@ impl VolumeData {
             engine_dir: Arc::default(),
             linking: Arc::default(),
             refilling: Arc::default(),
+            series: Arc::default(),
         }
     }
 
@@ -411,6 +418,7 @@ impl VolumeData {
         &self,
         staging: &str,
         volume: &str,
+        labels: Labels,
         reader: &mut dyn DataReader,
     ) -> Result<(), VolumeError> {
         let root = self.create(staging, Labels::new()).await?;
@@ -418,7 +426,7 @@ impl VolumeData {
         let unpacked = pipe::run(Some(reader), None, move |pipe| archive::import(&root, &ids, pipe)).await;
         unpacked.map_err(|error| io_error("import", volume, error))?;
         self.require_absent(volume).await?;
-        self.rename(Some(staging), data, volume, Header::default(), ()).await
+        self.rename(Some(staging), data, volume, Header { labels, stamp: None }, ()).await
     }
 }
 
@@ -582,12 +590,18 @@ impl VolumeStore for VolumeData {
         })
     }
 
-    fn import<'a>(&'a self, id: MoveId, volume: &'a str, reader: &'a mut dyn DataReader) -> VolumeFuture<'a> {
+    fn import<'a>(
+        &'a self,
+        id: MoveId,
+        volume: &'a str,
+        labels: Labels,
+        reader: &'a mut dyn DataReader,
+    ) -> VolumeFuture<'a> {
         Box::pin(async move {
             self.require_absent(volume).await?;
             let staging = staging_name(id, volume);
             let mut cleanup = StagingCleanup(Some((self.clone(), staging.clone())));
-            let result = self.unpack(&staging, volume, reader).await;
+            let result = self.unpack(&staging, volume, labels, reader).await;
             if result.is_err() {
                 self.remove_staging(&staging).await;
             }

@@ -140,7 +140,10 @@ impl Scheduler {
         previous: Option<&Task>,
         outcome: &mut Outcome,
     ) -> bool {
-        if let Some(previous) = previous.filter(|_| storage.is_writable || !storage.volumes.is_empty())
+        // What a task has written to its project files exists only on its node.
+        let writes_files = task.spec.container.mounts.iter().any(|it| it.files.is_some() && !it.read_only);
+        if let Some(previous) =
+            previous.filter(|_| writes_files || storage.is_writable || !storage.volumes.is_empty())
             && let Some(node) = previous.node_id
         {
             if self.place_on_one_of(state, pass, task.id, BTreeSet::from([node]), outcome) {

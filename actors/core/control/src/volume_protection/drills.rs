@@ -175,6 +175,8 @@ fn isolate_mount(mount: Mount, scratch: &BTreeMap<String, String>) -> Option<Mou
         (Some(name), _) => {
             Some(Mount { source: name.clone(), subpath: mount.subpath, no_copy: true, ..anonymous })
         }
+        // The node gives a drill a copy of its own.
+        (None, MountKind::Volume) if mount.files.is_some() => Some(mount),
         (None, MountKind::Volume) => Some(anonymous),
         (None, MountKind::Tmpfs) => Some(mount),
         // Older engines leave the submounts of a read-only mount writable.

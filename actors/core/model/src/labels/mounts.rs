@@ -163,9 +163,9 @@ fn identifies(item: &str, mount: &Mount, labels: &Labels) -> bool {
         || labels.get(STACK_LABEL).and_then(in_stack) == Some(item)
 }
 
-/// Returns the scope of a named volume mount, or `None` for any other mount.
+/// Returns the scope of a named volume mount, or `None` for project files and other mounts.
 fn scope(mount: &Mount) -> Option<VolumeScope> {
-    if mount.kind != MountKind::Volume || mount.source.is_empty() {
+    if mount.kind != MountKind::Volume || mount.source.is_empty() || mount.files.is_some() {
         return None;
     }
     match &mount.volume_driver {

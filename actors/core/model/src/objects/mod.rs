@@ -124,7 +124,9 @@ pub use upload::{ProjectFiles, Upload, UploadLayer, UploadRef};
 pub use volume::{ListedVolume, PinCause, PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 pub use volume_move::{MovePhase, MoveWrite, VolumeMove};
 pub use volume_stamp::{CopyFault, FoundCopy, StampChange, VolumeClaim, VolumeStamp};
-pub use writable_mount::{Backing, WritableKind, WritableMount, is_anonymous_volume, is_same_path};
+pub use writable_mount::{
+    Backing, WritableKind, WritableMount, is_anonymous_volume, is_same_path, path_checksum, path_slug,
+};
 
 use serde::{Deserialize, Serialize};
 

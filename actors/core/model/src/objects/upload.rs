@@ -66,3 +66,10 @@ pub struct ProjectFiles {
     /// Whether the path is a single file.
     pub is_file: bool,
 }
+
+impl ProjectFiles {
+    /// The directory of the upload that has the files.
+    pub const DIRECTORY: &str = "files";
+    /// The name that a single file has in [`Self::DIRECTORY`].
+    pub const FILE_NAME: &str = "content";
+}

@@ -69,6 +69,22 @@ pub fn is_anonymous_volume(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
+/// Shows the start of a path with only letters, digits and hyphens, for the name of a volume.
+#[must_use]
+pub fn path_slug(path: &str) -> String {
+    const CHARS_MAX: usize = 48;
+
+    let kept = path.trim_start_matches('/').chars().take(CHARS_MAX);
+    kept.map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).collect()
+}
+
+/// Tells paths with the same slug apart (FNV-1a). It must never change, because volumes and backups
+/// are stored under the names.
+#[must_use]
+pub fn path_checksum(text: &str) -> u32 {
+    text.bytes().fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+}
+
 /// Compares two absolute paths, ignoring redundant slashes and `.`.
 #[must_use]
 pub fn is_same_path(a: &str, b: &str) -> bool {

@@ -521,6 +521,13 @@ kinds! {
         remedy: "Keep the data in a volume or a local directory, or list the mount's path in the label \
                  shoal.volume.disposable",
     }
+    ProjectFilesModified = "project-files-modified" {
+        check: "volumes",
+        severity: Warning,
+        condition: "A service has written to its project files",
+        remedy: "Copy its data out, and run `shoal deploy --path DIRECTORY=import`. For caches, list the \
+                 mount's path in the label shoal.volume.disposable",
+    }
     VolumeUnsupported = "volume-unsupported" {
         check: "volumes",
         severity: Critical,

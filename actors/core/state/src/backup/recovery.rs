@@ -75,7 +75,7 @@ pub fn obstacle(state: &State, service: &Service) -> Option<String> {
 /// reported. Its tasks then start only on the current copies.
 fn has_verified_data(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
-    let mounts = spec.task.container.mounts.iter();
+    let mounts = spec.task.container.mounts.iter().filter(|it| it.files.is_none());
     let written = mounts.filter(|it| !it.read_only && matches!(it.kind, MountKind::Bind | MountKind::Volume));
     let volumes = storage_of_slot(state, service, Slot::Replica(1)).volumes;
     let is_stamped =

@@ -80,9 +80,31 @@ pub fn mounts_lost_with(state: &State, lost: &BTreeSet<NodeId>) -> Vec<Unprotect
     distinct(mounts.filter(|it| it.mount.backing != Backing::Shared))
 }
 
-/// Returns a problem for each protected service whose copies lack some of its data.
+/// Returns the problem of a service that has written to its project files.
+fn modified_files(state: &State, service: &Service) -> Option<Problem> {
+    service.spec.task.container.mounts.iter().find(|it| it.files.is_some() && !it.read_only)?;
+
+    let cause = state.tasks_of_service(service.id).find_map(|task| {
+        let found =
+            unprotected_mounts_of(state, task).into_iter().find(|it| it.reason == Uncovered::ProjectFiles);
+        let WritableMount { source, target, backing, .. } = found?.mount;
+        let place = format!("volume {source} on {}", state.node(task.node_id?)?.name());
+
+        Some(match backing {
+            Backing::Unknown => format!(
+                "has new project files at {target}. Anything that it wrote there stays behind in {place}, \
+                 whose daemon is not root on the engine's host"
+            ),
+            _ => format!("has written to its project files at {target}, which are kept only in {place}"),
+        })
+    })?;
+    Some(Problem::new(ProblemKind::ProjectFilesModified, Subject::service(service), cause))
+}
+
+/// Returns a problem for each protected service whose copies lack some of its data, and for each
+/// service with data in its project files.
 pub(super) fn problems(state: &State) -> Vec<Problem> {
-    let mut found = Vec::new();
+    let mut found: Vec<_> = state.regular_services().filter_map(|it| modified_files(state, it)).collect();
     for service in state.services().filter(|service| is_protected(service)) {
         let mut causes: Vec<_> = unprotected_mounts(state, service).iter().map(ToString::to_string).collect();
 
@@ -200,6 +222,11 @@ fn check(state: &State, service: &Service, task: &Task, mount: &WritableMount) -
         task.spec.container.mount_at(&mount.target).and_then(backing_of_driver).unwrap_or(mount.backing);
     if backing == Backing::Volatile || is_disposable_at(task, &mount.target, &service.spec.labels) {
         return Ok(());
+    }
+
+    // A node reports project files only if they have been changed.
+    if task.spec.container.mount_at(&mount.target).is_some_and(|it| it.files.is_some()) {
+        return Err(Uncovered::ProjectFiles);
     }
 
     let scope = task.node_id.and_then(|node| scope_on(state, &mount.source, node));

@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_model::labels::{Storage, VolumeMount, exclusive_directory, has_one_writer, is_disposable_at};
-use shoal_model::{ImplicitMount, ImplicitSource, Mount, MountKind, Service, Slot, Task, Volume, VolumePin};
+use shoal_model::{
+    ImplicitMount, ImplicitSource, Mount, MountKind, Service, Slot, Task, Volume, VolumePin, path_slug,
+};
 
 use crate::store::State;
-
-/// Maximum length of the part of a name that shows a path.
-const SLUG_CHARS_MAX: usize = 48;
 
 /// An implicit volume of one task.
 pub(super) struct Implicit {
@@ -144,11 +143,5 @@ pub(super) fn anonymous_prefix(state: &State, service: &Service, slot: Slot) -> 
 
 /// Without an underscore, the name of a host directory never belongs to a tenant.
 pub(super) fn directory_prefix(path: &str) -> String {
-    format!("bind-{}-", slug(path))
-}
-
-/// Shows a path with only letters, digits and hyphens.
-pub(super) fn slug(path: &str) -> String {
-    let kept = path.trim_start_matches('/').chars().take(SLUG_CHARS_MAX);
-    kept.map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).collect()
+    format!("bind-{}-", path_slug(path))
 }

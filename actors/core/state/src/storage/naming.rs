@@ -6,10 +6,10 @@
 use shoal_model::labels::{ProtectionPolicy, exclusive_directory};
 use shoal_model::{
     Backing, ImplicitMount, ImplicitSource, Service, Task, WritableKind, WritableMount, is_anonymous_volume,
-    is_same_path,
+    is_same_path, path_checksum, path_slug,
 };
 
-use super::implicit::{anonymous_prefix, directory_prefix, find, may_keep, pins, slug, starting_with};
+use super::implicit::{anonymous_prefix, directory_prefix, find, may_keep, pins, starting_with};
 use super::single_host::is_single_host;
 use crate::store::State;
 
@@ -43,6 +43,8 @@ pub enum Uncovered {
         "another task may replace its own, or the tenant has too many volumes. Finish the update, or raise the quota"
     )]
     Waiting,
+    #[error("it has project files that the service has changed. Keep data in a path of its own")]
+    ProjectFiles,
 }
 
 /// The implicit volume for a mount.
@@ -108,12 +110,12 @@ fn name_anonymous(
     }
 
     let prefix = anonymous_prefix(state, service, task.slot);
-    let slug = slug(target);
+    let slug = path_slug(target);
     let is_unambiguous = format!("/{}", slug.replace('-', "/")) == *target;
     let volume = if is_unambiguous {
         format!("{prefix}{slug}")
     } else {
-        format!("{prefix}{slug}-{:08x}", checksum(target))
+        format!("{prefix}{slug}-{:08x}", path_checksum(target))
     };
     if state.volume(&volume).is_some() {
         return Err(Uncovered::NameTaken(volume));
@@ -142,7 +144,7 @@ fn name_directory(state: &State, service: &Service, task: &Task, target: &str) -
         volume.directory() == Some(path.as_str())
             && volume.pins.values().any(|pin| Some(pin.node) == task.node_id)
     });
-    let own = || format!("{prefix}{:08x}", checksum(&format!("{}{path}", service.workload_name())));
+    let own = || format!("{prefix}{:08x}", path_checksum(&format!("{}{path}", service.workload_name())));
     let volume = shared.map_or_else(own, |(name, _)| name.clone());
 
     let mount = ImplicitMount { target: bind.target.clone(), source: ImplicitSource::Directory(path) };
@@ -158,9 +160,4 @@ pub fn is_implicit_name(name: &str) -> bool {
 
     let parts: Vec<&str> = name.split('.').collect();
     is_directory || matches!(parts[..], [_service, slot, _path] if slot.parse::<u64>().is_ok())
-}
-
-/// FNV-1a. It must never change, because backups are stored under the names.
-fn checksum(text: &str) -> u32 {
-    text.bytes().fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }

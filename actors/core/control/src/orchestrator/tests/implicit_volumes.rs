@@ -2,7 +2,9 @@
 
 use proptest::prelude::*;
 use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_SINGLE_HOST};
-use shoal_model::{Backing, ContainerStatus, MountKind, WritableKind, WritableMount};
+use shoal_model::{
+    Backing, ContainerStatus, MountKind, ProjectFiles, UploadRef, WritableKind, WritableMount,
+};
 use shoal_state::protection::{
     Group, ServiceCheck, TakeoverError, check_replaceable, unprotected_mounts, warnings,
 };
@@ -69,6 +71,21 @@ fn reasons(world: &World) -> Vec<Uncovered> {
 fn lose_node(world: &mut World) {
     world.node_state(n(3), NodeState::Down);
     world.wait(seconds(600));
+}
+
+#[test]
+fn project_files_are_reported_once_changed_and_never_pin_a_task() {
+    let mut task = with_mount(MountKind::Volume, "app_files-src");
+    let files = ProjectFiles { upload: UploadRef::PENDING, path: "src".into(), is_file: false };
+    task.container.mounts[0].files = Some(files);
+    let mut world = running(1, task);
+    assert_eq!(reasons(&world), []);
+
+    report(&mut world, &[WritableMount { kind: WritableKind::Named, ..bind(Backing::Local) }]);
+    assert_eq!(reasons(&world), [Uncovered::ProjectFiles]);
+
+    lose_node(&mut world);
+    assert!(world.live().iter().any(|task| task.node_id.is_some_and(|node| node != n(3))));
 }
 
 #[test]

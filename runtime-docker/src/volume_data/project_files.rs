@@ -1,0 +1,390 @@
+//! Keeps the node's copies of project files.
+//!
+//! The copies of one project path form a *series*. Each new upload adds a volume at its end, and
+//! what applications have written moves toward that end. The engine fills the volumes, so that a
+//! daemon without access to their directories can still mount project files.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, Volume};
+use bollard::query_parameters::{
+    CreateContainerOptionsBuilder, ListVolumesOptionsBuilder, RemoveContainerOptionsBuilder,
+};
+use shoal_model::labels::VOLUME_DISPOSABLE;
+use shoal_model::{Backing, DrillId, ProjectFiles, Task};
+use shoal_state::storage::VolumeError;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::Instant;
+
+use super::carry::{Changes, CopyDirectory};
+use super::index::fingerprint;
+use super::{Labels, VolumeData, blocking, engine_error};
+use crate::call::{CHANGE_TIMEOUT, within};
+use crate::{labels, mounts};
+
+/// Prefix of the copies' volumes. They are not reported to the cluster.
+const FILES_PREFIX: &str = "shoal-files-";
+/// Suffix of an empty volume that exists for as long as a copy is incomplete.
+const FILLING_SUFFIX: &str = "-filling";
+const FILL_TIMEOUT: Duration = Duration::from_secs(900);
+/// Time for which a copy waits for the container that has requested it.
+const UNUSED_GRACE: Duration = Duration::from_secs(120);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Serializes the work on each series.
+#[derive(Default)]
+pub(super) struct SeriesLocks {
+    locks: BTreeMap<String, Arc<Mutex<()>>>,
+    /// When each copy was last requested.
+    requested: BTreeMap<String, Instant>,
+    swept_at: Option<Instant>,
+}
+
+/// One mount of project files.
+pub(crate) struct FilesRequest {
+    pub(crate) source: String,
+    pub(crate) target: String,
+    pub(crate) is_file: bool,
+    /// The engine's ID of the upload.
+    pub(crate) image: String,
+    /// A drill has copies of its own, which are discarded.
+    pub(crate) drill: Option<DrillId>,
+}
+
+/// A volume named `shoal-files-SERIES-NUMBER-UPLOAD`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct FilesCopy {
+    name: String,
+    number: u64,
+    upload: String,
+    root: PathBuf,
+    is_disposable: bool,
+}
+
+impl FilesCopy {
+    fn of(volume: &Volume) -> Option<Self> {
+        let parts: Vec<&str> = volume.name.strip_prefix(FILES_PREFIX)?.split('-').collect();
+        let [_, number, upload] = parts[..] else { return None };
+
+        Some(Self {
+            name: volume.name.clone(),
+            number: number.parse().ok()?,
+            upload: upload.to_owned(),
+            root: super::directory(volume).ok()?,
+            is_disposable: volume.labels.contains_key(VOLUME_DISPOSABLE.key),
+        })
+    }
+}
+
+/// Returns the series of a volume, or `None` if it has no project files.
+pub(crate) fn series_of(volume: &str) -> Option<&str> {
+    // The volumes of a stack have an underscore, whatever its name is.
+    let rest = volume.strip_prefix(FILES_PREFIX).filter(|rest| !rest.contains('_'))?;
+    rest.split_once('-').map(|(series, _)| series).filter(|series| series.len() == 32)
+}
+
+/// Carries changes from each copy to the next. With `retries`, the last one also gets those that
+/// had a conflict, which a rollback resolves.
+fn carry_along(copies: &[FilesCopy], retries: bool) {
+    let next = copies.iter().zip(copies.iter().skip(1));
+    let earlier = copies.iter().rev().skip(2).filter(|_| retries);
+
+    for (from, to) in next.chain(earlier.zip(copies.last().into_iter().cycle())) {
+        let carry = || CopyDirectory::open(&from.root)?.carry_into(&CopyDirectory::open(&to.root)?);
+        if let Err(error) = carry() {
+            tracing::warn!(volume = from.name, %error, "failed to carry changed project files; keeping them");
+        }
+    }
+}
+
+/// A copy that cannot be examined may have anything.
+fn changes_of(copy: &FilesCopy) -> Changes {
+    CopyDirectory::open(&copy.root).and_then(|it| it.changes()).unwrap_or(Changes::OnlyHere)
+}
+
+impl VolumeData {
+    async fn lock_series(&self, series: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let locks = &mut self.series.lock().locks;
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(locks.entry(series.to_owned()).or_default())
+        };
+        lock.lock_owned().await
+    }
+
+    /// Returns whether the daemon can read and write the files in volumes.
+    pub(super) async fn has_access(&self) -> Result<bool, VolumeError> {
+        Ok(rustix::process::geteuid().is_root() && self.engine_directory().await?.is_some())
+    }
+
+    /// Lists this node's volumes of the series whose names start with `series`.
+    async fn files_volumes(&self, series: &str) -> Result<Vec<Volume>, VolumeError> {
+        let filters = [("label".to_owned(), vec![format!("{}={}", labels::NODE_ID, self.node)])].into();
+        let options = ListVolumesOptionsBuilder::default().filters(&filters).build();
+        let listed = within(CHANGE_TIMEOUT, self.docker.list_volumes(Some(options))).await;
+
+        let mut volumes = listed.map_err(|failure| engine_error(&failure))?.volumes.unwrap_or_default();
+        volumes.retain(|volume| series_of(&volume.name).is_some_and(|it| it.starts_with(series)));
+        Ok(volumes)
+    }
+
+    /// Returns the copies of a locked series in order, and removes those that were never completed.
+    async fn copies(&self, series: &str) -> Result<Vec<FilesCopy>, VolumeError> {
+        let volumes = self.files_volumes(series).await?;
+        let mut copies: Vec<_> = volumes.iter().filter_map(FilesCopy::of).collect();
+        copies.sort_by_key(|copy| copy.number);
+
+        for marker in &volumes {
+            let Some(name) = marker.name.strip_suffix(FILLING_SUFFIX) else { continue };
+            copies.retain(|copy| copy.name != name);
+            self.remove_filler(name).await?;
+            self.remove_from_engine(name).await?;
+            self.remove_from_engine(&marker.name).await?;
+        }
+        Ok(copies)
+    }
+
+    /// Makes a mount in `body` use a complete copy of its project files.
+    pub(crate) async fn mount_files(
+        &self,
+        task: &Task,
+        request: FilesRequest,
+        body: &mut ContainerCreateBody,
+    ) -> Result<(), VolumeError> {
+        let (target, is_file) = (request.target.clone(), request.is_file);
+        // The engine finishes its part even if the caller is cancelled, so the lock has to last.
+        let data = self.clone();
+        let providing = tokio::spawn(async move { data.provide_copy(&request).await });
+        let (name, root) = providing.await.map_err(|error| VolumeError::Unavailable(error.to_string()))??;
+
+        let all = body.host_config.get_or_insert_default().mounts.get_or_insert_default();
+        let Some(at) = all.iter().position(|it| it.target.as_ref() == Some(&target)) else { return Ok(()) };
+        all[at].source = Some(name);
+        all[at].volume_options = Some(MountVolumeOptions { no_copy: Some(true), ..Default::default() });
+
+        if is_file {
+            let file = root.join(ProjectFiles::FILE_NAME);
+            self.check_single_file(task, &file).await?;
+            mounts::bind_part(all, at, &file);
+            // Otherwise the container could replace the file with a link.
+            all[at].read_only = Some(true);
+        }
+        Ok(())
+    }
+
+    /// The engine would follow a link to any path of the host.
+    async fn check_single_file(&self, task: &Task, file: &Path) -> Result<(), VolumeError> {
+        let problem = match self.has_access().await? {
+            true if !file.symlink_metadata().is_ok_and(|it| it.is_file()) => {
+                "invalid upload of a project file: expected a regular file"
+            }
+            false if task.spec.confinement.is_some() => {
+                "failed to verify a project file: run the daemon as root, or mount the file's directory"
+            }
+            _ => return Ok(()),
+        };
+        Err(VolumeError::Invalid(problem.to_owned()))
+    }
+
+    /// Returns the name and the directory of the copy for a new container.
+    async fn provide_copy(&self, request: &FilesRequest) -> Result<(String, PathBuf), VolumeError> {
+        let drill = request.drill.map(|id| id.to_string()).unwrap_or_default();
+        let identity = format!("{}/{drill}/{}/{}", self.node, request.is_file, request.source);
+        let series = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
+        let upload = format!("{:016x}", fingerprint(&[request.image.as_bytes()]) as u64);
+
+        let _lock = self.lock_series(&series).await;
+        let copies = self.copies(&series).await?;
+        let (name, root) = match self.reusable(&copies, &upload).await? {
+            Some(copy) => (copy.name.clone(), copy.root.clone()),
+            None => {
+                // The time keeps the name of a removed copy from being used again.
+                let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+                let number = copies.last().map_or(now, |last| now.max(last.number.saturating_add(1)));
+                let name = format!("{FILES_PREFIX}{series}-{number}-{upload}");
+                let root = Box::pin(self.fill_copy(&name, request)).await?;
+                (name, root)
+            }
+        };
+
+        self.series.lock().requested.insert(name.clone(), Instant::now());
+        Ok((name, root))
+    }
+
+    /// An earlier copy lacks what was written in later ones, unless its tasks have kept running.
+    async fn reusable<'a>(
+        &self,
+        copies: &'a [FilesCopy],
+        upload: &str,
+    ) -> Result<Option<&'a FilesCopy>, VolumeError> {
+        let Some(copy) = copies.iter().rfind(|copy| copy.upload == upload) else { return Ok(None) };
+        let is_current = copies.last() == Some(copy) || !self.users(&copy.name, false).await?.is_empty();
+        Ok(is_current.then_some(copy))
+    }
+
+    async fn fill_copy(&self, name: &str, request: &FilesRequest) -> Result<PathBuf, VolumeError> {
+        let mut own = Labels::from([(labels::NODE_ID.to_owned(), self.node.to_string())]);
+        own.extend(request.drill.map(|_| (VOLUME_DISPOSABLE.key.to_owned(), "*".to_owned())));
+
+        let marker = format!("{name}{FILLING_SUFFIX}");
+        self.create(&marker, own.clone()).await?;
+        let root = self.create(name, own).await?;
+
+        let options = CreateContainerOptionsBuilder::default().name(name).build();
+        let creating = self.docker.create_container(Some(options), filler(name, &request.image));
+        within(FILL_TIMEOUT, creating).await.map_err(|failure| engine_error(&failure))?;
+        self.remove_filler(name).await?;
+
+        if self.has_access().await? {
+            let root = root.clone();
+            blocking("fill", name, move || CopyDirectory::record(&root, SystemTime::now())).await?;
+        }
+        self.remove_from_engine(&marker).await?;
+        Ok(root)
+    }
+
+    async fn remove_filler(&self, name: &str) -> Result<(), VolumeError> {
+        let options = RemoveContainerOptionsBuilder::default().v(true).build();
+        match within(CHANGE_TIMEOUT, self.docker.remove_container(name, Some(options))).await {
+            Err(failure) if failure.status() != Some(404) => Err(engine_error(&failure)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Brings the series of a volume up to date, before a container starts or after it has stopped.
+    pub(crate) async fn carry_files(&self, volume: &str) -> Result<(), VolumeError> {
+        let Some(series) = series_of(volume) else { return Ok(()) };
+        let lock = self.lock_series(series).await;
+        let copies = self.copies(series).await?;
+
+        // The engine replaces a volume that was pruned just before its use with an empty one.
+        if copies.iter().all(|copy| copy.name != volume) {
+            return Err(VolumeError::NotFound(format!("the project files in volume {volume} were removed")));
+        }
+        if !self.has_access().await? {
+            return Ok(());
+        }
+
+        let is_last = copies.last().is_some_and(|last| last.name == volume);
+        blocking("update", volume, move || {
+            carry_along(&copies, is_last);
+            drop(lock);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns the first copy in the series of `volume` that has an application's only copy of a
+    /// file. Its backing is unknown if the node cannot tell.
+    pub(crate) async fn modified_copy(&self, volume: &str) -> Result<Option<(String, Backing)>, VolumeError> {
+        let Some(series) = series_of(volume) else { return Ok(None) };
+        let mut copies: Vec<_> = self.files_volumes(series).await?.iter().filter_map(FilesCopy::of).collect();
+        copies.sort_by_key(|copy| copy.number);
+        copies.truncate(copies.iter().position(|copy| copy.name == volume).map_or(0, |at| at + 1));
+
+        if !self.has_access().await? {
+            return Ok(copies.into_iter().nth_back(1).map(|previous| (previous.name, Backing::Unknown)));
+        }
+        let find = move || Ok(copies.into_iter().find(|copy| changes_of(copy) == Changes::OnlyHere));
+        Ok(blocking("examine", volume, find).await?.map(|copy| (copy.name, Backing::Local)))
+    }
+
+    /// Removes the unused copies that have nothing of their own. Does nothing if called too soon.
+    pub(crate) async fn sweep_files(&self) -> Result<(), VolumeError> {
+        {
+            let mut state = self.series.lock();
+            if state.swept_at.is_some_and(|at| at.elapsed() < SWEEP_INTERVAL) {
+                return Ok(());
+            }
+            state.swept_at = Some(Instant::now());
+            state.requested.retain(|_, at| at.elapsed() < UNUSED_GRACE);
+        }
+        if !self.has_access().await? {
+            return Ok(());
+        }
+
+        let volumes = self.files_volumes("").await?;
+        let mut all: Vec<_> = volumes.iter().filter_map(|volume| series_of(&volume.name)).collect();
+        all.sort_unstable();
+        all.dedup();
+
+        let mut result = Ok(());
+        for series in all {
+            result = result.and(self.sweep_series(series).await);
+        }
+        result
+    }
+
+    async fn sweep_series(&self, series: &str) -> Result<(), VolumeError> {
+        let _lock = self.lock_series(series).await;
+        let copies = self.copies(series).await?;
+
+        // This comes first, so that nothing can write to a copy after it has been examined.
+        let mut unused = Vec::new();
+        for copy in &copies {
+            let is_requested = self.series.lock().requested.contains_key(&copy.name);
+            if !is_requested && self.users(&copy.name, true).await?.is_empty() {
+                unused.push(copy.clone());
+            }
+        }
+        if unused.is_empty() {
+            return Ok(());
+        }
+
+        let examine = move || {
+            carry_along(&copies, false);
+            unused.retain(|copy| copy.is_disposable || is_redundant(copy, &copies));
+            io::Result::Ok(unused)
+        };
+        for copy in blocking("examine", series, examine).await? {
+            self.remove_from_engine(&copy.name).await?;
+        }
+        Ok(())
+    }
+}
+
+fn is_redundant(copy: &FilesCopy, series: &[FilesCopy]) -> bool {
+    match changes_of(copy) {
+        Changes::None => true,
+        // Someone can have removed the later copy.
+        Changes::Carried => series.last() != Some(copy),
+        Changes::OnlyHere => false,
+    }
+}
+
+/// Describes a container that is never started. Creating it copies the upload into the volume.
+fn filler(volume: &str, image: &str) -> ContainerCreateBody {
+    let mount = Mount {
+        typ: Some(MountType::VOLUME),
+        source: Some(volume.to_owned()),
+        target: Some(format!("/{}", ProjectFiles::DIRECTORY)),
+        ..Mount::default()
+    };
+    let host =
+        HostConfig { mounts: Some(vec![mount]), network_mode: Some("none".into()), ..Default::default() };
+
+    ContainerCreateBody {
+        image: Some(image.to_owned()),
+        cmd: Some(vec!["none".into()]),
+        host_config: Some(host),
+        ..ContainerCreateBody::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_of_a_stack_never_belong_to_a_series() {
+        let series = "a".repeat(32);
+
+        assert_eq!(series_of(&format!("shoal-files-{series}-1-b")), Some(series.as_str()));
+        assert_eq!(series_of(&format!("shoal-files-{series}-1-b_data")), None);
+        assert_eq!(series_of("shoal-files-of-mine"), None);
+    }
+}
