@@ -1,0 +1,117 @@
+use super::*;
+use crate::compose::testing::compose_project;
+
+/// Creates a project with one service for each list of mounts.
+fn project(services: &[&str]) -> Project {
+    let line = |(at, mounts): (usize, &&str)| {
+        format!("  s{at}: {{image: busybox, volumes: {:?}}}\n", Vec::from_iter(mounts.split(' ')))
+    };
+    let lines: String = services.iter().enumerate().map(line).collect();
+    compose_project("app", &[("compose.yaml", &format!("services:\n{lines}"))]).0
+}
+
+fn known(flags: &[&str]) -> Known {
+    let choices = flags.iter().map(|flag| flag.parse::<PathFlag>().unwrap()).map(|it| (it.path, it.choice));
+    Known { stack: "app".into(), choices: choices.collect(), ..Known::default() }
+}
+
+/// `found` is in the order of the paths.
+fn examined(project: &Project, known: &Known, found: &[Found]) -> Vec<(UsedPath, Found)> {
+    let used = used_paths(project, known);
+    assert_eq!(used.len(), found.len());
+    used.into_iter().zip(found.iter().copied()).collect()
+}
+
+fn role(services: &[&str], known: &Known, found: Found) -> Result<Role, String> {
+    let project = project(services);
+    let roles = classify(&project, known, &examined(&project, known, &[found]));
+    roles.map(|roles| roles.into_values().next().unwrap()).map_err(|errors| errors[0].to_string())
+}
+
+/// Returns the mounts of each service, as `SOURCE[SUBPATH]:TARGET`.
+fn mounts(services: &[&str], known: &Known, found: &[Found]) -> Vec<String> {
+    let mut project = project(services);
+    let roles = classify(&project, known, &examined(&project, known, found)).unwrap();
+    let files = roles.iter().filter(|(_, role)| **role == Role::Files);
+    let packed =
+        files.map(|(path, _)| (path.clone(), Packed { upload: UploadRef::pending(), is_file: false }));
+    add_mounts(&mut project, "app", &roles, &packed.collect());
+
+    let one = |it: &Value| {
+        let source = if it["Files"].is_null() { text(it, "/Source") } else { "files" };
+        format!("{source}[{}]:{}", text(it, "/VolumeOptions/Subpath"), text(it, "/Target"))
+    };
+    project.services.iter().map(|it| Vec::from_iter(spec_mounts(it).iter().map(one)).join(" ")).collect()
+}
+
+#[test]
+fn content_decides_the_role_of_a_new_path() {
+    for (found, expected) in [
+        (Found::Missing, Role::Volume(Start::Empty)),
+        (Found::Empty, Role::Volume(Start::Empty)),
+        (Found::Skeleton, Role::Volume(Start::Imported)),
+        (Found::File, Role::Files),
+        (Found::Tracked, Role::Files),
+        (Found::Untracked, Role::Undecided),
+    ] {
+        assert_eq!(role(&["./data:/a:ro", "./data:/b"], &known(&[]), found), Ok(expected));
+        assert_eq!(role(&["./data:/a:ro"], &known(&[]), found), Ok(Role::Files));
+    }
+}
+
+#[test]
+fn existing_volume_is_never_replaced() {
+    let with = |flags: &[&str]| Known { volumes: ["app_path-data".to_owned()].into(), ..known(flags) };
+
+    for flags in [&[][..], &["./data=import"], &[".\\data\\=empty"]] {
+        assert_eq!(role(&["./data:/a:ro"], &with(flags), Found::Tracked), Ok(Role::Volume(Start::Existing)));
+    }
+    assert!(role(&["./data:/a"], &with(&["data=files"]), Found::Tracked).unwrap_err().contains("has data"));
+    assert_eq!(role(&["./data/db:/a"], &with(&[]), Found::Missing), Ok(Role::PartOf("data".into())));
+}
+
+#[test]
+fn answer_is_remembered_and_deployed_files_cannot_vanish() {
+    let after = |flag: &str| {
+        let (project, first) = (project(&["./data:/a"]), known(&[flag]));
+        let paths = examined(&project, &first, &[Found::Untracked]);
+        let roles = classify(&project, &first, &paths).unwrap();
+        Known { remembered: remember(&first, &paths, &roles), ..known(&[]) }
+    };
+
+    let next = |flag, found| role(&["./data:/a"], &after(flag), found);
+    assert_eq!(next("data=import", Found::Untracked), Ok(Role::Volume(Start::Existing)));
+    assert_eq!(next("data=files", Found::Untracked), Ok(Role::Files));
+    assert!(next("data=files", Found::Missing).unwrap_err().contains("does not exist here"));
+}
+
+#[test]
+fn nested_data_paths_share_one_volume() {
+    let found = mounts(&["./m:/m ./m/new:/m/new", "./m/new:/in"], &known(&[]), &[Found::Missing; 2]);
+    assert_eq!(found, ["app_path-m[]:/m", "app_path-m[new]:/in"]);
+}
+
+#[test]
+fn data_appears_in_the_project_files_around_it() {
+    let found = [Found::Tracked, Found::Missing];
+
+    let shared = mounts(&["./www:/www:ro", "./www/up:/up"], &known(&[]), &found);
+    assert_eq!(shared[0], "files[]:/www app_path-www-up[]:/www/up");
+    assert_eq!(mounts(&[".:/app"], &known(&["up=empty"]), &found), ["files[]:/app app_path-up[]:/app/up"]);
+    assert_eq!(mounts(&[".:/app", "./db:/db"], &known(&[]), &found)[0], "files[]:/app");
+}
+
+#[test]
+fn read_only_files_get_the_mount_points_within_them() {
+    let project = project(&["./app:/app:ro /app/modules ./key:/app/etc/key /application"]);
+    let paths = examined(&project, &known(&[]), &[Found::Tracked, Found::File]);
+
+    let expected = [("etc/key".to_owned(), true), ("modules".to_owned(), false)];
+    assert_eq!(mount_points(&project, "app", &paths), BTreeMap::from(expected));
+}
+
+#[test]
+fn similar_paths_get_different_volumes() {
+    let paths = ["a/b", "a-b", "a_b", "a.b", "../a/b", "~/a/b", "."];
+    assert_eq!(BTreeSet::from(paths.map(|path| volume_name("app", path))).len(), paths.len());
+}
