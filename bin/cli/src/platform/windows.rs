@@ -134,3 +134,11 @@ impl Signals {
 pub(crate) fn hangups() -> io::Result<CtrlClose> {
     ctrl_close()
 }
+
+pub(crate) fn file_mode(_status: &Metadata) -> Option<u32> {
+    None
+}
+
+pub(crate) fn file_owner(_status: &Metadata) -> Option<(u32, u32)> {
+    None
+}

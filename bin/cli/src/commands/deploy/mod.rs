@@ -75,6 +75,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
 
     import::run(client, &stack, &project, &paths.imports).await?;
     release(client, &submission, &flags.converge).await?;
+    files::report_modified(client, &project).await;
 
     if !flags.converge.detach
         && let Err(error) = report::addresses(client, &stack, &nodes).await
@@ -228,7 +229,8 @@ impl<'a> Deployment<'a> {
         let services: Vec<Value> = get_list(client, "/services").await?;
         let specs: Vec<Value> = services.iter().map(|service| service["Spec"].clone()).collect();
 
-        copy::check_takeover(&mut self.project, &self.stack, &specs).map_err(invalid)?;
+        let is_original = self.flags.remembered.copy == Some(false);
+        copy::check_takeover(&mut self.project, &self.stack, &specs, is_original).map_err(invalid)?;
         print_warnings(&mut self.project);
         Ok(addresses::new_ports(&self.project, &specs))
     }

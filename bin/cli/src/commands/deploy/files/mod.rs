@@ -1,0 +1,257 @@
+//! Turns the mounted paths of a project into uploads and volumes.
+
+mod git;
+mod inspect;
+mod pack;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal as _, Write as _};
+
+use shoal_api_types::UploadRef;
+use shoal_api_types::v1::operations::{GetOverview, ListVolumes};
+use shoal_image_archive::SavedImage;
+use shoal_model::problems::ProblemKind;
+use shoal_model::release::PathKind;
+use shoal_stack::compose::{ComposeError, ComposeErrors, Project};
+use shoal_stack::deploy::paths::{
+    self, Choice, Found, Known, Packed, PathFlag, Role, Roles, Start, UsedPath, below, shown,
+};
+
+use self::inspect::Checkout;
+use self::pack::Selection;
+use super::import::Import;
+use super::upload;
+use crate::client::Client;
+use crate::error::{CliError, Outcome};
+
+/// Maximum number of omitted paths in a message.
+const NAMES_MAX: usize = 8;
+
+/// What remains to be done for a project whose specs have all their mounts.
+#[derive(Default)]
+pub(super) struct Paths {
+    pub(super) remembered: BTreeMap<String, String>,
+    pub(super) imports: Vec<Import>,
+    images: Vec<(String, SavedImage)>,
+}
+
+impl Paths {
+    /// Sends the project files that the cluster lacks.
+    pub(super) async fn upload(&mut self, client: &Client, stack: &str) -> Outcome {
+        for (path, image) in std::mem::take(&mut self.images) {
+            upload::packed(client, stack, &shown(&path), image).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Classifies and packs the project's paths, and adds their mounts. Without a client, it asks
+/// nothing, and treats undecided paths as data.
+pub(super) async fn resolve(
+    client: Option<&Client>,
+    stack: &str,
+    project: &mut Project,
+    remembered: &BTreeMap<String, String>,
+    flags: &[PathFlag],
+) -> Outcome<Paths> {
+    let kinds = remembered.iter().filter_map(|(path, kind)| Some((path.clone(), PathKind::named(kind)?)));
+    let mut known = Known {
+        stack: stack.to_owned(),
+        remembered: kinds.collect(),
+        choices: flags.iter().map(|flag| (flag.path.clone(), flag.choice)).collect(),
+        ..Known::default()
+    };
+
+    let used = paths::used_paths(project, &known);
+    if let Some(flag) = flags.iter().find(|flag| used.iter().all(|it| it.path != flag.path)) {
+        let path = shown(&flag.path);
+        return Err(CliError::Usage(format!(
+            "invalid --path {path:?}: expected a path that a service mounts"
+        )));
+    }
+    if used.is_empty() {
+        return Ok(Paths { remembered: remembered.clone(), ..Paths::default() });
+    }
+    if let Some(client) = client {
+        known.volumes = client.call(ListVolumes {}).await?.into_iter().map(|volume| volume.name).collect();
+    }
+
+    let checkout = Checkout::open(project).map_err(CliError::failed)?;
+    let examine = |used: UsedPath| match checkout.examine(&used.local) {
+        Ok(found) => Ok((used, found)),
+        Err(error) => Err(unreadable(&used, &error)),
+    };
+    let examined = used.into_iter().map(examine).collect::<Outcome<Vec<_>>>()?;
+    let roles = decide(project, &mut known, &examined, client.is_some())?;
+
+    let plan = Plan { project, checkout: &checkout, known: &known, examined: &examined, roles: &roles };
+    let (prepared, packed) = plan.prepare()?;
+    paths::add_mounts(project, stack, &roles, &packed);
+    Ok(prepared)
+}
+
+/// Warns about the services that have written to their project files.
+pub(super) async fn report_modified(client: &Client, project: &Project) {
+    if project.services.iter().flat_map(|service| &service.project_mounts).all(|mount| mount.read_only) {
+        return;
+    }
+    // The release has succeeded, and `shoal status` has the same warnings.
+    let Ok(overview) = client.call(GetOverview {}).await else { return };
+
+    for problem in overview.problems {
+        let is_own = project.services.iter().any(|service| service.name == problem.name);
+        if is_own && problem.problem_kind == ProblemKind::ProjectFilesModified.name() {
+            print_status!("warning: service {} {}. {}", problem.name, problem.message, problem.remedy);
+        }
+    }
+}
+
+fn unreadable(used: &UsedPath, error: &io::Error) -> CliError {
+    CliError::failed(used.location.error(format!("failed to read {}: {error}", shown(&used.path))))
+}
+
+/// Asks until every path has a role.
+fn decide(
+    project: &Project,
+    known: &mut Known,
+    examined: &[(UsedPath, Found)],
+    asks: bool,
+) -> Outcome<Roles> {
+    let invalid = |errors| CliError::Usage(ComposeErrors(errors).to_string());
+    loop {
+        let roles = paths::classify(project, known, examined).map_err(invalid)?;
+        let used = examined.iter().map(|(used, _)| used);
+        let open: Vec<_> = used.filter(|it| roles.get(&it.path) == Some(&Role::Undecided)).collect();
+
+        if open.is_empty() {
+            return Ok(roles);
+        }
+        if asks && !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
+            return Err(invalid(open.into_iter().map(unanswered).collect()));
+        }
+        for used in open {
+            let choice = if asks { ask(&shown(&used.path))? } else { Choice::Empty };
+            known.choices.insert(used.path.clone(), choice);
+        }
+    }
+}
+
+fn unanswered(used: &UsedPath) -> ComposeError {
+    used.location.error(format!(
+        "{0} has files that Git does not track: pass --path {0}=empty to start with an empty volume, \
+         --path {0}=import to copy them into a volume once, or --path {0}=files to send them with every release",
+        shown(&used.path)
+    ))
+}
+
+fn ask(path: &str) -> Outcome<Choice> {
+    print_status!("{path} has files that Git does not track. What should the cluster get?");
+    print_status!("  empty   An empty volume");
+    print_status!("  import  A volume that starts with a copy of these files");
+    print_status!("  files   These files, again with every release");
+
+    loop {
+        let mut reply = String::new();
+        let read =
+            write!(io::stderr(), "[empty/import/files] ").and_then(|()| io::stdin().read_line(&mut reply));
+        if read.map_err(CliError::failed)? == 0 {
+            return Err(CliError::failed("cancelled: nothing was changed"));
+        }
+        if let Some(choice) = Choice::named(&reply.trim().to_lowercase()) {
+            return Ok(choice);
+        }
+    }
+}
+
+/// A project whose paths all have a role.
+struct Plan<'a> {
+    project: &'a Project,
+    checkout: &'a Checkout,
+    known: &'a Known,
+    examined: &'a [(UsedPath, Found)],
+    roles: &'a Roles,
+}
+
+impl Plan<'_> {
+    fn prepare(&self) -> Outcome<(Paths, BTreeMap<String, Packed>)> {
+        let remembered = paths::remember(self.known, self.examined, self.roles).into_iter();
+        let remembered = remembered.map(|(path, kind)| (path, kind.as_str().to_owned())).collect();
+        let (mut prepared, mut packed) = (Paths { remembered, ..Paths::default() }, BTreeMap::new());
+
+        for (used, found) in self.examined {
+            let failed = |error| unreadable(used, &error);
+            match self.roles.get(&used.path) {
+                Some(Role::Volume(start)) => {
+                    prepared.imports.extend(self.import(used, *start).map_err(failed)?)
+                }
+                Some(Role::Files) if paths::is_mounted(self.project, &used.path) => {
+                    let image = self.pack(used, *found).map_err(failed)?;
+                    let own = image.upload_ref().map_err(failed)?;
+                    let upload = UploadRef { id: own.id.to_string(), manifest: own.manifest.to_string() };
+
+                    packed.insert(used.path.clone(), Packed { upload, is_file: *found == Found::File });
+                    prepared.images.push((used.path.clone(), image));
+                }
+                _ => {}
+            }
+        }
+        Ok((prepared, packed))
+    }
+
+    /// Describes a data path, and returns the import that creates its volume, if it needs one.
+    fn import(&self, used: &UsedPath, start: Start) -> io::Result<Option<Import>> {
+        let (path, volume) = (shown(&used.path), paths::volume_name(&self.known.stack, &used.path));
+        let is_needed = match start {
+            Start::Existing => {
+                if self.known.choices.contains_key(&used.path) {
+                    print_status!("{path} is already volume {volume}, which keeps its data");
+                }
+                return Ok(None);
+            }
+            Start::Empty => {
+                print_status!("{path} becomes volume {volume}, which starts empty");
+                inspect::has_own_permissions(&used.local)
+            }
+            Start::Imported => {
+                self.checkout.require_inside(used)?;
+                print_status!("{path} becomes volume {volume}, which starts with a copy of it");
+                true
+            }
+        };
+
+        let is_empty = start == Start::Empty;
+        Ok(is_needed.then(|| Import { path: used.path.clone(), local: used.local.clone(), volume, is_empty }))
+    }
+
+    fn pack(&self, used: &UsedPath, found: Found) -> io::Result<SavedImage> {
+        let mount_points = paths::mount_points(self.project, &used.path, self.examined);
+        let mut selection = Selection { mount_points, ..Selection::default() };
+
+        for (inner, role) in self.roles {
+            let Some(rest) = below(&used.path, inner) else { continue };
+            if *role != Role::Files {
+                selection.data.insert(rest.to_owned());
+            } else if !paths::is_mounted(self.project, inner) {
+                selection.included.insert(rest.to_owned());
+            }
+        }
+
+        let path = shown(&used.path);
+        if matches!(found, Found::Missing | Found::Empty) && selection.data.is_empty() {
+            print_status!("warning: {path} is missing or empty, so the services get an empty directory");
+        }
+
+        let layer = pack::pack(self.checkout, used, &selection)?;
+        if let Some(first) = layer.omitted.first() {
+            let more = if layer.omitted.len() > NAMES_MAX { ", ..." } else { "" };
+            let names = layer.omitted[..layer.omitted.len().min(NAMES_MAX)].join(", ");
+            print_status!(
+                "{path} is deployed without its ignored files: {names}{more}. To send one, pass \
+                 --path {path}/{first}=files, or =import for a directory with data"
+            );
+        }
+        SavedImage::from_layer(layer.file)
+    }
+}
