@@ -13,7 +13,7 @@ use bollard::query_parameters::{
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
-use shoal_agent::image::{ImageArchive, ImageOffer, ImageSource};
+use shoal_agent::image::{ImageSource, ImageStore};
 use shoal_agent::logs::LogSink;
 use shoal_agent::task::{
     CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
@@ -667,21 +667,6 @@ impl DockerController {
             Err(error) => Err(error),
         }
     }
-
-    /// Verifies an untrusted archive against the offered ID, and loads the image without tags.
-    /// Returns its ID in this engine.
-    ///
-    /// # Errors
-    /// Returns the cause if the archive is invalid, too large or too slow, or the engine rejects
-    /// it.
-    pub async fn receive_image(
-        &self,
-        offer: ImageOffer,
-        archive: Box<dyn ImageArchive>,
-    ) -> Result<String, String> {
-        let docker = self.docker().map_err(|error| error.to_string())?;
-        images::receive(docker, offer, archive).await.map_err(|error| error.to_string())
-    }
 }
 
 fn volume_error(error: VolumeError) -> ControllerError {
@@ -713,6 +698,10 @@ impl Controller for DockerController {
     fn use_images(&self, source: Arc<dyn ImageSource>) {
         // The source is set only once per node, so later calls are ignored.
         let _ = self.images.source.set(source);
+    }
+
+    fn image_store(&self) -> Option<&dyn ImageStore> {
+        Some(self)
     }
 
     fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
@@ -807,6 +796,11 @@ impl Controller for DockerController {
     ) -> BoxFuture<'a, Result<(), ControllerError>> {
         Box::pin(async move {
             let progress: Progress = Arc::new(drop);
+            for mount in &container.mounts {
+                if let Some(files) = &mount.files {
+                    self.images.get_upload(self.docker()?, task, files.upload, &progress).await?;
+                }
+            }
             Box::pin(self.images.get_for(self.docker()?, task, container, &progress)).await.map(drop)
         })
     }

@@ -14,7 +14,7 @@
 //! 1. `call`, `id_map` and `labels` are shared by all engine requests. `freezer` needs no engine.
 //! 2. Most other modules handle one concern, such as `images`, `networks` or `volumes`. They take
 //!    an engine client, and do not know the controller.
-//! 3. `controller` combines them.
+//! 3. `controller` combines them, and `image_store` exposes its images.
 //! 4. `standalone`, `cluster` and `drills` extend the controller to containers that are not tasks.
 //!
 //! # Example
@@ -51,6 +51,7 @@ mod files;
 mod freezer;
 mod generic;
 mod id_map;
+mod image_store;
 mod images;
 pub mod json;
 mod labels;

@@ -5,6 +5,9 @@
 //! image by following digests from the trusted image ID. Only then does it append the metadata
 //! files, such as `manifest.json`, that make the engine import the image.
 //!
+//! The archive may omit leading layers that the caller has found in the engine. Any other missing
+//! layer is an error here, because the engine would take it from a foreign image.
+//!
 //! Formats: <https://github.com/opencontainers/image-spec> (image layout, index, manifest, config)
 //! and <https://github.com/moby/docker-image-spec> (`manifest.json`).
 
@@ -13,7 +16,9 @@ use std::collections::BTreeMap;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use serde_json::json;
-use shoal_model::Digest;
+use shoal_agent::image::{KnownLayer, UploadContent, shared_layers};
+use shoal_image_archive::{Compression, OCI_MANIFEST, finish_digest};
+use shoal_model::{Digest, UploadLayer, UploadRef};
 use tar::{EntryType, Header, PaxExtensions};
 
 const BLOCK_BYTES: usize = 512;
@@ -25,7 +30,9 @@ const KEPT_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of indexes and manifests that are parsed to find one image.
 const VISITS_MAX: usize = 64;
 const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
-const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+/// The limit of the overlay file system.
+const UPLOAD_LAYERS_MAX: usize = 128;
+const ARCHITECTURE_BYTES_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ArchiveError {
@@ -39,14 +46,33 @@ pub(crate) enum ArchiveError {
     Platform(&'static str),
 }
 
+/// The image that an archive must contain.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Wanted {
+    /// The image with this ID in either store, for this node's architecture.
+    Image(Digest),
+    Upload(UploadRef),
+    /// The upload whose configuration is the first file.
+    NewUpload,
+}
+
+/// A regular file of the archive.
+struct Blob {
+    /// The number of its tar entry.
+    entry: usize,
+    size: u64,
+    is_compressed: bool,
+}
+
 /// The tar entry whose content is being read.
 struct Entry {
+    size: u64,
     remaining: u64,
     /// Bytes between the content and the next header.
     padding: usize,
     kind: EntryKind,
-    /// The content so far, if it may be needed later.
-    kept: Option<Vec<u8>>,
+    /// The content so far, or only its start if it is too large for a document.
+    kept: Vec<u8>,
 }
 
 enum EntryKind {
@@ -67,6 +93,18 @@ struct Document {
     layers: Option<Vec<Descriptor>>,
     rootfs: Option<RootFs>,
     architecture: Option<String>,
+    os: Option<String>,
+}
+
+impl Document {
+    fn diff_ids(&self) -> Result<Vec<Digest>, ArchiveError> {
+        self.rootfs.iter().flat_map(|rootfs| rootfs.diff_ids.iter().flatten()).map(|id| parse(id)).collect()
+    }
+
+    /// Returns how many leading layers of this configuration are `present`.
+    fn omittable(&self, present: &[KnownLayer]) -> Result<usize, ArchiveError> {
+        Ok(shared_layers(present.iter().map(|layer| layer.digest), &self.diff_ids()?))
+    }
 }
 
 #[derive(Deserialize)]
@@ -75,6 +113,7 @@ struct Descriptor {
     /// type, but holds container defaults and has no digest.
     #[serde(default)]
     digest: String,
+    size: Option<u64>,
     platform: Option<Platform>,
 }
 
@@ -100,7 +139,7 @@ struct Files {
 /// Turns an untrusted archive into one with a single verified image and no tags. Uses at most about
 /// 6 MiB of memory.
 pub(super) struct ArchiveFilter {
-    id: Digest,
+    wanted: Wanted,
     architecture: &'static str,
     bytes_max: u64,
     name_prefix: String,
@@ -110,19 +149,24 @@ pub(super) struct ArchiveFilter {
     entry: Option<Entry>,
     next_size: Option<u64>,
     is_complete: bool,
-    /// The tar entry number of each file, by the digest of its content.
-    blobs: BTreeMap<Digest, usize>,
+    first_blob: Option<Digest>,
+    blobs: BTreeMap<Digest, Blob>,
     documents: BTreeMap<Digest, Vec<u8>>,
     kept_bytes: usize,
 }
 
 impl ArchiveFilter {
-    /// Creates a filter for image `id`. `architecture` uses Go's `GOARCH` names. `name_prefix` must
+    /// Creates a filter. `architecture` uses Go's `GOARCH` names. `name_prefix` must
     /// differ between transfers, because containerd resumes an interrupted import of a file with
     /// the same name.
-    pub(super) fn new(id: Digest, architecture: &'static str, bytes_max: u64, name_prefix: String) -> Self {
+    pub(super) fn new(
+        wanted: Wanted,
+        architecture: &'static str,
+        bytes_max: u64,
+        name_prefix: String,
+    ) -> Self {
         Self {
-            id,
+            wanted,
             architecture,
             bytes_max,
             name_prefix,
@@ -132,6 +176,7 @@ impl ArchiveFilter {
             entry: None,
             next_size: None,
             is_complete: false,
+            first_blob: None,
             blobs: BTreeMap::new(),
             documents: BTreeMap::new(),
             kept_bytes: 0,
@@ -186,12 +231,7 @@ impl ArchiveFilter {
             EntryType::XHeader => EntryKind::Pax,
             _ => EntryKind::Ignored,
         };
-        let entry = Entry {
-            remaining: size,
-            padding: padding(size),
-            kind,
-            kept: (size <= DOCUMENT_BYTES_MAX).then(Vec::new),
-        };
+        let entry = Entry { size, remaining: size, padding: padding(size), kind, kept: Vec::new() };
         // Make this the current entry, or finish it now if it is empty.
         self.read_content(entry, &[], output);
         Ok(used)
@@ -203,9 +243,8 @@ impl ArchiveFilter {
         let padding = rest.len().min(entry.padding);
         entry.remaining -= content.len() as u64;
         entry.padding -= padding;
-        if let Some(kept) = &mut entry.kept {
-            kept.extend_from_slice(content);
-        }
+        let kept_max = if entry.size <= DOCUMENT_BYTES_MAX { usize::MAX } else { Compression::MAGIC_BYTES };
+        entry.kept.extend_from_slice(&content[..content.len().min(kept_max - entry.kept.len())]);
         if let EntryKind::File(hash) = &mut entry.kind {
             hash.update(content);
             output.extend_from_slice(content);
@@ -220,14 +259,17 @@ impl ArchiveFilter {
     }
 
     fn end_entry(&mut self, entry: Entry) {
-        let mut kept = entry.kept.unwrap_or_default();
+        let mut kept = entry.kept;
         match entry.kind {
             EntryKind::File(hash) => {
-                let mut digest = Digest([0; 32]);
-                digest.0.copy_from_slice(hash.finish().as_ref());
-                self.blobs.insert(digest, self.entries);
-                if kept.trim_ascii_start().starts_with(b"{") && self.kept_bytes + kept.len() <= KEPT_BYTES_MAX
-                {
+                let digest = finish_digest(*hash);
+                let is_compressed = Compression::detect(&kept).is_some();
+                self.first_blob.get_or_insert(digest);
+                self.blobs.insert(digest, Blob { entry: self.entries, size: entry.size, is_compressed });
+
+                let is_document =
+                    entry.size <= DOCUMENT_BYTES_MAX && kept.trim_ascii_start().starts_with(b"{");
+                if is_document && self.kept_bytes + kept.len() <= KEPT_BYTES_MAX {
                     kept.shrink_to_fit();
                     self.kept_bytes += kept.len();
                     self.documents.insert(digest, kept);
@@ -242,27 +284,89 @@ impl ArchiveFilter {
         }
     }
 
-    /// Verifies the image and returns the rest of the output.
-    pub(super) fn finish(&self) -> Result<Vec<u8>, ArchiveError> {
+    /// Returns the digest from which the verification starts.
+    fn root(&self) -> Result<Digest, ArchiveError> {
         if self.entry.is_some() || !self.header.is_empty() {
             return Err(ArchiveError::Invalid("unexpected end"));
         }
-        let Files { config, layers } = self.files(self.id, &mut 0)?;
-        let mut files =
-            vec![("manifest.json", json!([{ "Config": config, "RepoTags": null, "Layers": layers }]))];
-        let root = self.document(self.id)?;
-        if root.rootfs.is_none() {
-            // With the original manifest, the containerd image store gives the image the same ID.
-            let default = if root.manifests.is_some() { OCI_INDEX } else { OCI_MANIFEST };
-            let descriptor = json!({
-                "mediaType": root.media_type.as_deref().unwrap_or(default),
-                "digest": self.id.to_string(),
-                "size": self.documents.get(&self.id).map(Vec::len),
-            });
-            files.push(("index.json", json!({ "schemaVersion": 2, "manifests": [descriptor] })));
-            files.push(("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })));
+
+        match self.wanted {
+            Wanted::Image(id) | Wanted::Upload(UploadRef { id, .. }) => Ok(id),
+            Wanted::NewUpload => self
+                .first_blob
+                .filter(|digest| self.documents.contains_key(digest))
+                .ok_or(ArchiveError::Invalid("the first file is not an image configuration")),
         }
+    }
+
+    /// Returns the layers that an upload claims to have.
+    pub(super) fn diff_ids(&self) -> Result<Vec<Digest>, ArchiveError> {
+        self.document(self.root()?)?.diff_ids()
+    }
+
+    /// Verifies that the archive and the `present` layers form the wanted upload.
+    pub(super) fn upload(&self, present: &[KnownLayer]) -> Result<UploadContent, ArchiveError> {
+        let id = self.root()?;
+        let config = self.document(id)?;
+        let is_name = |it: &String| {
+            it.len() <= ARCHITECTURE_BYTES_MAX && it.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        };
+        let architecture = config.architecture.clone().filter(is_name).unwrap_or_default();
+        if architecture.is_empty() || config.os.as_deref() != Some("linux") {
+            return Err(ArchiveError::Invalid("expected the configuration of an image for Linux"));
+        }
+        if !(1..=UPLOAD_LAYERS_MAX).contains(&config.diff_ids()?.len()) {
+            return Err(ArchiveError::Invalid("the image has no layers, or too many"));
+        }
+
+        let layers = self.layers(id, present)?;
+        let manifest = shoal_image_archive::manifest(self.bytes_of(id)?, &layers);
+        let image = UploadRef { id, manifest: shoal_image_archive::digest(&manifest) };
+        if matches!(self.wanted, Wanted::Upload(wanted) if wanted != image) {
+            return Err(ArchiveError::Invalid("the layers do not match the upload's manifest"));
+        }
+        Ok(UploadContent { image, architecture, layers })
+    }
+
+    /// Returns the uncompressed layers of a configuration.
+    fn layers(&self, config: Digest, present: &[KnownLayer]) -> Result<Vec<UploadLayer>, ArchiveError> {
+        let config = self.document(config)?;
+        let present = &present[..config.omittable(present)?];
+
+        let layer = |(index, digest): (usize, Digest)| {
+            let size = match self.blobs.get(&digest) {
+                // The engine would decompress it, beyond any limit, before it compares the digest.
+                Some(blob) if blob.is_compressed => return Err(ArchiveError::Invalid("compressed layer")),
+                Some(blob) => Some(blob.size),
+                None => present.get(index).and_then(|layer| layer.size.or_else(|| self.claimed_size(index))),
+            };
+            size.map(|size| UploadLayer { digest, size }).ok_or(ArchiveError::Missing(digest))
+        };
+        config.diff_ids()?.into_iter().enumerate().map(layer).collect()
+    }
+
+    /// Returns the size of an omitted layer from the manifest with which the archive starts. A
+    /// wrong size cannot change the content of the image.
+    fn claimed_size(&self, index: usize) -> Option<u64> {
+        self.document(self.first_blob?).ok()?.layers?.get(index)?.size
+    }
+
+    /// Verifies the image and returns the rest of the output. `present` are the leading layers of
+    /// an image in the engine that the sender may use.
+    pub(super) fn finish(&self, present: &[KnownLayer]) -> Result<Vec<u8>, ArchiveError> {
+        if !matches!(self.wanted, Wanted::Image(_)) {
+            self.upload(present)?;
+        }
+        let id = self.root()?;
+        let Files { config, layers } = self.files(id, present, &mut 0)?;
+
         let mut output = Vec::new();
+        let descriptor = self.describe_root(id, present, &mut output)?;
+        let files = [
+            ("manifest.json", json!([{ "Config": config, "RepoTags": null, "Layers": layers }])),
+            ("index.json", json!({ "schemaVersion": 2, "manifests": [descriptor] })),
+            ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
+        ];
         for (name, content) in files {
             write_file(&mut output, name, content.to_string().as_bytes())?;
         }
@@ -270,22 +374,55 @@ impl ArchiveFilter {
         Ok(output)
     }
 
+    /// Returns the descriptor whose digest becomes the ID in the containerd image store. If `id` is
+    /// a configuration, this appends a manifest to `output`.
+    fn describe_root(
+        &self,
+        id: Digest,
+        present: &[KnownLayer],
+        output: &mut Vec<u8>,
+    ) -> Result<serde_json::Value, ArchiveError> {
+        let describe = |kind: &str, bytes: &[u8]| {
+            let digest = shoal_image_archive::digest(bytes).to_string();
+            json!({ "mediaType": kind, "digest": digest, "size": bytes.len() })
+        };
+
+        let root = self.document(id)?;
+        if root.rootfs.is_none() {
+            let default = if root.manifests.is_some() { OCI_INDEX } else { OCI_MANIFEST };
+            return Ok(describe(root.media_type.as_deref().unwrap_or(default), self.bytes_of(id)?));
+        }
+
+        let manifest = shoal_image_archive::manifest(self.bytes_of(id)?, &self.layers(id, present)?);
+        write_file(output, &self.file_name("manifest"), &manifest)?;
+        Ok(describe(OCI_MANIFEST, &manifest))
+    }
+
     /// Follows an index, manifest or configuration to the image for this architecture.
-    fn files(&self, digest: Digest, visits: &mut usize) -> Result<Files, ArchiveError> {
+    fn files(
+        &self,
+        digest: Digest,
+        present: &[KnownLayer],
+        visits: &mut usize,
+    ) -> Result<Files, ArchiveError> {
         *visits += 1;
         if *visits > VISITS_MAX {
             return Err(ArchiveError::Invalid("too many manifests"));
         }
         match self.document(digest)? {
-            Document { rootfs: Some(rootfs), .. } => self.image(digest, rootfs.diff_ids.iter().flatten()),
-            Document { config: Some(config), layers, .. } => {
-                self.image(parse(&config.digest)?, layers.iter().flatten().map(|layer| &layer.digest))
+            Document { rootfs: Some(rootfs), .. } => {
+                self.image(digest, rootfs.diff_ids.iter().flatten(), present)
             }
+            Document { config: Some(config), layers, .. } => self.image(
+                parse(&config.digest)?,
+                layers.iter().flatten().map(|layer| &layer.digest),
+                present,
+            ),
             Document { manifests, .. } => {
                 let candidates = self.candidates(manifests.unwrap_or_default());
                 let mut result = Err(ArchiveError::Platform(self.architecture));
                 for manifest in candidates {
-                    result = self.files(parse(&manifest.digest)?, visits);
+                    result = self.files(parse(&manifest.digest)?, present, visits);
                     if result.is_ok() {
                         break;
                     }
@@ -314,30 +451,40 @@ impl ArchiveFilter {
         &self,
         config: Digest,
         layers: impl Iterator<Item = &'a String>,
+        present: &[KnownLayer],
     ) -> Result<Files, ArchiveError> {
-        let architecture = self.document(config)?.architecture.unwrap_or_default();
+        let document = self.document(config)?;
+        let omittable = document.omittable(present)?;
+
+        let architecture = document.architecture.unwrap_or_default();
         let is_compatible = matches!(
             (self.architecture, architecture.as_str()),
             ("amd64", "386") | ("arm64", "arm") | (_, "")
         );
-        if architecture != self.architecture && !is_compatible {
+        // Managers keep uploads for nodes of all architectures.
+        if matches!(self.wanted, Wanted::Image(_)) && architecture != self.architecture && !is_compatible {
             return Err(ArchiveError::Platform(self.architecture));
         }
-        let name = |digest| {
-            self.blobs.get(&digest).map(|entry| self.file_name(*entry)).ok_or(ArchiveError::Missing(digest))
+
+        let name = |digest, may_omit: bool| match self.blobs.get(&digest) {
+            Some(blob) => Ok(self.file_name(blob.entry)),
+            None if may_omit => Ok(self.file_name("omitted")),
+            None => Err(ArchiveError::Missing(digest)),
         };
-        Ok(Files {
-            config: name(config)?,
-            layers: layers.map(|layer| name(parse(layer)?)).collect::<Result<_, _>>()?,
-        })
+        let layers = layers.enumerate().map(|(index, layer)| name(parse(layer)?, index < omittable));
+        Ok(Files { config: name(config, false)?, layers: layers.collect::<Result<_, _>>()? })
+    }
+
+    fn bytes_of(&self, document: Digest) -> Result<&[u8], ArchiveError> {
+        self.documents.get(&document).map(Vec::as_slice).ok_or(ArchiveError::Missing(document))
     }
 
     fn document(&self, digest: Digest) -> Result<Document, ArchiveError> {
-        let bytes = self.documents.get(&digest).ok_or(ArchiveError::Missing(digest))?;
-        serde_json::from_slice(bytes).map_err(|_| ArchiveError::Invalid("malformed manifest"))
+        serde_json::from_slice(self.bytes_of(digest)?)
+            .map_err(|_| ArchiveError::Invalid("malformed manifest"))
     }
 
-    fn file_name(&self, entry: usize) -> String {
+    fn file_name(&self, entry: impl std::fmt::Display) -> String {
         format!("{}-{entry}", self.name_prefix)
     }
 }
@@ -378,12 +525,13 @@ pub fn fuzz_archive(data: &[u8]) {
         write_file(&mut packed, "file", file).expect("the name is valid");
     }
     for archive in [data, &packed] {
-        let mut filter = ArchiveFilter::new(Digest([0; 32]), "amd64", 1 << 30, "blob".to_owned());
+        let mut filter = ArchiveFilter::new(Wanted::NewUpload, "amd64", 1 << 30, "blob".to_owned());
         let output: Result<Vec<_>, _> = archive.chunks(700).map(|chunk| filter.push(chunk)).collect();
         assert!(output.unwrap_or_default().concat().len() <= archive.len());
+        drop(filter.finish(&[]));
         for id in filter.documents.keys().copied().take(16).collect::<Vec<_>>() {
-            filter.id = id;
-            drop(filter.finish());
+            filter.wanted = Wanted::Image(id);
+            drop(filter.finish(&[]));
         }
     }
 }

@@ -1,27 +1,30 @@
-//! Records the images that this node adds to its engine, and removes unused ones when the engine's
-//! disk is nearly full. [`shoal_agent::image::cleanup`] has the rules.
+//! Records the images that this node adds to its engine, and removes expired uploads and, when the
+//! engine's disk is nearly full, other unused images. [`shoal_agent::image::cleanup`] has the rules.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use bollard::Docker;
 use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
 };
 use parking_lot::Mutex;
-use shoal_agent::image::ImageSource;
 use shoal_agent::image::cleanup::{Candidate, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages};
+use shoal_agent::image::{ImageSource, KnownLayer, UploadContent};
 use shoal_agent::task::{CleanupOutcome, ControllerError};
 use shoal_model::host::{CleanupThreshold, DiskSpace};
-use shoal_model::{ContainerSpec, Timestamp};
+use shoal_model::{ContainerSpec, Timestamp, UploadRef};
 use tokio::sync::RwLock;
 
 use super::id_of;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+
+/// How often a node with uploads asks a manager which of them have expired.
+const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Measures the file system that contains a path. It may block.
 pub type MeasureDisk = fn(&Path) -> io::Result<DiskSpace>;
@@ -29,11 +32,12 @@ pub type MeasureDisk = fn(&Path) -> io::Result<DiskSpace>;
 pub(crate) struct Cleanup {
     /// The file that stores `fetched`.
     file: PathBuf,
-    /// If `None`, images are recorded but not removed.
+    /// If `None`, only uploads are removed.
     threshold: Option<CleanupThreshold>,
     measure: MeasureDisk,
     engine_directory: OnceLock<PathBuf>,
     fetched: Mutex<FetchedImages>,
+    uploads_checked_at: Mutex<Instant>,
     /// Held exclusively during a removal, so that no task selects an image that is being removed.
     removing: RwLock<()>,
     /// Keeps the writes of `file` in order.
@@ -78,6 +82,7 @@ impl Cleanup {
             measure,
             engine_directory: OnceLock::new(),
             fetched: Mutex::new(fetched),
+            uploads_checked_at: Mutex::new(Instant::now()),
             removing: RwLock::default(),
             saving: tokio::sync::Mutex::default(),
         }
@@ -87,6 +92,26 @@ impl Cleanup {
     pub(super) async fn touch(&self, container: &ContainerSpec) {
         let _removing = self.removing.read().await;
         self.fetched.lock().touch(container, now());
+    }
+
+    pub(super) async fn touch_upload(&self, image: UploadRef) {
+        let _removing = self.removing.read().await;
+        self.fetched.lock().touch_upload(image, now());
+    }
+
+    pub(super) async fn record_upload(&self, id: &str, content: &UploadContent) {
+        self.fetched.lock().record_upload(id, content, now());
+        self.save().await;
+    }
+
+    pub(super) async fn record_layers(&self, id: &str, layers: &[KnownLayer]) {
+        self.fetched.lock().record_layers(id, layers);
+        self.save().await;
+    }
+
+    /// See [`FetchedImages::bases`].
+    pub(super) fn bases(&self, layers: &[KnownLayer], is_upload: bool) -> Vec<(String, usize)> {
+        self.fetched.lock().bases(layers, is_upload)
     }
 
     /// Lists the engine's images before `name` is pulled or, without a name, before a transfer.
@@ -145,29 +170,24 @@ impl Cleanup {
         docker: &Docker,
         cluster: &dyn ImageSource,
     ) -> Result<CleanupOutcome, ControllerError> {
+        let expired = self.remove_expired_uploads(docker, cluster).await?;
+        if expired > 0 {
+            self.save().await;
+            return Ok(CleanupOutcome::Removed(expired));
+        }
+
         let Some(threshold) = self.threshold.filter(|_| !self.fetched.lock().is_empty()) else {
             return Ok(CleanupOutcome::NotNeeded);
         };
         if !self.used_percent(docker).await?.is_some_and(|used| threshold.starts_at(used)) {
             return Ok(CleanupOutcome::NotNeeded);
         }
-        let candidates = self.candidates(docker).await?;
-        let keys: Vec<_> = candidates.iter().flat_map(|candidate| candidate.keys.iter().cloned()).collect();
-        let mut in_use = BTreeSet::new();
-        for keys in keys.chunks(KEYS_PER_REQUEST) {
-            let response = cluster.keys_in_use(keys.iter().cloned().collect()).await;
-            in_use.extend(response.map_err(ControllerError::Unavailable)?);
-        }
+        let mut candidates = self.candidates(docker).await?;
+        candidates.retain(|candidate| !candidate.is_upload);
+
         let mut removed = 0;
-        for candidate in candidates.iter().filter(|candidate| candidate.keys.is_disjoint(&in_use)) {
-            match self.remove(docker, candidate).await {
-                Ok(is_removed) => removed += u64::from(is_removed),
-                Err(failure) => tracing::info!(
-                    image = candidate.id,
-                    error = failure.message(),
-                    "failed to remove an image"
-                ),
-            }
+        for candidate in unused_by_cluster(cluster, candidates).await? {
+            removed += u64::from(self.try_remove(docker, &candidate).await);
             if !matches!(self.used_percent(docker).await, Ok(Some(used)) if threshold.continues_at(used)) {
                 break;
             }
@@ -176,6 +196,39 @@ impl Cleanup {
             self.save().await;
         }
         Ok(CleanupOutcome::Removed(removed))
+    }
+
+    async fn remove_expired_uploads(
+        &self,
+        docker: &Docker,
+        cluster: &dyn ImageSource,
+    ) -> Result<u64, ControllerError> {
+        if self.uploads_checked_at.lock().elapsed() < UPLOAD_CHECK_INTERVAL {
+            return Ok(0);
+        }
+        *self.uploads_checked_at.lock() = Instant::now();
+
+        // Asking the manager first usually saves listing the engine's images and containers.
+        let idle = self.fetched.lock().idle_uploads(now());
+        let expired = unused_by_cluster(cluster, idle).await?;
+        if expired.is_empty() {
+            return Ok(0);
+        }
+
+        let mut removed = 0;
+        for candidate in self.candidates(docker).await? {
+            if expired.contains(&candidate) {
+                removed += u64::from(self.try_remove(docker, &candidate).await);
+            }
+        }
+        Ok(removed)
+    }
+
+    async fn try_remove(&self, docker: &Docker, candidate: &Candidate) -> bool {
+        self.remove(docker, candidate).await.unwrap_or_else(|failure| {
+            tracing::info!(image = candidate.id, error = failure.message(), "failed to remove an image");
+            false
+        })
     }
 
     async fn candidates(&self, docker: &Docker) -> Result<Vec<Candidate>, ControllerError> {
@@ -210,10 +263,23 @@ impl Cleanup {
                 _ => {}
             }
         }
-        tracing::info!(image = candidate.id, references = ?candidate.references, "removed an unused image to free disk space");
+        tracing::info!(image = candidate.id, references = ?candidate.references, "removed an unused image");
         self.fetched.lock().forget(&candidate.id);
         Ok(true)
     }
+}
+
+async fn unused_by_cluster(
+    cluster: &dyn ImageSource,
+    mut candidates: Vec<Candidate>,
+) -> Result<Vec<Candidate>, ControllerError> {
+    let keys: Vec<_> = candidates.iter().flat_map(|candidate| candidate.keys.iter().cloned()).collect();
+    for keys in keys.chunks(KEYS_PER_REQUEST) {
+        let response = cluster.keys_in_use(keys.iter().cloned().collect()).await;
+        let in_use = response.map_err(ControllerError::Unavailable)?;
+        candidates.retain(|candidate| candidate.keys.is_disjoint(&in_use));
+    }
+    Ok(candidates)
 }
 
 /// Lists all images, including intermediate ones. Only child images count as dependents.

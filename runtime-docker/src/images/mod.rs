@@ -3,31 +3,39 @@
 
 mod archive;
 mod cleanup;
+mod compression;
+mod export;
 mod progress;
 mod pull;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod uploads;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, OnceLock};
 
 use bollard::Docker;
 use parking_lot::Mutex;
-use shoal_agent::image::{self, HOLDERS_MAX, ImageRequest, ImageSource, Step};
+use shoal_agent::image::{
+    self, ExportedImage, HOLDERS_MAX, ImageArchive, ImageExport, ImageOffer, ImageOffers, ImageRequest,
+    ImageSource, KnownLayer, PendingArchive, Step, TaskOffers,
+};
 use shoal_agent::task::{ControllerError, Progress};
-use shoal_model::{ContainerSpec, Reference, ResolvedImage, Task, TaskId, resolved_image};
+use shoal_model::{ContainerSpec, Digest, Reference, ResolvedImage, Task, TaskId, UploadRef, resolved_image};
 use tokio::sync::Semaphore;
 
-use self::archive::ArchiveError;
 #[cfg(fuzzing)]
 pub use self::archive::fuzz_archive;
+use self::archive::{ArchiveError, Wanted};
 pub(crate) use self::cleanup::Cleanup;
 pub use self::cleanup::MeasureDisk;
+use self::export::Exports;
 use self::progress::ReceivedBytes;
 use self::pull::PullError;
-use self::transfer::TransferError;
-pub(crate) use self::transfer::receive;
+use self::transfer::{Reception, TransferError, limits_for};
+pub(crate) use self::uploads::find_upload;
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 
 /// Maximum number of images that are received at once.
@@ -45,6 +53,35 @@ pub(crate) struct LocalImage {
     pub(crate) expected_id: Option<String>,
 }
 
+/// What a transfer is for.
+#[derive(Clone, Copy)]
+enum Purpose<'a> {
+    /// The image that this container names.
+    Container(&'a ContainerSpec),
+    Upload(UploadRef),
+}
+
+impl Purpose<'_> {
+    fn expected_id(self) -> Option<Digest> {
+        match self {
+            Self::Container(ContainerSpec { resolved_image: Some(ResolvedImage::Engine(image)), .. }) => {
+                Some(image.id)
+            }
+            Self::Container(_) => None,
+            Self::Upload(image) => Some(image.id),
+        }
+    }
+
+    /// Returns the error for a request that no manager has answered.
+    fn unanswered(self, reason: String) -> TransferError {
+        match self {
+            // Without a resolved image, no other node is known to have it, so do not retry.
+            Self::Container(container) if container.resolved_image.is_none() => TransferError::Peer(reason),
+            _ => ControllerError::Unavailable(format!("failed to request the image: {reason}")).into(),
+        }
+    }
+}
+
 pub(crate) struct Images {
     pub(crate) source: OnceLock<Arc<dyn ImageSource>>,
     /// `None` if fetched images are neither recorded nor removed.
@@ -56,6 +93,7 @@ pub(crate) struct Images {
     receiving: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     transfers: Semaphore,
     received: ReceivedBytes,
+    exports: Exports,
 }
 
 impl Default for Images {
@@ -67,6 +105,7 @@ impl Default for Images {
             receiving: Mutex::default(),
             transfers: Semaphore::new(TRANSFERS_MAX),
             received: ReceivedBytes::default(),
+            exports: Exports::default(),
         }
     }
 }
@@ -104,6 +143,17 @@ impl Images {
         container: &ContainerSpec,
         progress: &Progress,
     ) -> Result<LocalImage, ControllerError> {
+        if !container.uploaded_image.is_empty() {
+            let architecture = std::env::consts::ARCH;
+            let image = container.upload_for(architecture).ok_or_else(|| {
+                ControllerError::Task(format!(
+                    "the image was not built for {architecture}: run `shoal deploy` again"
+                ))
+            })?;
+            let reference = self.get_upload(docker, task, image, progress).await?;
+            return Ok(LocalImage { reference, expected_id: None });
+        }
+
         if let Some(cleanup) = &self.cleanup {
             cleanup.touch(container).await;
         }
@@ -209,53 +259,134 @@ impl Images {
         {
             return Ok(Some(found));
         }
+
+        let request = ImageRequest { task, skip: Vec::new(), upload: None };
+        let offers = TaskOffers { source: &**source, request };
+        let id = Box::pin(self.receive_from_any(docker, Purpose::Container(container), &offers)).await?;
+        Ok(id.inspect(|id| self.remember(wanted.into_iter(), id)))
+    }
+
+    /// Tries one node after another. Returns the local ID, or `None` if there was no offer.
+    async fn receive_from_any(
+        &self,
+        docker: &Docker,
+        purpose: Purpose<'_>,
+        offers: &dyn ImageOffers,
+    ) -> Result<Option<String>, TransferError> {
         let _permit = self.transfers.acquire().await;
-        let mut request = ImageRequest { task, skip: Vec::new() };
-        let (mut first_error, mut interrupted) = (None, Vec::new());
-        // If the spec has no resolved image, no other node is known to have it, so do not retry.
-        let no_offer = |reason| match container.resolved_image {
-            Some(_) => ControllerError::Unavailable(format!("failed to request the image: {reason}")).into(),
-            None => TransferError::Peer(reason),
-        };
-        while request.skip.len() < HOLDERS_MAX {
-            let Some((offer, archive)) = source.offer(&request).await.map_err(no_offer)? else {
-                break;
-            };
-            if matches!(container.resolved_image, Some(ResolvedImage::Engine(image)) if image.id != offer.id)
-            {
+        let (mut skip, mut retried, mut first_error) = (Vec::new(), Vec::new(), None);
+
+        while skip.len() < HOLDERS_MAX {
+            let next = offers.next(&skip).await.map_err(|reason| purpose.unanswered(reason))?;
+            let Some((offer, archive)) = next else { break };
+            if purpose.expected_id().is_some_and(|id| id != offer.id) {
                 return Err(TransferError::Peer("the manager offered a different image".to_owned()));
             }
-            let received = match self.cached(docker, offer.id.to_string()).await? {
-                Some(id) => Ok(id),
-                None => {
-                    let archive = self.received.counting(archive);
-                    self.recorded(docker, container, None, Box::pin(receive(docker, offer, archive))).await
-                }
-            };
-            match received {
-                Ok(id) => {
-                    self.remember(wanted.into_iter().chain([offer.id.to_string()]), &id);
-                    return Ok(Some(id));
-                }
+
+            let is_retry = retried.contains(&offer.holder);
+            let omit = if is_retry { 0 } else { self.present_count(docker, purpose, &offer.layers).await? };
+            let error = match Box::pin(self.accept(docker, purpose, &offer, omit, archive)).await {
+                Ok(id) => return Ok(Some(id)),
                 // Trying another source node would not fix these errors.
                 Err(
                     error @ (TransferError::Unavailable(_)
                     | TransferError::Archive(ArchiveError::Platform(_))),
                 ) => return Err(error),
-                Err(error) => {
-                    tracing::warn!(image = container.image, holder = %offer.holder, %error, "failed to receive image");
-                    // The failure may be in the manager that relays the transfer, so try the same
-                    // source node once more.
-                    if matches!(error, TransferError::Peer(_)) && !interrupted.contains(&offer.holder) {
-                        interrupted.push(offer.holder);
-                        continue;
-                    }
-                    request.skip.push(offer.holder);
-                    first_error.get_or_insert(error);
-                }
+                Err(error) => error,
+            };
+            tracing::warn!(image = %offer.id, holder = %offer.holder, omit, %error, "failed to receive image");
+
+            // The cause may be an omitted layer, or the manager that relays the transfer. Ask the
+            // same node once more, for all layers.
+            if !is_retry && (omit > 0 || matches!(error, TransferError::Peer(_))) {
+                retried.push(offer.holder);
+            } else {
+                skip.push(offer.holder);
+                first_error.get_or_insert(error);
             }
         }
         first_error.map_or(Ok(None), Err)
+    }
+
+    /// Returns how many leading `layers` the engine has from earlier transfers.
+    async fn present_count(
+        &self,
+        docker: &Docker,
+        purpose: Purpose<'_>,
+        layers: &[KnownLayer],
+    ) -> Result<usize, ControllerError> {
+        let Some(cleanup) = &self.cleanup else { return Ok(0) };
+        for (id, count) in cleanup.bases(layers, matches!(purpose, Purpose::Upload(_))) {
+            if id_of(docker, &id).await?.is_some() {
+                return Ok(count);
+            }
+        }
+        Ok(0)
+    }
+
+    /// Receives the offered image without its first `omit` layers, and returns its local ID.
+    async fn accept(
+        &self,
+        docker: &Docker,
+        purpose: Purpose<'_>,
+        offer: &ImageOffer,
+        omit: usize,
+        archive: Box<dyn PendingArchive>,
+    ) -> Result<String, TransferError> {
+        if matches!(purpose, Purpose::Container(_))
+            && let Some(id) = self.cached(docker, offer.id.to_string()).await?
+        {
+            return Ok(id);
+        }
+
+        let present = &offer.layers[..omit];
+        let archive = self.received.counting(archive.accept(omit as u32).await.map_err(TransferError::Peer)?);
+        match purpose {
+            Purpose::Upload(image) => {
+                let limits = limits_for(docker, offer.size).await;
+                let reception = Reception::read(docker, Wanted::Upload(image), limits, archive).await?;
+                Ok(self.load_upload(docker, reception, present).await?.0)
+            }
+            Purpose::Container(container) => {
+                let import = Box::pin(self.import(docker, offer.id, offer.size, present, archive));
+                let id = self.recorded(docker, container, None, import).await?;
+                if let Some(cleanup) = &self.cleanup {
+                    cleanup.record_layers(&id, &offer.layers).await;
+                }
+                Ok(id)
+            }
+        }
+    }
+
+    /// Verifies and loads the image `id`, and returns its local ID.
+    pub(crate) async fn import(
+        &self,
+        docker: &Docker,
+        id: Digest,
+        size: Option<u64>,
+        present: &[KnownLayer],
+        archive: Box<dyn ImageArchive>,
+    ) -> Result<String, TransferError> {
+        let limits = limits_for(docker, size).await;
+        let reception = Reception::read(docker, Wanted::Image(id), limits, archive).await?;
+        let local = reception.load(present).await?;
+
+        self.remember(std::iter::once(id.to_string()), &local);
+        Ok(local)
+    }
+
+    pub(crate) async fn export(
+        &self,
+        docker: &Docker,
+        export: ImageExport,
+    ) -> io::Result<Box<dyn ImageArchive>> {
+        let found = match export.image {
+            ExportedImage::Upload(image) => find_upload(docker, image).await,
+            ExportedImage::Engine(id) => id_of(docker, &id.to_string()).await,
+        };
+        let id =
+            found.map_err(io::Error::other)?.ok_or_else(|| io::Error::other("the node lacks the image"))?;
+        self.exports.open(docker, id, export).await
     }
 
     fn lock_of(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {

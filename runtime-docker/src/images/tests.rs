@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use shoal_agent::image::{ImageArchive, TransferLimits};
+use shoal_agent::image::{ImageArchive, KnownLayer, TransferLimits};
 use shoal_model::{BoxFuture, Digest};
 use tar::{EntryType, Header};
 
-use super::archive::{ArchiveError, ArchiveFilter, fuzz_archive};
-use super::transfer::{TransferError, verify};
+use super::archive::{ArchiveError, ArchiveFilter, Wanted, fuzz_archive};
+use super::compression::{CHUNK_BYTES, Compressed, Decompressed};
+use super::transfer::{TransferError, forward};
 
 const LAYER: &[u8] = b"the content of a layer";
 const BYTES_MAX: u64 = 64 << 20;
@@ -63,14 +64,14 @@ fn archive(blobs: &[&[u8]]) -> Vec<u8> {
 }
 
 fn new_filter(id: Digest) -> ArchiveFilter {
-    ArchiveFilter::new(id, "amd64", BYTES_MAX, "blob".to_owned())
+    ArchiveFilter::new(Wanted::Image(id), "amd64", BYTES_MAX, "blob".to_owned())
 }
 
 /// Runs the filter and returns the output files by name.
 fn filter(id: Digest, archive: &[u8], chunk_bytes: usize) -> Result<BTreeMap<String, Vec<u8>>, ArchiveError> {
     let mut filter = new_filter(id);
     let chunks: Result<Vec<_>, _> = archive.chunks(chunk_bytes).map(|chunk| filter.push(chunk)).collect();
-    let output = [chunks?.concat(), filter.finish()?].concat();
+    let output = [chunks?.concat(), filter.finish(&[])?].concat();
     let mut files = BTreeMap::new();
     for entry in tar::Archive::new(&output[..]).entries().unwrap() {
         let (mut entry, mut content) = (entry.unwrap(), Vec::new());
@@ -93,7 +94,8 @@ fn legacy_format_image_is_imported_without_sender_tags() {
     let files = filter(digest(&config("amd64")), &archive(&[LAYER, &config("amd64")]), 4096).unwrap();
     assert_is_untagged_image(&files);
     let named: Vec<_> = files.keys().filter(|name| !name.starts_with("blob-")).collect();
-    assert_eq!(named, ["manifest.json"]);
+    assert_eq!(named, ["index.json", "manifest.json", "oci-layout"]);
+    assert!(named.iter().all(|name| !String::from_utf8_lossy(&files[*name]).contains("trusted")));
 }
 
 #[test]
@@ -201,11 +203,86 @@ async fn slow_or_stalled_image_transfer_times_out() {
     for (millis, is_accepted) in [(1, true), (1_000, false), (1_000_000, false)] {
         let holder = SlowHolder(Duration::from_millis(millis), archive(&[LAYER, &config]).into_iter());
         let (sender, _receiver) = tokio::sync::mpsc::channel(1 << 16);
-        let result =
-            verify(Box::new(holder), new_filter(digest(&config)), TransferLimits::for_size(Some(1)), sender)
-                .await;
+        let (mut archive, mut filter) = (Decompressed::new(Box::new(holder)), new_filter(digest(&config)));
+        let result = forward(&mut archive, &mut filter, TransferLimits::for_size(Some(1)), &sender).await;
         assert_eq!(matches!(result, Err(TransferError::Timeout)), !is_accepted, "{millis} ms: {result:?}");
     }
+}
+
+/// Returns a filter that has read an upload which has `layers`, and contains those in `sent`.
+fn upload(layers: &[&[u8]], sent: &[&[u8]]) -> ArchiveFilter {
+    let diff_ids: Vec<_> = layers.iter().map(|layer| digest(layer).to_string()).collect();
+    let config = json!({ "architecture": "arm64", "os": "linux", "rootfs": { "diff_ids": diff_ids } });
+    let mut builder = tar::Builder::new(Vec::new());
+    append(&mut builder, EntryType::Regular, "config", config.to_string().as_bytes());
+    for layer in sent {
+        append(&mut builder, EntryType::Regular, "layer", layer);
+    }
+
+    let mut filter = ArchiveFilter::new(Wanted::NewUpload, "amd64", BYTES_MAX, "blob".to_owned());
+    filter.push(&builder.into_inner().unwrap()).unwrap();
+    filter
+}
+
+fn known(layer: &[u8]) -> KnownLayer {
+    KnownLayer { digest: digest(layer), size: Some(layer.len() as u64) }
+}
+
+#[test]
+fn upload_has_the_same_ids_with_and_without_its_present_layers() {
+    let whole = upload(&[b"base", LAYER], &[b"base", LAYER]).upload(&[]).unwrap();
+    assert_eq!(whole.architecture, "arm64");
+
+    let partial = upload(&[b"base", LAYER], &[LAYER]);
+    assert_eq!(partial.upload(&[known(b"base"), known(b"old")]), Ok(whole));
+    assert!(partial.finish(&[known(b"base")]).is_ok());
+}
+
+#[test]
+fn upload_with_a_foreign_or_forged_layer_is_rejected() {
+    let missing = Err(ArchiveError::Missing(digest(LAYER)));
+    assert_eq!(upload(&[LAYER], &[]).finish(&[known(b"own")]), missing);
+    assert_eq!(upload(&[LAYER], &[b"forged"]).finish(&[]), missing);
+    assert_eq!(upload(&[b"own", LAYER], &[]).finish(&[known(b"own")]), missing);
+    assert_eq!(upload(&[b"new", LAYER], &[b"new"]).finish(&[known(b"own"), known(LAYER)]), missing);
+}
+
+#[test]
+fn upload_with_a_compressed_layer_is_rejected() {
+    for padding in [0, 2 << 20] {
+        let layer = [vec![0x1f, 0x8b, 0x08], vec![0; padding]].concat();
+        assert_eq!(upload(&[&layer], &[&layer]).finish(&[]), Err(ArchiveError::Invalid("compressed layer")));
+    }
+}
+
+struct Chunks(std::vec::IntoIter<Vec<u8>>);
+
+impl ImageArchive for Chunks {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async { Ok(self.0.next()) })
+    }
+}
+
+#[tokio::test]
+async fn compressed_archive_expands_in_bounded_chunks() {
+    let content = vec![vec![0; 3 << 20], LAYER.to_vec()];
+    let compressed = Compressed::new(Box::new(Chunks(content.clone().into_iter()))).unwrap();
+    let mut archive = Decompressed::new(Box::new(compressed));
+
+    let mut received = Vec::new();
+    while let Some(chunk) = archive.read().await.unwrap() {
+        assert!(chunk.len() <= CHUNK_BYTES);
+        received.extend(chunk);
+    }
+    assert!(received == content.concat());
+    assert!(zstd::decode_all(&archive.copy.unwrap()[..]).unwrap() == received);
+}
+
+#[tokio::test]
+async fn archive_that_needs_a_large_window_is_rejected() {
+    // The header of a frame with a window of 64 MiB.
+    let header = vec![0x28, 0xb5, 0x2f, 0xfd, 0, 16 << 3];
+    assert!(Decompressed::new(Box::new(Chunks(vec![header].into_iter()))).read().await.is_err());
 }
 
 proptest! {

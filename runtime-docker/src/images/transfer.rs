@@ -1,20 +1,23 @@
-//! Streams an archive from another node through the [`ArchiveFilter`] into the engine.
+//! Streams an archive from another node or a client through the [`ArchiveFilter`] into the engine.
 
 use std::io;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bollard::Docker;
-use bollard::query_parameters::ImportImageOptionsBuilder;
+use bollard::query_parameters::{ImportImageOptionsBuilder, RemoveImageOptionsBuilder};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use shoal_agent::image::{ImageArchive, ImageOffer, TransferBudget, TransferLimits};
+use shoal_agent::image::{ImageArchive, KnownLayer, TransferBudget, TransferLimits};
 use shoal_agent::task::ControllerError;
 use shoal_model::constraint::normalize_arch;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::archive::{ArchiveError, ArchiveFilter};
-use crate::call::{Failure, INSPECT_TIMEOUT, within};
+use super::archive::{ArchiveError, ArchiveFilter, Wanted};
+use super::compression::Decompressed;
+use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 
 /// Maximum number of chunks queued for the engine.
 const QUEUE_CHUNKS: usize = 16;
@@ -22,6 +25,8 @@ const QUEUE_CHUNKS: usize = 16;
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Precedes the ID of an untagged image in the output of a load.
 const LOADED: &str = "Loaded image ID: ";
+/// The containerd image store prints this, and still reports success.
+const NOT_UNPACKED: &str = "Error unpacking image";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransferError {
@@ -38,58 +43,100 @@ pub(crate) enum TransferError {
     Unavailable(#[from] ControllerError),
 }
 
-/// Receives and verifies the offered image. Returns its ID in the local engine.
-pub(crate) async fn receive(
-    docker: &Docker,
-    offer: ImageOffer,
-    archive: Box<dyn ImageArchive>,
-) -> Result<String, TransferError> {
-    let limits =
-        TransferLimits::for_size(offer.size).within(offer.size, free_bytes(docker).await.unwrap_or(u64::MAX));
-    let nonce = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let filter = ArchiveFilter::new(
-        offer.id,
-        normalize_arch(std::env::consts::ARCH),
-        limits.bytes,
-        format!("{nonce:x}"),
-    );
-    let (sender, receiver) = mpsc::channel(QUEUE_CHUNKS);
-    // The request must end normally even if verification fails or this future is dropped. After an
-    // aborted request, the containerd image store keeps the blobs for 24 hours.
-    let loading = tokio::spawn(timeout(limits.total + CLEANUP_TIMEOUT, load(docker.clone(), receiver)));
-    let verified = timeout(limits.total, verify(archive, filter, limits, sender)).await;
-    let loaded = loading.await.map_err(|error| TransferError::Load(error.to_string()))?;
-    verified.map_err(|_| TransferError::Timeout)??;
-    loaded.map_err(|_| TransferError::Timeout)?
+/// An archive whose blobs the engine has read. It discards them unless [`Self::load`] follows.
+pub(super) struct Reception {
+    pub(super) filter: ArchiveFilter,
+    /// The archive as it has arrived, if it is compressed and small.
+    pub(super) copy: Option<Vec<u8>>,
+    engine: mpsc::Sender<Bytes>,
+    loading: JoinHandle<Result<String, TransferError>>,
 }
 
-/// Returns the free space in the engine's data directory, or `None` if this process cannot access
-/// it.
-async fn free_bytes(docker: &Docker) -> Option<u64> {
-    let directory = within(INSPECT_TIMEOUT, docker.info()).await.ok()?.docker_root_dir?;
-    let disk = tokio::task::spawn_blocking(move || rustix::fs::statvfs(directory)).await.ok()?.ok()?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+impl Reception {
+    pub(super) async fn read(
+        docker: &Docker,
+        wanted: Wanted,
+        limits: TransferLimits,
+        archive: Box<dyn ImageArchive>,
+    ) -> Result<Self, TransferError> {
+        let nonce = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let architecture = normalize_arch(std::env::consts::ARCH);
+        let mut filter = ArchiveFilter::new(wanted, architecture, limits.bytes, format!("{nonce:x}"));
+
+        // The request must end normally even if verification fails or this future is dropped. After
+        // an aborted request, the containerd image store keeps the blobs for 24 hours.
+        let (engine, receiver) = mpsc::channel(QUEUE_CHUNKS);
+        let time = limits.total + CLEANUP_TIMEOUT;
+        let request = Box::pin(load(docker.clone().with_timeout(time), receiver));
+        let loading = tokio::spawn(async move {
+            timeout(time, request).await.map_err(|_| TransferError::Timeout).flatten()
+        });
+
+        let mut archive = Decompressed::new(archive);
+        let forwarded = timeout(limits.total, forward(&mut archive, &mut filter, limits, &engine)).await;
+        let reception = Self { filter, copy: archive.copy, engine, loading };
+        match forwarded.map_err(|_| TransferError::Timeout).flatten() {
+            Ok(()) => Ok(reception),
+            Err(error @ TransferError::Load(_)) => reception.end().await.and(Err(error)),
+            Err(error) => {
+                drop(reception.end().await);
+                Err(error)
+            }
+        }
+    }
+
+    /// Verifies and imports the image. Returns its ID in the local engine.
+    pub(super) async fn load(self, present: &[KnownLayer]) -> Result<String, TransferError> {
+        // If the engine has stopped reading, its response has the cause.
+        drop(self.engine.send(self.filter.finish(present)?.into()).await);
+        self.end().await
+    }
+
+    async fn end(self) -> Result<String, TransferError> {
+        drop(self.engine);
+        self.loading.await.map_err(|error| TransferError::Load(error.to_string()))?
+    }
 }
 
-pub(super) async fn verify(
-    mut archive: Box<dyn ImageArchive>,
-    mut filter: ArchiveFilter,
+pub(super) async fn engine_directory(docker: &Docker) -> Option<PathBuf> {
+    Some(within(INSPECT_TIMEOUT, docker.info()).await.ok()?.docker_root_dir?.into())
+}
+
+pub(super) fn free_bytes(directory: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(directory)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Returns the free space in the engine's data directory, or `u64::MAX` if this process cannot
+/// access it.
+pub(super) async fn available_bytes(docker: &Docker) -> u64 {
+    let directory = engine_directory(docker).await;
+    let measured = tokio::task::spawn_blocking(move || free_bytes(&directory?).ok()).await;
+    measured.ok().flatten().unwrap_or(u64::MAX)
+}
+
+/// Returns the limits for an image from another node.
+pub(super) async fn limits_for(docker: &Docker, size: Option<u64>) -> TransferLimits {
+    TransferLimits::for_size(size).within(size, available_bytes(docker).await)
+}
+
+pub(super) async fn forward(
+    archive: &mut Decompressed,
+    filter: &mut ArchiveFilter,
     limits: TransferLimits,
-    output: mpsc::Sender<Bytes>,
+    engine: &mpsc::Sender<Bytes>,
 ) -> Result<(), TransferError> {
     // Time spent waiting for the local engine does not count against the sender.
     let mut pace = TransferBudget::new(limits);
     while !filter.is_complete() {
         let start = Instant::now();
         let read = timeout(pace.allowance, archive.read()).await.map_err(|_| TransferError::Timeout)?;
-        let Some(bytes) = read.map_err(TransferError::Peer)? else { break };
+        let Some(bytes) = read.map_err(|error| TransferError::Peer(error.to_string()))? else { break };
         pace.record(bytes.len(), start.elapsed());
-        if output.send(filter.push(&bytes)?.into()).await.is_err() {
-            // The load has failed and reports its own error.
-            return Ok(());
-        }
+
+        let sent = engine.send(filter.push(&bytes)?.into()).await;
+        sent.map_err(|_| TransferError::Load("the engine stopped reading".to_owned()))?;
     }
-    drop(output.send(filter.finish()?.into()).await);
     Ok(())
 }
 
@@ -97,10 +144,23 @@ async fn load(docker: Docker, mut archive: mpsc::Receiver<Bytes>) -> Result<Stri
     let body = stream::poll_fn(move |context| archive.poll_recv(context)).map(Ok::<_, io::Error>);
     let options = ImportImageOptionsBuilder::default().quiet(true).build();
     let mut lines = std::pin::pin!(docker.import_image_stream(options, body, None));
-    let mut id = None;
+
+    let (mut id, mut failure) = (None, None);
     while let Some(line) = lines.next().await {
-        let text = line.map_err(|error| TransferError::Load(Failure::Engine(error).message()))?.stream;
-        id = id.or_else(|| Some(text?.strip_prefix(LOADED)?.trim().to_owned()));
+        let line = line.map_err(|error| TransferError::Load(Failure::Engine(error).message()))?;
+        let text = line.stream.unwrap_or_default();
+        if let Some(loaded) = text.strip_prefix(LOADED) {
+            id.get_or_insert_with(|| loaded.trim().to_owned());
+        } else if text.starts_with(NOT_UNPACKED) {
+            failure = Some(text.trim().to_owned());
+        }
     }
-    id.ok_or_else(|| TransferError::Load("the engine reported no image ID".to_owned()))
+
+    let id = id.ok_or_else(|| TransferError::Load("the engine reported no image ID".to_owned()))?;
+    let Some(failure) = failure else { return Ok(id) };
+
+    // The unusable image would otherwise count as a copy.
+    let options = RemoveImageOptionsBuilder::default().noprune(true).build();
+    drop(within(CHANGE_TIMEOUT, docker.remove_image(&id, Some(options), None)).await);
+    Err(TransferError::Load(failure))
 }

@@ -1,14 +1,21 @@
-//! Decides which images a node may remove when its disk is nearly full.
+//! Decides which images a node may remove: expired uploads, and others when its disk is nearly full.
 //!
 //! A node records the images that it has added to its engine in [`FetchedImages`]. Only those are
 //! ever removed, and only after a manager has confirmed that the cluster does not use them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::{ContainerSpec, Reference, ResolvedImage, Timestamp, resolved_image};
+use shoal_model::fields::InfoSince;
+use shoal_model::{ContainerSpec, Digest, Reference, ResolvedImage, Timestamp, UploadRef, resolved_image};
 use shoal_state::store::State;
 
+use super::store::UploadContent;
+use super::transfer::{KnownLayer, shared_layers};
+
+/// How long an upload stays after its last use. A manager loads it before the cluster records it.
+pub const UPLOAD_GRACE: Duration = Duration::from_secs(120);
 /// Maximum number of keys in one request to a manager.
 pub const KEYS_PER_REQUEST: usize = 200;
 /// Maximum number of recorded images. Further images are not recorded, and so never removed.
@@ -26,8 +33,13 @@ pub fn keys(container: &ContainerSpec) -> BTreeSet<String> {
     }
 }
 
+fn upload_keys(image: UploadRef) -> [String; 2] {
+    [image.id.to_string(), image.manifest.to_string()]
+}
+
 /// Returns those of the `candidates` that are a [key](keys) of a service, of the revision that its
-/// rollback restores, of a retained release, of an active task or of a cluster container.
+/// rollback restores, of a retained release, of an active task, of a cluster container or of a
+/// retained upload.
 #[must_use]
 pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<String> {
     let revisions = state.services().flat_map(|service| service.specs());
@@ -35,7 +47,8 @@ pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<Str
     let specs = revisions.map(|spec| &spec.task).chain(tasks.map(|task| &task.spec));
     let of_services = specs.chain(state.releases().task_specs()).flat_map(|spec| keys(&spec.container));
     let of_containers = state.containers().flat_map(|container| keys(&container.spec.image_spec()));
-    of_services.chain(of_containers).filter(|key| candidates.contains(key)).collect()
+    let of_uploads = shoal_state::uploads::retained_images(state).into_iter().flat_map(upload_keys);
+    of_services.chain(of_containers).chain(of_uploads).filter(|key| candidates.contains(key)).collect()
 }
 
 /// An image in a node's engine.
@@ -58,6 +71,11 @@ struct FetchedImage {
     references: BTreeSet<String>,
     /// Increases with every use, even if the clock does not.
     last_used: Timestamp,
+    /// The digests of its uncompressed layers, if it came from another node or a client.
+    #[serde(default, with = "InfoSince::<4>")]
+    layers: Vec<Digest>,
+    #[serde(default, with = "InfoSince::<4>")]
+    is_upload: bool,
 }
 
 /// An image that may be removed unless the cluster uses one of its `keys`.
@@ -67,6 +85,7 @@ pub struct Candidate {
     pub keys: BTreeSet<String>,
     /// Its current tags and registry digests, all of which Shoal has created.
     pub references: BTreeSet<String>,
+    pub is_upload: bool,
     last_used: Timestamp,
 }
 
@@ -112,10 +131,56 @@ impl FetchedImages {
         image.use_at(now);
     }
 
+    /// Records the layers of a received image, which later transfers can omit.
+    pub fn record_layers(&mut self, id: &str, layers: &[KnownLayer]) {
+        if let Some(image) = self.0.get_mut(id) {
+            image.layers = layers.iter().map(|layer| layer.digest).collect();
+        }
+    }
+
+    /// Records that the engine has loaded an upload as the image `id`.
+    pub fn record_upload(&mut self, id: &str, content: &UploadContent, now: Timestamp) {
+        let image = self.0.entry(id.to_owned()).or_default();
+        image.keys = upload_keys(content.image).into();
+        image.layers = content.layers.iter().map(|layer| layer.digest).collect();
+        image.is_upload = true;
+        image.use_at(now);
+    }
+
+    /// Returns the IDs of the images that share leading `layers`, each with their number, best
+    /// first. Uploads and other images do not mix: the containerd image store can export an image
+    /// only if it has each layer in the compression that the manifest names.
+    #[must_use]
+    pub fn bases(&self, layers: &[KnownLayer], is_upload: bool) -> Vec<(String, usize)> {
+        let shared = |image: &FetchedImage| shared_layers(layers.iter().map(|it| it.digest), &image.layers);
+        let related = self.0.iter().filter(|(_, image)| image.is_upload == is_upload && shared(image) > 0);
+
+        let mut bases: Vec<_> = related.map(|(id, image)| (id.clone(), shared(image))).collect();
+        bases.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        bases
+    }
+
+    /// Returns the uploads that were not used within [`UPLOAD_GRACE`], as if the engine had no
+    /// tags or containers for them.
+    #[must_use]
+    pub fn idle_uploads(&self, now: Timestamp) -> Vec<Candidate> {
+        let idle = self.0.iter().filter(|(_, it)| it.is_upload && it.last_used.plus(UPLOAD_GRACE) <= now);
+        let stored = idle.map(|(id, _)| (id.clone(), StoredImage::default())).collect();
+        self.candidates(&stored)
+    }
+
+    /// Records that an upload is about to be used.
+    pub fn touch_upload(&mut self, image: UploadRef, now: Timestamp) {
+        self.touch_keys(&upload_keys(image).into(), now);
+    }
+
     /// Records that a container is about to be created from the image of `container`.
     pub fn touch(&mut self, container: &ContainerSpec, now: Timestamp) {
-        let keys = keys(container);
-        for image in self.0.values_mut().filter(|image| !image.keys.is_disjoint(&keys)) {
+        self.touch_keys(&keys(container), now);
+    }
+
+    fn touch_keys(&mut self, keys: &BTreeSet<String>, now: Timestamp) {
+        for image in self.0.values_mut().filter(|image| !image.keys.is_disjoint(keys)) {
             image.use_at(now);
         }
     }
@@ -141,6 +206,7 @@ impl FetchedImages {
                 id: id.clone(),
                 keys: image.keys.iter().cloned().chain(other_keys).collect(),
                 references: references.clone(),
+                is_upload: image.is_upload,
                 last_used: image.last_used,
             })
         };
@@ -172,6 +238,42 @@ mod tests {
 
     fn spec(image: &str) -> ContainerSpec {
         ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() }
+    }
+
+    fn upload(id: u8, layers: &[u8]) -> UploadContent {
+        let layer = |byte: &u8| shoal_model::UploadLayer { digest: Digest([*byte; 32]), size: 1 };
+        UploadContent {
+            image: UploadRef { id: Digest([id; 32]), manifest: Digest([!id; 32]) },
+            architecture: "amd64".to_owned(),
+            layers: layers.iter().map(layer).collect(),
+        }
+    }
+
+    #[test]
+    fn base_with_the_most_leading_layers_comes_first() {
+        let mut fetched = FetchedImages::default();
+        fetched.record_upload("a", &upload(1, &[1, 9, 3]), Timestamp(1));
+        fetched.record_upload("b", &upload(2, &[1, 2, 9]), Timestamp(1));
+        fetched.record_upload("c", &upload(3, &[9, 2, 3]), Timestamp(1));
+
+        let wanted: Vec<_> = upload(4, &[1, 2, 3]).layers.iter().map(KnownLayer::from).collect();
+        assert_eq!(fetched.bases(&wanted, true), [("b".to_owned(), 2), ("a".to_owned(), 1)]);
+        assert!(fetched.bases(&wanted, false).is_empty());
+    }
+
+    #[test]
+    fn upload_is_idle_only_after_its_grace_period() {
+        let (mut fetched, content) = (FetchedImages::default(), upload(1, &[1]));
+        fetched.record_upload("upload", &content, Timestamp(1));
+        fetched.record(&spec("app"), "pulled", &set(&[]), None, Timestamp(1));
+        assert!(fetched.idle_uploads(Timestamp(2)).is_empty());
+
+        let later = Timestamp(1).plus(UPLOAD_GRACE);
+        let idle = fetched.idle_uploads(later);
+        assert_eq!(idle.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), ["upload"]);
+
+        fetched.touch_upload(content.image, later);
+        assert!(!fetched.is_still_unused(&idle[0]) && fetched.idle_uploads(later).is_empty());
     }
 
     fn set(items: &[&str]) -> BTreeSet<String> {

@@ -7,6 +7,7 @@
 
 pub mod cleanup;
 mod resolve;
+mod store;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -15,7 +16,9 @@ pub use resolve::{
     LookupError, Refresh, Resolution, Source, SourceError, inherit, needs_resolution, record,
     resolve_without_registry, source_node,
 };
+pub use store::{ExportedImage, ImageExport, ImageStore, ImportError, UploadContent, UploadImport};
 pub use transfer::{
-    HOLDERS_MAX, ImageArchive, ImageOffer, ImageRequest, ImageSource, Step, Transfer, TransferBudget,
-    TransferLimits, is_source_down, offer, steps,
+    HOLDERS_MAX, ImageArchive, ImageOffer, ImageOffers, ImageRequest, ImageSource, KnownLayer,
+    PendingArchive, Step, TaskOffers, Transfer, TransferBudget, TransferLimits, is_holder_down,
+    is_source_down, offer, offer_upload, shared_layers, steps,
 };

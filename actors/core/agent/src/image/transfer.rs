@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::{InfoSince, Since};
 use shoal_model::{
     BoxFuture, ContainerSpec, Digest, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
-    TaskState, is_same_image, resolved_image,
+    TaskState, UploadLayer, UploadRef, is_same_image, resolved_image,
 };
 use shoal_state::store::State;
 
@@ -51,10 +52,13 @@ pub struct ImageRequest {
     pub task: TaskId,
     /// Nodes that have already failed to supply the image.
     pub skip: Vec<NodeId>,
+    /// Asks for this upload of the task instead of its named image.
+    #[serde(with = "Since::<4>")]
+    pub upload: Option<UploadRef>,
 }
 
 /// A manager's response to an [`ImageRequest`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageOffer {
     /// The digest against which the receiver verifies the archive.
     pub id: Digest,
@@ -62,6 +66,72 @@ pub struct ImageOffer {
     pub size: Option<u64>,
     /// The node that is asked for the archive. It is not trusted.
     pub holder: NodeId,
+    /// The image's layers, starting with the base. Empty if they are unknown.
+    #[serde(with = "InfoSince::<4>")]
+    pub layers: Vec<KnownLayer>,
+}
+
+/// A layer that a transfer may omit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownLayer {
+    /// The digest of the uncompressed content.
+    pub digest: Digest,
+    /// The uncompressed size in bytes. It is known only for uploads.
+    pub size: Option<u64>,
+}
+
+impl From<&UploadLayer> for KnownLayer {
+    fn from(layer: &UploadLayer) -> Self {
+        Self { digest: layer.digest, size: Some(layer.size) }
+    }
+}
+
+/// Returns how many leading layers two images share. An engine can reuse no others.
+pub fn shared_layers(first: impl Iterator<Item = Digest>, second: &[Digest]) -> usize {
+    first.zip(second).take_while(|(a, b)| a == *b).count()
+}
+
+fn has_started(state: TaskState) -> bool {
+    (TaskState::Ready..TaskState::Rejected).contains(&state)
+}
+
+fn is_ready(state: &State, id: NodeId) -> bool {
+    state.node(id).is_some_and(|node| node.status.state == NodeState::Ready)
+}
+
+/// Chooses the next node to supply an upload to `receiver`. The manager `relay` comes first if it
+/// has a copy, which saves a hop.
+#[must_use]
+pub fn offer_upload(
+    state: &State,
+    image: UploadRef,
+    relay: NodeId,
+    receiver: NodeId,
+    skip: &[NodeId],
+) -> Option<ImageOffer> {
+    let upload = state.uploads().find(image.id);
+    let mut recorded: Vec<NodeId> = upload.iter().flat_map(|upload| upload.holders.iter().copied()).collect();
+    recorded.sort_by_key(|node| *node != relay);
+
+    let managers = state.nodes().filter(|node| node.manager.is_some()).map(|node| node.id);
+    let users = state
+        .tasks()
+        .filter(|task| has_started(task.status.state) && task.spec.container.uploads().any(|it| it == image));
+    let mut holders = recorded.into_iter().chain(managers).chain(users.filter_map(|task| task.node_id));
+
+    Some(ImageOffer {
+        id: image.id,
+        size: upload.map(|upload| upload.size()),
+        holder: holders.find(|id| *id != receiver && !skip.contains(id) && is_ready(state, *id))?,
+        layers: upload.iter().flat_map(|upload| &upload.layers).map(KnownLayer::from).collect(),
+    })
+}
+
+/// Like [`is_source_down`], for the recorded holders of an upload.
+#[must_use]
+pub fn is_holder_down(state: &State, image: UploadRef) -> bool {
+    let mut holders = state.uploads().find(image.id).into_iter().flat_map(|upload| &upload.holders);
+    holders.any(|id| state.node(*id).is_some() && !is_ready(state, *id))
 }
 
 /// Chooses the next node to supply a container's image to `receiver`.
@@ -83,7 +153,6 @@ pub fn offer(
         (Some(ResolvedImage::Unresolved) | None, None) => return None,
     };
     let managers = state.nodes().filter(|node| node.manager.is_some()).map(|node| node.id);
-    let has_started = |state| (TaskState::Ready..TaskState::Rejected).contains(&state);
     let users = state
         .tasks()
         .filter(|task| has_started(task.status.state) && is_same_image(&task.spec.container, container));
@@ -98,9 +167,8 @@ pub fn offer(
         .chain(managers)
         .chain(users.filter_map(|task| task.node_id))
         .chain(containers.filter_map(|user| user.node));
-    let is_ready = |id| state.node(id).is_some_and(|node| node.status.state == NodeState::Ready);
-    let holder = holders.find(|id| *id != receiver && !skip.contains(id) && is_ready(*id))?;
-    Some(ImageOffer { id, size: trusted.map(|image| image.size), holder })
+    let holder = holders.find(|id| *id != receiver && !skip.contains(id) && is_ready(state, *id))?;
+    Some(ImageOffer { id, size: trusted.map(|image| image.size), holder, layers: Vec::new() })
 }
 
 /// Returns whether the node that supplied a container's image is still a member but not ready. If
@@ -147,6 +215,16 @@ impl TransferLimits {
         }
     }
 
+    /// Returns the limits for a client's archive of at most `bytes_max`.
+    #[must_use]
+    pub fn for_upload(bytes_max: u64) -> Self {
+        Self {
+            bytes: bytes_max.min(Self::SIZE_MAX),
+            first_byte: Self::IDLE,
+            ..Self::for_size(Some(bytes_max))
+        }
+    }
+
     /// Limits the archive to a quarter of the `free` bytes on the engine's disk, so that concurrent
     /// transfers cannot fill it. If the image's `size` is known from a trusted source, twice that
     /// size is allowed regardless of free space.
@@ -182,19 +260,43 @@ impl TransferBudget {
     }
 }
 
-/// An untrusted stream in the format of `docker save`.
+/// An untrusted stream of a tar archive with an image's blobs, which may be compressed with zstd.
 pub trait ImageArchive: Send {
     /// Returns the next bytes, or `None` at the end.
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;
 }
 
+/// An archive that has been offered.
+pub trait PendingArchive: Send {
+    /// Starts the transfer. The sender may leave out the first `omit` layers.
+    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn ImageArchive>, String>>;
+}
+
 /// An offer and its archive.
-pub type Transfer = (ImageOffer, Box<dyn ImageArchive>);
+pub type Transfer = (ImageOffer, Box<dyn PendingArchive>);
+
+/// The nodes that may have one image.
+pub trait ImageOffers: Send + Sync {
+    /// Returns the offer of a node that is not in `skip`, or `None` if there are no more.
+    fn next<'a>(&'a self, skip: &'a [NodeId]) -> BoxFuture<'a, Result<Option<Transfer>, String>>;
+}
+
+/// The offers that managers make for an image of a task.
+pub struct TaskOffers<'a> {
+    pub source: &'a dyn ImageSource,
+    pub request: ImageRequest,
+}
+
+impl ImageOffers for TaskOffers<'_> {
+    fn next<'a>(&'a self, skip: &'a [NodeId]) -> BoxFuture<'a, Result<Option<Transfer>, String>> {
+        let request = ImageRequest { skip: skip.to_vec(), ..self.request };
+        Box::pin(async move { self.source.offer(&request).await })
+    }
+}
 
 /// Fetches images from other nodes.
 pub trait ImageSource: Send + Sync + 'static {
     /// Asks a manager for the next node that has the image. Returns `None` if there are no more.
-    /// The transfer begins when the archive is first read.
     fn offer<'a>(&'a self, request: &'a ImageRequest) -> BoxFuture<'a, Result<Option<Transfer>, String>>;
 
     /// Asks a manager which of these [keys](super::cleanup::keys) the cluster uses. Fails without a

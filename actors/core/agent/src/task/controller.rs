@@ -15,7 +15,7 @@ use shoal_state::storage::{DrillRunner, ReplicaStore, VolumeStore};
 
 use super::EngineProbe;
 use super::standalone::StandaloneContainers;
-use crate::image::ImageSource;
+use crate::image::{ImageSource, ImageStore};
 
 /// Callback for progress messages, such as "pulling layer 2 of 5".
 pub type Progress = Arc<dyn Fn(String) + Send + Sync>;
@@ -84,7 +84,7 @@ pub enum CleanupOutcome {
     Unsupported,
     /// There is enough disk space, or the runtime has fetched no images.
     NotNeeded,
-    /// Disk space was low, and this number of images was removed.
+    /// Disk space was low or uploads had expired, and this number of images was removed.
     Removed(u64),
 }
 
@@ -97,8 +97,13 @@ pub trait Controller: Send + Sync + 'static {
     /// Sets the source from which the runtime fetches images. Does nothing by default.
     fn use_images(&self, _source: Arc<dyn ImageSource>) {}
 
-    /// If disk space is low, removes images that the runtime has fetched and that neither the
-    /// cluster nor the user needs.
+    /// Returns `None` if the runtime has no images.
+    fn image_store(&self) -> Option<&dyn ImageStore> {
+        None
+    }
+
+    /// Removes images that the runtime has fetched and that neither the cluster nor the user needs:
+    /// uploads always, and others if disk space is low.
     fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
         Box::pin(std::future::ready(Ok(CleanupOutcome::Unsupported)))
     }

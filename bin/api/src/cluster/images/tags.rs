@@ -14,7 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, StatusCode};
-use shoal_agent::image::{ImageArchive, ImageOffer, TransferLimits};
+use shoal_agent::image::{ImageArchive, ImageOffer, ImageStore as _, TransferLimits};
 use shoal_model::{BoxFuture, Digest, NodeId, Reference, SHORT_ID_LEN};
 use shoal_runtime_docker::DockerController;
 
@@ -184,7 +184,8 @@ pub(in crate::cluster) async fn adopt(
     if inspect(context, own, &id).await.is_err() {
         let is_trusted = fleet.state.node(node).is_some_and(|node| is_manager(node));
         let size = found.json.get("Size").and_then(|size| size.as_u64()).filter(|_| is_trusted);
-        id = transfer(context, own, ImageOffer { id: found.id, size, holder: node }).await?;
+        id = transfer(context, own, ImageOffer { id: found.id, size, holder: node, layers: Vec::new() })
+            .await?;
     }
     for name in names {
         apply(context, own, &id, name).await?;
@@ -194,7 +195,7 @@ pub(in crate::cluster) async fn adopt(
 }
 
 async fn transfer(context: &Context, own: NodeId, offer: ImageOffer) -> Result<String, HttpError> {
-    let ImageOffer { id, size, holder } = offer;
+    let ImageOffer { id, size, holder, .. } = offer;
     let failed = |cause: &str| {
         HttpError::bad_gateway(format!("failed to copy image {id} from node {holder}: {cause}"))
     };
@@ -208,7 +209,7 @@ async fn transfer(context: &Context, own: NodeId, offer: ImageOffer) -> Result<S
     }
     let archive = Box::new(Archive(Body::new(response.into_body())));
     let engine = DockerController::connect(&socket.to_string_lossy(), own);
-    Box::pin(engine.receive_image(offer, archive)).await.map_err(|cause| failed(&cause))
+    engine.import_image(id, size, archive).await.map_err(|cause| failed(&cause))
 }
 
 struct Archive(Body);

@@ -1,0 +1,95 @@
+//! The operations on a node's own images that transfers, uploads and backups need.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use shoal_model::version::ShoalVersion;
+use shoal_model::{BoxFuture, Digest, Upload, UploadLayer, UploadRef};
+
+use super::transfer::{ImageArchive, ImageOffers};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExportedImage {
+    Upload(UploadRef),
+    /// Any other image, by its ID in either image store.
+    Engine(Digest),
+}
+
+/// A manager's request for an image of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageExport {
+    pub image: ExportedImage,
+    /// The number of leading layers that the receiver has.
+    pub omit: u32,
+    /// Whether to compress the archive with zstd.
+    pub compress: bool,
+}
+
+impl ImageExport {
+    /// The first version that omits layers and compresses archives.
+    pub const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
+}
+
+/// The conditions for an untrusted upload, whose first file is its configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UploadImport {
+    /// The archive may omit the leading layers that it shares with one of these, if the engine has
+    /// that one.
+    pub bases: Vec<Arc<Upload>>,
+    /// Maximum size of the uncompressed archive.
+    pub bytes_max: u64,
+}
+
+/// The description of a verified upload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UploadContent {
+    pub image: UploadRef,
+    pub architecture: String,
+    pub layers: Vec<UploadLayer>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ImportError {
+    /// The sender is at fault.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("the archive is larger than {0} bytes")]
+    TooLarge(u64),
+    #[error("the archive lacks a layer of its image: send all layers")]
+    MissingLayers,
+    /// The engine or its disk is at fault.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The images in a node's engine.
+pub trait ImageStore: Send + Sync {
+    fn has_upload(&self, image: UploadRef) -> BoxFuture<'_, Result<bool, String>>;
+
+    /// Receives an upload from one of the nodes that `offers` names, unless the engine has it.
+    fn fetch_upload<'a>(
+        &'a self,
+        image: UploadRef,
+        offers: &'a dyn ImageOffers,
+    ) -> BoxFuture<'a, Result<(), String>>;
+
+    /// Verifies and loads an upload of any architecture. It is removed again unless the cluster
+    /// records it within [`UPLOAD_GRACE`](super::cleanup::UPLOAD_GRACE).
+    fn import_upload(
+        &self,
+        import: UploadImport,
+        archive: Box<dyn ImageArchive>,
+    ) -> BoxFuture<'_, Result<UploadContent, ImportError>>;
+
+    /// Verifies a complete archive against `id`, and loads the image without tags. `size` must come
+    /// from a trusted source. Returns the image's ID in this engine.
+    fn import_image(
+        &self,
+        id: Digest,
+        size: Option<u64>,
+        archive: Box<dyn ImageArchive>,
+    ) -> BoxFuture<'_, Result<String, String>>;
+
+    /// Returns once the archive is ready to be read.
+    fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn ImageArchive>, String>>;
+}

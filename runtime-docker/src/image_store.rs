@@ -1,0 +1,61 @@
+//! The engine's images, as transfers, uploads and backups see them.
+
+use shoal_agent::image::{
+    ImageArchive, ImageExport, ImageOffers, ImageStore, ImportError, UploadContent, UploadImport,
+};
+use shoal_model::{BoxFuture, Digest, UploadRef};
+
+use crate::controller::DockerController;
+use crate::images::find_upload;
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+impl ImageStore for DockerController {
+    fn has_upload(&self, image: UploadRef) -> BoxFuture<'_, Result<bool, String>> {
+        Box::pin(async move {
+            Ok(find_upload(self.docker().map_err(text)?, image).await.map_err(text)?.is_some())
+        })
+    }
+
+    fn fetch_upload<'a>(
+        &'a self,
+        image: UploadRef,
+        offers: &'a dyn ImageOffers,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            self.images
+                .fetch_upload(self.docker().map_err(text)?, image, offers)
+                .await
+                .map(drop)
+                .map_err(text)
+        })
+    }
+
+    fn import_upload(
+        &self,
+        import: UploadImport,
+        archive: Box<dyn ImageArchive>,
+    ) -> BoxFuture<'_, Result<UploadContent, ImportError>> {
+        Box::pin(async move {
+            let docker = self.docker().map_err(|error| ImportError::Failed(error.to_string()))?;
+            self.images.import_upload(docker, import, archive).await
+        })
+    }
+
+    fn import_image(
+        &self,
+        id: Digest,
+        size: Option<u64>,
+        archive: Box<dyn ImageArchive>,
+    ) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async move {
+            self.images.import(self.docker().map_err(text)?, id, size, &[], archive).await.map_err(text)
+        })
+    }
+
+    fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn ImageArchive>, String>> {
+        Box::pin(async move { self.images.export(self.docker().map_err(text)?, export).await.map_err(text) })
+    }
+}

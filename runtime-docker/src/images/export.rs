@@ -1,0 +1,171 @@
+//! Sends images of the local engine, without the layers that the receiver has.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bollard::Docker;
+use futures_util::StreamExt as _;
+use parking_lot::Mutex;
+use shoal_agent::image::{ExportedImage, ImageArchive, ImageExport};
+use shoal_image_archive::{SavedImage, Stream};
+use shoal_model::BoxFuture;
+use tokio::sync::{OnceCell, mpsc};
+use tokio::task::spawn_blocking;
+
+use super::compression::{CHUNK_BYTES, Compressed};
+use super::transfer::{engine_directory, free_bytes};
+use crate::call::Failure;
+
+const QUEUE_CHUNKS: usize = 8;
+/// The classic image store writes the whole archive to disk before it responds.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
+const RECENT_BYTES_MAX: usize = 4 << 20;
+const RECENT_MAX: usize = 64;
+
+type Chunks = mpsc::Receiver<Result<Vec<u8>, String>>;
+
+#[derive(Default)]
+pub(super) struct Exports {
+    /// The temporary files of running exports, by image ID. All nodes ask at about the same time.
+    saved: Mutex<BTreeMap<String, Weak<OnceCell<SavedImage>>>>,
+    /// Small uploads as they have arrived, oldest first. Other nodes usually lack the same layers,
+    /// and the engine can only export a whole image.
+    recent: Mutex<VecDeque<(ImageExport, Vec<u8>)>>,
+}
+
+impl Exports {
+    /// Keeps a verified `archive` as the response to `export`.
+    pub(super) fn remember(&self, export: ImageExport, mut archive: Vec<u8>) {
+        archive.shrink_to_fit();
+        let mut recent = self.recent.lock();
+        recent.push_back((export, archive));
+        while recent.len() > RECENT_MAX
+            || recent.iter().map(|(_, it)| it.len()).sum::<usize>() > RECENT_BYTES_MAX
+        {
+            recent.pop_front();
+        }
+    }
+
+    /// `id` is the image's ID in this engine.
+    pub(super) async fn open(
+        &self,
+        docker: &Docker,
+        id: String,
+        export: ImageExport,
+    ) -> io::Result<Box<dyn ImageArchive>> {
+        let recent = self.recent.lock().iter().find(|(it, _)| *it == export).map(|(_, it)| it.clone());
+        if recent.is_some() {
+            return Ok(Box::new(Queued { first: recent, rest: mpsc::channel(1).1 }));
+        }
+
+        let mut rest = match export {
+            ImageExport { image: ExportedImage::Engine(_), omit: 0, .. } => save(docker, id),
+            _ => self.pack(docker, id, export).await?,
+        };
+        let first = rest.recv().await.transpose().map_err(io::Error::other)?;
+
+        let archive = Box::new(Queued { first, rest });
+        if export.compress { Ok(Box::new(Compressed::new(archive)?)) } else { Ok(archive) }
+    }
+
+    async fn pack(&self, docker: &Docker, id: String, export: ImageExport) -> io::Result<Chunks> {
+        let shared = self.shared(&id);
+        let image = shared.get_or_try_init(|| Box::pin(save_to_file(docker, id))).await?.clone();
+
+        let (sender, chunks) = mpsc::channel(QUEUE_CHUNKS);
+        spawn_blocking(move || {
+            let _shared = shared;
+            let stream = match export.image {
+                ExportedImage::Upload(_) => image.pack_upload(export.omit as usize),
+                ExportedImage::Engine(_) => image.pack_verbatim(export.omit as usize),
+            };
+            if let Err(error) = stream.and_then(|stream| send(stream, &sender)) {
+                drop(sender.blocking_send(Err(error.to_string())));
+            }
+        });
+        Ok(chunks)
+    }
+
+    fn shared(&self, id: &str) -> Arc<OnceCell<SavedImage>> {
+        let mut saved = self.saved.lock();
+        saved.retain(|_, image| image.strong_count() > 0);
+
+        let image = saved.get(id).and_then(Weak::upgrade).unwrap_or_default();
+        saved.insert(id.to_owned(), Arc::downgrade(&image));
+        image
+    }
+}
+
+fn send(mut stream: Stream, sender: &mpsc::Sender<Result<Vec<u8>, String>>) -> io::Result<()> {
+    loop {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        (&mut stream).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+        if chunk.is_empty() || sender.blocking_send(Ok(chunk)).is_err() {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the output of `docker save`.
+fn save(docker: &Docker, id: String) -> Chunks {
+    let docker = docker.clone().with_timeout(SAVE_TIMEOUT);
+    let (sender, chunks) = mpsc::channel(QUEUE_CHUNKS);
+    tokio::spawn(async move {
+        let mut archive = Box::pin(docker.export_image(&id).take_until(sender.closed()));
+        while let Some(chunk) = archive.next().await {
+            let chunk = chunk.map(Vec::from).map_err(|error| Failure::Engine(error).message());
+            drop(sender.send(chunk).await);
+        }
+    });
+    chunks
+}
+
+async fn save_to_file(docker: &Docker, id: String) -> io::Result<SavedImage> {
+    let directory = engine_directory(docker).await;
+    let mut chunks = save(docker, id);
+
+    let write = move || {
+        let (mut file, free) = temporary_file(directory)?;
+        let mut written = 0;
+        while let Some(chunk) = chunks.blocking_recv() {
+            let chunk = chunk.map_err(io::Error::other)?;
+            written += chunk.len() as u64;
+            if written > free / 2 {
+                return Err(io::Error::other("a temporary copy needs more than half of the free disk space"));
+            }
+            file.write_all(&chunk)?;
+        }
+        SavedImage::open(file)
+    };
+    spawn_blocking(write).await?
+}
+
+/// Returns a file without a name, and the free space on its disk. It prefers the engine's disk,
+/// because the system's temporary directory is often in memory.
+fn temporary_file(engine_directory: Option<PathBuf>) -> io::Result<(File, u64)> {
+    let create = |directory: PathBuf| -> io::Result<_> {
+        Ok((tempfile::tempfile_in(&directory)?, free_bytes(&directory)?))
+    };
+    let preferred = engine_directory.into_iter().chain(["/var/tmp".into()]).find_map(|it| create(it).ok());
+    preferred.map_or_else(|| create(std::env::temp_dir()), Ok)
+}
+
+struct Queued {
+    first: Option<Vec<u8>>,
+    rest: Chunks,
+}
+
+impl ImageArchive for Queued {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async {
+            match self.first.take() {
+                Some(first) => Ok(Some(first)),
+                None => self.rest.recv().await.transpose(),
+            }
+        })
+    }
+}
