@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use shoal_agent::dns::{ContainerResolver, NameTable};
 use shoal_agent::feed::View;
-use shoal_agent::image::ImageSource;
+use shoal_agent::image::{ImageSource, ImageStore};
 use shoal_agent::mesh::{Exclusions, IngressConfig, Options, Perimeter, Route, RouteOwner, Routes};
 use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
@@ -460,6 +460,10 @@ impl Controller for ClusterController {
 
     fn store_files(&self, task: TaskId, files: Vec<TaskFile>) -> BoxFuture<'_, Result<(), ControllerError>> {
         self.runtime.store_files(task, files)
+    }
+
+    fn image_store(&self) -> Option<&dyn ImageStore> {
+        self.runtime.image_store()
     }
 
     fn use_images(&self, source: Arc<dyn ImageSource>) {

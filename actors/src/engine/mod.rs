@@ -11,7 +11,7 @@ pub use shoal_wire::v1::ForwardRequest;
 use std::io;
 
 use shoal_agent::image::ImageArchive;
-use shoal_model::{BoxFuture, EngineImage, NodeId};
+use shoal_model::{BoxFuture, Digest, EngineImage, NodeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A bidirectional byte stream.
@@ -22,11 +22,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 /// A connection to an engine's HTTP API, or to a port of one of its containers.
 pub type EngineConnection = Box<dyn ByteStream>;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InspectedImage {
     pub image: EngineImage,
     /// Creation time in seconds since the Unix epoch, or 0 if it is unknown.
     pub created: i64,
+    /// The digests of the uncompressed layers, starting with the base.
+    pub layers: Vec<Digest>,
 }
 
 /// Connects to this node's engine, and runs image requests on a connection to any engine.

@@ -49,7 +49,7 @@ impl Engines {
         })
     }
 
-    pub(super) async fn open_stream(
+    pub(crate) async fn open_stream(
         &self,
         node: NodeId,
         kind: Kind,
@@ -98,7 +98,7 @@ impl Engines {
 
     /// Runs `work` only while `from` is in the current list of managers, because a manager's
     /// certificate stays valid after a demotion.
-    pub(super) async fn while_manager(&self, from: NodeId, work: impl Future<Output = ()>) {
+    pub(crate) async fn while_manager(&self, from: NodeId, work: impl Future<Output = ()>) {
         if !self.addresses.managers().iter().any(|manager| manager.node_id == from) {
             return tracing::warn!(node = %from, "rejected engine request from a node that is not a manager");
         }

@@ -2,6 +2,7 @@
 //! [`shoal_agent::image`].
 
 mod cleanup;
+mod export;
 mod permits;
 mod receive;
 mod server;

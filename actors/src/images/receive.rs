@@ -6,12 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_agent::image::{ImageArchive, ImageOffer, ImageRequest, ImageSource, Transfer};
-use shoal_model::BoxFuture;
-use shoal_net::transport::{Rx, Tx};
-use shoal_net::{Endpoint, Peer};
+use shoal_agent::image::{
+    ExportedImage, ImageArchive, ImageExport, ImageOffer, ImageOffers, ImageRequest, ImageSource,
+    PendingArchive, Transfer, TransferLimits, offer_upload,
+};
+use shoal_model::{BoxFuture, NodeId, UploadRef};
+use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_wire::Kind;
 
+use super::export::{Exporter, RemoteArchive};
 use crate::peer_addresses::PeerAddresses;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,7 +28,7 @@ pub(crate) struct TransferStats {
     /// Transfers that failed, after which the runtime requested the image from another node.
     pub(crate) failed: AtomicU64,
     pub(crate) received_bytes: AtomicU64,
-    /// Unused images that were removed to free disk space.
+    /// Unused images and expired uploads that were removed.
     pub(crate) removed: AtomicU64,
 }
 
@@ -75,31 +78,92 @@ impl ClusterImages {
             .map_err(|error| error.to_string())?
             .ok_or("the manager is busy, or the node that has the image is down")?;
         let offer: Option<ImageOffer> = frame.decode().map_err(|error| error.to_string())?;
-        // The manager sends nothing more until this node requests the archive, so no buffered bytes
-        // are lost here.
-        let (tx, rx) = (tx.into_raw(), rx.into_raw().1);
-        let archive = RemoteArchive { tx, rx, has_started: false, stats: Arc::clone(&self.stats) };
-        Ok(offer.map(|offer| (offer, Box::new(archive) as Box<dyn ImageArchive>)))
+        let archive = Relayed { tx, rx, stats: Arc::clone(&self.stats) };
+        Ok(offer.map(|offer| (offer, Box::new(archive) as Box<dyn PendingArchive>)))
     }
 }
 
-struct RemoteArchive {
-    tx: Box<dyn Tx>,
-    rx: Box<dyn Rx>,
-    has_started: bool,
+/// An archive that a manager has offered to relay.
+struct Relayed {
+    tx: FrameSender,
+    rx: FrameReceiver,
     stats: Arc<TransferStats>,
 }
 
-impl ImageArchive for RemoteArchive {
+impl PendingArchive for Relayed {
+    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn ImageArchive>, String>> {
+        let Self { mut tx, rx, stats } = *self;
+        Box::pin(async move {
+            if tx.version() < ImageExport::SINCE {
+                let mut archive = RemoteArchive::new(tx, rx);
+                archive.tx.write(Bytes::from_static(&[1])).await?;
+                return Ok(counted(Box::new(archive), stats));
+            }
+
+            tx.send_message(Kind::ImageContent, &omit).await.map_err(|error| error.to_string())?;
+            Ok(counted(Box::new(RemoteArchive::new(tx, rx)), stats))
+        })
+    }
+}
+
+/// The nodes from which this manager can read an upload itself.
+#[derive(Clone)]
+pub(super) struct UploadHolders {
+    pub(super) image: UploadRef,
+    pub(super) exporter: Exporter,
+    pub(super) stats: Arc<TransferStats>,
+}
+
+impl ImageOffers for UploadHolders {
+    fn next<'a>(&'a self, skip: &'a [NodeId]) -> BoxFuture<'a, Result<Option<Transfer>, String>> {
+        Box::pin(async move {
+            self.stats.failed.fetch_add(u64::from(!skip.is_empty()), Ordering::Relaxed);
+            let engines = &self.exporter.engines;
+            let state = engines.raft.get().ok_or("this node is not a manager")?.state();
+
+            Ok(offer_upload(&state, self.image, engines.node, engines.node, skip).map(|offer| {
+                let archive = Direct { holders: self.clone(), holder: offer.holder, size: offer.size };
+                (offer, Box::new(archive) as Box<dyn PendingArchive>)
+            }))
+        })
+    }
+}
+
+/// An upload that this manager reads from `holder`.
+struct Direct {
+    holders: UploadHolders,
+    holder: NodeId,
+    size: Option<u64>,
+}
+
+impl PendingArchive for Direct {
+    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn ImageArchive>, String>> {
+        let Self { holders: UploadHolders { image, exporter, stats }, holder, size } = *self;
+        Box::pin(async move {
+            let export = ImageExport { image: ExportedImage::Upload(image), omit, compress: true };
+            let limit = TransferLimits::for_size(size).first_byte;
+            let opened = tokio::time::timeout(limit, exporter.open(holder, export)).await;
+            Ok(counted(opened.map_err(|error| error.to_string())??, stats))
+        })
+    }
+}
+
+fn counted(archive: Box<dyn ImageArchive>, stats: Arc<TransferStats>) -> Box<dyn ImageArchive> {
+    stats.started.fetch_add(1, Ordering::Relaxed);
+    Box::new(Counted { archive, stats })
+}
+
+struct Counted {
+    archive: Box<dyn ImageArchive>,
+    stats: Arc<TransferStats>,
+}
+
+impl ImageArchive for Counted {
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
         Box::pin(async {
-            if !std::mem::replace(&mut self.has_started, true) {
-                self.stats.started.fetch_add(1, Ordering::Relaxed);
-                self.tx.write(Bytes::from_static(&[1])).await?;
-            }
-            let Some(bytes) = self.rx.read().await? else { return Ok(None) };
-            self.stats.received_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-            Ok(Some(bytes.into()))
+            let bytes = self.archive.read().await?;
+            self.stats.received_bytes.fetch_add(bytes.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
+            Ok(bytes)
         })
     }
 }

@@ -4,10 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::image::{self, HOLDERS_MAX, ImageOffer, ImageRequest, TransferLimits};
+use shoal_agent::image::{
+    self, ExportedImage, HOLDERS_MAX, ImageArchive, ImageExport, ImageOffer, ImageRequest, ImportError,
+    KnownLayer, TransferLimits, UploadContent, UploadImport,
+};
+use shoal_agent::task::Controller;
 use shoal_model::{
-    ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
-    resolved_image,
+    ContainerId, ContainerSpec, Digest, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
+    Upload, UploadRef, resolved_image,
 };
 use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
@@ -18,12 +22,15 @@ use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
 use tokio::time::timeout;
 
+use super::export::{Exporter, copy};
 use super::permits::ImagePermits;
+use super::receive::{TransferStats, UploadHolders};
 use crate::engine::{Engines, InspectedImage};
 use crate::error::ApiError;
 use crate::role::WhileManager;
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPTANCE_BYTES_MAX: usize = 64;
 
 /// Finds images in the engines of the cluster. A worker can only look into its own engine.
 pub(crate) struct Images {
@@ -31,11 +38,80 @@ pub(crate) struct Images {
     engines: Arc<Engines>,
     raft: WhileManager<RaftHandle>,
     image_permits: ImagePermits,
+    exporter: Exporter,
+    stats: Arc<TransferStats>,
 }
 
 impl Images {
-    pub(crate) fn new(node: NodeId, engines: Arc<Engines>, raft: WhileManager<RaftHandle>) -> Self {
-        Self { node, engines, raft, image_permits: ImagePermits::default() }
+    pub(crate) fn new(
+        engines: Arc<Engines>,
+        controller: Arc<dyn Controller>,
+        stats: Arc<TransferStats>,
+    ) -> Self {
+        Self {
+            node: engines.node,
+            raft: engines.raft.clone(),
+            exporter: Exporter { engines: Arc::clone(&engines), controller },
+            engines,
+            image_permits: ImagePermits::default(),
+            stats,
+        }
+    }
+
+    /// Returns whether this node's engine has an upload.
+    pub(crate) async fn has_upload(&self, image: UploadRef) -> Result<bool, String> {
+        self.exporter.store()?.has_upload(image).await
+    }
+
+    /// Copies an upload to this manager from any node that has it.
+    pub(crate) async fn fetch_upload(&self, upload: &Upload) -> Result<(), String> {
+        let holders = UploadHolders {
+            image: upload.image,
+            exporter: self.exporter.clone(),
+            stats: Arc::clone(&self.stats),
+        };
+        self.exporter.store()?.fetch_upload(upload.image, &holders).await
+    }
+
+    /// Verifies an untrusted upload, and loads it into this node's engine.
+    pub(crate) async fn import_upload(
+        &self,
+        import: UploadImport,
+        archive: Box<dyn ImageArchive>,
+    ) -> Result<UploadContent, ImportError> {
+        // A client that disconnects during the load must not leave an image that is never removed.
+        let (result, response) = tokio::sync::oneshot::channel();
+        let exporter = self.exporter.clone();
+        self.engines.scope.spawn(async move {
+            let import =
+                async { exporter.store().map_err(ImportError::Failed)?.import_upload(import, archive).await };
+            drop(result.send(import.await));
+        });
+        response.await.map_err(|_| ImportError::Failed("the node is stopping".to_owned()))?
+    }
+
+    /// Verifies the archive of an image that is not an upload, and loads it into this node's engine.
+    pub(crate) async fn import_image(
+        &self,
+        id: Digest,
+        size: u64,
+        archive: Box<dyn ImageArchive>,
+    ) -> Result<(), String> {
+        self.exporter.store()?.import_image(id, Some(size), archive).await.map(drop)
+    }
+
+    /// Reads an image from `node`. The caller must limit the size and duration of the archive.
+    pub(crate) async fn export_image(
+        &self,
+        node: NodeId,
+        export: ImageExport,
+    ) -> Result<Box<dyn ImageArchive>, String> {
+        Box::pin(self.exporter.open(node, export)).await
+    }
+
+    /// Serves [`Kind::ImageExport`].
+    pub(crate) async fn serve_export(&self, from: NodeId, export: ImageExport, tx: FrameSender) {
+        self.engines.while_manager(from, self.exporter.serve(export, tx)).await;
     }
 
     /// Looks up an image name in the engine of `node`.
@@ -80,27 +156,55 @@ impl Images {
             .filter(|it| it.skip.len() <= HOLDERS_MAX)?;
         let _permit = self.image_permits.acquire(from).await?;
         let container = &self.container_on(from, request.task).await?;
+        let offer = match request.upload {
+            Some(upload) if !container.uploads().any(|it| it == upload) => return None,
+            Some(upload) => {
+                image::offer_upload(&self.raft.get()?.state(), upload, self.node, from, &request.skip)
+            }
+            // The name of an uploaded image says nothing about other images of that name.
+            None if !container.uploaded_image.is_empty() => return None,
+            None => Box::pin(self.offer_named(container, from, &request.skip)).await,
+        };
+
+        let is_down = match request.upload {
+            Some(upload) => image::is_holder_down(&self.raft.get()?.state(), upload),
+            None => image::is_source_down(&self.raft.get()?.state(), container),
+        };
+        if offer.is_none() && is_down {
+            // Close the stream without a response, which makes the receiver try again later.
+            return None;
+        }
+        tx.send_message(Kind::ImageContent, &offer).await.ok()?;
+        let Some(ImageOffer { id, size, holder, .. }) = offer else { return tx.finish().await.ok() };
+
+        let is_current = tx.version() >= ImageExport::SINCE;
+        let omit = timeout(TransferLimits::IDLE, acceptance(rx, is_current)).await.ok()??;
+        let image = request.upload.map_or(ExportedImage::Engine(id), ExportedImage::Upload);
+        self.relay_image(holder, ImageExport { image, omit, compress: is_current }, size, tx.into_raw())
+            .await;
+        Some(())
+    }
+
+    /// Chooses the next node to supply the image that `container` names.
+    async fn offer_named(
+        &self,
+        container: &ContainerSpec,
+        receiver: NodeId,
+        skip: &[NodeId],
+    ) -> Option<ImageOffer> {
         let reference = Reference::parse(&container.image);
         let on_manager = match resolved_image(container) {
             Some(ResolvedImage::Engine(_)) => None,
             Some(ResolvedImage::Registry(digest)) => self.find_on_managers(&reference.pinned(digest)).await,
             Some(ResolvedImage::Unresolved) | None => self.find_on_managers(&container.image).await,
         };
-        let state = self.raft.get()?.state();
-        let offer = image::offer(&state, container, on_manager, from, &request.skip);
-        if offer.is_none() && image::is_source_down(&state, container) {
-            // Close the stream without a response, which makes the receiver try again later.
-            return None;
+        let mut offer = image::offer(&self.raft.get()?.state(), container, on_manager, receiver, skip)?;
+
+        // The receiver compares this list with the verified configuration.
+        if let Ok(Some(found)) = self.inspect_image(offer.holder, &offer.id.to_string()).await {
+            offer.layers = found.layers.into_iter().map(|digest| KnownLayer { digest, size: None }).collect();
         }
-        tx.send_message(Kind::ImageContent, &offer).await.ok()?;
-        let Some(ImageOffer { id, size, holder }) = offer else { return tx.finish().await.ok() };
-        // The receiver closes the stream if it already has an image with this ID.
-        let (early, mut rx) = rx.into_raw();
-        if early.is_empty() {
-            timeout(TransferLimits::IDLE, rx.read()).await.ok()?.ok()??;
-        }
-        self.relay_image(holder, &id.to_string(), size, tx.into_raw()).await;
-        Some(())
+        Some(offer)
     }
 
     /// Returns the container spec of an active task on `node`, of a task whose volumes are moving
@@ -131,41 +235,37 @@ impl Images {
     }
 
     /// Copies an archive to `tx`. The stream is reset if `holder` does not send the whole archive.
-    async fn relay_image(&self, holder: NodeId, name: &str, size: Option<u64>, mut tx: Box<dyn Tx>) {
+    async fn relay_image(&self, holder: NodeId, export: ImageExport, size: Option<u64>, mut tx: Box<dyn Tx>) {
         let limits = TransferLimits::for_size(size);
-        let result = timeout(limits.total, self.copy_image(holder, name, limits, &mut *tx)).await;
+        let relay = async {
+            // The engine cannot cancel an export. Wait for the export even if the receiver has
+            // disconnected, so that the request keeps its permit while the engine is working.
+            let opened = timeout(limits.first_byte, self.export_image(holder, export)).await;
+            let archive = opened.map_err(|error| error.to_string())??;
+            copy(archive, &mut *tx, limits.bytes, limits.first_byte).await
+        };
+
+        let result = timeout(limits.total, relay).await;
         match result.map_err(|error| error.to_string()).flatten() {
             Ok(()) => drop(tx.finish()),
             Err(error) => {
-                tracing::info!(%holder, image = name, error, "failed to relay image");
+                tracing::info!(%holder, image = ?export.image, error, "failed to relay image");
                 tx.reset();
             }
         }
     }
+}
 
-    async fn copy_image(
-        &self,
-        holder: NodeId,
-        name: &str,
-        limits: TransferLimits,
-        tx: &mut dyn Tx,
-    ) -> Result<(), String> {
-        let connector = self.engines.connector.as_ref().ok_or("this manager has no container engine")?;
-        let engine = self.engines.open(holder, Window::Large).await.map_err(|error| error.to_string())?;
-        // The engine cannot cancel an export. Wait for the export even if the receiver has
-        // disconnected, so that the request keeps its permit while the engine is working.
-        let export = timeout(limits.first_byte, connector.save_image(engine, name)).await;
-        let mut archive = export.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        let mut sent = 0;
-        while let Some(bytes) =
-            timeout(limits.first_byte, archive.read()).await.map_err(|error| error.to_string())??
-        {
-            sent += bytes.len() as u64;
-            if sent > limits.bytes {
-                return Err(format!("the archive is larger than {} bytes", limits.bytes));
-            }
-            tx.write(bytes.into()).await?;
-        }
-        Ok(())
+/// Returns the number of layers to omit, or `None` if the receiver already has the image.
+async fn acceptance(mut rx: FrameReceiver, is_current: bool) -> Option<u32> {
+    if is_current {
+        rx.set_limit(ACCEPTANCE_BYTES_MAX);
+        return rx.recv().await.ok()??.decode().ok();
     }
+
+    let (early, mut rx) = rx.into_raw();
+    if early.is_empty() {
+        rx.read().await.ok()??;
+    }
+    Some(0)
 }

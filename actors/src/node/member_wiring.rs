@@ -315,7 +315,11 @@ impl<'a> Wiring<'a> {
                 parts.open_repository.clone(),
                 drills,
             )),
-            images: Images::new(*node, Arc::clone(&engines), self.raft()),
+            images: Arc::new(Images::new(
+                Arc::clone(&engines),
+                controller.clone(),
+                Arc::clone(&runtime.image_transfers),
+            )),
             logs: Arc::new(ClusterLogs::new(
                 *node,
                 parts.logs.clone(),

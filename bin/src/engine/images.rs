@@ -20,6 +20,8 @@ use time::format_description::well_known::Rfc3339;
 
 /// Maximum size of a JSON response.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// The limit of the overlay file system.
+const LAYERS_MAX: usize = 128;
 
 #[derive(serde::Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -28,6 +30,14 @@ struct ImageJson {
     repo_digests: Option<Vec<String>>,
     created: Option<String>,
     size: u64,
+    #[serde(rename = "RootFS")]
+    root_fs: Option<RootFsJson>,
+}
+
+#[derive(serde::Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RootFsJson {
+    layers: Option<Vec<String>>,
 }
 
 fn path(name: &str, action: &str) -> String {
@@ -55,7 +65,9 @@ pub(super) async fn inspect(
         reference.sha256().or_else(|| pulled.find(|other| other.has_repository_of(&reference))?.sha256());
     let image = EngineImage { node, id: json.id.parse().map_err(io::Error::other)?, digest, size: json.size };
     let created = json.created.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
-    Ok(Some(InspectedImage { image, created: created.map_or(0, OffsetDateTime::unix_timestamp) }))
+    let layers = json.root_fs.and_then(|root| root.layers).unwrap_or_default();
+    let layers = layers.iter().take(LAYERS_MAX).map_while(|layer| layer.parse().ok()).collect();
+    Ok(Some(InspectedImage { image, layers, created: created.map_or(0, OffsetDateTime::unix_timestamp) }))
 }
 
 pub(super) async fn save(engine: EngineConnection, name: &str) -> io::Result<Box<dyn ImageArchive>> {

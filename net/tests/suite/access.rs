@@ -26,6 +26,7 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
             | Kind::Packets
             | Kind::Engine
             | Kind::Forward
+            | Kind::ImageExport
             | Kind::ImageContent
             | Kind::ContainerCall
             | Kind::Restore
@@ -102,7 +103,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (23 + 40, 2 * Kind::ALL.len() - 63));
+    assert_eq!((allowed, denied), (23 + 41, 2 * Kind::ALL.len() - 64));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {
@@ -198,6 +199,7 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                         | Kind::Packets
                         | Kind::Engine
                         | Kind::Forward
+                        | Kind::ImageExport
                         | Kind::History
                         | Kind::Logs
                         | Kind::ContainerCall

@@ -146,8 +146,8 @@ kinds! {
     /// by the leader.
     Wake = 57 in Dispatch,
     /// A stream that transfers a task's image through a manager. The caller sends an `ImageRequest`
-    /// and receives an optional `ImageOffer`. If it accepts by sending one byte, the image archive
-    /// follows.
+    /// and receives an optional `ImageOffer`. If it accepts by sending the number of layers to omit
+    /// as a `u32`, or one raw byte in version 0.3, the image archive follows.
     ImageContent = 60 in Dispatch,
     /// `v1::RecordsRequest` → `v1::RecordsResponse`. Lists the caller's cluster containers, or
     /// reports their state. Also asks about the networks of its containers. Served by any manager.
@@ -182,6 +182,9 @@ kinds! {
     /// `v1::ForwardRequest` → `v1::ForwardResponse`, followed by the bytes of a TCP connection to a
     /// task. Only managers may open it, to nodes of version 0.4 or later.
     Forward = 125 in Mesh,
+    /// `ImageExport` → `Result<(), String>`, followed by an image archive. Only managers may open
+    /// it, to nodes of version 0.4 or later.
+    ImageExport = 126 in Mesh,
     /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
     /// A stream on which the caller sends one `LogQuery` after the empty first frame, and receives

@@ -50,7 +50,7 @@ pub(crate) struct Components {
     pub(crate) containers: Arc<LocalContainers>,
     pub(crate) volumes: Arc<VolumeTransfers>,
     pub(crate) engines: Arc<Engines>,
-    pub(crate) images: Images,
+    pub(crate) images: Arc<Images>,
     pub(crate) recovery: LocalRecovery,
     pub(crate) discovery: Arc<DiscoveryClient>,
     pub(crate) metrics: HistoryReader,

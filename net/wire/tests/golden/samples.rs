@@ -170,8 +170,20 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("renew lease", bytes(&FromNode::RenewLease(7))),
         ("lease granted", bytes(&ToNode::LeaseGranted(7))),
         ("resolved images", bytes(&resolved_images())),
-        ("image request", bytes(&ImageRequest { task: TaskId::from_u128(5), skip: vec![node(2)] })),
-        ("image offer", bytes(&Some(ImageOffer { id: Digest([1; 32]), size: Some(9), holder: node(2) }))),
+        (
+            "image request",
+            bytes(&ImageRequest { task: TaskId::from_u128(5), skip: vec![node(2)], upload: None }),
+        ),
+        (
+            "image offer",
+            bytes(&Some(ImageOffer {
+                id: Digest([1; 32]),
+                size: Some(9),
+                holder: node(2),
+                layers: Vec::new(),
+            })),
+        ),
+        ("transfer of layers", layer_transfer()),
         ("registry credentials request", bytes(&InputRequest::RegistryAuth(TaskId::from_u128(5)))),
         ("registry credentials", bytes(&Input::RegistryAuth(Some(RegistryAuth::Header(Secret(vec![1])))))),
         ("propose volumes and a stop", bytes(&ProposeRequest { id: 17, command: volumes() })),
@@ -240,4 +252,20 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
             bytes(&Write::Catalog(shoal_state::catalog::CatalogWrite::RaiseIndexes(vec!["web".into()]))),
         ),
     ]
+}
+
+fn layer_transfer() -> Vec<u8> {
+    use shoal_agent::image::{ExportedImage, ImageExport, KnownLayer};
+
+    let id = Digest([1; 32]);
+    let upload = shoal_model::UploadRef { id, manifest: Digest([2; 32]) };
+    let request = ImageRequest { task: TaskId::from_u128(5), skip: Vec::new(), upload: Some(upload) };
+    let layers = vec![KnownLayer { digest: Digest([3; 32]), size: Some(9) }];
+    let offer = ImageOffer { id, size: Some(9), holder: node(2), layers };
+    let exports = [ExportedImage::Upload(upload), ExportedImage::Engine(id)].map(|image| ImageExport {
+        image,
+        omit: 1,
+        compress: true,
+    });
+    codec::encode(&(request, offer, exports), ImageExport::SINCE).unwrap()
 }
