@@ -1,0 +1,138 @@
+//! Sends images and project files to a stack, without the layers that it already has.
+
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use shoal_api_types::UploadRef;
+use shoal_api_types::v1::operations::{CheckUpload, CreateUpload};
+use shoal_api_types::v1::{UploadQuery, UploadStatus};
+use shoal_image_archive::{SavedImage, Stream, compress};
+use shoal_model::Digest;
+use shoal_model::units::format_size;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::client::Client;
+use crate::error::{CliError, ClientError, Outcome};
+use crate::output::{counted, sanitize};
+
+/// The status with which a manager asks for all layers.
+const LAYERS_MISSING: u16 = 412;
+const TERMINAL_REPORT_INTERVAL: Duration = Duration::from_secs(3);
+const LOG_REPORT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Uploads the image `reference` of the engine at which `docker` points. With the digest of its
+/// configuration, an image that the stack already has is not even exported.
+pub(super) async fn built(
+    client: &Client,
+    stack: &str,
+    name: &str,
+    docker: &dyn Fn() -> Command,
+    reference: &str,
+    config: Option<Digest>,
+) -> Outcome<UploadRef> {
+    if let Some(id) = config
+        && let Some(upload) = check(client, stack, id, &[]).await?.upload
+    {
+        return Ok(upload.image);
+    }
+
+    let failed = |error| CliError::failed(format!("failed to export the image of {name}: {error}"));
+    let image = save(docker(), reference).await.map_err(failed)?;
+    packed(client, stack, name, image).await
+}
+
+/// Uploads `image` unless the stack has it. `name` is for messages.
+pub(super) async fn packed(
+    client: &Client,
+    stack: &str,
+    name: &str,
+    image: SavedImage,
+) -> Outcome<UploadRef> {
+    let UploadStatus { upload, known_layers } = check(client, stack, image.id(), image.diff_ids()).await?;
+    if let Some(upload) = upload {
+        return Ok(upload.image);
+    }
+
+    let result = match send(client, stack, name, &image, known_layers as usize).await {
+        Err(CliError::Client(ClientError::Rejected { status: LAYERS_MISSING, .. })) if known_layers > 0 => {
+            send(client, stack, name, &image, 0).await
+        }
+        result => result,
+    };
+    result.map_err(|error| CliError::failed(format!("failed to upload {name}: {error}")))
+}
+
+async fn check(client: &Client, stack: &str, id: Digest, layers: &[Digest]) -> Outcome<UploadStatus> {
+    let layers = layers.iter().map(Digest::to_string).collect();
+    let request = UploadQuery { id: Some(id.to_string()), layers: Some(layers) };
+    client.call(CheckUpload { name: stack.to_owned(), request }).await
+}
+
+/// Prefers `/var/tmp` to the default, because `/tmp` is often in memory.
+fn temporary_file() -> io::Result<File> {
+    if cfg!(target_os = "linux") && std::env::var_os("TMPDIR").is_none() {
+        return tempfile::tempfile_in("/var/tmp").or_else(|_| tempfile::tempfile());
+    }
+    tempfile::tempfile()
+}
+
+async fn save(mut docker: Command, reference: &str) -> io::Result<SavedImage> {
+    let file = temporary_file()?;
+    docker.args(["image", "save", "--", reference]).kill_on_drop(true);
+    docker.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(Stdio::piped());
+
+    let output = docker.spawn()?.wait_with_output().await?;
+    if !output.status.success() {
+        return Err(io::Error::other(sanitize(String::from_utf8_lossy(&output.stderr).trim())));
+    }
+    SavedImage::open(file)
+}
+
+async fn send(
+    client: &Client,
+    stack: &str,
+    name: &str,
+    image: &SavedImage,
+    omit: usize,
+) -> Outcome<UploadRef> {
+    let stream = image.pack_upload(omit).and_then(compress).map_err(CliError::failed)?;
+    let bytes = Arc::new(AtomicU64::new(0));
+    let body = Box::new(Counted { stream, bytes: Arc::clone(&bytes) });
+    let sent = || format_size(bytes.load(Ordering::Relaxed) as f64);
+
+    let interval = if io::stderr().is_terminal() { TERMINAL_REPORT_INTERVAL } else { LOG_REPORT_INTERVAL };
+    let mut request = Box::pin(client.call_with_upload(CreateUpload { name: stack.to_owned() }, body));
+    let upload = loop {
+        match timeout(interval, &mut request).await {
+            Ok(response) => break response?,
+            Err(_) => eprintln!("Uploading {name}: {} sent", sent()),
+        }
+    };
+
+    let layers = image.diff_ids().len();
+    eprintln!(
+        "Uploaded {name}: {} for {} of {}",
+        sent(),
+        layers.saturating_sub(omit),
+        counted(layers, "layer")
+    );
+    Ok(upload.image)
+}
+
+struct Counted {
+    stream: Stream,
+    bytes: Arc<AtomicU64>,
+}
+
+impl Read for Counted {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.stream.read(buffer)?;
+        self.bytes.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
+    }
+}
