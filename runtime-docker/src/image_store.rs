@@ -13,9 +13,14 @@ fn text(error: impl ToString) -> String {
 }
 
 impl ImageStore for DockerController {
-    fn has_upload(&self, image: UploadRef) -> BoxFuture<'_, Result<bool, String>> {
+    fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>> {
         Box::pin(async move {
-            Ok(find_upload(self.docker().map_err(text)?, image).await.map_err(text)?.is_some())
+            let docker = self.docker().map_err(text)?;
+            let mut found = Vec::new();
+            for image in images {
+                found.extend(find_upload(docker, image).await.map_err(text)?.map(|_| image));
+            }
+            Ok(found)
         })
     }
 

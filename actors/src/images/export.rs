@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_agent::image::{ExportedImage, ImageArchive, ImageExport, ImageStore};
+use serde::de::DeserializeOwned;
+use shoal_agent::image::{ExportedImage, ImageArchive, ImageCall, ImageExport, ImageStore};
 use shoal_agent::task::Controller;
 use shoal_model::{BoxFuture, NodeId};
 use shoal_net::transport::{Rx, Tx, Window};
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::engine::Engines;
 
-const RESPONSE_BYTES_MAX: usize = 8 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Callers that know the size of the image set a shorter timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -41,16 +42,14 @@ impl Exporter {
         }
 
         // An older node skips the request, as it does every frame of an unknown kind.
-        let opened = self.engines.open_stream(node, Kind::ImageExport, &export, Window::Large).await;
+        let call = ImageCall::Export(export);
+        let opened = self.engines.open_stream(node, Kind::ImageCall, &call, Window::Large).await;
         let (tx, mut rx) = opened.map_err(|error| error.to_string())?;
         if tx.version() < ImageExport::SINCE {
             return Box::pin(self.open_on_old_node(node, export.image)).await;
         }
 
-        rx.set_limit(RESPONSE_BYTES_MAX);
-        let frame = timeout(RESPONSE_TIMEOUT, rx.recv()).await.ok().and_then(Result::ok).flatten();
-        let response = frame.and_then(|frame| frame.decode::<Result<(), String>>().ok());
-        response.ok_or("the node sent no valid response")?.map_err(|cause| printable(&cause))?;
+        response::<()>(&mut rx).await?;
         Ok(Box::new(RemoteArchive::new(tx, rx)))
     }
 
@@ -72,7 +71,7 @@ impl Exporter {
     pub(super) async fn serve(&self, export: ImageExport, mut tx: FrameSender) {
         let archive = async { self.store()?.export_image(export).await }.await;
         let response = archive.as_ref().map(|_| ()).map_err(String::clone);
-        let is_sent = tx.send_message(Kind::ImageExport, &response).await.is_ok();
+        let is_sent = tx.send_message(Kind::ImageCall, &response).await.is_ok();
 
         let mut tx = tx.into_raw();
         let result = match archive {
@@ -87,6 +86,14 @@ impl Exporter {
             }
         }
     }
+}
+
+/// Waits for the result of an [`ImageCall`].
+pub(super) async fn response<T: DeserializeOwned>(rx: &mut FrameReceiver) -> Result<T, String> {
+    rx.set_limit(RESPONSE_BYTES_MAX);
+    let frame = timeout(RESPONSE_TIMEOUT, rx.recv()).await.ok().and_then(Result::ok).flatten();
+    let response = frame.and_then(|frame| frame.decode::<Result<T, String>>().ok());
+    response.ok_or("the node sent no valid response")?.map_err(|cause| printable(&cause))
 }
 
 /// Writes an archive of at most `bytes_max` to `tx`, and waits at most `idle` for each part.

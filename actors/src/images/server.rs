@@ -4,14 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use shoal_agent::image::{
-    self, ExportedImage, HOLDERS_MAX, ImageArchive, ImageExport, ImageOffer, ImageRequest, ImportError,
-    KnownLayer, TransferLimits, UploadContent, UploadImport,
+    self, ExportedImage, HOLDERS_MAX, ImageArchive, ImageCall, ImageExport, ImageOffer, ImageRequest,
+    ImportError, KnownLayer, TransferLimits, UploadContent, UploadImport,
 };
 use shoal_agent::task::Controller;
 use shoal_model::{
     ContainerId, ContainerSpec, Digest, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
-    Upload, UploadRef, resolved_image,
+    UploadRef, resolved_image,
 };
 use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
@@ -22,7 +23,7 @@ use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
 use tokio::time::timeout;
 
-use super::export::{Exporter, copy};
+use super::export::{Exporter, copy, response};
 use super::permits::ImagePermits;
 use super::receive::{TransferStats, UploadHolders};
 use crate::engine::{Engines, InspectedImage};
@@ -58,19 +59,40 @@ impl Images {
         }
     }
 
-    /// Returns whether this node's engine has an upload.
-    pub(crate) async fn has_upload(&self, image: UploadRef) -> Result<bool, String> {
-        self.exporter.store()?.has_upload(image).await
+    /// Returns those of at most 1,000 `images` that the engine of `node` has.
+    pub(crate) async fn has_uploads(
+        &self,
+        node: NodeId,
+        images: Vec<UploadRef>,
+    ) -> Result<Vec<UploadRef>, String> {
+        if node == self.node {
+            return self.exporter.store()?.find_uploads(images).await;
+        }
+        Box::pin(self.call(node, ImageCall::Find(images))).await
     }
 
-    /// Copies an upload to this manager from any node that has it.
-    pub(crate) async fn fetch_upload(&self, upload: &Upload) -> Result<(), String> {
-        let holders = UploadHolders {
-            image: upload.image,
-            exporter: self.exporter.clone(),
-            stats: Arc::clone(&self.stats),
-        };
-        self.exporter.store()?.fetch_upload(upload.image, &holders).await
+    /// Copies a recorded upload to the manager `to`, from any node that has it.
+    pub(crate) async fn copy_upload(&self, to: NodeId, image: UploadRef) -> Result<(), String> {
+        if to != self.node {
+            return Box::pin(self.call(to, ImageCall::Fetch(image))).await;
+        }
+
+        // The record has the layers and holders, and this manager may not have applied it yet.
+        let raft = self.raft.get().ok_or("this node is not a manager")?;
+        Box::pin(raft.read_index()).await.map_err(|error| error.to_string())?;
+
+        let holders =
+            UploadHolders { image, exporter: self.exporter.clone(), stats: Arc::clone(&self.stats) };
+        self.exporter.store()?.fetch_upload(image, &holders).await
+    }
+
+    async fn call<T: DeserializeOwned>(&self, node: NodeId, call: ImageCall) -> Result<T, String> {
+        let opened = self.engines.open_stream(node, Kind::ImageCall, &call, Window::Large).await;
+        let (tx, mut rx) = opened.map_err(|error| error.to_string())?;
+        if tx.version() < ImageExport::SINCE {
+            return Err(format!("the node runs Shoal {}, which has no uploads", tx.version()));
+        }
+        response(&mut rx).await
     }
 
     /// Verifies an untrusted upload, and loads it into this node's engine.
@@ -109,9 +131,25 @@ impl Images {
         Box::pin(self.exporter.open(node, export)).await
     }
 
-    /// Serves [`Kind::ImageExport`].
-    pub(crate) async fn serve_export(&self, from: NodeId, export: ImageExport, tx: FrameSender) {
-        self.engines.while_manager(from, self.exporter.serve(export, tx)).await;
+    /// Serves [`Kind::ImageCall`].
+    pub(crate) async fn serve_call(&self, from: NodeId, call: ImageCall, mut tx: FrameSender) {
+        let serve = async move {
+            let sent = match call {
+                ImageCall::Export(export) => return self.exporter.serve(export, tx).await,
+                ImageCall::Find(images) => {
+                    let found = self.has_uploads(self.node, images).await;
+                    tx.send_message(Kind::ImageCall, &found).await
+                }
+                ImageCall::Fetch(image) => {
+                    let copied = self.copy_upload(self.node, image).await;
+                    tx.send_message(Kind::ImageCall, &copied).await
+                }
+            };
+            if sent.is_ok() {
+                drop(tx.finish().await);
+            }
+        };
+        self.engines.while_manager(from, Box::pin(serve)).await;
     }
 
     /// Looks up an image name in the engine of `node`.

@@ -89,9 +89,7 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
         (Kind::RemoveVoter, _) if from.identity.is_some_and(|caller| leaves(caller.node_id)) => Role::Worker,
         (Kind::Engine | Kind::History | Kind::Diagnose | Kind::ContainerCall, _)
         | (_, Protocol::Raft | Protocol::Control) => Role::Manager,
-        (Kind::VolumeCall | Kind::Elected | Kind::Logs | Kind::Forward | Kind::ImageExport, _) => {
-            Role::Manager
-        }
+        (Kind::VolumeCall | Kind::Elected | Kind::Logs | Kind::Forward | Kind::ImageCall, _) => Role::Manager,
         (_, Protocol::Dispatch) => Role::Worker,
         // Joins and renewals are not checked here, because the CA checks them. The data plane is
         // not checked, because it must work without an up-to-date cluster state.
@@ -378,9 +376,9 @@ impl Handler for Router {
                     mesh.serve(node, from.addr, tx, rx).await;
                 }
                 Kind::ImageContent => _ = Box::pin(components.images.serve_image(node, &body, tx, rx)).await,
-                Kind::ImageExport => {
-                    let Ok(export) = from.decode(&body) else { return };
-                    Box::pin(components.images.serve_export(node, export, tx)).await;
+                Kind::ImageCall => {
+                    let Ok(call) = from.decode(&body) else { return };
+                    Box::pin(components.images.serve_call(node, call, tx)).await;
                 }
                 Kind::Engine => Box::pin(components.engines.serve(node, tx, rx)).await,
                 Kind::Forward => {

@@ -63,7 +63,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Elected
         | Kind::Engine
         | Kind::Forward
-        | Kind::ImageExport
+        | Kind::ImageCall
         | Kind::Diagnose
         | Kind::ContainerCall
         | Kind::Restore

@@ -157,7 +157,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Packets
         | Kind::Engine
         | Kind::Forward
-        | Kind::ImageExport
+        | Kind::ImageCall
         | Kind::ImageContent
         | Kind::ContainerCall
         | Kind::Restore

@@ -26,7 +26,7 @@ async fn send(endpoint: &Endpoint, to: &Peer, kind: Kind) -> Result<(), CallErro
             | Kind::Packets
             | Kind::Engine
             | Kind::Forward
-            | Kind::ImageExport
+            | Kind::ImageCall
             | Kind::ImageContent
             | Kind::ContainerCall
             | Kind::Restore
@@ -199,7 +199,7 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                         | Kind::Packets
                         | Kind::Engine
                         | Kind::Forward
-                        | Kind::ImageExport
+                        | Kind::ImageCall
                         | Kind::History
                         | Kind::Logs
                         | Kind::ContainerCall

@@ -182,9 +182,9 @@ kinds! {
     /// `v1::ForwardRequest` → `v1::ForwardResponse`, followed by the bytes of a TCP connection to a
     /// task. Only managers may open it, to nodes of version 0.4 or later.
     Forward = 125 in Mesh,
-    /// `ImageExport` → `Result<(), String>`, followed by an image archive. Only managers may open
+    /// `ImageCall` → `Result<_, String>`, and the archive of an export. Only managers may open
     /// it, to nodes of version 0.4 or later.
-    ImageExport = 126 in Mesh,
+    ImageCall = 126 in Mesh,
     /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
     /// A stream on which the caller sends one `LogQuery` after the empty first frame, and receives

@@ -52,8 +52,8 @@ pub(super) enum Wanted {
     /// The image with this ID in either store, for this node's architecture.
     Image(Digest),
     Upload(UploadRef),
-    /// The upload whose configuration is the first file.
-    NewUpload,
+    /// The upload with this configuration, whose manifest is not known yet.
+    NewUpload(Digest),
 }
 
 /// A regular file of the archive.
@@ -290,18 +290,8 @@ impl ArchiveFilter {
             return Err(ArchiveError::Invalid("unexpected end"));
         }
 
-        match self.wanted {
-            Wanted::Image(id) | Wanted::Upload(UploadRef { id, .. }) => Ok(id),
-            Wanted::NewUpload => self
-                .first_blob
-                .filter(|digest| self.documents.contains_key(digest))
-                .ok_or(ArchiveError::Invalid("the first file is not an image configuration")),
-        }
-    }
-
-    /// Returns the layers that an upload claims to have.
-    pub(super) fn diff_ids(&self) -> Result<Vec<Digest>, ArchiveError> {
-        self.document(self.root()?)?.diff_ids()
+        let (Wanted::Image(id) | Wanted::Upload(UploadRef { id, .. }) | Wanted::NewUpload(id)) = self.wanted;
+        Ok(id)
     }
 
     /// Verifies that the archive and the `present` layers form the wanted upload.
@@ -525,13 +515,15 @@ pub fn fuzz_archive(data: &[u8]) {
         write_file(&mut packed, "file", file).expect("the name is valid");
     }
     for archive in [data, &packed] {
-        let mut filter = ArchiveFilter::new(Wanted::NewUpload, "amd64", 1 << 30, "blob".to_owned());
+        let mut filter =
+            ArchiveFilter::new(Wanted::Image(Digest([0; 32])), "amd64", 1 << 30, "blob".to_owned());
         let output: Result<Vec<_>, _> = archive.chunks(700).map(|chunk| filter.push(chunk)).collect();
         assert!(output.unwrap_or_default().concat().len() <= archive.len());
-        drop(filter.finish(&[]));
         for id in filter.documents.keys().copied().take(16).collect::<Vec<_>>() {
-            filter.wanted = Wanted::Image(id);
-            drop(filter.finish(&[]));
+            for wanted in [Wanted::Image(id), Wanted::NewUpload(id)] {
+                filter.wanted = wanted;
+                drop(filter.finish(&[]));
+            }
         }
     }
 }

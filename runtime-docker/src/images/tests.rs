@@ -219,7 +219,8 @@ fn upload(layers: &[&[u8]], sent: &[&[u8]]) -> ArchiveFilter {
         append(&mut builder, EntryType::Regular, "layer", layer);
     }
 
-    let mut filter = ArchiveFilter::new(Wanted::NewUpload, "amd64", BYTES_MAX, "blob".to_owned());
+    let wanted = Wanted::NewUpload(digest(config.to_string().as_bytes()));
+    let mut filter = ArchiveFilter::new(wanted, "amd64", BYTES_MAX, "blob".to_owned());
     filter.push(&builder.into_inner().unwrap()).unwrap();
     filter
 }

@@ -1,15 +1,12 @@
 //! Gets uploads into the local engine, from other nodes or from a client.
 
-use std::cmp::Reverse;
-use std::sync::Arc;
-
 use bollard::Docker;
 use shoal_agent::image::{
     ExportedImage, ImageArchive, ImageExport, ImageOffers, ImageRequest, ImportError, KnownLayer, TaskOffers,
-    TransferLimits, UploadContent, UploadImport, shared_layers,
+    TransferLimits, UploadContent, UploadImport,
 };
 use shoal_agent::task::{ControllerError, Progress};
-use shoal_model::{Digest, TaskId, Upload, UploadRef};
+use shoal_model::{TaskId, UploadRef};
 
 use super::archive::{ArchiveError, Wanted};
 use super::transfer::{Reception, TransferError, available_bytes};
@@ -99,7 +96,8 @@ impl Images {
         }
         if let Some(copy) = copy {
             let image = ExportedImage::Upload(content.image);
-            self.exports.remember(ImageExport { image, omit: present.len() as u32, compress: true }, copy);
+            let omit = present.iter().zip(&content.layers).take_while(|(a, b)| a.digest == b.digest).count();
+            self.exports.remember(ImageExport { image, omit: omit as u32, compress: true }, copy);
         }
         Ok((id, content))
     }
@@ -110,16 +108,16 @@ impl Images {
         import: UploadImport,
         archive: Box<dyn ImageArchive>,
     ) -> Result<UploadContent, ImportError> {
-        let UploadImport { bases, bytes_max } = import;
+        let UploadImport { id, present, bytes_max } = import;
+        let present: Vec<_> = present.iter().map(KnownLayer::from).collect();
         let limits = TransferLimits::for_upload(bytes_max).within(None, available_bytes(docker).await);
         let imported = async {
-            let reception = Reception::read(docker, Wanted::NewUpload, limits, archive).await?;
-            let present = present_layers(docker, bases, &reception.filter.diff_ids()?).await?;
+            let reception = Reception::read(docker, Wanted::NewUpload(id), limits, archive).await?;
             self.load_upload(docker, reception, &present).await
         };
 
         Box::pin(imported).await.map(|(_, content)| content).map_err(|error| match error {
-            TransferError::Archive(ArchiveError::Missing(_)) => ImportError::MissingLayers,
+            TransferError::Archive(ArchiveError::Missing(blob)) if blob != id => ImportError::MissingLayers,
             TransferError::Archive(ArchiveError::TooLarge(bytes)) if bytes == bytes_max => {
                 ImportError::TooLarge(bytes)
             }
@@ -132,25 +130,4 @@ impl Images {
             }
         })
     }
-}
-
-/// Returns the most leading layers that an image shares with one of the `bases` in the engine.
-async fn present_layers(
-    docker: &Docker,
-    mut bases: Vec<Arc<Upload>>,
-    diff_ids: &[Digest],
-) -> Result<Vec<KnownLayer>, ControllerError> {
-    bases.retain(|base| shared_with(base, diff_ids) > 0);
-    bases.sort_by_key(|base| Reverse(shared_with(base, diff_ids)));
-
-    for base in bases {
-        if find_upload(docker, base.image).await?.is_some() {
-            return Ok(base.layers[..shared_with(&base, diff_ids)].iter().map(KnownLayer::from).collect());
-        }
-    }
-    Ok(Vec::new())
-}
-
-fn shared_with(base: &Upload, diff_ids: &[Digest]) -> usize {
-    shared_layers(base.layers.iter().map(|layer| layer.digest), diff_ids)
 }

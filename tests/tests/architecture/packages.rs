@@ -37,7 +37,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, Option<&str>, &[&str])] = &[
     (
         "shoal-cli",
         Some("shoal-model"),
-        &["shoal-api-types", "shoal-config", "shoal-http-proxy", "shoal-stack"],
+        &["shoal-api-types", "shoal-config", "shoal-http-proxy", "shoal-image-archive", "shoal-stack"],
     ),
     // The API package depends on the CLI only in its tests.
     (

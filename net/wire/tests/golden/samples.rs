@@ -255,7 +255,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn layer_transfer() -> Vec<u8> {
-    use shoal_agent::image::{ExportedImage, ImageExport, KnownLayer};
+    use shoal_agent::image::{ExportedImage, ImageCall, ImageExport, KnownLayer};
 
     let id = Digest([1; 32]);
     let upload = shoal_model::UploadRef { id, manifest: Digest([2; 32]) };
@@ -267,5 +267,6 @@ fn layer_transfer() -> Vec<u8> {
         omit: 1,
         compress: true,
     });
-    codec::encode(&(request, offer, exports), ImageExport::SINCE).unwrap()
+    let calls = (exports.map(ImageCall::Export), ImageCall::Find(vec![upload]), ImageCall::Fetch(upload));
+    codec::encode(&(request, offer, calls), ImageExport::SINCE).unwrap()
 }

@@ -16,7 +16,9 @@ pub use resolve::{
     LookupError, Refresh, Resolution, Source, SourceError, inherit, needs_resolution, record,
     resolve_without_registry, source_node,
 };
-pub use store::{ExportedImage, ImageExport, ImageStore, ImportError, UploadContent, UploadImport};
+pub use store::{
+    ExportedImage, ImageCall, ImageExport, ImageStore, ImportError, UploadContent, UploadImport,
+};
 pub use transfer::{
     HOLDERS_MAX, ImageArchive, ImageOffer, ImageOffers, ImageRequest, ImageSource, KnownLayer,
     PendingArchive, Step, TaskOffers, Transfer, TransferBudget, TransferLimits, is_holder_down,

@@ -1,10 +1,8 @@
 //! The operations on a node's own images that transfers, uploads and backups need.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{BoxFuture, Digest, Upload, UploadLayer, UploadRef};
+use shoal_model::{BoxFuture, Digest, UploadLayer, UploadRef};
 
 use super::transfer::{ImageArchive, ImageOffers};
 
@@ -13,6 +11,17 @@ pub enum ExportedImage {
     Upload(UploadRef),
     /// Any other image, by its ID in either image store.
     Engine(Digest),
+}
+
+/// A manager's request about the images of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImageCall {
+    /// Returns `()`, followed by the archive.
+    Export(ImageExport),
+    /// Returns those of the uploads that the engine has.
+    Find(Vec<UploadRef>),
+    /// Makes a manager fetch a recorded upload, and returns `()`.
+    Fetch(UploadRef),
 }
 
 /// A manager's request for an image of a node.
@@ -30,12 +39,14 @@ impl ImageExport {
     pub const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
 }
 
-/// The conditions for an untrusted upload, whose first file is its configuration.
+/// The conditions for an untrusted upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UploadImport {
-    /// The archive may omit the leading layers that it shares with one of these, if the engine has
-    /// that one.
-    pub bases: Vec<Arc<Upload>>,
+    /// The digest of the configuration.
+    pub id: Digest,
+    /// The layers of an upload of the same owner that the engine has. The archive may omit the
+    /// leading layers that it shares with them.
+    pub present: Vec<UploadLayer>,
     /// Maximum size of the uncompressed archive.
     pub bytes_max: u64,
 }
@@ -64,7 +75,8 @@ pub enum ImportError {
 
 /// The images in a node's engine.
 pub trait ImageStore: Send + Sync {
-    fn has_upload(&self, image: UploadRef) -> BoxFuture<'_, Result<bool, String>>;
+    /// Returns those of the `images` that the engine has.
+    fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>>;
 
     /// Receives an upload from one of the nodes that `offers` names, unless the engine has it.
     fn fetch_upload<'a>(

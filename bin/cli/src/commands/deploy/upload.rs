@@ -53,14 +53,17 @@ pub(super) async fn packed(
     name: &str,
     image: SavedImage,
 ) -> Outcome<UploadRef> {
-    let UploadStatus { upload, known_layers } = check(client, stack, image.id(), image.diff_ids()).await?;
+    let UploadStatus { upload, known_layers, base } =
+        check(client, stack, image.id(), image.diff_ids()).await?;
     if let Some(upload) = upload {
         return Ok(upload.image);
     }
 
-    let result = match send(client, stack, name, &image, known_layers as usize).await {
+    let create = |base| CreateUpload { name: stack.to_owned(), id: Some(image.id().to_string()), base };
+    let base = (known_layers > 0).then_some(base);
+    let result = match send(client, create(base), name, &image, known_layers as usize).await {
         Err(CliError::Client(ClientError::Rejected { status: LAYERS_MISSING, .. })) if known_layers > 0 => {
-            send(client, stack, name, &image, 0).await
+            send(client, create(None), name, &image, 0).await
         }
         result => result,
     };
@@ -95,7 +98,7 @@ async fn save(mut docker: Command, reference: &str) -> io::Result<SavedImage> {
 
 async fn send(
     client: &Client,
-    stack: &str,
+    operation: CreateUpload,
     name: &str,
     image: &SavedImage,
     omit: usize,
@@ -106,7 +109,7 @@ async fn send(
     let sent = || format_size(bytes.load(Ordering::Relaxed) as f64);
 
     let interval = if io::stderr().is_terminal() { TERMINAL_REPORT_INTERVAL } else { LOG_REPORT_INTERVAL };
-    let mut request = Box::pin(client.call_with_upload(CreateUpload { name: stack.to_owned() }, body));
+    let mut request = Box::pin(client.call_with_upload(operation, body));
     let upload = loop {
         match timeout(interval, &mut request).await {
             Ok(response) => break response?,
