@@ -125,12 +125,3 @@ impl Signals {
 pub(crate) fn hangups() -> io::Result<Listener> {
     signal(SignalKind::hangup())
 }
-
-pub(crate) fn file_mode(status: &Metadata) -> Option<u32> {
-    Some(status.mode())
-}
-
-/// Returns the IDs of the user and the group.
-pub(crate) fn file_owner(status: &Metadata) -> Option<(u32, u32)> {
-    Some((status.uid(), status.gid()))
-}

@@ -134,11 +134,3 @@ impl Signals {
 pub(crate) fn hangups() -> io::Result<CtrlClose> {
     ctrl_close()
 }
-
-pub(crate) fn file_mode(_status: &Metadata) -> Option<u32> {
-    None
-}
-
-pub(crate) fn file_owner(_status: &Metadata) -> Option<(u32, u32)> {
-    None
-}

@@ -89,6 +89,8 @@ pub struct Known {
     pub choices: BTreeMap<String, Choice>,
     /// The names of the cluster's volumes.
     pub volumes: BTreeSet<String>,
+    /// The paths that are in neither the project nor its repository.
+    pub outside: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -233,6 +235,14 @@ impl Known {
         })
     }
 
+    /// A Compose file from a stranger must not be able to upload `~/.ssh`.
+    fn lacks_consent(&self, path: &str, found: Found) -> bool {
+        self.outside.contains(path)
+            && !matches!(found, Found::Missing | Found::Empty)
+            && !self.choices.contains_key(path)
+            && self.remembered.get(path) != Some(&PathKind::Files)
+    }
+
     /// Returns whether a checkout lacks project files that are deployed, such as a build's output.
     fn has_vanished(&self, project: &Project, path: &str, found: Found) -> bool {
         found == Found::Missing
@@ -268,7 +278,8 @@ pub fn classify(
                 shown(path)
             ),
             Ok(role) => {
-                roles.insert(path.clone(), role);
+                let must_ask = role == Role::Files && known.lacks_consent(path, *found);
+                roles.insert(path.clone(), if must_ask { Role::Undecided } else { role });
                 continue;
             }
             Err(problem) => problem,
@@ -285,9 +296,14 @@ pub fn remember(known: &Known, paths: &[(UsedPath, Found)], roles: &Roles) -> BT
     remembered.retain(|_, kind| *kind == PathKind::Volume);
 
     for (UsedPath { path, .. }, found) in paths {
+        let is_settled = match found {
+            Found::Missing => false,
+            Found::Empty => known.choices.contains_key(path) || known.remembered.contains_key(path),
+            _ => true,
+        };
         match roles.get(path) {
             Some(Role::Volume(_)) => remembered.insert(path.clone(), PathKind::Volume),
-            Some(Role::Files) if *found != Found::Missing => remembered.insert(path.clone(), PathKind::Files),
+            Some(Role::Files) if is_settled => remembered.insert(path.clone(), PathKind::Files),
             _ => remembered.remove(path),
         };
     }

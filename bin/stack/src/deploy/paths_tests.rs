@@ -115,3 +115,11 @@ fn similar_paths_get_different_volumes() {
     let paths = ["a/b", "a-b", "a_b", "a.b", "../a/b", "~/a/b", "."];
     assert_eq!(BTreeSet::from(paths.map(|path| volume_name("app", path))).len(), paths.len());
 }
+
+#[test]
+fn path_outside_the_project_travels_only_with_consent() {
+    for (flags, expected) in [(&[][..], Role::Undecided), (&["../key=files"], Role::Files)] {
+        let known = Known { outside: ["../key".to_owned()].into(), ..known(flags) };
+        assert_eq!(role(&["../key:/key:ro"], &known, Found::File), Ok(expected));
+    }
+}

@@ -64,11 +64,15 @@ impl Checkout {
         resolved.starts_with(&self.boundary)
     }
 
-    /// Fails if a link in the project leads a mounted path out of it. The Compose file itself can
-    /// name a path outside, where its reader sees it.
-    pub(super) fn require_inside(&self, used: &UsedPath) -> io::Result<()> {
+    /// Returns whether the Compose file itself names a path outside the project.
+    pub(super) fn is_outside(&self, used: &UsedPath) -> bool {
         let top = repository_of(&self.directory).unwrap_or(&self.directory);
-        if used.local.starts_with(top) && !self.contains(&used.local.canonicalize()?) {
+        used.path.starts_with('~') || !used.local.starts_with(top)
+    }
+
+    /// Fails if a link in the project leads a mounted path out of it.
+    pub(super) fn require_inside(&self, used: &UsedPath) -> io::Result<()> {
+        if !self.is_outside(used) && !self.contains(&used.local.canonicalize()?) {
             return Err(io::Error::other(
                 "a link leads it out of the project: mount the link's target instead",
             ));

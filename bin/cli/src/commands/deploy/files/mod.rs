@@ -3,24 +3,26 @@
 mod git;
 mod inspect;
 mod pack;
+mod question;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 
 use shoal_api_types::UploadRef;
 use shoal_api_types::v1::operations::{GetOverview, ListVolumes};
 use shoal_image_archive::SavedImage;
 use shoal_model::problems::ProblemKind;
 use shoal_model::release::PathKind;
-use shoal_stack::compose::{ComposeError, ComposeErrors, Project};
+use shoal_stack::compose::{ComposeErrors, Project};
 use shoal_stack::deploy::paths::{
-    self, Choice, Found, Known, Packed, PathFlag, Role, Roles, Start, UsedPath, below, shown,
+    self, Found, Known, Packed, PathFlag, Role, Roles, Start, UsedPath, below, shown,
 };
 
 use self::inspect::Checkout;
 use self::pack::Selection;
+use self::question::Question;
 use super::import::Import;
 use super::upload;
 use crate::client::Client;
@@ -79,6 +81,7 @@ pub(super) async fn resolve(
     }
 
     let checkout = Checkout::open(project).map_err(CliError::failed)?;
+    known.outside = used.iter().filter(|it| checkout.is_outside(it)).map(|it| it.path.clone()).collect();
     let examine = |used: UsedPath| match checkout.examine(&used.local) {
         Ok(found) => Ok((used, found)),
         Err(error) => Err(unreadable(&used, &error)),
@@ -97,7 +100,7 @@ pub(super) async fn report_modified(client: &Client, project: &Project) {
     if project.services.iter().flat_map(|service| &service.project_mounts).all(|mount| mount.read_only) {
         return;
     }
-    // The release has succeeded, and `shoal status` has the same warnings.
+    // The release has succeeded, and `shoal top` has the same warnings.
     let Ok(overview) = client.call(GetOverview {}).await else { return };
 
     for problem in overview.problems {
@@ -122,45 +125,18 @@ fn decide(
     let invalid = |errors| CliError::Usage(ComposeErrors(errors).to_string());
     loop {
         let roles = paths::classify(project, known, examined).map_err(invalid)?;
-        let used = examined.iter().map(|(used, _)| used);
-        let open: Vec<_> = used.filter(|it| roles.get(&it.path) == Some(&Role::Undecided)).collect();
+        let open = examined.iter().filter(|(used, _)| roles.get(&used.path) == Some(&Role::Undecided));
+        let open: Vec<_> = open.map(|(used, found)| Question::new(known, used, *found)).collect();
 
         if open.is_empty() {
             return Ok(roles);
         }
         if asks && !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-            return Err(invalid(open.into_iter().map(unanswered).collect()));
+            return Err(invalid(open.iter().map(Question::unanswered).collect()));
         }
-        for used in open {
-            let choice = if asks { ask(&shown(&used.path))? } else { Choice::Empty };
-            known.choices.insert(used.path.clone(), choice);
-        }
-    }
-}
-
-fn unanswered(used: &UsedPath) -> ComposeError {
-    used.location.error(format!(
-        "{0} has files that Git does not track: pass --path {0}=empty to start with an empty volume, \
-         --path {0}=import to copy them into a volume once, or --path {0}=files to send them with every release",
-        shown(&used.path)
-    ))
-}
-
-fn ask(path: &str) -> Outcome<Choice> {
-    print_status!("{path} has files that Git does not track. What should the cluster get?");
-    print_status!("  empty   An empty volume");
-    print_status!("  import  A volume that starts with a copy of these files");
-    print_status!("  files   These files, again with every release");
-
-    loop {
-        let mut reply = String::new();
-        let read =
-            write!(io::stderr(), "[empty/import/files] ").and_then(|()| io::stdin().read_line(&mut reply));
-        if read.map_err(CliError::failed)? == 0 {
-            return Err(CliError::failed("cancelled: nothing was changed"));
-        }
-        if let Some(choice) = Choice::named(&reply.trim().to_lowercase()) {
-            return Ok(choice);
+        for question in open {
+            let choice = if asks { question.ask()? } else { question.assumed() };
+            known.choices.insert(question.used.path.clone(), choice);
         }
     }
 }
