@@ -15,7 +15,9 @@ use std::collections::BTreeMap;
 
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::json;
+use serde_json::value::RawValue;
 use shoal_agent::image::{KnownLayer, UploadContent, shared_layers};
 use shoal_image_archive::{Compression, OCI_MANIFEST, finish_digest};
 use shoal_model::{Digest, UploadLayer, UploadRef};
@@ -32,6 +34,7 @@ const VISITS_MAX: usize = 64;
 const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 /// The limit of the overlay file system.
 const UPLOAD_LAYERS_MAX: usize = 128;
+const VERIFIED_KEYS: [&str; 4] = ["architecture", "os", "rootfs", "diff_ids"];
 const ARCHITECTURE_BYTES_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -298,6 +301,8 @@ impl ArchiveFilter {
     pub(super) fn upload(&self, present: &[KnownLayer]) -> Result<UploadContent, ArchiveError> {
         let id = self.root()?;
         let config = self.document(id)?;
+        check_keys(self.bytes_of(id)?)?;
+
         let is_name = |it: &String| {
             it.len() <= ARCHITECTURE_BYTES_MAX && it.bytes().all(|byte| byte.is_ascii_alphanumeric())
         };
@@ -477,6 +482,20 @@ impl ArchiveFilter {
     fn file_name(&self, entry: impl std::fmt::Display) -> String {
         format!("{}-{entry}", self.name_prefix)
     }
+}
+
+/// Rejects a configuration in which the engine would see other layers than the filter does. Go
+/// ignores the case of JSON keys, so a second list under `RootFS` could name a foreign layer.
+fn check_keys(config: &[u8]) -> Result<(), ArchiveError> {
+    const AMBIGUOUS: ArchiveError = ArchiveError::Invalid("ambiguous image configuration");
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(config).map_err(|_| AMBIGUOUS)?;
+    let rootfs = fields.get("rootfs").map_or("{}", |value| value.get());
+    let rootfs: BTreeMap<String, IgnoredAny> = serde_json::from_str(rootfs).map_err(|_| AMBIGUOUS)?;
+
+    let is_variant = |key: &String| {
+        !key.is_ascii() || VERIFIED_KEYS.iter().any(|name| key != name && key.eq_ignore_ascii_case(name))
+    };
+    if fields.keys().chain(rootfs.keys()).any(is_variant) { Err(AMBIGUOUS) } else { Ok(()) }
 }
 
 fn parse(digest: &str) -> Result<Digest, ArchiveError> {

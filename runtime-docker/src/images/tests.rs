@@ -213,13 +213,17 @@ async fn slow_or_stalled_image_transfer_times_out() {
 fn upload(layers: &[&[u8]], sent: &[&[u8]]) -> ArchiveFilter {
     let diff_ids: Vec<_> = layers.iter().map(|layer| digest(layer).to_string()).collect();
     let config = json!({ "architecture": "arm64", "os": "linux", "rootfs": { "diff_ids": diff_ids } });
+    upload_of(&config.to_string(), sent)
+}
+
+fn upload_of(config: &str, sent: &[&[u8]]) -> ArchiveFilter {
     let mut builder = tar::Builder::new(Vec::new());
-    append(&mut builder, EntryType::Regular, "config", config.to_string().as_bytes());
+    append(&mut builder, EntryType::Regular, "config", config.as_bytes());
     for layer in sent {
         append(&mut builder, EntryType::Regular, "layer", layer);
     }
 
-    let wanted = Wanted::NewUpload(digest(config.to_string().as_bytes()));
+    let wanted = Wanted::NewUpload(digest(config.as_bytes()));
     let mut filter = ArchiveFilter::new(wanted, "amd64", BYTES_MAX, "blob".to_owned());
     filter.push(&builder.into_inner().unwrap()).unwrap();
     filter
@@ -253,6 +257,24 @@ fn upload_with_a_compressed_layer_is_rejected() {
     for padding in [0, 2 << 20] {
         let layer = [vec![0x1f, 0x8b, 0x08], vec![0; padding]].concat();
         assert_eq!(upload(&[&layer], &[&layer]).finish(&[]), Err(ArchiveError::Invalid("compressed layer")));
+    }
+}
+
+#[test]
+fn upload_with_a_second_list_of_layers_is_rejected() {
+    let (own, foreign) = (digest(LAYER), digest(b"foreign"));
+    let is_accepted = |key: &str| {
+        let start = r#""architecture":"amd64","os":"linux""#;
+        let config = format!(r#"{{{start},"rootfs":{{"diff_ids":["{own}"]{key}:["{foreign}"]}}}}"#);
+        upload_of(&config, &[LAYER]).finish(&[]).is_ok()
+    };
+
+    assert!(is_accepted(r#","other""#));
+    for key in ["diff_ids", "Diff_IDs", "diff_id\u{17f}"] {
+        assert!(!is_accepted(&format!(r#","{key}""#)), "{key}");
+    }
+    for key in ["rootfs", "RootFS", "rootf\u{17f}"] {
+        assert!(!is_accepted(&format!(r#"}},"{key}":{{"diff_ids""#)), "{key}");
     }
 }
 
