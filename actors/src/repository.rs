@@ -6,8 +6,8 @@ use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use shoal_control::volume_protection::{Access, Claim, Inventory, Position, Snapshot, Writer};
-use shoal_model::NodeId;
+use shoal_control::volume_protection::{Access, Claim, ImageSnapshot, Inventory, Position, Snapshot, Writer};
+use shoal_model::{Digest, NodeId};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, READ_ONLY};
 use shoal_state::storage::{
@@ -95,6 +95,7 @@ pub struct WritePermit {
     position: Position,
     snapshots: Vec<Snapshot>,
     former_snapshots: Vec<Snapshot>,
+    images: Vec<ImageSnapshot>,
 }
 
 impl WritePermit {
@@ -112,7 +113,7 @@ impl WritePermit {
         let Access::Write(position) = inventory.access(writer) else { return Err(RepositoryError::ReadOnly) };
         let (snapshots, former_snapshots) =
             inventory.snapshots.into_iter().partition(|it| it.position.term == position.term);
-        Ok(Self { position, snapshots, former_snapshots })
+        Ok(Self { position, snapshots, former_snapshots, images: inventory.images })
     }
 
     /// Returns the position of the next backup.
@@ -131,6 +132,12 @@ impl WritePermit {
     #[must_use]
     pub fn former_snapshots(&self) -> &[Snapshot] {
         &self.former_snapshots
+    }
+
+    /// Returns the images of all terms.
+    #[must_use]
+    pub fn images(&self) -> &[ImageSnapshot] {
+        &self.images
     }
 
     pub fn all_snapshots(&self) -> impl Iterator<Item = &Snapshot> {
@@ -205,6 +212,28 @@ pub trait Repository: Send + Sync {
     fn files(&self) -> Result<&dyn FileRepository, RepositoryError> {
         Err(RepositoryError::OnlyArchives)
     }
+
+    /// Returns the operations on images, unless it cannot hold any.
+    fn images(&self) -> Option<&dyn ImageRepository> {
+        None
+    }
+}
+
+/// Stores and reads the archives of images. Data that several archives have is stored once.
+#[async_trait]
+pub trait ImageRepository: Send + Sync {
+    async fn store_image(
+        &self,
+        permit: &WritePermit,
+        image: Digest,
+        content: &mut dyn DataReader,
+    ) -> Result<ImageSnapshot, RepositoryError>;
+
+    async fn load_image(
+        &self,
+        snapshot: &ImageSnapshot,
+        content: &mut dyn DataWriter,
+    ) -> Result<(), RepositoryError>;
 }
 
 /// The connection to a node that serves one replica.

@@ -2,6 +2,7 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod fence;
+pub(crate) mod images;
 pub(crate) mod offsite;
 pub(crate) mod report;
 pub(crate) mod schedule;
@@ -167,11 +168,16 @@ impl Backups {
     /// Finds the newest backup of `node` after a start. Returns it if the current key can open it.
     pub(crate) async fn resume(&self, state: &State, node: NodeId) -> Option<Backup> {
         let file = self.files(state).await.ok()?.into_iter().find(|file| file.name.node == node)?;
-        let (key, disk) = (state.backup_key()?, self.open(state).await.ok()?);
-        let content = disk.stream(&file.name.to_string()).await.ok()?;
-        let backup = Backup::read(content, key, state.clone()).await.ok()?;
+        let backup = self.decode(state, file.name).await?;
         self.last.lock().success.get_or_insert(file);
         Some(backup)
+    }
+
+    /// Returns a backup if the current key can open it.
+    async fn decode(&self, state: &State, name: BackupName) -> Option<Backup> {
+        let (key, disk) = (state.backup_key()?, self.open(state).await.ok()?);
+        let content = disk.stream(&name.to_string()).await.ok()?;
+        Backup::read(content, key, state.clone()).await.ok()
     }
 
     /// Forgets the results of an earlier membership.

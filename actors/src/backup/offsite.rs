@@ -8,8 +8,9 @@ use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use shoal_control::volume_protection::retention::Series;
 use shoal_control::volume_protection::{
-    Snapshot, SourceDigests, StoredBackup, Volumes, content_mark, is_in_future,
+    Snapshot, SourceDigests, StoredBackup, Volumes, content_mark, images, is_in_future,
 };
+use shoal_model::labels::Labels;
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
@@ -21,9 +22,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::FileStream;
+use super::images::{ImageBackup, MissingImage, StoredImages};
 use super::schedule::ManagerBackups;
 use super::verification::{FILES_SINCE, Origin, knows_files};
 use crate::error::ApiError;
+use crate::images::Images;
 use crate::repository::{
     OpenRepository, PathRestore, PathTarget, Repository, RepositoryError, ServedReplica, StoredReplica,
     WritePermit,
@@ -71,6 +74,7 @@ pub(crate) struct OffsiteBackups {
     pub(crate) caller: Arc<VolumeCaller>,
     pub(crate) open: OpenRepository,
     pub(crate) backups: Arc<ManagerBackups>,
+    pub(crate) images: Arc<Images>,
 }
 
 /// Reads the archives of an export, one after another.
@@ -145,6 +149,7 @@ pub(crate) struct ClusterSnapshot {
     /// The start of its ID.
     pub(crate) id: String,
     pub(crate) at: Timestamp,
+    pub(crate) missing: Option<MissingImage>,
 }
 
 impl OffsiteBackups {
@@ -289,7 +294,11 @@ impl OffsiteBackups {
             self.caller.require_version(*node, "a restore of a path without --name", FILES_SINCE)?;
         }
 
-        let call = VolumeCall::Import { id: MoveId::from_u128(self.caller.random()), volume: name.clone() };
+        let call = VolumeCall::Import {
+            id: MoveId::from_u128(self.caller.random()),
+            volume: name.clone(),
+            labels: Labels::new(),
+        };
         self.load_into(snapshot, Some(path), *node, call, bytes).await?;
         let Some(PathTarget { volume, replaced_name }) = target else { return Ok(PathOutcome::Created) };
 
@@ -317,7 +326,11 @@ impl OffsiteBackups {
         name: String,
         bytes: &Arc<AtomicU64>,
     ) -> Result<(), VolumeError> {
-        let call = VolumeCall::Import { id: MoveId::from_u128(self.caller.random()), volume: name };
+        let call = VolumeCall::Import {
+            id: MoveId::from_u128(self.caller.random()),
+            volume: name,
+            labels: Labels::new(),
+        };
         self.load_into(snapshot, None, node, call, bytes).await
     }
 
@@ -357,7 +370,7 @@ impl OffsiteBackups {
     }
 
     /// Uploads this manager's newest backup of the cluster, or a new one if that is older than
-    /// `request`.
+    /// `request`. Its images are stored first, so that it can be restored as soon as it is listed.
     pub(crate) async fn store_cluster(
         &self,
         repository: &dyn Repository,
@@ -370,12 +383,35 @@ impl OffsiteBackups {
             Some(file) => file,
             None => self.backups.back_up(true).await?,
         };
+        let at = file.name.created_at;
+
+        let StoredImages { keys: images, missing } =
+            Box::pin(self.store_images(repository, permit, file.name)).await;
+        // The attempt is repeated for as long as an image is missing.
+        let is_same = |it: &&Snapshot| it.volume.is_none() && it.at == at && it.images == images;
+        if let Some(same) = permit.snapshots().iter().find(is_same).filter(|_| missing.is_some()) {
+            return Ok(ClusterSnapshot { id: same.id.clone(), at, missing });
+        }
+
         let opened = local.read(&self.caller.raft.state(), file.name).await?;
         let (bytes, content) = opened.ok_or(OffsiteError::LocalBackupRemoved(file.name))?;
-
-        let at = file.name.created_at;
-        let snapshot = Snapshot { at, bytes, lineage: Series::of_cluster().lineage, ..Snapshot::default() };
+        let snapshot =
+            Snapshot { at, bytes, lineage: Series::of_cluster().lineage, images, ..Snapshot::default() };
         let id = repository.store(permit, &snapshot, &mut FileReader(content)).await?;
-        Ok(ClusterSnapshot { id, at })
+        Ok(ClusterSnapshot { id, at, missing })
+    }
+
+    async fn store_images(
+        &self,
+        repository: &dyn Repository,
+        permit: &WritePermit,
+        backup: BackupName,
+    ) -> StoredImages {
+        let Some(repository) = repository.images() else { return StoredImages::default() };
+        let raft = &self.caller.raft;
+
+        let decoded = self.backups.backups.decode(&raft.state(), backup).await;
+        let needed = images::needed(&decoded.map_or_else(|| raft.state(), |backup| backup.state));
+        ImageBackup { raft, images: &self.images, repository, permit }.store_all(needed).await
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use shoal_agent::image::{ExportedImage, ImageArchive, ImageCall, ImageExport, ImageStore};
+use shoal_agent::image::{ExportedImage, ImageArchive, ImageCall, ImageExport, ImageOffer, ImageStore};
 use shoal_agent::task::Controller;
 use shoal_model::{BoxFuture, NodeId};
 use shoal_net::transport::{Rx, Tx, Window};
@@ -15,6 +15,7 @@ use shoal_state::peering::printable;
 use shoal_wire::Kind;
 use tokio::time::timeout;
 
+use super::restore::BackedUpImages;
 use crate::engine::Engines;
 
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -25,6 +26,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(super) struct Exporter {
     pub(super) engines: Arc<Engines>,
     pub(super) controller: Arc<dyn Controller>,
+    pub(super) backups: BackedUpImages,
 }
 
 impl Exporter {
@@ -37,6 +39,9 @@ impl Exporter {
         node: NodeId,
         export: ImageExport,
     ) -> Result<Box<dyn ImageArchive>, String> {
+        if node == ImageOffer::BACKUP {
+            return Box::pin(self.backups.read(export.image)).await;
+        }
         if node == self.engines.node {
             return self.store()?.export_image(export).await;
         }

@@ -5,6 +5,7 @@ mod cleanup;
 mod export;
 mod permits;
 mod receive;
+mod restore;
 mod server;
 
 pub(crate) use cleanup::remove_unused_images;

@@ -121,7 +121,11 @@ impl ImageOffers for UploadHolders {
             let engines = &self.exporter.engines;
             let state = engines.raft.get().ok_or("this node is not a manager")?.state();
 
-            Ok(offer_upload(&state, self.image, engines.node, engines.node, skip).map(|offer| {
+            let mut offer = offer_upload(&state, self.image, engines.node, engines.node, skip);
+            if offer.is_none() {
+                offer = self.exporter.backups.offer_upload(self.image, skip).await;
+            }
+            Ok(offer.map(|offer| {
                 let archive = Direct { holders: self.clone(), holder: offer.holder, size: offer.size };
                 (offer, Box::new(archive) as Box<dyn PendingArchive>)
             }))

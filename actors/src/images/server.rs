@@ -11,8 +11,8 @@ use shoal_agent::image::{
 };
 use shoal_agent::task::Controller;
 use shoal_model::{
-    ContainerId, ContainerSpec, Digest, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
-    UploadRef, resolved_image,
+    ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId, UploadRef,
+    resolved_image,
 };
 use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
@@ -26,8 +26,10 @@ use tokio::time::timeout;
 use super::export::{Exporter, copy, response};
 use super::permits::ImagePermits;
 use super::receive::{TransferStats, UploadHolders};
+use super::restore::BackedUpImages;
 use crate::engine::{Engines, InspectedImage};
 use crate::error::ApiError;
+use crate::repository::OpenRepository;
 use crate::role::WhileManager;
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,11 +50,13 @@ impl Images {
         engines: Arc<Engines>,
         controller: Arc<dyn Controller>,
         stats: Arc<TransferStats>,
+        open_repository: Option<OpenRepository>,
     ) -> Self {
+        let backups = BackedUpImages::new(engines.raft.clone(), open_repository);
         Self {
             node: engines.node,
             raft: engines.raft.clone(),
-            exporter: Exporter { engines: Arc::clone(&engines), controller },
+            exporter: Exporter { engines: Arc::clone(&engines), controller, backups },
             engines,
             image_permits: ImagePermits::default(),
             stats,
@@ -110,16 +114,6 @@ impl Images {
             drop(result.send(import.await));
         });
         response.await.map_err(|_| ImportError::Failed("the node is stopping".to_owned()))?
-    }
-
-    /// Verifies the archive of an image that is not an upload, and loads it into this node's engine.
-    pub(crate) async fn import_image(
-        &self,
-        id: Digest,
-        size: u64,
-        archive: Box<dyn ImageArchive>,
-    ) -> Result<(), String> {
-        self.exporter.store()?.import_image(id, Some(size), archive).await.map(drop)
     }
 
     /// Reads an image from `node`. The caller must limit the size and duration of the archive.
@@ -194,7 +188,7 @@ impl Images {
             .filter(|it| it.skip.len() <= HOLDERS_MAX)?;
         let _permit = self.image_permits.acquire(from).await?;
         let container = &self.container_on(from, request.task).await?;
-        let offer = match request.upload {
+        let mut offer = match request.upload {
             Some(upload) if !container.uploads().any(|it| it == upload) => return None,
             Some(upload) => {
                 image::offer_upload(&self.raft.get()?.state(), upload, self.node, from, &request.skip)
@@ -203,6 +197,9 @@ impl Images {
             None if !container.uploaded_image.is_empty() => return None,
             None => Box::pin(self.offer_named(container, from, &request.skip)).await,
         };
+        if offer.is_none() {
+            offer = Box::pin(self.offer_backup(container, &request)).await;
+        }
 
         let is_down = match request.upload {
             Some(upload) => image::is_holder_down(&self.raft.get()?.state(), upload),
@@ -221,6 +218,17 @@ impl Images {
         self.relay_image(holder, ImageExport { image, omit, compress: is_current }, size, tx.into_raw())
             .await;
         Some(())
+    }
+
+    async fn offer_backup(&self, container: &ContainerSpec, request: &ImageRequest) -> Option<ImageOffer> {
+        let backups = &self.exporter.backups;
+        match (request.upload, container.resolved_image) {
+            (Some(upload), _) => backups.offer_upload(upload, &request.skip).await,
+            (None, Some(ResolvedImage::Engine(image))) => {
+                backups.offer(image.id, image.size, &request.skip).await
+            }
+            (None, _) => None,
+        }
     }
 
     /// Chooses the next node to supply the image that `container` names.

@@ -293,7 +293,12 @@ impl Wiring<'_> {
     ) -> Option<Arc<OffsiteBackups>> {
         let (raft, clock) = (&self.raft, &self.parts.clock);
         let offsite = self.parts.open_repository.clone().map(|open| {
-            Arc::new(OffsiteBackups { caller: Arc::clone(&caller), open, backups: Arc::clone(backups) })
+            Arc::new(OffsiteBackups {
+                caller: Arc::clone(&caller),
+                open,
+                backups: Arc::clone(backups),
+                images: Arc::clone(&self.member.components.images),
+            })
         });
         self.scope.spawn(
             VolumeMover { raft: raft.clone(), clock: clock.clone(), caller: Arc::clone(&caller) }.run(),

@@ -319,6 +319,7 @@ impl<'a> Wiring<'a> {
                 Arc::clone(&engines),
                 controller.clone(),
                 Arc::clone(&runtime.image_transfers),
+                parts.open_repository.clone(),
             )),
             logs: Arc::new(ClusterLogs::new(
                 *node,

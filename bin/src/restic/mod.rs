@@ -3,7 +3,7 @@
 //! Each backup has a snapshot with one file: `VOLUME.tar`, `cluster.backup`, or the manifest of a
 //! second snapshot that has the volume's [`files`]. Its tags hold the rest of
 //! [`Snapshot`], and its host name is the lineage. The repository's password is the backup key.
-//! A [`Claim`] is a snapshot too, with a tag of its own.
+//! A [`Claim`] is a snapshot too, with a tag of its own, and so is an [`ImageSnapshot`].
 
 mod arguments;
 mod channel;
@@ -23,11 +23,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use shoal_actors::repository::{
-    DataSubset, FileRepository, OpenRepository, Removal, Repository, RepositoryError, WritePermit,
+    DataSubset, FileRepository, ImageRepository, OpenRepository, Removal, Repository, RepositoryError,
+    WritePermit,
 };
 use shoal_api::{SftpUrl, backup_key_text};
-use shoal_control::volume_protection::{Claim, Inventory, Position, Snapshot, SnapshotGroup};
-use shoal_model::Timestamp;
+use shoal_control::volume_protection::{Claim, ImageSnapshot, Inventory, Position, Snapshot, SnapshotGroup};
+use shoal_model::{Digest, Timestamp};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::Destination;
 use shoal_state::storage::{DataReader, DataWriter, VolumePath};
@@ -35,11 +36,12 @@ use tokio::process::Command;
 use tokio::sync::OnceCell;
 
 use self::arguments::{repack_argument, with_manifests};
-use self::output::{CLAIM_TAG, FILES_TAG, Listed, Lock, file_name, host_name, stored_id};
+use self::output::{CLAIM_TAG, FILES_TAG, IMAGE_TAG, Listed, Lock, file_name, host_name, stored_id};
 use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
 use self::staging::Staging;
 
 const TAG: &str = "shoal";
+const IMAGE_FILE: &str = "image.tar";
 const CLAIM_TEXT: &str = "The tags of this snapshot name the Shoal cluster that writes here. Keep it.\n";
 /// The limit for the first access. restic would retry an unreachable server for 15 minutes.
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(25);
@@ -201,13 +203,9 @@ impl Restic {
 
     async fn list(&self) -> Result<Vec<Listed>, RepositoryError> {
         let action = "list the backups";
-        let output = self
-            .run(
-                action,
-                &["snapshots", "--json", "--no-lock", "--tag", TAG, "--tag", CLAIM_TAG, "--tag", FILES_TAG],
-                IDLE_TIMEOUT,
-            )
-            .await?;
+        let mut args = vec!["snapshots", "--json", "--no-lock"];
+        args.extend([TAG, CLAIM_TAG, FILES_TAG, IMAGE_TAG].into_iter().flat_map(|tag| ["--tag", tag]));
+        let output = self.run(action, &args, IDLE_TIMEOUT).await?;
 
         let listed: Option<Vec<Listed>> =
             serde_json::from_slice(&output).map_err(|error| RepositoryError::Failed {
@@ -256,9 +254,21 @@ impl Restic {
             tags += if is_consistent { ",consistent=true" } else { ",consistent=false" };
         }
         let time = time_argument(*at);
+        let images: Vec<_> = snapshot.images.iter().map(|key| format!("needs={key}")).collect();
+        let mut options = vec!["--host", &host, "--tag", &tags, "--time", &time];
+        options.extend(images.iter().map(String::as_str).chain(tag).flat_map(|tag| ["--tag", tag]));
+
+        self.store_file(file, &options, content).await
+    }
+
+    async fn store_file(
+        &self,
+        file: &str,
+        options: &[&str],
+        content: &mut dyn DataReader,
+    ) -> Result<String, RepositoryError> {
         let mut args = vec!["backup", "--json", "--quiet", "--stdin", "--stdin-filename", file];
-        args.extend(["--host", &host, "--tag", &tags, "--time", &time]);
-        args.extend(tag.into_iter().flat_map(|tag| ["--tag", tag]));
+        args.extend(options);
 
         let (input, stdin) = input_pair().map_err(RepositoryError::NotStarted)?;
         let process = self.start(&args, stdin.into(), SecretFiles::default())?;
@@ -322,9 +332,10 @@ impl Repository for Restic {
     async fn inventory(&self) -> Result<Inventory, RepositoryError> {
         let listed = self.list_if_reachable().await?;
         let claims = listed.iter().filter_map(Listed::claim).collect();
+        let images = listed.iter().filter_map(Listed::image).collect();
         let mut snapshots = Listed::parse_all(listed);
         snapshots.sort_by(|a, b| b.at.cmp(&a.at).then_with(|| a.volume.cmp(&b.volume)));
-        Ok(Inventory { snapshots, claims })
+        Ok(Inventory { snapshots, claims, images })
     }
 
     async fn add_claim(&self, Claim { term, writer }: &Claim) -> Result<(), RepositoryError> {
@@ -359,6 +370,10 @@ impl Repository for Restic {
 
     fn files(&self) -> Result<&dyn FileRepository, RepositoryError> {
         Ok(self)
+    }
+
+    fn images(&self) -> Option<&dyn ImageRepository> {
+        Some(self)
     }
 
     async fn forget(
@@ -403,5 +418,31 @@ impl Repository for Restic {
 
         let limit = repack_argument(permit.all_snapshots());
         self.run_locked("delete unused data", &["prune", "--quiet", &limit], VERIFY_TIMEOUT).await
+    }
+}
+
+#[async_trait]
+impl ImageRepository for Restic {
+    async fn store_image(
+        &self,
+        permit: &WritePermit,
+        image: Digest,
+        content: &mut dyn DataReader,
+    ) -> Result<ImageSnapshot, RepositoryError> {
+        self.check_access().await?;
+
+        // With its own host name, an image survives `restic forget --keep-last`.
+        let host = host_name(&format!("{:.19}", image.to_string()), permit.position().term);
+        let tags = format!("{IMAGE_TAG},image={image}");
+        let id = self.store_file(IMAGE_FILE, &["--host", &host, "--tag", &tags], content).await?;
+        Ok(ImageSnapshot { id, image })
+    }
+
+    async fn load_image(
+        &self,
+        snapshot: &ImageSnapshot,
+        content: &mut dyn DataWriter,
+    ) -> Result<(), RepositoryError> {
+        self.dump(&snapshot.id, IMAGE_FILE, content).await
     }
 }

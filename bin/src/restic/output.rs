@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
-use shoal_control::volume_protection::{Claim, Position, Snapshot, SnapshotGroup};
+use shoal_control::volume_protection::{Claim, ImageSnapshot, Position, Snapshot, SnapshotGroup};
 use shoal_model::Timestamp;
 
 pub(super) const CLAIM_TAG: &str = "shoal-writer";
 pub(super) const FILES_TAG: &str = "shoal-files";
+pub(super) const IMAGE_TAG: &str = "shoal-image";
 const MANIFEST_SUFFIX: &str = ".manifest";
 const CLUSTER_FILE: &str = "cluster.backup";
 /// The age at which restic removes a lock without testing its process, and a margin.
@@ -131,6 +132,15 @@ impl Listed {
         Some(Claim { term, writer: writer.to_owned() })
     }
 
+    pub(super) fn image(&self) -> Option<ImageSnapshot> {
+        let image = self.tag("image")?.parse().ok()?;
+        self.is_readable().then(|| ImageSnapshot { id: self.id.clone(), image })
+    }
+
+    fn is_readable(&self) -> bool {
+        !self.is_empty() && self.id.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+
     fn has_files(&self) -> bool {
         self.tags.iter().any(|tag| tag == FILES_TAG)
     }
@@ -164,7 +174,7 @@ impl Listed {
 
     /// Returns `None` for a snapshot that is empty, or that Shoal has not stored.
     fn parse(self) -> Option<Snapshot> {
-        if self.is_empty() || !self.id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if !self.is_readable() {
             return None;
         }
 
@@ -187,6 +197,12 @@ impl Listed {
         let is_empty = self.tag("empty").is_some();
         Some(Snapshot {
             manifest: None,
+            images: self
+                .tags
+                .iter()
+                .filter_map(|tag| tag.strip_prefix("needs="))
+                .map(str::to_owned)
+                .collect(),
             lineage: lineage.to_owned(),
             id: self.id,
             volume,

@@ -263,7 +263,11 @@ impl Repository for Opened {
 
         let mut snapshots: Vec<_> = self.repository.stored().into_iter().map(|it| it.snapshot).collect();
         snapshots.sort_by(|a, b| b.at.cmp(&a.at).then_with(|| a.volume.cmp(&b.volume)));
-        Ok(Inventory { snapshots, claims: self.repository.contents.lock().claims.clone() })
+        Ok(Inventory {
+            snapshots,
+            claims: self.repository.contents.lock().claims.clone(),
+            images: Vec::new(),
+        })
     }
 
     async fn add_claim(&self, claim: &Claim) -> Result<(), RepositoryError> {

@@ -159,6 +159,9 @@ impl Attempt<'_> {
         drop(slot);
 
         self.try_expire(false).await;
+        if let Some(missing) = stored.missing {
+            return Err(unavailable(missing));
+        }
         Ok(vec![Work::Upload.write(WorkChange::Succeeded { at: stored.at, request })])
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use shoal_control::volume_protection::retention::{
     NewBackup, Series, cluster_retention, expired, expired_before_takeover, remains,
 };
-use shoal_control::volume_protection::{Job, JobVersion, Owner, PlannedJob, Pool, Volumes};
+use shoal_control::volume_protection::{Job, JobVersion, Owner, PlannedJob, Pool, Volumes, images};
 use shoal_model::Timestamp;
 use shoal_state::protection::{Work, WorkChange};
 use shoal_state::storage::VolumeError;
@@ -60,6 +60,11 @@ impl Uploaded {
         let new = NewBackup { id, series: &self.series, retention: &retention };
         let mut ids = expired(own, new);
         ids.extend(expired_before_takeover(permit.former_snapshots(), own, new));
+
+        if *subject == Subject::Cluster {
+            let kept: Vec<_> = permit.all_snapshots().filter(|it| !ids.contains(&it.id)).collect();
+            ids.extend(images::unused(permit.images(), &kept, id));
+        }
         Some(ids)
     }
 }

@@ -53,9 +53,8 @@ pub(super) fn total_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     ))?;
     cluster.join(4, Role::Worker, 3)?;
     on_new("node rm --force h1 h2")?;
-    // It has a writable bind mount, and its image was only on the lost hosts.
+    // It has a writable bind mount. Its image was only on the lost hosts, and comes from the bucket.
     on_new("backup resume app")?;
-    on_new("service update --detach --force app")?;
     on_new("volume restore pg --replace --node h4 --yes")?;
     let count = eventually("the database", || psql(cluster.lab.host(3), "SELECT count(*) FROM orders"))?;
     ensure!(count == "1000", "the database has {count} rows");

@@ -71,6 +71,11 @@ pub struct ImageOffer {
     pub layers: Vec<KnownLayer>,
 }
 
+impl ImageOffer {
+    /// The holder of an image that comes from the destination of backups.
+    pub const BACKUP: NodeId = NodeId::from_u128(0);
+}
+
 /// A layer that a transfer may omit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownLayer {

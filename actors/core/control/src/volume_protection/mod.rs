@@ -4,6 +4,7 @@
 //! - [`plan`] returns the next writes and jobs. Its parts are in `replicas`, `schedule` and
 //!   `takeovers`.
 //! - [`plan_backup`] selects the content of one backup.
+//! - [`images`] selects the images that accompany a backup of the cluster.
 //! - [`Slots`] decides which jobs run at the same time.
 //! - [`plan_preflight`] selects the checks before a promotion or a restore.
 //! - [`retention`] selects the snapshots to delete from the destination.
@@ -13,6 +14,7 @@
 mod backup;
 mod doubt;
 mod drills;
+pub mod images;
 mod job;
 mod preflight;
 mod replicas;
@@ -41,7 +43,7 @@ pub use self::preflight::{PreflightPlan, plan_preflight, takeover_warnings};
 pub use self::replicas::{REPLACE_DELAY, add_replicas};
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
 pub use self::slots::{Owner, Pool, SlotId, Slots};
-pub use self::snapshot::{Position, Snapshot, SnapshotGroup};
+pub use self::snapshot::{ImageSnapshot, Position, Snapshot, SnapshotGroup};
 pub use self::writer::{Access, Claim, Inventory, Writer};
 
 #[derive(Debug, Clone, Default, PartialEq)]

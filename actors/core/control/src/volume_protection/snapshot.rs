@@ -1,6 +1,8 @@
 //! The snapshots at the destination of backups.
 
-use shoal_model::Timestamp;
+use std::collections::BTreeSet;
+
+use shoal_model::{Digest, Timestamp};
 use shoal_state::protection::{Consistency, RecoveryPoint};
 
 /// One backup of a volume, or of the cluster.
@@ -24,6 +26,26 @@ pub struct Snapshot {
     pub group: SnapshotGroup,
     /// The ID of restic's snapshot with the list of the files. `None` if the content is one archive.
     pub manifest: Option<String>,
+    /// The [`ImageSnapshot::key`] of each image that a backup of the cluster needs.
+    pub images: BTreeSet<String>,
+}
+
+/// The archive of an image that no registry has. All backups of the cluster share it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImageSnapshot {
+    /// restic's ID, or its start.
+    pub id: String,
+    pub image: Digest,
+}
+
+impl ImageSnapshot {
+    /// Older versions of restic report no more of a new snapshot's ID.
+    const KEY_CHARS: usize = 8;
+
+    #[must_use]
+    pub fn key(&self) -> &str {
+        self.id.get(..Self::KEY_CHARS).unwrap_or(&self.id)
+    }
 }
 
 /// Orders the backups in a repository without a clock. Those of version 0.3 have the default.

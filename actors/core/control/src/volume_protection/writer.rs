@@ -7,7 +7,7 @@
 use shoal_faults::{Bug, is_injected};
 use shoal_state::store::State;
 
-use super::snapshot::{Position, Snapshot};
+use super::snapshot::{ImageSnapshot, Position, Snapshot};
 
 /// A cluster, as distinct from its copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,6 +62,7 @@ pub struct Inventory {
     /// The snapshots that have all of their content, the latest time first.
     pub snapshots: Vec<Snapshot>,
     pub claims: Vec<Claim>,
+    pub images: Vec<ImageSnapshot>,
 }
 
 impl Inventory {
@@ -139,7 +140,7 @@ mod tests {
 
     fn with_snapshot(term: u64) -> Inventory {
         let snapshot = Snapshot { position: Position { term, sequence: 7 }, ..Snapshot::default() };
-        Inventory { snapshots: vec![snapshot], claims: Vec::new() }
+        Inventory { snapshots: vec![snapshot], ..Inventory::default() }
     }
 
     #[test]

@@ -19,7 +19,7 @@ fn snapshot(id: &str, term: u64, sequence: u64, at: u64) -> Snapshot {
 /// `writers` has the writer of each term.
 fn inventory(writers: &[&str], snapshots: Vec<Snapshot>) -> Inventory {
     let claims = (0..).zip(writers).map(|(term, writer)| Claim { term, writer: (*writer).into() });
-    Inventory { snapshots, claims: claims.collect() }
+    Inventory { snapshots, claims: claims.collect(), images: Vec::new() }
 }
 
 /// Returns the default of a cluster that uses the lineage `a`.
