@@ -293,6 +293,7 @@ impl DockerController {
         let _promise = self.promised.assign(docker, task, &mut body).await?;
         let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);
+        mounts::create_missing_sources(&mut body);
         if let Some(store) = self.volume_store() {
             check_claims(&*store, task, None).await?;
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::Docker;
-use bollard::models::{ContainerCreateBody, Mount, MountPoint, MountType};
+use bollard::models::{ContainerCreateBody, Mount, MountBindOptions, MountPoint, MountType};
 use shoal_agent::task::ControllerError;
 use shoal_model::labels::VOLUME_DISPOSABLE;
 use shoal_model::{Backing, Task, WritableKind, WritableMount, is_anonymous_volume, is_same_path};
@@ -224,6 +224,30 @@ pub(crate) fn add_kept(
     Ok(())
 }
 
+/// Turns the mounts whose sources may be created into `Binds`, because engines before version 23
+/// ignore `CreateMountpoint`. It must follow all other changes of the mounts.
+pub(crate) fn create_missing_sources(body: &mut ContainerCreateBody) {
+    let host = body.host_config.get_or_insert_default();
+    let Some(mounts) = &mut host.mounts else { return };
+
+    mounts.retain(|mount| {
+        let Some(bind) = creating_bind(mount) else { return true };
+        host.binds.get_or_insert_default().push(bind);
+        false
+    });
+}
+
+/// Returns `None` unless the source may be created, and the short syntax can express the mount.
+fn creating_bind(mount: &Mount) -> Option<String> {
+    let plain = MountBindOptions { create_mountpoint: Some(true), ..MountBindOptions::default() };
+    let is_plain = |path: &&str| path.starts_with('/') && !path.contains(':');
+
+    let source = mount.source.as_deref().filter(is_plain)?;
+    let target = mount.target.as_deref().filter(is_plain)?;
+    let mode = if mount.read_only == Some(true) { "ro" } else { "rw" };
+    (mount.bind_options == Some(plain)).then(|| format!("{source}:{target}:{mode}"))
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -231,6 +255,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_a_source_that_may_be_created_uses_the_short_syntax() {
+        let bind = |source: &str, creates: bool| {
+            json!({"Type": "bind", "Source": source, "Target": "/data", "ReadOnly": true,
+                "BindOptions": {"CreateMountpoint": creates}})
+        };
+        let mounts = [bind("/new", true), bind("/old", false), bind("/a:/b", true)];
+        let mut body = serde_json::from_value(json!({"HostConfig": {"Mounts": mounts}})).unwrap();
+
+        create_missing_sources(&mut body);
+        assert_eq!(json!(body.host_config), json!({"Binds": ["/new:/data:ro"], "Mounts": &mounts[1..]}));
+    }
 
     #[test]
     fn only_an_ordinary_directory_is_local() {
