@@ -149,7 +149,7 @@ impl From<ApplyError> for HttpError {
             ApplyError::StaleTerm { .. } => {
                 Self::unavailable(format!("the leader changed during the request, try again: {error}"))
             }
-            ApplyError::UnknownUpload(reason) => Self::bad_request(reason),
+            ApplyError::UnknownUpload(reason) => Self::invalid(reason),
             ApplyError::Denied(reason) => Self::forbidden(reason),
             ApplyError::TenantConflict(reason) | ApplyError::TargetConflict(reason) => Self::conflict(reason),
             ApplyError::Peering(error) => error.into(),

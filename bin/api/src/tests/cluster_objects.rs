@@ -218,6 +218,19 @@ async fn image_prune_keeps_images_of_retained_releases() {
     assert_prune_keeps_only_the_first_image(&cluster).await;
 }
 
+#[tokio::test]
+async fn image_prune_and_cleanup_keep_images_of_pre_start_commands() {
+    let cluster = Cluster::start(Role::Worker).await;
+    let without_engine = Server::start(&cluster.fake, None).await;
+    let mut request = releases::request("app:1", "one");
+    request["Services"][0]["PreStart"] = json!([{"Command": ["migrate"], "Image": id('1')}]);
+    releases::post(&without_engine, RELEASES, &request).await;
+
+    let in_use = shoal_agent::image::keys_in_use(&cluster.fake.now(), &[id('1'), id('2')].into());
+    assert_eq!(Vec::from_iter(in_use), [id('1')]);
+    assert_prune_keeps_only_the_first_image(&cluster).await;
+}
+
 async fn assert_prune_keeps_only_the_first_image(cluster: &Cluster) {
     for engine in [&cluster.own, &cluster.worker, &cluster.third] {
         engine.on("GET", 200, "[]");

@@ -46,9 +46,15 @@ pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<Str
     let tasks = state.tasks().filter(|task| task.occupies_node());
     let specs = revisions.map(|spec| &spec.task).chain(tasks.map(|task| &task.spec));
     let of_services = specs.chain(state.releases().task_specs()).flat_map(|spec| keys(&spec.container));
+    let of_commands = state.releases().command_images().flat_map(|container| keys(&container));
     let of_containers = state.containers().flat_map(|container| keys(&container.spec.image_spec()));
     let of_uploads = shoal_state::uploads::retained_images(state).into_iter().flat_map(upload_keys);
-    of_services.chain(of_containers).chain(of_uploads).filter(|key| candidates.contains(key)).collect()
+    of_services
+        .chain(of_commands)
+        .chain(of_containers)
+        .chain(of_uploads)
+        .filter(|key| candidates.contains(key))
+        .collect()
 }
 
 /// An image in a node's engine.

@@ -1,5 +1,6 @@
 //! Merges the image lists of all engines, and finds the images that the cluster needs.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use shoal_model::{Digest, Node, NodeId, Pattern, Reference, ResolvedImage, SHORT_ID_LEN};
 use shoal_state::store::State;
+use shoal_state::uploads::retained_images;
 
 use crate::cluster::shapes;
 use crate::engine::fleet::{Fleet, Object, is_manager, remove_respellings, text};
@@ -65,18 +67,24 @@ pub(super) fn canonical(name: &str) -> String {
     format!("{repository}:{}", reference.version())
 }
 
-/// Returns the images of all cluster containers, retained specs and live tasks, each with its name.
-pub(super) fn needed(state: &State) -> Vec<(&str, Option<ResolvedImage>)> {
+/// Returns the images of all cluster containers, retained specs, `pre_start` commands, live tasks and
+/// uploads, each with its name.
+pub(super) fn needed(state: &State) -> Vec<(Cow<'_, str>, Option<ResolvedImage>)> {
     let tasks = state.tasks().filter(|task| task.is_live()).map(|task| &task.spec);
     let tasks = state.retained_specs().chain(tasks);
-    let tasks = tasks.map(|task| (task.container.image.as_str(), task.container.resolved_image));
-    let containers = state.containers().map(|it| (it.spec.image.as_str(), it.spec.resolved_image));
+    let tasks = tasks.map(|task| (Cow::from(&task.container.image), task.container.resolved_image));
+    let commands = state.releases().command_images().map(|it| (Cow::from(it.image), it.resolved_image));
+    let containers = state.containers().map(|it| (Cow::from(&it.spec.image), it.spec.resolved_image));
+    let uploads = retained_images(state).into_iter().flat_map(|image| [image.id, image.manifest]);
+    let uploads = uploads.map(|id| (Cow::from(id.to_string()), None));
+
     let key = |resolved: Option<ResolvedImage>| match resolved {
         Some(ResolvedImage::Engine(image)) => Some(image.id),
         other => other?.digest(),
     };
     let mut seen = BTreeSet::new();
-    tasks.chain(containers).filter(|(name, resolved)| seen.insert((*name, key(*resolved)))).collect()
+    let all = tasks.chain(commands).chain(containers).chain(uploads);
+    all.filter(|(name, resolved)| seen.insert((name.clone(), key(*resolved)))).collect()
 }
 
 /// The images of several engines.

@@ -35,6 +35,7 @@ fn check_unused(state: &State, name: &str, image: &Image, force: bool) -> Result
     let service = state.services().find(|service| {
         let container = &service.spec.task.container;
         image.provides(&container.image, container.resolved_image)
+            || container.uploads().any(|upload| upload.has_digest(image.id))
     });
     let user = user.or_else(|| Some((format!("service {}", service?.spec.name), false)));
     let Some((user, is_running)) = user else { return Ok(()) };

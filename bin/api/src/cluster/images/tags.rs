@@ -75,7 +75,7 @@ pub(super) async fn supersede(fleet: &Fleet<'_>, holder: NodeId, names: &[String
 async fn untag(fleet: &Fleet<'_>, node: NodeId, name: &str) -> Result<(), HttpError> {
     let (context, state) = (fleet.context, fleet.context.api.state()?);
     let old = inspect(context, node, name).await?;
-    if old.tags.len() == 1 && catalog::needed(&state).into_iter().any(|(name, it)| old.provides(name, it)) {
+    if old.tags.len() == 1 && catalog::needed(&state).into_iter().any(|(name, it)| old.provides(&name, it)) {
         let id = old.id.to_string();
         let short = &id.trim_start_matches("sha256:")[..SHORT_ID_LEN];
         apply(context, node, &id, &format!("{SUPERSEDED}:{short}")).await?;
