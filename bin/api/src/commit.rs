@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use shoal_actors::api::ApiError;
 use shoal_model::release::Release;
-use shoal_model::{AuditKind, ObjectId, ReleaseId};
+use shoal_model::{AuditKind, ObjectId, ReleaseId, ServiceSpec, UploadRef};
 use shoal_state::auth::Permission;
 use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{ApplyError, Expect, State, Write};
@@ -74,6 +74,7 @@ impl Context {
         // A client could delay its request's body until it has been revoked.
         if self.dry_run.is_none() {
             Box::pin(self.confirm_user()).await?;
+            check_uploaded(&writes)?;
         }
         let node = if self.dry_run.is_some() { &self.api } else { &self.server.node };
         node.state().iter().try_for_each(|state| check_new_ids(state, &writes))?;
@@ -141,6 +142,24 @@ pub(crate) fn check_new_ids(state: &State, writes: &[Write]) -> Result<(), HttpE
         ))),
         None => Ok(()),
     }
+}
+
+/// Rejects the placeholder with which a dry run, and therefore a saved plan, stands in for an upload.
+fn check_uploaded(writes: &[Write]) -> Result<(), HttpError> {
+    let is_pending = |spec: &ServiceSpec| spec.task.container.uploads().any(|it| it == UploadRef::PENDING);
+    let has_pending = writes.iter().any(|write| match write {
+        Write::ServiceCreate(service) => is_pending(&service.spec),
+        Write::ServiceSpec(_, spec) => is_pending(spec),
+        Write::Release(write) => {
+            matches!(&**write, ReleaseWrite::Submit(new) if new.services.iter().any(|it| is_pending(&it.spec)))
+        }
+        _ => false,
+    });
+
+    if has_pending {
+        return Err(HttpError::invalid("an image or project file is not uploaded yet: run `shoal deploy`"));
+    }
+    Ok(())
 }
 
 fn reuses_id(state: &State, release: &Release) -> bool {

@@ -63,7 +63,7 @@ impl Overrides {
         let container = &mut task.container;
         if !self.image.is_empty() && self.image != container.image {
             self.replace_image(container);
-            task.placement.platforms.clear();
+            task.placement.platforms = container.uploaded_platforms();
         }
 
         if !self.command.is_empty() {

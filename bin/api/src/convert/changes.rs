@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_api_types::v1::FieldChange;
-use shoal_model::{ObjectId, ServiceSpec, units};
+use shoal_model::{ObjectId, ServiceSpec, UploadRef, units};
 use shoal_state::store::State;
 
 use super::node::{node_spec_json, state_name};
@@ -87,6 +87,7 @@ const PUBLIC: &[&str] = &[
     "deploy.restart_policy.",
     "deploy.rollback_config.",
     "deploy.update_config.",
+    "files.",
     "image",
     "networks",
     "ports",
@@ -145,10 +146,17 @@ impl Settings {
 
         let mut json = json!(spec_json(spec));
         json["TaskTemplate"]["ContainerSpec"]["Env"] = json!(variables);
+        json["TaskTemplate"]["ContainerSpec"]["UploadedImage"] = Value::Null;
+        for mount in json["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().into_iter().flatten() {
+            mount["Files"] = Value::Null;
+        }
 
         let mut settings = Self::default();
         settings.add_renamed("", "", &json, state);
-        settings.add("image.digest", &json!(resolved_image_json(spec).and_then(|it| it.digest)), state);
+        settings.add("image.digest", &image_digests(spec), state);
+        for files in spec.task.container.mounts.iter().filter_map(|mount| mount.files.as_ref()) {
+            settings.add(&format!("files.{}", files.path), &json!(upload_text(files.upload)), state);
+        }
         // This label repeats the image.
         settings.0.remove("deploy.labels.com.docker.stack.image");
         settings
@@ -217,6 +225,19 @@ impl Settings {
             self.0.insert(path.to_owned(), Setting { value: value.clone(), text });
         }
     }
+}
+
+/// An uploaded image has a digest for each architecture.
+fn image_digests(spec: &ServiceSpec) -> Value {
+    let uploads = &spec.task.container.uploaded_image;
+    if uploads.is_empty() {
+        return json!(resolved_image_json(spec).and_then(|it| it.digest));
+    }
+    uploads.values().map(|image| upload_text(*image)).collect()
+}
+
+fn upload_text(image: UploadRef) -> String {
+    if image == UploadRef::PENDING { "(new)".to_owned() } else { short_digest(&image.id.to_string()) }
 }
 
 fn join(path: &str, key: &str) -> String {

@@ -243,11 +243,17 @@ fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpe
     })?;
     let container = container(&at("ContainerSpec"), spec, state)?;
     let (networks, engine_network) = attachments(&at("Networks"), json.networks, state)?;
+
+    let mut placement = placement(&at("Placement"), json.placement.unwrap_or_default())?;
+    if !container.uploaded_image.is_empty() {
+        placement.platforms = container.uploaded_platforms();
+    }
+
     Ok(TaskSpec {
         container,
         resources: resources(&at("Resources"), json.resources)?,
         restart: restart(&at("RestartPolicy"), json.restart_policy)?,
-        placement: placement(&at("Placement"), json.placement.unwrap_or_default())?,
+        placement,
         log_driver: log_driver(&at("LogDriver"), json.log_driver.unwrap_or_default())?,
         networks,
         engine_network,
@@ -375,6 +381,14 @@ pub(crate) fn service_json(
 }
 
 pub(super) fn resolved_image_json(spec: &ServiceSpec) -> Option<types::ResolvedImage> {
+    if let Some(image) = spec.task.container.uploaded_image.values().next() {
+        return Some(types::ResolvedImage {
+            source: Some("upload".to_owned()),
+            digest: Some(image.id.to_string()),
+            node_id: None,
+        });
+    }
+
     let (source, digest, node) = match spec.task.container.resolved_image? {
         ResolvedImage::Registry(digest) => ("registry", Some(digest), None),
         ResolvedImage::Engine(image) => ("node", Some(image.id), Some(image.node)),

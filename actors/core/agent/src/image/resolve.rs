@@ -119,13 +119,16 @@ pub fn inherit(old: &ServiceSpec, new: &mut ServiceSpec) {
 
 fn has_same_origin(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     old.task.container.image == new.task.container.image
+        && old.task.container.uploaded_image == new.task.container.uploaded_image
         && Source::from_labels(&old.labels) == Source::from_labels(&new.labels)
 }
 
 /// Returns whether the image of `new` has to be resolved. Call [`inherit`] first.
 #[must_use]
 pub fn needs_resolution(old: Option<&ServiceSpec>, new: &ServiceSpec, refresh: Refresh) -> bool {
-    if Reference::parse(&new.task.container.image).digest.is_some() {
+    // In a registry, a stranger may own the name of an uploaded image.
+    let container = &new.task.container;
+    if !container.uploaded_image.is_empty() || Reference::parse(&container.image).digest.is_some() {
         return false;
     }
     let Some(old) = old else { return true };

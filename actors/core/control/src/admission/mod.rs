@@ -12,6 +12,7 @@ mod request;
 mod rules;
 #[cfg(test)]
 mod tests;
+mod uploads;
 mod warnings;
 
 use std::sync::Arc;
@@ -72,12 +73,16 @@ pub fn admit(
     match request {
         ServiceRequest::Create { id, spec } => admission.create(id, spec),
         ServiceRequest::OneOff { job } => admission.create_one_off(job),
-        ServiceRequest::Update { target, update } => admission.update(admission.find(target)?, update),
+        ServiceRequest::Update { target, update } => {
+            let service = admission.find(target)?;
+            admission.update(service, uploads::inherit(service, update))
+        }
         ServiceRequest::Release { target, spec } => admission.release(admission.find(target)?, spec),
         ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),
         ServiceRequest::Restore { target, revision } => admission.restore(admission.find(target)?, revision),
         ServiceRequest::Promote { target, update, how } => {
-            admission.promote(admission.find(target)?, &update, how)
+            let service = admission.find(target)?;
+            admission.promote(service, &uploads::inherit(service, update), how)
         }
     }
 }
@@ -257,7 +262,8 @@ impl<'a> Admission<'a> {
     /// again, but an image lookup comes first.
     fn authorize(&self, old: Option<&Service>, spec: &mut ServiceSpec) -> Result<(), AdmissionError> {
         tenancy::confine(self.state, old, spec);
-        tenancy::check_service(self.state, self.tenant, old, spec).map_err(AdmissionError::Denied)
+        tenancy::check_service(self.state, self.tenant, old, spec).map_err(AdmissionError::Denied)?;
+        uploads::check_image_id(self.state, self.tenant, spec)
     }
 
     /// Records the resolved image in `spec`, if this revision needs it. Returns a warning if the

@@ -21,7 +21,7 @@ pub struct ReleaseImage {
 }
 
 impl ReleaseImage {
-    /// Returns `false` if the name has a digest.
+    /// Returns `false` if the name has a digest, or the image was uploaded.
     #[must_use]
     pub fn needs_lookup(&self) -> bool {
         image::needs_resolution(None, &self.lookup.spec, Refresh::Always)

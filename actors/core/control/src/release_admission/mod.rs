@@ -16,6 +16,7 @@ mod images;
 mod rollback;
 #[cfg(test)]
 mod tests;
+mod uploads;
 
 use rand::RngCore;
 use shoal_model::one_off::{self, Purpose};
@@ -29,6 +30,7 @@ pub use self::definition::check_dialect;
 pub use self::error::{DialectError, Reason, Rejection, ReleaseError, RollbackError};
 pub use self::images::ReleaseImage;
 pub use self::rollback::{Rollback, rollback};
+pub use self::uploads::{mark_pending_uploads, share_uploads};
 use crate::admission::ServiceRequest;
 use crate::releases::{admitted, is_unchanged, omitted_services, order, service_request};
 

@@ -139,7 +139,9 @@ fn older_image_warning(state: &State, service: &ReleaseService) -> Option<String
     let current = &deployed.spec.task.container;
     let older = &service.spec.task.container;
 
-    let is_replaced = current.image != older.image || current.resolved_image != older.resolved_image;
+    let is_replaced = current.image != older.image
+        || current.resolved_image != older.resolved_image
+        || current.uploaded_image != older.uploaded_image;
     (is_replaced && has_data(state, deployed)).then(|| {
         format!("{} keeps its volumes, whose files the older image {} may not read", service.key, older.image)
     })

@@ -122,6 +122,13 @@ impl ContainerSpec {
         self.uploaded_image.get(normalize_arch(architecture)).copied()
     }
 
+    /// Returns the platforms for which the image was uploaded. Empty for any other image.
+    #[must_use]
+    pub fn uploaded_platforms(&self) -> Vec<Platform> {
+        let architectures = self.uploaded_image.keys().cloned();
+        architectures.map(|architecture| Platform { os: "linux".to_owned(), architecture }).collect()
+    }
+
     /// Returns all uploads that the container needs: its images and its project files.
     pub fn uploads(&self) -> impl Iterator<Item = UploadRef> {
         let files = self.mounts.iter().filter_map(|mount| mount.files.as_ref());

@@ -76,6 +76,11 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
     let mut release = draft.convert(&call.request).await?;
 
     let state = draft.state()?;
+    if context.dry_run.is_some() {
+        mark_pending_uploads(&state, &mut release);
+    }
+    share_uploads(&mut release);
+
     let admitted = admit(context, &state, &release).await?;
     let image_warnings = images::resolve(&draft.planning, &mut release, admitted.images).await?;
 
