@@ -13,6 +13,7 @@ use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::problems::problems;
 use shoal_control::volume_protection::{PreflightPlan, Snapshot};
 use shoal_model::grants::Grants;
+use shoal_model::labels::Labels;
 use shoal_model::problems::Problem;
 use shoal_model::{
     Attachment, AttachmentId, Availability, BoxFuture, ClusterContainer, ClusterId, ClusterSpec,
@@ -36,6 +37,7 @@ use crate::logs::LogResults;
 use crate::peering::PeerStatus;
 use crate::repository::{PathRestore, Repository};
 pub use crate::socket_mounts::ApiSockets;
+pub use crate::uploads::{CopyError, UploadStore};
 
 /// This node's cluster membership state, using Docker's terms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -299,6 +301,7 @@ pub trait EngineApi: Send + Sync {
         &'a self,
         _node: NodeId,
         _volume: String,
+        _labels: Labels,
         _reader: &'a mut dyn DataReader,
     ) -> BoxFuture<'a, Result<(), VolumeError>> {
         Box::pin(async move { Err(VolumeError::Unavailable(ApiError::NotManager.to_string())) })
@@ -315,6 +318,13 @@ pub trait EngineApi: Send + Sync {
     /// Tells the leader that a user has removed this node's copy of a volume, so that its services
     /// may start with a new one.
     fn volume_removed(&self, _name: &str, _copy: FoundCopy) {}
+    /// Returns the content of the stacks' uploads.
+    ///
+    /// # Errors
+    /// Fails unless this node is a manager.
+    fn upload_store(&self) -> Result<Arc<dyn UploadStore>, ApiError> {
+        Err(ApiError::NotManager)
+    }
     /// Looks up an image name in the engine of `node`, or in the managers' engines if `node` is
     /// `None`.
     fn find_image<'a>(

@@ -80,4 +80,5 @@ mod role;
 pub mod routing;
 mod socket_mounts;
 pub mod task_runner;
+mod uploads;
 mod volumes;

@@ -21,6 +21,7 @@ pub(crate) mod releases;
 pub mod scheduler;
 pub(crate) mod session_timers;
 mod term;
+pub(crate) mod uploads;
 pub(crate) mod volume_moves;
 pub(crate) mod volume_protection;
 pub(crate) mod voters;

@@ -13,6 +13,7 @@ use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::volume_protection::{PreflightPlan, Snapshot};
 use shoal_model::grants::Grants;
+use shoal_model::labels::Labels;
 use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ClusterVolume, CreateRequest, EngineImage,
     FoundCopy, Network, NetworkId, NodeId, ServiceId, UnlockKey,
@@ -30,7 +31,7 @@ use super::relocation::resolve_all;
 use super::{Node, propose_error};
 use crate::api::{
     ApiError, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream, Freshness,
-    InitOptions, JoinOptions, Local, MonitoringApi, NodeApi, PeeringApi,
+    InitOptions, JoinOptions, Local, MonitoringApi, NodeApi, PeeringApi, UploadStore,
 };
 use crate::backup::{Backup, BackupFile, BackupStatus, FileStream};
 use crate::doctor::Doctor;
@@ -255,6 +256,10 @@ impl EngineApi for Node {
         })
     }
 
+    fn upload_store(&self) -> Result<Arc<dyn UploadStore>, ApiError> {
+        Ok(self.require_manager()?.uploads.clone())
+    }
+
     fn volume_store(&self) -> Result<Arc<dyn VolumeStore>, ApiError> {
         let store = self.require_member()?.runtime.controller.volume_store();
         store.ok_or_else(|| ApiError::Conflict("this node's runtime has no volumes".into()))
@@ -277,11 +282,12 @@ impl EngineApi for Node {
         &'a self,
         node: NodeId,
         volume: String,
+        labels: Labels,
         reader: &'a mut dyn DataReader,
     ) -> BoxFuture<'a, Result<(), VolumeError>> {
         Box::pin(async move {
             let caller = Arc::clone(&self.require_manager().map_err(crate::volumes::unavailable)?.volumes);
-            caller.import(node, volume, reader).await
+            caller.import(node, volume, labels, reader).await
         })
     }
 

@@ -25,6 +25,7 @@ use crate::leader::autoscaler::Waker;
 use crate::leader::notifier::Notifications;
 use crate::leader::recovery::ReportCollector;
 use crate::peering::Peering;
+use crate::uploads::UploadKeeper;
 use crate::volumes::VolumeCaller;
 
 /// The components of one period as a manager. Only a request in progress may hold on to them.
@@ -53,6 +54,7 @@ pub(super) struct Manager {
     pub(super) volumes: Arc<VolumeCaller>,
     pub(super) offsite: Option<Arc<OffsiteBackups>>,
     pub(super) recovery: Arc<ReportCollector>,
+    pub(super) uploads: Arc<UploadKeeper>,
     /// Closes when the role ends.
     pub(super) role: watch::Receiver<()>,
 }

@@ -41,9 +41,12 @@ use crate::leader::recovery::{OwnReport, ReportCollector};
 use crate::leader::releases::{ReleaseReconciler, TrafficSource};
 use crate::leader::volume_moves::VolumeMover;
 use crate::leader::volume_protection::VolumeProtector;
-use crate::leader::{LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, voters};
+use crate::leader::{
+    LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, uploads, voters,
+};
 use crate::metrics::definitions::LeaderMetrics;
 use crate::peering::Peering;
+use crate::uploads::UploadKeeper;
 use crate::volumes::VolumeCaller;
 
 /// Maximum number of streams with forwarded requests, as (total, per node). A node needs one, but
@@ -115,6 +118,7 @@ impl Wiring<'_> {
             attachments: AttachmentServer { raft: raft.clone(), clock: clock.clone() },
             records: Arc::new(RecordServer::new(raft.clone(), clock.clone())),
             recovery: self.start_recovery(),
+            uploads: self.start_uploads(),
             containers: self.start_containers(),
             waker: self.start_metrics_loops(),
             notifications: self.start_notifications(),
@@ -135,6 +139,17 @@ impl Wiring<'_> {
             scope: scope.clone(),
             _alive: alive,
         }
+    }
+
+    fn start_uploads(&self) -> Arc<UploadKeeper> {
+        let keeper = Arc::new(UploadKeeper {
+            node: self.node,
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            images: Arc::clone(&self.member.components.images),
+        });
+        self.scope.spawn(uploads::run(Arc::clone(&keeper)));
+        keeper
     }
 
     /// Starts the leader's actors and the loop for the voters, which share the leader's clock.

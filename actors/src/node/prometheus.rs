@@ -16,6 +16,7 @@ use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
 use shoal_net::overlay::PeerStats;
 use shoal_state::ingress;
 use shoal_state::store::State;
+use shoal_state::uploads::{holders, in_use, stored_bytes};
 use shoal_state::{protection, storage, tenancy};
 
 use super::{Node, NodeParts};
@@ -842,12 +843,26 @@ fn tenants(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::R
     Ok(())
 }
 
+fn uploads(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let all = state.uploads();
+    let at_risk = in_use(state).into_iter().filter(|it| holders(state, it).nth(1).is_none()).count();
+
+    out.gauge("shoal_uploads", "Number of uploaded images and project files", all.iter().len() as u64)?;
+    out.gauge("shoal_uploads_bytes", "Size of the distinct layers of all uploads", stored_bytes(all.iter()))?;
+    out.gauge(
+        "shoal_uploads_unreplicated",
+        "Number of uploads in use with fewer than two copies",
+        at_risk as u64,
+    )
+}
+
 fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     let nodes = |wanted| state.nodes().filter(|n| n.status.state == wanted).count() as u64;
     out.gauge("shoal_store_nodes", "Number of nodes in the cluster", state.nodes().len() as u64)?;
     out.gauge("shoal_store_nodes_ready", "Number of nodes that are ready", nodes(NodeState::Ready))?;
     out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
     conditions(out, state)?;
+    uploads(out, state)?;
     containers(out, state)?;
     let usage = state.usage();
     out.gauge("shoal_store_size_bytes", "Estimated size of the cluster state", usage.size)?;

@@ -35,6 +35,7 @@ pub mod releases;
 pub mod scheduler;
 mod task_text;
 pub mod traffic;
+pub mod uploads;
 pub mod volume_moves;
 pub mod volume_protection;
 #[cfg(test)]

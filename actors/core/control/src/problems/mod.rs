@@ -17,6 +17,7 @@ mod task_tests;
 #[cfg(test)]
 mod tests;
 mod trends;
+mod uploads;
 
 use std::collections::BTreeSet;
 
@@ -49,6 +50,7 @@ pub fn problems(
     found.extend(services::problems(state, cache, now));
     found.extend(memory::problems(state, cache, now));
     found.extend(releases::problems(state, now));
+    found.extend(uploads::problems(state));
     found.extend(trends::problems(state, cache, own));
     found.extend(ingress::problems(state, cache, now));
     found.extend(protection::problems(state, now));

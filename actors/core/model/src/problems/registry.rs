@@ -423,6 +423,13 @@ kinds! {
         delay: Duration::ZERO,
         is_event: true,
     }
+    UploadLost = "upload-lost" {
+        check: "services",
+        severity: Warning,
+        condition: "No available manager has the uploaded image or project files of a service",
+        remedy: "Run `shoal deploy` in the project to upload them again",
+        delay: Duration::from_secs(120),
+    }
     PortUnavailable = "port-unavailable" {
         check: "networking",
         severity: Warning,

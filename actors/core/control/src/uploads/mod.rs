@@ -1,0 +1,136 @@
+//! Decides what a client must send of an upload, which managers keep it, and when it expires.
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_model::{Digest, NodeId, NodeState, Role, Timestamp, Upload, UploadRef};
+use shoal_state::store::{State, Write};
+use shoal_state::tenancy::Quota;
+use shoal_state::uploads::{self, UploadWrite};
+
+/// The number of managers that keep each upload.
+pub const COPIES: usize = 2;
+/// How long an upload waits for its release, which follows the other uploads and imports of data.
+const GRACE: Duration = Duration::from_secs(60 * 60);
+/// Maximum size of an upload to a stack that has no quota.
+const BYTES_MAX: u64 = 100 << 30;
+/// Room for the configuration and the headers of an archive, which count against no quota.
+const OVERHEAD_BYTES: u64 = 1 << 20;
+
+/// An upload whose leading layers another image shares.
+#[derive(Debug)]
+pub struct Base<'a> {
+    pub upload: &'a Upload,
+    pub shared_layers: usize,
+}
+
+/// Returns the uploads of the stack's owner that an image can build on, best first.
+#[must_use]
+pub fn bases<'a>(state: &'a State, stack: &str, layers: &[Digest]) -> Vec<Base<'a>> {
+    let all = uploads::of_owner(state, stack)
+        .map(|upload| Base { upload, shared_layers: shared_layers(upload, layers) });
+
+    let mut bases: Vec<_> = all.filter(|base| base.shared_layers > 0).collect();
+    bases.sort_by_key(|base| Reverse((base.shared_layers, base.upload.renewed_at)));
+    bases
+}
+
+fn shared_layers(upload: &Upload, layers: &[Digest]) -> usize {
+    upload.layers.iter().zip(layers).take_while(|(own, other)| own.digest == **other).count()
+}
+
+/// Returns the size at which a manager stops reading an upload. The exact quota is checked
+/// afterwards, because the archive can repeat layers that are already counted.
+#[must_use]
+pub fn bytes_max(state: &State, stack: &str) -> u64 {
+    let Some(tenant) = state.tenants().of_stack(stack) else { return BYTES_MAX };
+
+    let used = uploads::stored_bytes(uploads::of_owner(state, stack));
+    let repeated = uploads::of_owner(state, stack).map(|upload| upload.size()).max().unwrap_or(0);
+    tenant.limit(Quota::Uploads).saturating_sub(used).saturating_add(repeated).saturating_add(OVERHEAD_BYTES)
+}
+
+/// Returns the write that removes unused uploads, if any are due.
+#[must_use]
+pub fn expiry(state: &State, now: Timestamp) -> Option<Write> {
+    // Nodes may still report services that the backup does not have.
+    if state.is_collecting_reports() {
+        return None;
+    }
+
+    let renewed_until = now.minus(GRACE);
+    let is_due = !uploads::expired(state, renewed_until).is_empty();
+    is_due.then(|| UploadWrite::Expire { renewed_until }.into())
+}
+
+fn is_manager(state: &State, id: NodeId) -> bool {
+    state.node(id).is_some_and(|node| node.manager.is_some() && node.spec.role == Role::Manager)
+}
+
+/// The uploads that the engines really have. Anyone with access to an engine can prune them.
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// Has only the nodes that have answered.
+    pub found: BTreeMap<NodeId, BTreeSet<UploadRef>>,
+}
+
+impl Survey {
+    /// Returns the nodes to ask: the managers, and the former ones that still hold one of `uploads`.
+    #[must_use]
+    pub fn nodes(state: &State, uploads: &[Arc<Upload>]) -> Vec<NodeId> {
+        let holders: BTreeSet<_> = uploads.iter().flat_map(|upload| &upload.holders).collect();
+        let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready).map(|node| node.id);
+        ready.filter(|id| is_manager(state, *id) || holders.contains(id)).collect()
+    }
+
+    /// Returns the number of managers that have an image.
+    #[must_use]
+    pub fn copies(&self, state: &State, image: UploadRef) -> usize {
+        self.found.iter().filter(|(node, found)| found.contains(&image) && is_manager(state, **node)).count()
+    }
+
+    /// Returns the writes that correct the holders of an upload. A former manager stays a holder
+    /// until its copy is replaced.
+    #[must_use]
+    pub fn corrections(&self, state: &State, upload: &Upload) -> Vec<Write> {
+        let lacks_copies = self.copies(state, upload.image) < COPIES;
+
+        let mut writes = Vec::new();
+        for (&node, found) in &self.found {
+            let is_recorded = upload.holders.contains(&node);
+            let may_hold = is_manager(state, node) || is_recorded && lacks_copies;
+
+            let has_copy = may_hold && found.contains(&upload.image);
+            if has_copy != is_recorded {
+                writes.push(UploadWrite::Holder { id: upload.image.id, node, has_copy }.into());
+            }
+        }
+        writes
+    }
+
+    /// Returns the managers that could get a missing copy, starting with the one that needs the
+    /// fewest layers. Empty if the upload has enough copies.
+    #[must_use]
+    pub fn targets(&self, state: &State, upload: &Upload) -> Vec<NodeId> {
+        if self.copies(state, upload.image) >= COPIES {
+            return Vec::new();
+        }
+
+        let layers: Vec<_> = upload.layers.iter().map(|layer| layer.digest).collect();
+        let bases = bases(state, &upload.stack, &layers);
+        let layers_on = |node: &NodeId| {
+            bases.iter().find(|it| it.upload.holders.contains(node)).map(|it| it.shared_layers)
+        };
+
+        let lacking = self.found.iter().filter(|(_, found)| !found.contains(&upload.image));
+        let mut targets: Vec<_> =
+            lacking.map(|(node, _)| *node).filter(|it| is_manager(state, *it)).collect();
+        targets.sort_by_cached_key(|node| Reverse(layers_on(node)));
+        targets
+    }
+}

@@ -1,0 +1,154 @@
+use shoal_agent::metrics_cache::MetricsCache;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::problems::ProblemKind;
+use shoal_model::release::{Release, ReleaseService};
+use shoal_model::{Author, ManagerStatus, ReleaseId, Service, UploadLayer};
+use shoal_state::releases::ReleaseWrite;
+use shoal_state::testkit::{self, Cluster, node_id};
+
+use super::*;
+use crate::problems::problems;
+
+/// Returns a cluster with the managers 1 to 3.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::at(Timestamp(1_000_000_000));
+    for number in 1..=3 {
+        let mut node = testkit::node(number);
+        node.spec.role = Role::Manager;
+        node.role = Role::Manager;
+        node.manager = Some(ManagerStatus { addr: format!("192.0.2.{number}:2377") });
+        cluster.write(testkit::create_node(node));
+    }
+    cluster
+}
+
+/// Uploads an image whose layers have their sizes as digests.
+fn add(cluster: &mut Cluster, id: u8, layers: &[u8], holders: &[u128]) -> Arc<Upload> {
+    let upload = Upload {
+        stack: "shop".into(),
+        image: UploadRef { id: Digest([id; 32]), manifest: Digest([!id; 32]) },
+        architecture: "amd64".into(),
+        layers: layers.iter().map(|&it| UploadLayer { digest: Digest([it; 32]), size: it.into() }).collect(),
+        holders: holders.iter().copied().map(node_id).collect(),
+        renewed_at: Timestamp(0),
+    };
+    cluster.write(UploadWrite::Add(upload.clone()).into());
+    Arc::new(upload)
+}
+
+fn web(upload: &Upload) -> Service {
+    let mut service = testkit::service(1, "shop_web");
+    service.spec.labels.insert(STACK_LABEL.into(), "shop".into());
+
+    let task = Arc::make_mut(&mut service.spec.task);
+    task.container.uploaded_image.insert("amd64".into(), upload.image);
+    service
+}
+
+fn survey(upload: &Upload, answers: &[(u128, bool)]) -> Survey {
+    let found = |has_copy: bool| BTreeSet::from_iter(has_copy.then_some(upload.image));
+    Survey { found: answers.iter().map(|&(node, has_copy)| (node_id(node), found(has_copy))).collect() }
+}
+
+fn ids_after_expiry(cluster: &mut Cluster) -> Vec<u8> {
+    cluster.write_all(Vec::from_iter(expiry(&cluster.state, cluster.now)));
+    cluster.state.uploads().iter().map(|upload| upload.image.id.0[0]).collect()
+}
+
+#[test]
+fn layer_counts_once_only_above_the_same_layers() {
+    let mut cluster = cluster();
+    for (id, layers) in [(1, [100, 1]), (2, [10, 1]), (3, [100, 2]), (4, [100, 1])] {
+        add(&mut cluster, id, &layers, &[]);
+    }
+
+    assert_eq!(uploads::stored_bytes(cluster.state.uploads().iter()), 100 + 1 + 2 + 10 + 1);
+}
+
+#[test]
+fn second_copy_goes_to_the_manager_with_the_most_layers() {
+    let mut cluster = cluster();
+    add(&mut cluster, 1, &[100, 1], &[1, 3]);
+    let upload = add(&mut cluster, 2, &[100, 2], &[1]);
+    let targets = |answers: &[(u128, bool)]| survey(&upload, answers).targets(&cluster.state, &upload);
+
+    assert_eq!(targets(&[(1, true), (2, false), (3, false)]), [node_id(3), node_id(2)]);
+    assert_eq!(targets(&[(1, true), (2, false)]), [node_id(2)]);
+    assert!(targets(&[(1, true), (2, true), (3, false)]).is_empty());
+}
+
+#[test]
+fn pruned_copy_is_forgotten_and_a_silent_holder_is_not() {
+    let mut cluster = cluster();
+    let upload = add(&mut cluster, 1, &[1], &[1, 2]);
+
+    cluster.write_all(survey(&upload, &[(2, false), (3, true)]).corrections(&cluster.state, &upload));
+
+    let holders = &cluster.state.uploads().find(upload.image.id).unwrap().holders;
+    assert_eq!(*holders, BTreeSet::from([node_id(1), node_id(3)]));
+}
+
+#[test]
+fn demoted_manager_holds_an_upload_until_it_is_replaced() {
+    let mut cluster = cluster();
+    let upload = add(&mut cluster, 1, &[1], &[1, 2]);
+    cluster.write(Write::NodeManager(node_id(1), None));
+
+    let before = survey(&upload, &[(1, true), (2, true), (3, false)]);
+    assert!(before.corrections(&cluster.state, &upload).is_empty());
+    assert_eq!(before.targets(&cluster.state, &upload), [node_id(3)]);
+
+    let after = survey(&upload, &[(1, true), (2, true), (3, true)]);
+    cluster.write_all(after.corrections(&cluster.state, &upload));
+    let uploads = Vec::from_iter(cluster.state.uploads().iter().cloned());
+    assert_eq!(Survey::nodes(&cluster.state, &uploads), [node_id(2), node_id(3)]);
+}
+
+#[test]
+fn upload_expires_once_no_service_rollback_or_release_needs_it() {
+    let mut cluster = cluster();
+    let [previous, current, released, _] = [1, 2, 3, 4].map(|id| web(&add(&mut cluster, id, &[id], &[1])));
+    let services = vec![ReleaseService::new("web", released.id, released.spec)];
+    cluster.write(Write::ServiceCreate(Box::new(previous)));
+    cluster.write(Write::ServiceSpec(current.id, current.spec));
+    cluster.write(
+        ReleaseWrite::Submit(Release::new(ReleaseId::from_u128(1), "shop", Author::Cluster, services)).into(),
+    );
+    assert_eq!(ids_after_expiry(&mut cluster), [1, 2, 3, 4]);
+
+    cluster.pass(GRACE);
+    assert_eq!(ids_after_expiry(&mut cluster), [1, 2, 3]);
+
+    cluster.write(ReleaseWrite::RemoveAll { stack: "shop".into() }.into());
+    assert_eq!(ids_after_expiry(&mut cluster), [1, 2]);
+
+    cluster.write(Write::ServiceRemove(current.id));
+    assert!(ids_after_expiry(&mut cluster).is_empty());
+}
+
+#[test]
+fn late_expiry_spares_uploads_that_were_renewed_or_deployed() {
+    let mut cluster = cluster();
+    let [deployed, ..] = [1, 2, 3].map(|id| add(&mut cluster, id, &[id], &[1]));
+    cluster.pass(GRACE);
+    let decided = expiry(&cluster.state, cluster.now).unwrap();
+
+    cluster.write(Write::ServiceCreate(Box::new(web(&deployed))));
+    add(&mut cluster, 2, &[2], &[]);
+    cluster.write(decided);
+
+    assert_eq!(ids_after_expiry(&mut cluster), [1, 2]);
+}
+
+#[test]
+fn upload_of_a_service_without_a_ready_holder_is_a_problem() {
+    let mut cluster = cluster();
+    let upload = add(&mut cluster, 1, &[1], &[2, 3]);
+    cluster.write(Write::ServiceCreate(Box::new(web(&upload))));
+
+    for (node, is_lost) in [(2, false), (3, true)] {
+        cluster.node_state(node_id(node), NodeState::Down);
+        let found = problems(&cluster.state, None, &MetricsCache::default(), None, cluster.now);
+        assert_eq!(found.iter().any(|it| it.kind == ProblemKind::UploadLost), is_lost);
+    }
+}
