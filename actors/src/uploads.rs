@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use shoal_agent::image::{ImageArchive, ImportError, KEYS_PER_REQUEST, UploadContent, UploadImport};
+use shoal_agent::image::cleanup::KEYS_PER_REQUEST;
+use shoal_agent::image::{ImageArchive, ImportError, UploadContent, UploadImport};
 use shoal_control::uploads::{COPIES, Survey};
 use shoal_model::{BoxFuture, NodeId, Upload, UploadRef};
 use shoal_raft::{ProposeError, RaftHandle};

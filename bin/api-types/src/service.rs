@@ -209,8 +209,8 @@ object! {
 object! {
     /// The image that the current revision runs. A Shoal extension.
     ResolvedImage {
-        /// Where the image was resolved: `registry`, `node` (in one node's engine) or `each-node`
-        /// (every node resolves the tag itself).
+        /// Where the image was resolved: `registry`, `upload`, `node` (in one node's engine) or
+        /// `each-node` (every node resolves the tag itself).
         source: String,
         /// The digest in the registry, or the image ID on the node.
         digest: String,

@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa::openapi::{Components, ComponentsBuilder, RefOr, Schema};
 
-use super::{Archive, BackupBytes, Binary, ContainerCreateRequest, Created, Lines, OneOf, Tunnel};
+use super::{
+    Archive, BackupBytes, Binary, ContainerCreateRequest, Created, Lines, OneOf, Tunnel, UploadBytes,
+};
 use crate::{Empty, Named};
 
 /// Collects the schemas that the operations refer to.
@@ -79,6 +81,12 @@ impl Body for ContainerCreateRequest {
 }
 
 impl Body for BackupBytes {
+    fn content(_: &mut Schemas) -> Option<Value> {
+        binary_content::<Self>()
+    }
+}
+
+impl Body for UploadBytes {
     fn content(_: &mut Schemas) -> Option<Value> {
         binary_content::<Self>()
     }

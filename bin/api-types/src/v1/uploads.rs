@@ -22,6 +22,8 @@ responses! {
         pub upload: Option<Upload>,
         /// The number of leading layers that an upload to this manager may omit.
         pub known_layers: u32,
+        /// The ID of the upload that has these layers, or empty.
+        pub base: String,
     }
 
     /// An image or project files that a stack has received.

@@ -19,7 +19,7 @@ use super::forwards::RecordedForwards;
 use super::logged_tasks::LoggedTasks;
 use super::lookups::LookupCache;
 use super::unread::UnreadResponses;
-use super::user_queues::{LogSearches, PlanQueue};
+use super::user_queues::{LogSearches, PlanQueue, UploadTurns};
 use crate::http::body::HttpResponse;
 use crate::http::client::Engine;
 use crate::http::rejections::Rejections;
@@ -49,6 +49,7 @@ pub(crate) struct ServerState {
     pub(crate) engine_facts: FactsCache,
     pub(crate) unread: UnreadResponses,
     pub(crate) plan_queue: PlanQueue,
+    pub(crate) upload_turns: UploadTurns,
     /// Random number generator for IDs and generated names.
     pub(crate) rng: Mutex<StdRng>,
 }

@@ -1,4 +1,4 @@
-//! Limits the concurrent plans and log searches of users.
+//! Limits the concurrent plans, uploads and log searches of users.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -51,6 +51,17 @@ impl<K: Ord> Queues<K> {
             queues.insert(key, Arc::downgrade(&queue));
             queue
         })
+    }
+}
+
+/// Receives one upload of each tenant at a time, because each may take the rest of its quota.
+#[derive(Debug, Default)]
+pub(crate) struct UploadTurns(Queues<String>);
+
+impl UploadTurns {
+    /// Waits for a turn, which lasts until the permit is dropped. Other stacks do not wait.
+    pub(crate) async fn enter(&self, tenant: Option<String>) -> Option<OwnedSemaphorePermit> {
+        self.0.enter(tenant?).await
     }
 }
 

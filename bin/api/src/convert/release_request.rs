@@ -64,7 +64,7 @@ pub(crate) fn check_key(key: &str) -> Result<(), HttpError> {
 }
 
 /// Requires a text that is safe to print in a terminal or a notification.
-fn check_word(path: &str, word: &str) -> Result<(), HttpError> {
+pub(crate) fn check_word(path: &str, word: &str) -> Result<(), HttpError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if (1..=WORD_BYTES_MAX).contains(&word.len()) && word.chars().all(is_allowed) {
         return Ok(());

@@ -3,6 +3,7 @@
 use axum::response::{IntoResponse, Response};
 use hyper::StatusCode;
 use shoal_actors::api::ApiError;
+use shoal_agent::image::ImportError;
 use shoal_control::admission::AdmissionError;
 use shoal_model::ObjectId;
 use shoal_model::labels::LabelError;
@@ -108,6 +109,18 @@ impl IntoResponse for HttpError {
         let mut response = super::body::error(&self);
         response.extensions_mut().insert(self);
         response
+    }
+}
+
+impl From<ImportError> for HttpError {
+    fn from(error: ImportError) -> Self {
+        let status = match error {
+            ImportError::Invalid(_) => StatusCode::BAD_REQUEST,
+            ImportError::MissingLayers => StatusCode::PRECONDITION_FAILED,
+            ImportError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            ImportError::Failed(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, error.to_string())
     }
 }
 

@@ -5,7 +5,7 @@ use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
     ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, releases, remote,
-    runs, schedules, swarm, tenants, tokens, users, volume_drills, volume_import, volume_moves,
+    runs, schedules, swarm, tenants, tokens, uploads, users, volume_drills, volume_import, volume_moves,
     volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
@@ -58,7 +58,11 @@ fn cluster_routes(routes: Routes) -> Routes {
 }
 
 fn releases_routes(routes: Routes) -> Routes {
-    routes.operation(releases::source).operation(releases::cancel)
+    routes
+        .operation(releases::source)
+        .operation(releases::cancel)
+        .operation(uploads::check)
+        .operation(uploads::create)
 }
 
 fn volumes_routes(routes: Routes) -> Routes {

@@ -122,6 +122,7 @@ pub async fn serve(
         logged_tasks: Default::default(),
         forwards: Default::default(),
         log_searches: Default::default(),
+        upload_turns: Default::default(),
         node: api,
         engine: Engine::new(engine),
         routers: route::routers(options.extensions),

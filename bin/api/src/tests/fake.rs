@@ -1,6 +1,10 @@
 //! A fake node with an in-memory cluster state. Commands apply immediately, and tasks run as soon
 //! as they are created.
 
+// Other packages include this file, so the path must not depend on its module.
+#[path = "fake_uploads.rs"]
+mod uploads;
+
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +13,7 @@ use std::sync::Arc;
 
 use shoal_actors::api::{
     ApiError, ApiSockets, BackupApi, ContainerApi, CreateError, CreatedContainer, EngineApi, EventStream,
-    Freshness, InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi,
+    Freshness, InitOptions, JoinOptions, Local, LocalState, MonitoringApi, NodeApi, PeeringApi, UploadStore,
 };
 use shoal_actors::engine::{EngineConnection, ForwardRequest};
 use shoal_agent::attach::{self, AttachError, AttachRequest};
@@ -27,6 +31,8 @@ use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
 use shoal_state::root_rotation::next_step;
 use shoal_state::store::{Command, ContainerChange, Event, State, Write};
 use tokio::sync::{Barrier, broadcast, watch};
+
+use self::uploads::FakeUploads;
 
 /// Faults that tests can inject.
 #[derive(Debug, Clone, Default)]
@@ -74,6 +80,7 @@ struct Inner {
 
 pub(super) struct Fake {
     inner: Mutex<Inner>,
+    pub(super) uploads: Arc<FakeUploads>,
     events: broadcast::Sender<Arc<[Event]>>,
 }
 
@@ -106,7 +113,7 @@ impl Fake {
             locked: None,
             role: watch::Sender::default(),
         };
-        Arc::new(Self { inner: Mutex::new(inner), events: broadcast::channel(64).0 })
+        Arc::new(Self { inner: Mutex::new(inner), uploads: Arc::default(), events: broadcast::channel(64).0 })
     }
 
     /// Creates the manager of a single-node cluster.
@@ -536,6 +543,10 @@ impl EngineApi for Fake {
     fn api_sockets(&self) -> Option<ApiSockets> {
         let (read_only, engine) = ("/s/api.sock.ro".into(), "/s/engine.sock".into());
         Some(ApiSockets { full: vec!["/s/api.sock".into()], cluster: Vec::new(), read_only, engine })
+    }
+
+    fn upload_store(&self) -> Result<Arc<dyn UploadStore>, ApiError> {
+        Ok(self.uploads.clone())
     }
 
     fn find_image<'a>(

@@ -24,6 +24,7 @@ mod round_trips;
 mod samples;
 mod stack_releases;
 mod takeovers;
+mod uploads;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

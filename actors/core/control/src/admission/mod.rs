@@ -75,7 +75,13 @@ pub fn admit(
         ServiceRequest::OneOff { job } => admission.create_one_off(job),
         ServiceRequest::Update { target, update } => {
             let service = admission.find(target)?;
-            admission.update(service, uploads::inherit(service, update))
+            let requested = update.spec.task.container.image.clone();
+            let update = uploads::inherit(service, update);
+            let warning = uploads::ignored_digest(&requested, &update.spec);
+
+            let mut admitted = admission.update(service, update)?;
+            admitted.warnings.extend(warning);
+            Ok(admitted)
         }
         ServiceRequest::Release { target, spec } => admission.release(admission.find(target)?, spec),
         ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),

@@ -47,6 +47,14 @@ fn inherit_files(old: &ContainerSpec, new: &mut ContainerSpec) {
     }
 }
 
+/// Returns a warning if `spec` has kept its upload although the client has named a registry's image.
+pub(super) fn ignored_digest(requested: &str, spec: &ServiceSpec) -> Option<String> {
+    let kept = &spec.task.container.image;
+    (requested != kept && Reference::parse(requested).digest.is_some()).then(|| {
+        format!("the service keeps its uploaded image {kept}: to use a registry's, name another tag")
+    })
+}
+
 /// Rejects an image ID from a tenant, unless one of its services already has it. An engine accepts
 /// any prefix of an ID, so a few guesses would run the upload of another tenant.
 pub(super) fn check_image_id(

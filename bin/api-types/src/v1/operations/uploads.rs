@@ -19,6 +19,7 @@ operations! {
         request: UploadQuery,
         response: UploadStatus,
         errors: [INVALID, DENIED, NOT_A_MANAGER],
+        is_change: false,
     }
 
     /// Upload an image or project files. Returns once two managers have it, if two are ready.
@@ -27,6 +28,12 @@ operations! {
         path: {
             /// The stack's name.
             name,
+        },
+        query: {
+            /// The digest of the image's configuration. Required.
+            id: Option<String>,
+            /// The upload whose leading layers the archive may omit, as returned by the check.
+            base: Option<String>,
         },
         upload: UploadBytes,
         response: Upload,

@@ -5,7 +5,9 @@ use std::time::Duration;
 use hyper::StatusCode;
 use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
 use shoal_api_types::v1::{RELEASE_BYTES_MAX, ReleaseAccepted};
-use shoal_control::release_admission::{Rollback, check_dialect, rollback};
+use shoal_control::release_admission::{
+    Rollback, check_dialect, mark_pending_uploads, rollback, share_uploads,
+};
 use shoal_control::releases::{omitted_services, runs_pre_start};
 use shoal_state::store::State;
 

@@ -31,6 +31,7 @@ const UNFILTERED: &str = "GET /shoal/v1/engines";
 const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /shoal/v1/stacks/{name}/releases, DELETE /shoal/v1/stacks/{name}/releases, \
     POST /shoal/v1/stacks/{name}/rollback, POST /shoal/v1/stacks/{name}/cancel, \
+    POST /shoal/v1/stacks/{name}/uploads, POST /shoal/v1/stacks/{name}/uploads/check, \
     GET /shoal/v1/stacks/{name}/releases/{number}/source, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
     POST /shoal/v1/services/{name}/runs, POST /shoal/v1/runs/{name}/wait, \
@@ -41,8 +42,8 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
 /// The operations whose responses are confidential, so that each request is audited.
 const CONFIDENTIAL: &str = "GET /shoal/v1/backups/{name}, GET /shoal/v1/volumes/{name}/archive";
 /// The operations other than `GET` that change nothing.
-const UNAUDITED: &str =
-    "POST /shoal/v1/plan, POST /shoal/v1/explain/container, POST /shoal/v1/runs/{name}/wait";
+const UNAUDITED: &str = "POST /shoal/v1/plan, POST /shoal/v1/explain/container, \
+    POST /shoal/v1/runs/{name}/wait, POST /shoal/v1/stacks/{name}/uploads/check";
 /// The operations other than `GET` whose users are not confirmed by a quorum beforehand.
 const UNCONFIRMED: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply";
 /// Requests that the router's fallback would pass to an engine.

@@ -12,7 +12,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use shoal_model::{NodeId, NodeState, Role};
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::{Digest, NodeId, NodeState, Role, Timestamp, Upload, UploadRef};
+use shoal_state::uploads::UploadWrite;
 
 use self::trace::fields_of;
 use super::fake::Fake;
@@ -21,6 +23,7 @@ use shoal_api_types as types;
 
 const FIELDS: &str = include_str!("../golden/api_fields.txt");
 const NODE: NodeId = NodeId::from_u128(5);
+const UPLOAD: Digest = Digest([1; 32]);
 
 /// Fields that are accepted but not echoed at the same path, as (request, path prefix,
 /// explanation).
@@ -51,10 +54,14 @@ const EXPLAINED: [(&str, &str, &str); 17] = [
 /// Returns the additional fields that are required for the field at `path` to be valid.
 fn companions(path: &str) -> Vec<Value> {
     let container = |body: Value| json!({ "TaskTemplate": { "ContainerSpec": body } });
+    let upload = json!({"ID": "$upload", "Manifest": "$upload"});
     let table = [
         ("ContainerSpec.Mounts[]", container(json!({"Mounts": [{"Source": "v", "Target": "/t"}]}))),
         ("Mounts[].BindOptions", container(json!({"Mounts": [{"Type": "bind", "Source": "/v"}]}))),
         ("Mounts[].TmpfsOptions", container(json!({"Mounts": [{"Type": "tmpfs", "Source": ""}]}))),
+        ("Mounts[].Files", container(json!({"Mounts": [{"Files": {"Upload": upload}}]}))),
+        ("Mounts[].Files", json!({"Labels": {STACK_LABEL: "shop"}})),
+        ("UploadedImage", json!({"Labels": {STACK_LABEL: "shop"}})),
         ("ContainerSpec.Secrets[]", container(json!({"Secrets": [grant("Secret")]}))),
         ("ContainerSpec.Configs[]", container(json!({"Configs": [grant("Config")]}))),
         (
@@ -121,7 +128,7 @@ fn found<'a>(shown: &'a Value, path: &str) -> Option<&'a Value> {
     })
 }
 
-/// A test cluster with a worker, a secret, a config and a network.
+/// A test cluster with a worker, an upload, a secret, a config and a network.
 struct World {
     server: Server,
     ids: [(&'static str, String); 3],
@@ -131,6 +138,16 @@ impl World {
     async fn new() -> Self {
         let fake = Fake::manager();
         fake.add_node(NODE, "host2", Role::Worker, NodeState::Ready);
+        let upload = Upload {
+            stack: "shop".into(),
+            image: UploadRef { id: UPLOAD, manifest: UPLOAD },
+            architecture: "amd64".into(),
+            layers: Vec::new(),
+            holders: [].into(),
+            renewed_at: Timestamp(0),
+        };
+        fake.apply(vec![UploadWrite::Add(upload).into()]);
+
         let server = Server::start(&fake, None).await;
         let mut ids = [("$secret", "secrets"), ("$config", "configs"), ("$network", "networks")]
             .map(|(word, noun)| (word, noun.to_owned()));
@@ -144,7 +161,8 @@ impl World {
     }
 
     fn fill(&self, text: &str) -> String {
-        self.ids.iter().fold(text.to_owned(), |text, (word, id)| text.replace(word, id))
+        let text = text.replace("$upload", &UPLOAD.to_string());
+        self.ids.iter().fold(text, |text, (word, id)| text.replace(word, id))
     }
 
     /// Updates an object at its current version and returns the resulting spec.

@@ -71,6 +71,7 @@ impl Api {
             logged_tasks: Default::default(),
             forwards: Default::default(),
             log_searches: Default::default(),
+            upload_turns: Default::default(),
             node: node.clone(),
             engine: Engine::new(EngineProxy::default()),
             routers: Routers { api: api.clone(), node: routes.clone(), dry_run: dry_run.clone() },

@@ -10,6 +10,7 @@ mod races;
 mod releases;
 mod runs;
 mod several;
+mod uploads;
 mod view;
 
 use serde_json::{Value, json};

@@ -1,0 +1,47 @@
+//! A manager's engine for uploads. An archive is a JSON list of the layers' sizes in MiB.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use shoal_actors::api::{CopyError, UploadStore};
+use shoal_agent::image::{ImageArchive, ImportError, UploadContent, UploadImport};
+use shoal_model::{BoxFuture, Digest, Upload, UploadLayer, UploadRef};
+
+#[derive(Default)]
+pub(crate) struct FakeUploads(pub(crate) Mutex<BTreeSet<UploadRef>>);
+
+impl UploadStore for FakeUploads {
+    fn present<'a>(&'a self, images: &'a [UploadRef]) -> BoxFuture<'a, BTreeSet<UploadRef>> {
+        Box::pin(async move { images.iter().copied().filter(|it| self.0.lock().contains(it)).collect() })
+    }
+
+    fn import(
+        &self,
+        import: UploadImport,
+        mut archive: Box<dyn ImageArchive>,
+    ) -> BoxFuture<'_, Result<UploadContent, ImportError>> {
+        Box::pin(async move {
+            let mut bytes = Vec::new();
+            while let Some(part) = archive.read().await.unwrap() {
+                bytes.extend(part);
+            }
+
+            let sizes: Vec<u8> =
+                serde_json::from_slice(&bytes).map_err(|error| ImportError::Invalid(error.to_string()))?;
+            let layer = |size: u8| UploadLayer { digest: Digest([size; 32]), size: u64::from(size) << 20 };
+            let layers: Vec<_> = sizes.into_iter().map(layer).collect();
+            if layers.iter().map(|it| it.size).sum::<u64>() > import.bytes_max {
+                return Err(ImportError::TooLarge(import.bytes_max));
+            }
+
+            let image = UploadRef { id: import.id, manifest: Digest(import.id.0.map(|byte| !byte)) };
+            self.0.lock().insert(image);
+            Ok(UploadContent { image, architecture: "amd64".into(), layers })
+        })
+    }
+
+    fn replicate(&self, upload: Arc<Upload>) -> BoxFuture<'_, Result<usize, CopyError>> {
+        Box::pin(async move { Ok(self.0.lock().contains(&upload.image).into()) })
+    }
+}
