@@ -12,6 +12,7 @@ use shoal_state::store::State;
 use super::error::RollbackError;
 use crate::admission::have_same_registry;
 use crate::releases::{changes_services, has_data, omitted_services};
+use crate::uploads::unavailable;
 
 #[derive(Debug)]
 pub struct Rollback {
@@ -81,6 +82,7 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
     for (original, service) in target.services.iter().zip(&release.services) {
         warnings.extend(kept_secrets_warning(&original.spec.task, &service.spec));
         warnings.extend(older_image_warning(state, service));
+        warnings.extend(lost_upload_warning(state, service));
     }
 
     Rollback { release, warnings }
@@ -132,6 +134,15 @@ fn has_migrations(release: &Release) -> bool {
     release.services.iter().any(|service| {
         !service.pre_start.is_empty() || service.needs.values().any(|it| *it == Condition::Completed)
     })
+}
+
+fn lost_upload_warning(state: &State, service: &ReleaseService) -> Option<String> {
+    let what = unavailable(state, &service.spec)?;
+    Some(format!(
+        "{} may fail to start, because no available manager has its {what}: run `shoal deploy` from the \
+         earlier commit instead",
+        service.key
+    ))
 }
 
 fn older_image_warning(state: &State, service: &ReleaseService) -> Option<String> {

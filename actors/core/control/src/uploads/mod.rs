@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::{Digest, NodeId, NodeState, Role, Timestamp, Upload, UploadRef};
+use shoal_model::labels::stack_of;
+use shoal_model::{Digest, NodeId, NodeState, Role, ServiceSpec, Timestamp, Upload, UploadRef};
 use shoal_state::store::{State, Write};
 use shoal_state::tenancy::Quota;
 use shoal_state::uploads::{self, UploadWrite};
@@ -66,6 +67,25 @@ pub fn expiry(state: &State, now: Timestamp) -> Option<Write> {
     let renewed_until = now.minus(GRACE);
     let is_due = !uploads::expired(state, renewed_until).is_empty();
     is_due.then(|| UploadWrite::Expire { renewed_until }.into())
+}
+
+/// Describes an upload of `spec` that has no ready holder, such as `image shop-web:latest`.
+pub(crate) fn unavailable(state: &State, spec: &ServiceSpec) -> Option<String> {
+    let stack = stack_of(&spec.labels)?;
+    let is_lost = |image: &UploadRef| {
+        state
+            .uploads()
+            .get(stack, image.id)
+            .is_none_or(|upload| uploads::holders(state, upload).next().is_none())
+    };
+
+    let container = &spec.task.container;
+    let lost = container.uploads().find(is_lost)?;
+    let mut files = container.mounts.iter().filter_map(|mount| mount.files.as_ref());
+    Some(match files.find(|files| files.upload == lost) {
+        Some(files) => format!("project files {}", files.path),
+        None => format!("image {}", container.image),
+    })
 }
 
 fn is_manager(state: &State, id: NodeId) -> bool {

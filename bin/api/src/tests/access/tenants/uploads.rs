@@ -1,8 +1,10 @@
 //! What a deployer may upload and run, and which changes keep an upload.
 
 use shoal_model::Digest;
+use shoal_state::uploads::UploadWrite;
 
 use super::*;
+use crate::tests::fake::OWN;
 use crate::tests::releases::{RELEASES, ROLLBACK, complete, request};
 
 const WEB: &str = "/services/shop_web";
@@ -176,4 +178,18 @@ async fn release_without_its_uploads_can_be_planned_but_not_applied() {
 
     let applied = team.call(&team.deployer, "POST", "/shoal/v1/apply", &planned["Plan"]).await;
     assert_rejected(&applied, 400, &["not uploaded yet"]);
+}
+
+#[tokio::test]
+async fn rollback_to_a_lost_upload_warns() {
+    let team = Team::new().await;
+    team.deploy_upload(1).await;
+    team.deploy_upload(2).await;
+    team.fake.apply(vec![UploadWrite::Holder { id: Digest([1; 32]), node: OWN, has_copy: false }.into()]);
+
+    assert_rejected(
+        &team.call(&team.deployer, "POST", ROLLBACK, &json!({})).await,
+        200,
+        &["web may fail to start"],
+    );
 }
