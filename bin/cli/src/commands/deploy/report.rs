@@ -3,17 +3,36 @@
 use std::collections::BTreeSet;
 
 use shoal_api_types::v1::Forecast;
-use shoal_api_types::v1::operations::ListRoutes;
+use shoal_api_types::v1::operations::{ListRoutes, ListVolumes};
 use shoal_api_types::{Node, Service};
+use shoal_model::labels::VOLUME_DISPOSABLE;
 use shoal_stack::deploy::addresses;
 use shoal_stack::objects::list_in_stack;
 
 use crate::client::Client;
 use crate::commands::plan::render;
-use crate::compose::LoadedProject;
+use crate::compose::{LoadedProject, Project};
 use crate::error::Outcome;
 use crate::host::{Host, split_port};
 use crate::output;
+
+/// Warns of anonymous volumes without protection, which the project's files may not even mention.
+pub(super) async fn anonymous_volumes(client: &Client, project: &Project) {
+    let volumes = client.call(ListVolumes {}).await.unwrap_or_default();
+    let unprotected = volumes.iter().filter(|it| it.backups.is_none() && it.wanted_replicas == 0);
+
+    for service in &project.services {
+        let prefix = format!("{}.", service.name);
+        let own = unprotected.clone().filter(|it| it.name.starts_with(&prefix) && !it.services.is_empty());
+        for mount in own.filter_map(|volume| volume.mount.as_ref()).collect::<BTreeSet<_>>() {
+            print_status!(
+                "warning: {} keeps {mount}, so it waits if its node fails. Add `--backup {0}=daily`, or \
+                 list the path in the label {VOLUME_DISPOSABLE} under `deploy` if the data may be lost",
+                service.key
+            );
+        }
+    }
+}
 
 /// Names the files, because an override often has settings for development.
 pub(super) fn sources(loaded: &LoadedProject, stack: &str) {
