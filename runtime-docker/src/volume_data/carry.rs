@@ -5,8 +5,10 @@
 //! through handles.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, BufReader, ErrorKind, Read as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -15,6 +17,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use rustix::fs::{AtFlags, CWD, Mode};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use shoal_model::ProjectFiles;
 
 use super::entry::{Handle, NAMES_MAX, invalid};
 use super::tree::split;
@@ -26,6 +29,9 @@ const RECORD_FILE: &str = "shoal-project-files.json";
 const LINK_NAME: &str = ".shoal-carried";
 /// Python rebuilds this directory, and writes it into every project.
 const CACHE: &[u8] = b"__pycache__";
+const SQLITE_HEADER: [u8; 16] = *b"SQLite format 3\0";
+/// Suffixes of the files that belong to an SQLite database, and would corrupt any other.
+const SQLITE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 /// Number of entries above which the whole file system is flushed.
 const FLUSHED_MAX: usize = 64;
@@ -156,6 +162,26 @@ impl CopyDirectory {
         })
     }
 
+    /// Returns whether a database has changes that are only in its write-ahead log so far.
+    fn has_written_log(&self, path: &[u8]) -> bool {
+        let log = self.root.join(OsStr::from_bytes(&[path, b"-wal"].concat()));
+        log.symlink_metadata()
+            .is_ok_and(|it| it.len() > 0 && it.modified().ok() != Some(self.record.filled_at))
+    }
+
+    /// Removes the logs that came with the project's version of a database.
+    fn remove_original_logs(&self, key: &str, parent: &Handle, name: &[u8]) -> io::Result<()> {
+        for suffix in SQLITE_SUFFIXES {
+            let name = [name, suffix.as_bytes()].concat();
+            if let Some(log) = parent.child(&name)?
+                && self.is_original(&format!("{key}{suffix}"), &log)?
+            {
+                rustix::fs::unlinkat(&parent.0, &name[..], AtFlags::empty())?;
+            }
+        }
+        Ok(())
+    }
+
     /// Visits the entries that the application has created or changed, with their keys.
     fn walk_changes(&self, mut visit: impl FnMut(String, &Found<'_>) -> io::Result<()>) -> io::Result<()> {
         let mut count = 0;
@@ -167,7 +193,10 @@ impl CopyDirectory {
             }
 
             let key = key(path);
-            if !self.record.carried.contains_key(&key) && self.is_original(&key, found.handle)? {
+            if !self.record.carried.contains_key(&key)
+                && self.is_original(&key, found.handle)?
+                && !self.has_written_log(path)
+            {
                 return Ok(());
             }
 
@@ -239,10 +268,18 @@ impl CopyDirectory {
         if Inode::of(&status) == Inode::of(&found.status) {
             return Ok(true);
         }
-        let is_unchanged = self.record.original.get(key) == later.record.original.get(key)
-            && later.is_original(key, &present)?;
-        if status.is_dir() || !(is_unchanged || self.is_carried(key, &status)) {
+
+        // A local run changes data files too, and its results must not replace those of the cluster.
+        let is_database = is_database(found);
+        let wins = is_database
+            || later.record.original.contains_key(ProjectFiles::DATA_MARKER)
+            || self.record.original.get(key) == later.record.original.get(key);
+        let is_replaceable = self.is_carried(key, &status) || wins && later.is_original(key, &present)?;
+        if status.is_dir() || !is_replaceable {
             return Ok(false);
+        }
+        if is_database {
+            later.remove_original_logs(key, &parent, name)?;
         }
 
         // An interrupted attempt can have left the name behind.
@@ -293,6 +330,13 @@ impl CopyDirectory {
             result => Ok(result?),
         }
     }
+}
+
+fn is_database(found: &Found<'_>) -> bool {
+    let mut header = [0; SQLITE_HEADER.len()];
+    found.status.is_file()
+        && found.open().and_then(|mut file| file.read_exact(&mut header)).is_ok()
+        && header == SQLITE_HEADER
 }
 
 /// Opens an entry if it is a directory, and not a link to one.
@@ -384,6 +428,29 @@ mod tests {
         assert_eq!(first.carry_into(&second), Changes::OnlyHere);
         assert_eq!(first.carry_into(&reverted), Changes::Carried);
         assert_eq!([second.read("settings"), reverted.read("settings")], ["2", "mine"]);
+    }
+
+    #[test]
+    fn data_file_follows_the_project_only_until_the_application_changes_it() {
+        let [first, second, third] =
+            ["1", "2", "3"].map(|text| Fixture::new(&[("content", text), (ProjectFiles::DATA_MARKER, "")]));
+        first.carry_into(&second);
+        assert_eq!(second.read("content"), "2");
+
+        second.write("content", "mine");
+        second.carry_into(&third);
+        assert_eq!(third.read("content"), "mine");
+    }
+
+    #[test]
+    fn database_and_its_log_are_never_mixed_with_those_of_the_project() {
+        let old = Fixture::new(&[("db", "SQLite format 3\0seed")]);
+        let new = Fixture::new(&[("db", "SQLite format 3\0local"), ("db-wal", "local"), ("db-shm", "local")]);
+        old.write("db-wal", "rows");
+
+        assert_eq!(old.carry_into(&new), Changes::Carried);
+        let found = ["db", "db-wal", "db-shm"].map(|path| new.read(path));
+        assert_eq!(found, ["SQLite format 3\0seed", "rows", "missing"]);
     }
 
     #[test]

@@ -72,4 +72,7 @@ impl ProjectFiles {
     pub const DIRECTORY: &str = "files";
     /// The name that a single file has in [`Self::DIRECTORY`].
     pub const FILE_NAME: &str = "content";
+    /// An empty file next to a single file that is data. The application's version of that file
+    /// wins over the upload's.
+    pub const DATA_MARKER: &str = ".shoal-data";
 }

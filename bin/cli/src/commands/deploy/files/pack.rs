@@ -125,8 +125,12 @@ impl Walk<'_> {
     fn add_root(&mut self, status: Metadata) -> io::Result<()> {
         let local = &self.used.local;
         if status.is_file() {
-            let is_executable = platform::file_mode(&status).is_none() && is_executable_in_git(local)?;
-            self.add(ProjectFiles::FILE_NAME, local, status, is_executable);
+            let is_executable = is_executable_in_git(local)?;
+            self.add(ProjectFiles::FILE_NAME, local, status, is_executable == Some(true));
+            if self.used.is_written && is_executable.is_none() {
+                self.entries
+                    .insert(ProjectFiles::DATA_MARKER.to_owned(), Entry::Placeholder { is_file: true });
+            }
             return Ok(());
         }
         if !status.is_dir() {
@@ -226,11 +230,12 @@ impl Walk<'_> {
     }
 }
 
-fn is_executable_in_git(file: &Path) -> io::Result<bool> {
+/// Returns `None` if Git does not track the file.
+fn is_executable_in_git(file: &Path) -> io::Result<Option<bool>> {
     let Some((git, name)) = file.parent().and_then(Git::in_repository).zip(file.file_name()) else {
-        return Ok(false);
+        return Ok(None);
     };
-    Ok(git.tracked(&name.to_string_lossy())?.into_values().any(|is_executable| is_executable))
+    Ok(git.tracked(&name.to_string_lossy())?.into_values().next())
 }
 
 fn header(kind: EntryType, mode: u32, (user, group): (u32, u32)) -> Header {

@@ -38,7 +38,7 @@ impl Fixture {
         let location =
             Location { location: SourcePosition { file: "".into(), line: 0 }, path: String::new() };
         let used =
-            UsedPath { path: path.into(), local: self.0.path().join(path), location, is_written: false };
+            UsedPath { path: path.into(), local: self.0.path().join(path), location, is_written: true };
         pack(&self.checkout(), &used, selection)
     }
 
@@ -72,7 +72,7 @@ fn ignored_files_travel_only_if_they_are_named() {
         selection.included.insert("dist/js".into());
         assert_eq!(project.names(".", &selection), ".gitignore data dist dist/js dist/js/b src src/a");
         let found = ["dist", "src", ".env"].map(|path| project.names(path, &Selection::default()));
-        assert_eq!(found, ["js js/b", "a", "content"]);
+        assert_eq!(found, ["js js/b", "a", ".shoal-data content"]);
     }
 }
 
