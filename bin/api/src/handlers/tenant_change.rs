@@ -204,9 +204,14 @@ fn warnings(before: &State, after: &State, tenant: &Tenant, adopted: &[ObjectId]
         if is_new && !before.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
             warnings.push(format!("stack {stack} has no services yet"));
         }
-        if is_new && before.releases().latest(stack).is_some() {
+        if is_new && let Some(latest) = before.releases().latest(stack) {
+            let exception = if latest.project.is_some() {
+                ". One release with its current services and settings stays"
+            } else {
+                ""
+            };
             warnings.push(format!(
-                "stack {stack} loses its releases and their files, which the tenant must not read"
+                "stack {stack} loses its releases and their files, which the tenant must not read{exception}"
             ));
         }
     }

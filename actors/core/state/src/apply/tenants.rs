@@ -6,6 +6,7 @@ use std::sync::Arc;
 use shoal_model::{Confinement, ContentKind, ObjectId, Service};
 
 use super::{ApplyError, Applying};
+use crate::releases::handed_over;
 use crate::store::{EventKind, State, Write};
 use crate::tenancy::{self, ConflictCause, Tenant, TenantConflict};
 
@@ -18,6 +19,9 @@ impl Applying<'_> {
 
         let old = self.state.tenants.get(&name);
         let released = old.map(|old| &old.stacks - &tenant.stacks).unwrap_or_default();
+        let moved = old.map_or_else(|| tenant.stacks.clone(), |old| &old.stacks ^ &tenant.stacks);
+        let kept: Vec<_> = moved.iter().filter_map(|stack| handed_over(self.state, stack)).collect();
+
         tenant.created_at = old.map_or(self.at, |old| old.created_at);
         tenant.version += 1;
         let confinement = tenancy::confinement(&tenant);
@@ -36,6 +40,7 @@ impl Applying<'_> {
             self.remove_releases(stack)?;
             self.discard_stack_file(stack)?;
         }
+        kept.into_iter().for_each(|release| self.state.releases.insert(release));
         self.update_confinement(&confinement);
         Ok(())
     }

@@ -1,11 +1,13 @@
 //! The releases of stacks, and the objects that they need.
 
+mod handover;
 #[cfg(test)]
 mod tests;
 
 use shoal_model::release::Release;
 use shoal_model::{ObjectId, TaskSpec};
 
+pub(crate) use self::handover::handed_over;
 use crate::store::{State, Write};
 pub use crate::tables::releases::*;
 

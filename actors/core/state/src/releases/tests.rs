@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_model::labels::{ROTATED_BY, STACK_LABEL};
-use shoal_model::release::{FailureCause, RELEASES_MAX, ReleasePhase, ReleaseService};
+use shoal_model::release::{FailureCause, ProjectSettings, RELEASES_MAX, ReleasePhase, ReleaseService};
 use shoal_model::{
     AuditRecord, Author, Content, ContentId, ContentKind, ContentSpec, EngineNetwork, Grant, JoinTokens,
     Meta, ReleaseId, Secret, Service, ServiceId, ServiceSpec, Timestamp,
@@ -350,4 +350,32 @@ fn secret_of_another_stack_is_not_a_rotation() {
     cluster.write(Write::ContentCreate(content));
 
     assert_eq!(with_manual_rotations(&cluster.state, None, &web(1, 1)), web(1, 1));
+}
+
+#[test]
+fn project_keeps_only_its_settings_and_deployed_specs_when_its_owner_changes() {
+    let mut cluster = cluster();
+    let routes = [("web".into(), "unchecked.test:80".into())].into();
+    let settings = ProjectSettings { is_copy: true, routes, ..ProjectSettings::default() };
+    for image in [1, 2] {
+        let release = Release {
+            project: Some(settings.clone().into()),
+            source: Some("password".into()),
+            ..release(&mut cluster, web(image, 1))
+        };
+        let cancel = ReleaseWrite::Cancel { id: release.id, by: Author::Cluster };
+        cluster.write_all(vec![ReleaseWrite::Submit(release).into(), cancel.into()]);
+    }
+    cluster
+        .write(Write::ServiceCreate(Service { spec: web(3, 1), ..testkit::service(1, "shop_web") }.into()));
+
+    cluster.write(create_tenant("shop"));
+    let kept = cluster.state.releases.latest("shop").unwrap();
+    assert_eq!((cluster.state.releases.iter().len(), kept.number, &kept.source), (1, 2, &None));
+    assert_eq!(kept.project.as_deref(), Some(&settings));
+    assert_eq!(Vec::from_iter(kept.services.iter().map(|it| &it.spec.task.container.image)), ["web:3"]);
+
+    change_tenant(&mut cluster, |tenant| tenant.stacks.clear());
+    let returned = cluster.state.releases.latest("shop").unwrap().project.as_ref().unwrap();
+    assert!(returned.is_copy && returned.routes.is_empty());
 }
