@@ -15,6 +15,7 @@ use shoal_model::{
 use super::check::{Check, NO_UNDO};
 use super::{owns_network, volumes};
 use crate::catalog::configured_names;
+use crate::releases::Releases;
 use crate::store::DYNAMIC_PORTS;
 use crate::tables::tenancy::{Tenant, TenantGrant};
 
@@ -244,6 +245,16 @@ impl Check<'_> {
         publishes(&old.spec) || old.previous_spec.as_ref().is_some_and(publishes) && is_free()
     }
 
+    /// Returns whether a label binds a granted port to loopback, which must not need more than making
+    /// it public. Managers of version 0.3 reject that, and all managers must agree.
+    fn keeps_own_port_private(&self, tenant: &Tenant, key: &str, value: &str) -> bool {
+        let port = key.strip_prefix(keys::PUBLISH.key).and_then(|it| it.split('/').next()?.parse().ok());
+
+        self.state.needs() >= Releases::SINCE
+            && port.is_some_and(|port| tenant.grants.contains(&TenantGrant::Port(port)))
+            && value.split(',').all(|address| matches!(address, "127.0.0.1" | "::1"))
+    }
+
     /// Checks the labels that privileged tools act on. On the objects of an engine, those of Shoal
     /// and Docker give access to the host, and cannot be granted.
     fn labels(&mut self, field: &str, labels: &Labels, object: Labeled) {
@@ -259,7 +270,7 @@ impl Check<'_> {
                 if !names_own_stack {
                     self.forbid(&field, "the label", &object.undo(key));
                 }
-            } else if !tenant.has_label(key) {
+            } else if !tenant.has_label(key) && !self.keeps_own_port_private(tenant, key, value) {
                 let pattern = if is_ours { key.clone() } else { format!("{prefix}*") };
                 self.require(TenantGrant::Label(pattern), &field, "the label");
             }

@@ -122,6 +122,24 @@ fn assigned_port_is_not_one_that_a_tenant_has_reserved() {
     assert_eq!(cluster.state.service(WEB).unwrap().spec.endpoint.ports[0].published_port, first + 1);
 }
 
+#[test]
+fn granted_port_can_be_bound_only_to_loopback_once_all_managers_allow_it() {
+    let mut cluster = cluster();
+    change_tenant(&mut cluster, |tenant| tenant.grants.extend("port:80".parse()));
+    cluster.deploy(service(1, "shop_web", Vec::new(), &[]));
+    let may_bind = |cluster: &mut Cluster, number: u16, addresses: &str| {
+        let mut spec = service(1, "shop_web", vec![port(80, 80)], &[]).spec;
+        spec.labels.insert(format!("shoal.publish.{number}/tcp"), addresses.into());
+        as_deployer(cluster, Write::ServiceSpec(WEB, spec)).is_ok()
+    };
+
+    assert!(!may_bind(&mut cluster, 80, "127.0.0.1"));
+    cluster.state.needs = crate::releases::Releases::SINCE;
+    assert!(!may_bind(&mut cluster, 80, "127.0.0.1,10.0.0.1"));
+    assert!(!may_bind(&mut cluster, 81, "127.0.0.1"));
+    assert!(may_bind(&mut cluster, 80, "127.0.0.1,::1"));
+}
+
 fn web_rollback_target(cluster: &Cluster) -> Option<ServiceSpec> {
     rollback_target(&cluster.state, cluster.state.service(WEB).unwrap())
 }
