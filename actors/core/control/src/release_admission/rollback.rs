@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::RngCore;
-use shoal_model::labels::SCALE;
+use shoal_model::labels::{ROUTE, SCALE, VOLUME_BACKUP};
 use shoal_model::release::{Condition, Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind};
 use shoal_model::{Author, ReleaseId, Service, ServiceId, ServiceSpec};
 use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
@@ -82,6 +82,7 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
     for (original, service) in target.services.iter().zip(&release.services) {
         warnings.extend(kept_secrets_warning(&original.spec.task, &service.spec));
         warnings.extend(older_image_warning(state, service));
+        warnings.extend(lost_settings_warning(state, service));
         warnings.extend(lost_upload_warning(state, service));
     }
 
@@ -143,6 +144,20 @@ fn lost_upload_warning(state: &State, service: &ReleaseService) -> Option<String
          earlier commit instead",
         service.key
     ))
+}
+
+/// A user who returns to older code does not expect the site or its backups to disappear.
+fn lost_settings_warning(state: &State, service: &ReleaseService) -> Option<String> {
+    let current = &state.service_named(&service.spec.name)?.spec.labels;
+    let lost: Vec<_> = [(ROUTE.key, "host names"), (VOLUME_BACKUP.key, "backups")]
+        .into_iter()
+        .filter(|(label, _)| current.contains_key(*label) && !service.spec.labels.contains_key(*label))
+        .map(|(_, name)| name)
+        .collect();
+
+    (!lost.is_empty()).then(|| {
+        format!("{} has no {} until the next deployment, as in that release", service.key, lost.join(" or "))
+    })
 }
 
 fn older_image_warning(state: &State, service: &ReleaseService) -> Option<String> {

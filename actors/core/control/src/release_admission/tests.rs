@@ -240,3 +240,15 @@ fn rotated_secret_stays_until_the_file_changes() {
 
     assert_eq!(["b", "b", "d"].map(|data| current_after(&mut cluster, data)), ["key.3", "key.3", "key.4"]);
 }
+
+#[test]
+fn rollback_to_a_release_without_backups_warns() {
+    let mut cluster = Cluster::at(NOW);
+    let mut db = service(1, "db", "a");
+    deploy(&mut cluster, vec![db.clone()], ReleasePhase::Succeeded);
+    assert!(roll_back(&cluster, Some(1)).unwrap().warnings.is_empty());
+
+    db.spec.labels.insert("shoal.volume.backup".into(), "daily".into());
+    cluster.write(Write::ServiceSpec(db.id, db.spec));
+    assert!(roll_back(&cluster, Some(1)).unwrap().warnings[0].starts_with("db has no backups"));
+}
