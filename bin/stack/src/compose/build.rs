@@ -83,6 +83,7 @@ pub(super) fn build(context: &mut Context<'_>, at: &At<'_>, service: &At<'_>) ->
     if let Some(platform) = of_service("platform") {
         build.platforms = vec![platform];
     }
+    build.no_cache |= !fields.texts("no_cache_filter")?.is_empty();
     if fields.flag("privileged")? {
         build.entitlements.push("security.insecure".to_owned());
     }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use shoal_model::labels::SCHEDULE;
 use shoal_model::suggest::did_you_mean;
 
+use super::dialect::Dialect;
 use super::error::Result;
 use super::fields::At;
 use super::project::{Condition, EXTENSION, Service};
@@ -19,9 +20,10 @@ const RESTART_CONDITION: &str = "/TaskTemplate/RestartPolicy/Condition";
 pub(super) fn resolve(
     services: &mut [Service],
     inactive: &BTreeSet<&str>,
+    dialect: Dialect,
     warnings: &mut Vec<String>,
 ) -> Result<()> {
-    drop_missing(services, inactive, warnings)?;
+    drop_missing(services, inactive, dialect, warnings)?;
     drop_cycles(services, warnings);
 
     let needs = services.iter().flat_map(|service| &service.needs);
@@ -38,6 +40,7 @@ pub(super) fn resolve(
 fn drop_missing(
     services: &mut [Service],
     inactive: &BTreeSet<&str>,
+    dialect: Dialect,
     warnings: &mut Vec<String>,
 ) -> Result<()> {
     let keys: BTreeSet<String> = services.iter().map(|service| service.key.clone()).collect();
@@ -52,7 +55,8 @@ fn drop_missing(
             // After a typo, the migration would restart forever, and the new code would not wait for it.
             // Docker's client rejects conditions, so no file that works with Swarm is affected.
             let is_inactive = inactive.contains(needed);
-            if !is_inactive && service.needs.get(needed) == Some(&Condition::Completed) {
+            let is_awaited = service.needs.get(needed) == Some(&Condition::Completed);
+            if !is_inactive && (is_awaited || dialect.is_compose()) {
                 return Err(service.at_key("depends_on").error(undefined(needed, &keys)));
             }
 

@@ -3,13 +3,19 @@
 use serde_json::{Value, json};
 use shoal_model::labels::GPUS;
 
+use super::dialect::Dialect;
 use super::error::Result;
 use super::fields::{At, Fields};
 use crate::json::{edit_list, edit_map, object, put};
 use crate::parse;
 
 /// Applies `deploy` to a service specification.
-pub(super) fn deploy(spec: &mut Value, at: &At<'_>, warnings: &mut Vec<String>) -> Result<()> {
+pub(super) fn deploy(
+    spec: &mut Value,
+    at: &At<'_>,
+    dialect: Dialect,
+    warnings: &mut Vec<String>,
+) -> Result<()> {
     let mut fields = at.fields()?;
     let mode = fields.take("mode");
     let replicas = fields.take("replicas");
@@ -50,7 +56,7 @@ pub(super) fn deploy(spec: &mut Value, at: &At<'_>, warnings: &mut Vec<String>) 
         }
     }
     if let Some(policy) = fields.take("restart_policy") {
-        put(spec, "TaskTemplate/RestartPolicy", restart(&policy)?);
+        put(spec, "TaskTemplate/RestartPolicy", restart(&policy, dialect)?);
     }
     if let Some(placement) = fields.take("placement") {
         set_placement(spec, &placement)?;
@@ -91,11 +97,17 @@ fn update(at: &At<'_>) -> Result<Value> {
     Ok(config)
 }
 
-fn restart(at: &At<'_>) -> Result<Value> {
+fn restart(at: &At<'_>, dialect: Dialect) -> Result<Value> {
     let mut fields = at.fields()?;
     let mut policy = json!({});
     if let Some(condition) = fields.take("condition") {
-        put(&mut policy, "Condition", condition.text()?);
+        // Compose also accepts the values of the key `restart`.
+        let condition = match (dialect, condition.text()?) {
+            (Dialect::Compose, "always" | "unless-stopped") => "any",
+            (Dialect::Compose, "no") => "none",
+            (_, other) => other,
+        };
+        put(&mut policy, "Condition", condition);
     }
     for (key, name) in [("delay", "Delay"), ("window", "Window")] {
         if let Some(value) = fields.take(key) {
@@ -188,7 +200,8 @@ fn gpus(spec: &mut Value, at: &At<'_>) -> Result<()> {
     if let Some(ids) = fields.take("device_ids") {
         return Err(ids.error("selecting individual devices is not supported: use count instead"));
     }
-    let count = fields.take("count").map(|at| at.text()).transpose()?.unwrap_or("all");
+    let count =
+        fields.take("count").map(|at| at.text()).transpose()?.filter(|it| *it != "-1").unwrap_or("all");
     edit_map(spec, super::service::CONTAINER_LABELS, &[(GPUS.key.to_owned(), count.to_owned())], &[]);
     fields.finish()
 }

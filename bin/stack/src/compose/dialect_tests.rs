@@ -273,7 +273,7 @@ networks: {lan: {driver: macvlan}}",
     assert_eq!(lines, [4, 5, 6, 7, 10, 11, 12, 13], "{found:#?}");
     assert_eq!(
         found[1].to_string(),
-        "compose.yaml:5: services.web.volumes_from: this is not supported in a cluster: mount the same \
+        "compose.yaml:5: services.web.volumes_from[0]: this is not supported in a cluster: mount the same \
          named volumes in both services"
     );
 }
@@ -285,4 +285,56 @@ fn forbidden_host_access_is_an_error() {
     let found = project.services[0].forbidden_host_access(&["pid"]);
 
     assert_eq!(found.iter().map(|it| it.path.as_str()).collect::<Vec<_>>(), ["services.web.privileged"]);
+}
+
+#[test]
+fn volumes_from_shares_the_listed_mounts() {
+    let project = read(
+        "
+services:
+  web: {image: a, volumes_from: ['php:ro'], volumes: [./own:/conf]}
+  php: {image: a, volumes: [data:/data, ./src:/src, ./conf:/conf]}
+volumes: {data: {}}",
+    );
+
+    let mounts = named(&project, "web").project_mounts.iter().map(|it| (it.path.as_str(), it.read_only));
+    assert_eq!(mounts.collect::<Vec<_>>(), [("own", false), ("src", true)]);
+    let data = &container(&project, "web")["Mounts"][0];
+    assert_eq!((&data["Source"], &data["ReadOnly"]), (&json!("app_data"), &json!(true)));
+
+    let anonymous = "services: {a: {image: a, volumes_from: [b]}, b: {image: a, volumes: [/data]}}";
+    assert!(errors(anonymous)[0].problem.contains("named volumes"));
+}
+
+#[test]
+fn documents_are_merged_and_keep_their_line_numbers() {
+    let found =
+        errors("# c\n---\nservices: {web: {image: a}}\n---\nservices: {web: {depends_on: [db]}}\n---");
+
+    assert_eq!((found.len(), found[0].location.line), (1, 5));
+    assert!(found[0].problem.starts_with("service db is not defined"));
+}
+
+#[test]
+fn two_files_can_extend_each_other() {
+    let (project, _) = compose_project(
+        "app",
+        &[
+            ("compose.yaml", "services: {a: {extends: {file: sub/b.yaml, service: b}}, c: {image: c}}"),
+            (
+                "sub/b.yaml",
+                "services: {b: {extends: {file: ../compose.yaml, service: c}, volumes: [./x:/x]}}",
+            ),
+        ],
+    );
+
+    assert_eq!(named(&project, "a").image(), "c:latest");
+    assert_eq!(named(&project, "a").project_mounts[0].path, "sub/x");
+}
+
+#[test]
+fn restart_policy_accepts_the_values_of_restart() {
+    let project = read("services: {web: {image: a, deploy: {restart_policy: {condition: unless-stopped}}}}");
+
+    assert_eq!(task(&project, "web")["RestartPolicy"]["Condition"], "any");
 }

@@ -13,7 +13,7 @@ use super::fields::At;
 use super::host::{Host, clean, working_directory};
 use super::merge::{merge, sweep};
 use super::resolve::Resolver;
-use super::tree::{Data, Node, parse};
+use super::tree::{Data, Node, documents, parse};
 use super::untrusted;
 use super::variables::{Variables, read_file};
 
@@ -250,8 +250,18 @@ impl Loader {
         self.host.read_text(path, &mut self.budget).map_err(|error| file_error(path, error))
     }
 
+    /// Reads Compose files. In the Compose dialect, each YAML document counts as a file.
     fn read_texts(&mut self, paths: &[PathBuf]) -> Result<Vec<File>> {
-        paths.iter().map(|path| Ok(File { path: path.clone(), text: self.read_text(path)? })).collect()
+        let mut files = Vec::new();
+        for path in paths {
+            let text = self.read_text(path)?;
+            let texts = match self.dialect {
+                Dialect::Stack => vec![text],
+                Dialect::Compose => documents(&text, &mut self.budget).map_err(|it| file_error(path, it))?,
+            };
+            files.extend(texts.into_iter().map(|text| File { path: path.clone(), text }));
+        }
+        Ok(files)
     }
 
     fn read_variables(&mut self, path: &Path) -> Result<()> {
@@ -279,6 +289,16 @@ impl Loader {
         if depth > DEPTH_MAX {
             return Err(file_error(path, "include or extends is circular or nested too deeply"));
         }
+        let mut root = self.parse_alone(text, path, dir)?;
+        self.extend_all(&mut root, path, dir, depth)?;
+        match root.remove("include") {
+            Some(include) => Ok(merge(self.include(&include, dir, depth)?, root, &[], self.dialect)),
+            None => Ok(root),
+        }
+    }
+
+    /// Parses and normalizes a file, without the files that it refers to.
+    fn parse_alone(&mut self, text: &str, path: &Path, dir: &Path) -> Result<Node> {
         let name = self.shown(path);
         let mut root = parse(&name, text, &mut self.budget, &mut self.variables.warnings)?;
         if !matches!(root.data, Data::Map(_)) {
@@ -294,11 +314,7 @@ impl Loader {
         if self.host == Host::Denied {
             untrusted::check(&root)?;
         }
-        self.extend_all(&mut root, path, dir, depth)?;
-        match root.remove("include") {
-            Some(include) => Ok(merge(self.include(&include, dir, depth)?, root, &[], self.dialect)),
-            None => Ok(root),
-        }
+        Ok(root)
     }
 
     fn include(&mut self, include: &Node, dir: &Path, depth: usize) -> Result<Node> {
@@ -388,13 +404,10 @@ impl Loader {
             fields.finish()?;
             (file, wanted)
         };
-        let other = match file.filter(|file| file != path) {
-            Some(file) => {
-                let text = self.read_text(&file)?;
-                Some(self.parse(&text, &file, file.parent().unwrap_or(dir), depth + 1)?)
-            }
-            None => None,
-        };
+        let file = file.filter(|file| file != path);
+        let (path, dir) = file.as_deref().map_or((path, dir), |file| (file, file.parent().unwrap_or(dir)));
+        let text = file.as_deref().map(|file| self.read_text(file)).transpose()?;
+        let other = text.map(|text| self.parse_alone(&text, path, dir)).transpose()?;
         let root = other.as_ref().unwrap_or(root);
         let mut base = root
             .get("services")

@@ -36,6 +36,7 @@ mod tree;
 mod unsupported;
 mod untrusted;
 mod variables;
+mod volumes_from;
 mod write;
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use super::mounts::ProjectMount;
 use super::service::service;
 use super::tree::{Data, Node};
 use super::variables::Variables;
-use super::{aliases, defaults, dependencies, directives, unsupported};
+use super::{aliases, defaults, dependencies, directives, unsupported, volumes_from};
 use crate::json::{edit_map, object, put};
 
 pub(super) const EXTENSION: &str =
@@ -443,9 +443,10 @@ fn services<'a>(
     if is_compose {
         aliases::resolve(context, &mut services, &skipped);
         directives::resolve(context, &mut services);
+        volumes_from::resolve(context, &mut services);
         build::share(context, &mut services)?;
     }
-    let resolved = dependencies::resolve(&mut services, &skipped, &mut context.warnings);
+    let resolved = dependencies::resolve(&mut services, &skipped, context.dialect, &mut context.warnings);
     context.recover(resolved)?;
     if is_compose {
         services.iter_mut().for_each(defaults::set_policies);

@@ -85,13 +85,17 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
         put(&mut spec, "Mode/Replicated/Replicas", scale.number()?);
     }
     if let Some(at) = fields.take("deploy") {
-        deploy::deploy(&mut spec, &at, &mut context.warnings)?;
+        deploy::deploy(&mut spec, &at, context.dialect, &mut context.warnings)?;
     }
     let mut grants = granted(context, Kind::Secret, fields.take("secrets"))?;
     grants.extend(granted(context, Kind::Config, fields.take("configs"))?);
     let needs = needs(&mut fields)?;
     let pre_start = pre_start::steps(context, &mut fields)?;
     let extension = Extension::take(&mut fields);
+    if is_compose {
+        // `volumes_from::resolve` applies it once all services are known.
+        fields.items("volumes_from")?;
+    }
     unsupported::check(context, &mut fields)?;
     fields.finish()?;
     // Report unknown keys before a missing image, because one of them may be a misspelled `image`.

@@ -108,6 +108,26 @@ impl Node {
     }
 }
 
+/// Splits a file into its documents, without the empty ones. Leading blank lines preserve their line
+/// numbers.
+pub(crate) fn documents(text: &str, budget: &mut Budget) -> Result<Vec<String>, String> {
+    let (mut all, mut current, mut has_content) = (Vec::new(), String::new(), false);
+    for (index, line) in text.trim_start_matches('\u{feff}').split_inclusive('\n').enumerate() {
+        let rest =
+            line.strip_prefix("---").filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
+        if rest.is_some() && std::mem::take(&mut has_content) {
+            budget.spend(index)?;
+            all.push(std::mem::replace(&mut current, "\n".repeat(index)));
+        }
+
+        has_content |= rest.unwrap_or(line).trim_start().starts_with(|it: char| !matches!(it, '#' | '%'));
+        current.push_str(line);
+    }
+
+    all.extend(has_content.then_some(current));
+    Ok(all)
+}
+
 /// Parses the first YAML document of a file.
 ///
 /// The Docker CLI accepts some text that the YAML specification forbids. Such text is corrected,
