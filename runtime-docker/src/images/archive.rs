@@ -23,6 +23,8 @@ use shoal_image_archive::{Compression, OCI_MANIFEST, finish_digest};
 use shoal_model::{Digest, UploadLayer, UploadRef};
 use tar::{EntryType, Header, PaxExtensions};
 
+use super::layer::LayerCheck;
+
 const BLOCK_BYTES: usize = 512;
 const ENTRIES_MAX: usize = 8192;
 /// Maximum size of an index, manifest, image configuration or PAX header.
@@ -64,7 +66,8 @@ struct Blob {
     /// The number of its tar entry.
     entry: usize,
     size: u64,
-    is_compressed: bool,
+    /// Why it cannot be an uncompressed layer.
+    fault: Option<&'static str>,
 }
 
 /// The tar entry whose content is being read.
@@ -74,6 +77,8 @@ struct Entry {
     /// Bytes between the content and the next header.
     padding: usize,
     kind: EntryKind,
+    /// Set for the files of a client, any of which may turn out to be a layer.
+    check: Option<Box<LayerCheck>>,
     /// The content so far, or only its start if it is too large for a document.
     kept: Vec<u8>,
 }
@@ -140,7 +145,7 @@ struct Files {
 }
 
 /// Turns an untrusted archive into one with a single verified image and no tags. Uses at most about
-/// 6 MiB of memory.
+/// 6 MiB of memory, and that of one [`LayerCheck`].
 pub(super) struct ArchiveFilter {
     wanted: Wanted,
     architecture: &'static str,
@@ -234,7 +239,8 @@ impl ArchiveFilter {
             EntryType::XHeader => EntryKind::Pax,
             _ => EntryKind::Ignored,
         };
-        let entry = Entry { size, remaining: size, padding: padding(size), kind, kept: Vec::new() };
+        let check = matches!(self.wanted, Wanted::NewUpload(_)).then(Box::default);
+        let entry = Entry { check, size, remaining: size, padding: padding(size), kind, kept: Vec::new() };
         // Make this the current entry, or finish it now if it is empty.
         self.read_content(entry, &[], output);
         Ok(used)
@@ -248,6 +254,9 @@ impl ArchiveFilter {
         entry.padding -= padding;
         let kept_max = if entry.size <= DOCUMENT_BYTES_MAX { usize::MAX } else { Compression::MAGIC_BYTES };
         entry.kept.extend_from_slice(&content[..content.len().min(kept_max - entry.kept.len())]);
+        if let Some(check) = &mut entry.check {
+            check.push(content);
+        }
         if let EntryKind::File(hash) = &mut entry.kind {
             hash.update(content);
             output.extend_from_slice(content);
@@ -266,9 +275,11 @@ impl ArchiveFilter {
         match entry.kind {
             EntryKind::File(hash) => {
                 let digest = finish_digest(*hash);
-                let is_compressed = Compression::detect(&kept).is_some();
+                // The engine would decompress it, beyond any limit, before it compares the digest.
+                let fault =
+                    Compression::detect(&kept).map(|_| "compressed layer").or_else(|| entry.check?.fault);
                 self.first_blob.get_or_insert(digest);
-                self.blobs.insert(digest, Blob { entry: self.entries, size: entry.size, is_compressed });
+                self.blobs.insert(digest, Blob { entry: self.entries, size: entry.size, fault });
 
                 let is_document =
                     entry.size <= DOCUMENT_BYTES_MAX && kept.trim_ascii_start().starts_with(b"{");
@@ -330,8 +341,7 @@ impl ArchiveFilter {
 
         let layer = |(index, digest): (usize, Digest)| {
             let size = match self.blobs.get(&digest) {
-                // The engine would decompress it, beyond any limit, before it compares the digest.
-                Some(blob) if blob.is_compressed => return Err(ArchiveError::Invalid("compressed layer")),
+                Some(&Blob { fault: Some(fault), .. }) => return Err(ArchiveError::Invalid(fault)),
                 Some(blob) => Some(blob.size),
                 None => present.get(index).and_then(|layer| layer.size.or_else(|| self.claimed_size(index))),
             };
@@ -529,6 +539,8 @@ fn write_file(output: &mut Vec<u8>, name: &str, content: &[u8]) -> Result<(), Ar
 #[cfg(any(test, fuzzing))]
 #[cfg_attr(test, expect(unreachable_pub))]
 pub fn fuzz_archive(data: &[u8]) {
+    LayerCheck::default().push(data);
+
     let mut packed = Vec::new();
     for file in data.split(|byte| *byte == 0xff).take(16) {
         write_file(&mut packed, "file", file).expect("the name is valid");

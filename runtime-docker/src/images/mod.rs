@@ -5,6 +5,7 @@ mod archive;
 mod cleanup;
 mod compression;
 mod export;
+mod layer;
 mod progress;
 mod pull;
 #[cfg(test)]

@@ -278,6 +278,18 @@ fn upload_with_a_second_list_of_layers_is_rejected() {
     }
 }
 
+#[test]
+fn upload_with_a_file_behind_a_link_is_rejected() {
+    for (kind, is_accepted) in [(EntryType::Directory, true), (EntryType::Symlink, false)] {
+        let mut builder = tar::Builder::new(Vec::new());
+        append(&mut builder, kind, "dev", b"");
+        append(&mut builder, EntryType::Regular, "dev/watchdog", b"x");
+
+        let layer = builder.into_inner().unwrap();
+        assert_eq!(upload(&[&layer], &[&layer]).finish(&[]).is_ok(), is_accepted);
+    }
+}
+
 struct Chunks(std::vec::IntoIter<Vec<u8>>);
 
 impl ImageArchive for Chunks {
