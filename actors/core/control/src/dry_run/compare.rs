@@ -126,7 +126,9 @@ fn volumes(
     tasks: &BTreeMap<Slot, TaskChange>,
 ) -> BTreeMap<Slot, Vec<String>> {
     let changed = holders(after, service.id).into_iter().filter(|(slot, _)| tasks.contains_key(slot));
-    let volumes = changed.map(|(slot, task)| (slot, pinned_volumes(after, service, task)));
+    // A task can mount several parts of one volume.
+    let distinct = |names: Vec<String>| Vec::from_iter(BTreeSet::from_iter(names));
+    let volumes = changed.map(|(slot, task)| (slot, distinct(pinned_volumes(after, service, task))));
     volumes.filter(|(_, names)| !names.is_empty()).collect()
 }
 
