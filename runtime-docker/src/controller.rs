@@ -516,7 +516,11 @@ impl DockerController {
         for mount in all {
             if series_of(&mount.source).is_none() {
                 reported.push(mount);
-            } else if let Ok(Some((source, backing))) = Box::pin(data.modified_copy(&mount.source)).await {
+                continue;
+            }
+
+            let covered = mounts::targets_within(points, &mount.target);
+            if let Ok(Some((source, backing))) = Box::pin(data.modified_copy(&mount.source, covered)).await {
                 reported.push(WritableMount { source, backing, ..mount });
             }
         }

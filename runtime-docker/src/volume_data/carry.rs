@@ -212,10 +212,12 @@ impl CopyDirectory {
         self.record.carried.get(key) == Some(&Inode::of(status))
     }
 
-    pub(super) fn changes(&self) -> io::Result<Changes> {
+    /// Disregards the directories in `covered`, which other mounts have replaced.
+    pub(super) fn changes(&self, covered: &[PathBuf]) -> io::Result<Changes> {
         let mut changes = Changes::None;
-        self.walk_changes(|key, Found { status, .. }| {
-            if !status.is_dir() && status.len() > 0 {
+        self.walk_changes(|key, Found { entry, status, .. }| {
+            let path = Path::new(OsStr::from_bytes(&entry.path));
+            if !status.is_dir() && status.len() > 0 && !covered.iter().any(|it| path.starts_with(it)) {
                 let is_carried = self.is_carried(&key, status);
                 changes = changes.max(if is_carried { Changes::Carried } else { Changes::OnlyHere });
             }
@@ -404,7 +406,7 @@ mod tests {
         fn carry_into(&self, later: &Self) -> Changes {
             let open = |copy: &Self| CopyDirectory::open(&copy.root()).unwrap();
             open(self).carry_into(&open(later)).unwrap();
-            open(self).changes().unwrap()
+            open(self).changes(&[]).unwrap()
         }
     }
 
@@ -481,6 +483,15 @@ mod tests {
         old.write("__pycache__/code.pyc", "1");
 
         assert_eq!(old.carry_into(&new), Changes::None);
+    }
+
+    #[test]
+    fn directory_that_has_become_a_volume_is_not_reported() {
+        let copy = Fixture::new(&[]);
+        copy.write("uploads/photo", "1");
+
+        let changes = |covered: &str| CopyDirectory::open(&copy.root()).unwrap().changes(&[covered.into()]);
+        assert_eq!(["uploads", "up"].map(|it| changes(it).unwrap()), [Changes::None, Changes::OnlyHere]);
     }
 
     #[test]

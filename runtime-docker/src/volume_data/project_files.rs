@@ -102,8 +102,8 @@ fn carry_along(copies: &[FilesCopy], retries: bool) {
 }
 
 /// A copy that cannot be examined may have anything.
-fn changes_of(copy: &FilesCopy) -> Changes {
-    CopyDirectory::open(&copy.root).and_then(|it| it.changes()).unwrap_or(Changes::OnlyHere)
+fn changes_of(copy: &FilesCopy, covered: &[PathBuf]) -> Changes {
+    CopyDirectory::open(&copy.root).and_then(|it| it.changes(covered)).unwrap_or(Changes::OnlyHere)
 }
 
 impl VolumeData {
@@ -279,8 +279,12 @@ impl VolumeData {
     }
 
     /// Returns the first copy in the series of `volume` that has an application's only copy of a
-    /// file. Its backing is unknown if the node cannot tell.
-    pub(crate) async fn modified_copy(&self, volume: &str) -> Result<Option<(String, Backing)>, VolumeError> {
+    /// file outside `covered`. Its backing is unknown if the node cannot tell.
+    pub(crate) async fn modified_copy(
+        &self,
+        volume: &str,
+        covered: Vec<PathBuf>,
+    ) -> Result<Option<(String, Backing)>, VolumeError> {
         let Some(series) = series_of(volume) else { return Ok(None) };
         let mut copies: Vec<_> = self.files_volumes(series).await?.iter().filter_map(FilesCopy::of).collect();
         copies.sort_by_key(|copy| copy.number);
@@ -289,7 +293,8 @@ impl VolumeData {
         if !self.has_access().await? {
             return Ok(copies.into_iter().nth_back(1).map(|previous| (previous.name, Backing::Unknown)));
         }
-        let find = move || Ok(copies.into_iter().find(|copy| changes_of(copy) == Changes::OnlyHere));
+        let find =
+            move || Ok(copies.into_iter().find(|copy| changes_of(copy, &covered) == Changes::OnlyHere));
         Ok(blocking("examine", volume, find).await?.map(|copy| (copy.name, Backing::Local)))
     }
 
@@ -348,7 +353,7 @@ impl VolumeData {
 }
 
 fn is_redundant(copy: &FilesCopy, series: &[FilesCopy]) -> bool {
-    match changes_of(copy) {
+    match changes_of(copy, &[]) {
         Changes::None => true,
         // Someone can have removed the later copy.
         Changes::Carried => series.last() != Some(copy),

@@ -87,16 +87,9 @@ fn modified_files(state: &State, service: &Service) -> Option<Problem> {
     let cause = state.tasks_of_service(service.id).find_map(|task| {
         let found =
             unprotected_mounts_of(state, task).into_iter().find(|it| it.reason == Uncovered::ProjectFiles);
-        let WritableMount { source, target, backing, .. } = found?.mount;
-        let place = format!("volume {source} on {}", state.node(task.node_id?)?.name());
-
-        Some(match backing {
-            Backing::Unknown => format!(
-                "has new project files at {target}. Anything that it wrote there stays behind in {place}, \
-                 whose daemon is not root on the engine's host"
-            ),
-            _ => format!("has written to its project files at {target}, which are kept only in {place}"),
-        })
+        let WritableMount { source, target, .. } = found?.mount;
+        let node = state.node(task.node_id?)?.name();
+        Some(format!("its changes to the project files at {target} are only in volume {source} on {node}"))
     })?;
     Some(Problem::new(ProblemKind::ProjectFilesModified, Subject::service(service), cause))
 }
@@ -224,9 +217,10 @@ fn check(state: &State, service: &Service, task: &Task, mount: &WritableMount) -
         return Ok(());
     }
 
-    // A node reports project files only if they have been changed.
+    // A node reports project files only if they may have been changed.
     if task.spec.container.mount_at(&mount.target).is_some_and(|it| it.files.is_some()) {
-        return Err(Uncovered::ProjectFiles);
+        let is_examined = backing != Backing::Unknown;
+        return Err(if is_examined { Uncovered::ProjectFiles } else { Uncovered::EarlierProjectFiles });
     }
 
     let scope = task.node_id.and_then(|node| scope_on(state, &mount.source, node));

@@ -43,8 +43,17 @@ pub enum Uncovered {
         "another task may replace its own, or the tenant has too many volumes. Finish the update, or raise the quota"
     )]
     Waiting,
-    #[error("it has project files that the service has changed. Keep data in a path of its own")]
+    #[error(
+        "it has project files that the service has changed. The changes are kept, but only on this \
+         node. Copy data out and run `shoal deploy --path DIRECTORY=import`, or list the path in the label \
+         shoal.volume.disposable"
+    )]
     ProjectFiles,
+    #[error(
+        "it has the previous project files, and anything that the service wrote to them. To carry that \
+         over, run the daemon as root on the engine's host"
+    )]
+    EarlierProjectFiles,
 }
 
 /// The implicit volume for a mount.
