@@ -22,7 +22,8 @@ pub(crate) fn volumes(services: &[Value]) -> BTreeSet<String> {
         service.pointer("/Spec/TaskTemplate/ContainerSpec/Mounts").map_or(&[][..], items)
     });
     let named = mounts.filter(|mount| text(mount, "/Type") == "volume" && !text(mount, "/Source").is_empty());
-    named.map(|mount| text(mount, "/Source").to_owned()).collect()
+    let data = named.filter(|mount| mount["Files"].is_null());
+    data.map(|mount| text(mount, "/Source").to_owned()).collect()
 }
 
 /// Fetches a list. Docker may encode an empty list as `null`.

@@ -91,6 +91,8 @@ pub struct Known {
     pub volumes: BTreeSet<String>,
     /// The paths that are in neither the project nor its repository.
     pub outside: BTreeSet<String>,
+    /// Whether a node's engine cannot mount a subdirectory of a volume.
+    pub lacks_subpaths: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -197,6 +199,25 @@ impl Known {
         })
     }
 
+    /// Returns the role of a directory within the data path `outer`.
+    fn nested_role(&self, outer: &str, choice: Option<Choice>, found: Found, roles: &Roles) -> Role {
+        let whole = match roles.get(outer) {
+            Some(Role::Volume(start)) => *start,
+            _ => Start::Existing,
+        };
+        let own = match choice {
+            Some(Choice::Import) => Start::Imported,
+            Some(_) => Start::Empty,
+            None => whole,
+        };
+
+        // A volume of its own would hide what an existing one has at that place.
+        if whole == Start::Existing || own == whole && !self.lacks_subpaths {
+            return Role::PartOf(outer.to_owned());
+        }
+        Role::Volume(if found == Found::Missing { Start::Empty } else { own })
+    }
+
     fn role(&self, used: &UsedPath, found: Found, roles: &Roles) -> Result<Role, String> {
         let (path, choice) = (used.path.as_str(), self.choices.get(&used.path).copied());
         let was_files = self.remembered.get(path) == Some(&PathKind::Files);
@@ -216,10 +237,7 @@ impl Known {
 
         let is_source = choice.is_none() && found == Found::Tracked && !used.is_written;
         if let Some(outer) = self.volume_above(path, roles).filter(|_| !is_source && !self.was_volume(path)) {
-            if choice == Some(Choice::Import) && roles.get(outer) == Some(&Role::Volume(Start::Empty)) {
-                return Err(format!("is part of {0}: pass --path {0}=import instead", shown(outer)));
-            }
-            return Ok(Role::PartOf(outer.to_owned()));
+            return Ok(self.nested_role(outer, choice, found, roles));
         }
 
         Ok(match (choice, found) {
@@ -384,7 +402,8 @@ impl Mounter<'_> {
     /// for, which would tie every such service to the database's node.
     fn volumes_within(&self, outer: &str) -> Vec<(&str, &str)> {
         let volumes = self.roles.iter().filter(|(_, role)| matches!(role, Role::Volume(_)));
-        let visible = volumes.filter(|(inner, _)| outer != "." || !is_mounted(self.project, inner));
+        let is_code = outer == "." && self.packed.contains_key(outer);
+        let visible = volumes.filter(|(inner, _)| !is_code || !is_mounted(self.project, inner));
         visible.filter_map(|(inner, _)| Some((inner.as_str(), below(outer, inner)?))).collect()
     }
 

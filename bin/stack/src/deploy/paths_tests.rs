@@ -123,3 +123,13 @@ fn path_outside_the_project_travels_only_with_consent() {
         assert_eq!(role(&["../key:/key:ro"], &known, Found::File), Ok(expected));
     }
 }
+
+#[test]
+fn old_engine_gets_nested_volumes_unless_the_outer_one_exists() {
+    let mut known = Known { lacks_subpaths: true, ..known(&[]) };
+    let found = |known: &Known| mounts(&["./m:/m", "./m/new:/in"], known, &[Found::Missing; 2]);
+    assert_eq!(found(&known), ["app_path-m[]:/m app_path-m-new[]:/m/new", "app_path-m-new[]:/in"]);
+
+    known.volumes.insert("app_path-m".into());
+    assert_eq!(found(&known), ["app_path-m[]:/m", "app_path-m[new]:/in"]);
+}

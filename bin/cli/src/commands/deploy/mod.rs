@@ -75,7 +75,6 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
 
     import::run(client, &stack, &project, &paths.imports).await?;
     release(client, &submission, &flags.converge).await?;
-    files::report_modified(client, &project).await;
     report::anonymous_volumes(client, &project).await;
 
     if !flags.converge.detach

@@ -10,10 +10,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
 
-use shoal_api_types::UploadRef;
-use shoal_api_types::v1::operations::{GetOverview, ListVolumes};
+use shoal_api_types::v1::operations::ListVolumes;
+use shoal_api_types::{Node, UploadRef};
 use shoal_image_archive::SavedImage;
-use shoal_model::problems::ProblemKind;
 use shoal_model::release::PathKind;
 use shoal_stack::compose::{ComposeErrors, Project};
 use shoal_stack::deploy::paths::{
@@ -27,9 +26,12 @@ use super::import::Import;
 use super::upload;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
+use crate::objects::get_list;
 
 /// Maximum number of omitted paths in a message.
 const NAMES_MAX: usize = 8;
+/// The first version of the engine that can mount a subdirectory of a volume.
+const SUBPATH_ENGINE: u32 = 26;
 
 /// What remains to be done for a project whose specs have all their mounts.
 #[derive(Default)]
@@ -78,6 +80,7 @@ pub(super) async fn resolve(
     }
     if let Some(client) = client {
         known.volumes = client.call(ListVolumes {}).await?.into_iter().map(|volume| volume.name).collect();
+        known.lacks_subpaths = get_list::<Node>(client, "/nodes").await?.iter().any(lacks_subpaths);
     }
 
     let checkout = Checkout::open(project).map_err(CliError::failed)?;
@@ -95,20 +98,9 @@ pub(super) async fn resolve(
     Ok(prepared)
 }
 
-/// Warns about the services that have written to their project files.
-pub(super) async fn report_modified(client: &Client, project: &Project) {
-    if project.services.iter().flat_map(|service| &service.project_mounts).all(|mount| mount.read_only) {
-        return;
-    }
-    // The release has succeeded, and `shoal top` has the same warnings.
-    let Ok(overview) = client.call(GetOverview {}).await else { return };
-
-    for problem in overview.problems {
-        let is_own = project.services.iter().any(|service| service.name == problem.name);
-        if is_own && problem.problem_kind == ProblemKind::ProjectFilesModified.name() {
-            print_status!("warning: service {} {}. {}", problem.name, problem.message, problem.remedy);
-        }
-    }
+fn lacks_subpaths(node: &Node) -> bool {
+    let major = node.engine_version().split('.').next().and_then(|major| major.parse::<u32>().ok());
+    major.is_none_or(|major| major < SUBPATH_ENGINE)
 }
 
 fn unreadable(used: &UsedPath, error: &io::Error) -> CliError {
@@ -169,6 +161,13 @@ impl Plan<'_> {
 
                     packed.insert(used.path.clone(), Packed { upload, is_file: *found == Found::File });
                     prepared.images.push((used.path.clone(), image));
+                }
+                Some(Role::PartOf(whole)) if self.known.choices.contains_key(&used.path) => {
+                    print_status!(
+                        "{} is part of {}, and gets its data from there",
+                        shown(&used.path),
+                        shown(whole)
+                    );
                 }
                 _ => {}
             }
