@@ -205,7 +205,7 @@ async fn set_role(client: &Client, nodes: &[String], role: &str) -> Outcome {
 }
 
 /// Fetches a node's specification, edits it and writes it back. Returns `false` if nothing changed.
-async fn change(client: &Client, node: &str, edit: impl Fn(&mut Value)) -> Outcome<bool> {
+pub(super) async fn change(client: &Client, node: &str, edit: impl Fn(&mut Value)) -> Outcome<bool> {
     let found = find_node(client, node).await?;
     let mut spec = found.spec_json().clone();
     edit(&mut spec);

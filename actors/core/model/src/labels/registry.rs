@@ -220,6 +220,10 @@ registry! {
         /// pin tasks to a node.
         VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
             Service, text("a list of volume names or mount paths, or *");
+        /// Marks the nodes that use one Docker Engine, so that a volume that all of them report is
+        /// one copy. Set by `shoal up`.
+        SHARED_ENGINE: bool = "shoal.shared-engine",
+            Node, values::BOOLEAN, default "false";
         /// Gives the service's data the meaning that it has on a single host. Replicas and services
         /// that share a volume or a directory run on one node, and anonymous volumes are kept.
         /// `shoal deploy` sets it.

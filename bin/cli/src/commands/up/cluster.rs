@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use shoal_model::Backoff;
+use shoal_model::labels::SHARED_ENGINE;
+use shoal_stack::json::put;
 use tokio::time::{Instant, sleep};
 
 use super::daemon::{is_running, log_tail};
 use super::layout::{ClusterRecord, Layout};
 use crate::client::Client;
+use crate::commands::{cluster, node};
 use crate::error::{CliError, Outcome};
 use crate::local_dir::{self, NODES};
 use crate::output::{items, text};
@@ -70,7 +73,19 @@ pub(crate) async fn form(layout: &Layout, record: &mut ClusterRecord) -> Outcome
         record.nodes[index].node_id = Some(wait_active(layout, &client, index).await?);
         layout.save(record)?;
     }
-    wait_ready(layout, &first).await
+    wait_ready(layout, &first).await?;
+
+    // Otherwise a volume that the engine already has, such as one of Compose, looks like three copies.
+    let label = format!("Labels/{}", SHARED_ENGINE.key);
+    for id in record.nodes.iter().filter_map(|node| node.node_id.as_deref()) {
+        let mark = async || {
+            let changed = node::change(&first, id, |spec| put(spec, &label, "true")).await;
+            changed.map(drop).map_err(|error| format!("failed to label node {id}: {error}"))
+        };
+        // A node that has just joined still changes, which rejects the update.
+        cluster::wait(mark).await.map_err(CliError::failed)?;
+    }
+    Ok(())
 }
 
 async fn join(first: &Client, client: &Client, index: usize, port: u16) -> Outcome {

@@ -125,6 +125,20 @@ fn task_with_volume_on_several_nodes_waits_for_pin_or_constraint() {
 }
 
 #[test]
+fn volume_is_one_copy_only_if_all_of_its_nodes_share_an_engine() {
+    for sharing in [1..=2, 2..=3] {
+        let mut world = World::scheduled(3);
+        (2..=3).for_each(|node| world.report_volume(n(node), "data", VolumeScope::Local));
+        sharing.clone().for_each(|node| world.label(n(node), "shoal.shared-engine", "true"));
+        world.replicated(1, with_volume("data"));
+        world.settle();
+
+        let has_data = world.live_in(1).node_id.map(|node| node != n(1));
+        assert_eq!(has_data, sharing.contains(&3).then_some(true));
+    }
+}
+
+#[test]
 fn volume_pin_of_removed_service_still_places_new_service() {
     let mut world = database();
     world.report_volume(n(1), "data", VolumeScope::Local);
