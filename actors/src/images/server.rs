@@ -287,7 +287,7 @@ impl Images {
             // The engine cannot cancel an export. Wait for the export even if the receiver has
             // disconnected, so that the request keeps its permit while the engine is working.
             let opened = timeout(limits.first_byte, self.export_image(holder, export)).await;
-            let archive = opened.map_err(|error| error.to_string())??;
+            let archive = opened.map_err(|_| "the engine took too long to export the image".to_owned())??;
             copy(archive, &mut *tx, limits.bytes, limits.first_byte).await
         };
 

@@ -197,6 +197,13 @@ fn image_transfer_size_is_limited_by_free_disk_space() {
 }
 
 #[test]
+fn image_transfer_waits_for_the_export_of_a_busy_engine() {
+    let (size, rate) = (200 << 20, 2 << 20);
+    let budget = TransferBudget::new(TransferLimits::for_size(Some(size)));
+    assert!(budget.allowance > Duration::from_secs(size / rate));
+}
+
+#[test]
 fn worker_image_is_not_reused_after_image_source_label_is_removed() {
     let mut named = spec(NAME, Some(ResolvedImage::Engine(local(3, 7))));
     named.labels.insert(IMAGE_SOURCE.key.to_owned(), "h3".to_owned());

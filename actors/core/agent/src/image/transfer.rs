@@ -200,8 +200,9 @@ impl TransferLimits {
     pub const IDLE: Duration = Duration::from_secs(30);
     /// Minimum transfer rate, in bytes per second.
     const RATE_MIN: u32 = 128 << 10;
-    /// Assumed rate at which an engine exports an image, in bytes per second.
-    const EXPORT_RATE: u64 = 10 << 20;
+    /// Lowest expected rate at which a busy engine exports an image, in bytes per second. A retry
+    /// starts over, so a slower engine can never supply the image.
+    const EXPORT_RATE: u64 = 1 << 20;
     const SIZE_MAX: u64 = 128 << 30;
     const BASE_TIME: Duration = Duration::from_secs(300);
     const UNKNOWN_SIZE: Self =
@@ -214,7 +215,7 @@ impl TransferLimits {
         Self {
             // An archive may hold several platforms, and has a header for every file.
             bytes: (8 * size + (256 << 20)).min(Self::SIZE_MAX),
-            // The classic image store writes the whole archive to disk before it sends any of it.
+            // The sender writes the whole archive to disk before it sends any of it.
             first_byte: Self::IDLE + Duration::from_secs(size / Self::EXPORT_RATE),
             total: Self::BASE_TIME + Duration::from_secs(size / u64::from(Self::RATE_MIN)),
         }
