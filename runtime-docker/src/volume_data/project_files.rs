@@ -63,12 +63,15 @@ struct FilesCopy {
     upload: String,
     root: PathBuf,
     is_disposable: bool,
+    /// The labels that name its tenant. An administrator's copy has none.
+    owner: Labels,
 }
 
 impl FilesCopy {
     fn of(volume: &Volume) -> Option<Self> {
         let parts: Vec<&str> = volume.name.strip_prefix(FILES_PREFIX)?.split('-').collect();
         let [_, number, upload] = parts[..] else { return None };
+        let label = |key: &str| volume.labels.get(key).map(|value| (key.to_owned(), value.clone()));
 
         Some(Self {
             name: volume.name.clone(),
@@ -76,8 +79,30 @@ impl FilesCopy {
             upload: upload.to_owned(),
             root: super::directory(volume).ok()?,
             is_disposable: volume.labels.contains_key(VOLUME_DISPOSABLE.key),
+            owner: [labels::TENANT, labels::TENANT_CREATED].into_iter().filter_map(label).collect(),
         })
     }
+}
+
+fn owner_labels(task: &Task) -> Labels {
+    let Some(confinement) = &task.spec.confinement else { return Labels::new() };
+
+    Labels::from([
+        (labels::TENANT.to_owned(), confinement.tenant.clone()),
+        (labels::TENANT_CREATED.to_owned(), confinement.tenant_created_at.0.to_string()),
+    ])
+}
+
+/// Returns a fingerprint of `text` that is different for each owner.
+fn owned_fingerprint(text: &str, owner: &Labels) -> u128 {
+    let identity = owner.values().fold(text.to_owned(), |all, part| format!("{part}/{all}"));
+    fingerprint(&[identity.as_bytes()])
+}
+
+/// Returns whether `owner` may get what was written to `copies`. A stack keeps its files when a
+/// tenant adopts or releases it, but a tenant never gets those of another.
+fn may_continue(copies: &[FilesCopy], owner: &Labels) -> bool {
+    owner.is_empty() || copies.iter().all(|copy| copy.owner.is_empty() || copy.owner == *owner)
 }
 
 /// Returns the series of a volume, or `None` if it has no project files.
@@ -156,9 +181,10 @@ impl VolumeData {
         body: &mut ContainerCreateBody,
     ) -> Result<(), VolumeError> {
         let (target, is_file) = (request.target.clone(), request.is_file);
+        let owner = owner_labels(task);
         // The engine finishes its part even if the caller is cancelled, so the lock has to last.
         let data = self.clone();
-        let providing = tokio::spawn(async move { data.provide_copy(&request).await });
+        let providing = tokio::spawn(async move { data.provide_copy(&request, &owner).await });
         let (name, root) = providing.await.map_err(|error| VolumeError::Unavailable(error.to_string()))??;
 
         let all = body.host_config.get_or_insert_default().mounts.get_or_insert_default();
@@ -191,14 +217,24 @@ impl VolumeData {
     }
 
     /// Returns the name and the directory of the copy for a new container.
-    async fn provide_copy(&self, request: &FilesRequest) -> Result<(String, PathBuf), VolumeError> {
+    async fn provide_copy(
+        &self,
+        request: &FilesRequest,
+        owner: &Labels,
+    ) -> Result<(String, PathBuf), VolumeError> {
         let drill = request.drill.map(|id| id.to_string()).unwrap_or_default();
         let identity = format!("{}/{drill}/{}/{}", self.node, request.is_file, request.source);
-        let series = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
-        let upload = format!("{:016x}", fingerprint(&[request.image.as_bytes()]) as u64);
+        let first = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
+        let own = format!("{:032x}", owned_fingerprint(&identity, owner));
+        // A new owner gets a new copy, because the labels of a volume cannot change.
+        let upload = format!("{:016x}", owned_fingerprint(&request.image, owner) as u64);
 
-        let _lock = self.lock_series(&series).await;
-        let copies = self.copies(&series).await?;
+        let _first_lock = self.lock_series(&first).await;
+        let _own_lock = if own == first { None } else { Some(self.lock_series(&own).await) };
+        let (first_copies, own_copies) = (self.copies(&first).await?, self.copies(&own).await?);
+        let continues = own_copies.is_empty() && may_continue(&first_copies, owner);
+        let (series, copies) = if continues { (first, first_copies) } else { (own, own_copies) };
+
         let (name, root) = match self.reusable(&copies, &upload).await? {
             Some(copy) => (copy.name.clone(), copy.root.clone()),
             None => {
@@ -206,7 +242,7 @@ impl VolumeData {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
                 let number = copies.last().map_or(now, |last| now.max(last.number.saturating_add(1)));
                 let name = format!("{FILES_PREFIX}{series}-{number}-{upload}");
-                let root = Box::pin(self.fill_copy(&name, request)).await?;
+                let root = Box::pin(self.fill_copy(&name, request, owner)).await?;
                 (name, root)
             }
         };
@@ -226,8 +262,14 @@ impl VolumeData {
         Ok(is_current.then_some(copy))
     }
 
-    async fn fill_copy(&self, name: &str, request: &FilesRequest) -> Result<PathBuf, VolumeError> {
+    async fn fill_copy(
+        &self,
+        name: &str,
+        request: &FilesRequest,
+        owner: &Labels,
+    ) -> Result<PathBuf, VolumeError> {
         let mut own = Labels::from([(labels::NODE_ID.to_owned(), self.node.to_string())]);
+        own.extend(owner.clone());
         own.extend(request.drill.map(|_| (VOLUME_DISPOSABLE.key.to_owned(), "*".to_owned())));
 
         let marker = format!("{name}{FILLING_SUFFIX}");
@@ -383,6 +425,25 @@ fn filler(volume: &str, image: &str) -> ContainerCreateBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tenant_continues_the_copies_of_administrators_but_not_of_other_tenants() {
+        let tenant = |name: &str| Labels::from([(labels::TENANT.to_owned(), name.to_owned())]);
+        let copies = [Labels::new(), tenant("a")].map(|owner| FilesCopy {
+            name: String::new(),
+            number: 0,
+            upload: String::new(),
+            root: PathBuf::new(),
+            is_disposable: false,
+            owner,
+        });
+
+        assert!(may_continue(&copies[..1], &tenant("b")));
+        assert!(may_continue(&copies, &tenant("a")));
+        assert!(may_continue(&copies, &Labels::new()));
+        assert!(!may_continue(&copies, &tenant("b")));
+        assert_ne!(owned_fingerprint("path", &tenant("a")), owned_fingerprint("path", &tenant("b")));
+    }
 
     #[test]
     fn volumes_of_a_stack_never_belong_to_a_series() {
