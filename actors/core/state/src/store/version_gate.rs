@@ -3,7 +3,7 @@
 //! those nodes. See `docs/internals/formats.md`.
 
 use shoal_model::fields::{Needs, SetField};
-use shoal_model::labels::MIN_VERSION;
+use shoal_model::labels::{Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, VOLUME_SINGLE_HOST};
 use shoal_model::version::{ShoalVersion, TooOld};
 use shoal_model::{Node, NodeId, Role};
 
@@ -68,6 +68,13 @@ impl Requirement {
     }
 }
 
+/// A manager of 0.3 rejects these labels in a tenant's service, so its state would diverge.
+fn label_requirement(labels: &Labels) -> Option<Requirement> {
+    let keys = [VOLUME_SINGLE_HOST.key, PLACEMENT_CONSTRAINT.key];
+    let subject = keys.into_iter().find(|key| labels.contains_key(*key))?;
+    Some(Requirement { subject, since: ShoalVersion::new(0, 4), readers: Readers::Managers })
+}
+
 impl Write {
     /// Returns the version that this write requires apart from its marked fields, or `None` if
     /// every supported version can read it. The match has no wildcard, so that a new variant does
@@ -123,6 +130,8 @@ impl Write {
                 since: Releases::SINCE,
                 readers: Readers::Managers,
             }),
+            Self::ServiceCreate(service) => label_requirement(&service.spec.labels),
+            Self::ServiceSpec(_, spec) => label_requirement(&spec.labels),
             Self::NodeCreate(..)
             | Self::NodeSpec(..)
             | Self::NodeDescription(..)
@@ -130,8 +139,6 @@ impl Write {
             | Self::NodeRole(..)
             | Self::NodeManager(..)
             | Self::NodeRemove(..)
-            | Self::ServiceCreate(..)
-            | Self::ServiceSpec(..)
             | Self::ServiceUpdate(..)
             | Self::ServiceRemove(..)
             | Self::TaskCreate(..)
@@ -246,8 +253,12 @@ impl Command {
         self.writes.iter().flat_map(move |write| {
             // Every update of the cluster repeats its minimum version. Checking it again would let
             // a worker block these updates by reporting an old version.
-            // Nor may an old manager that returns stall a release that was accepted.
-            let repeats = matches!((write, self.term), (Write::Cluster(_), _) | (Write::Release(_), Some(_)));
+            // Nor may an old manager that returns stall a service, or a release that was accepted.
+            let repeats = matches!(
+                (write, self.term),
+                (Write::Cluster(_) | Write::ServiceCreate(_) | Write::ServiceSpec(..), _)
+                    | (Write::Release(_), Some(_))
+            );
             let is_repeated = |it: &Requirement| repeats && it.since <= state.needs;
             let promotion = match write {
                 Write::NodeSpec(id, spec) if spec.role == Role::Manager => {
@@ -342,6 +353,26 @@ mod tests {
         let mut spec = testkit::service(id, &format!("s{id}")).spec;
         Arc::make_mut(&mut spec.task).container.next_version_field = has_new_field;
         spec
+    }
+
+    #[test]
+    fn labels_that_old_managers_deny_to_tenants_wait_for_their_upgrade() {
+        let state = state(&[Role::Manager]);
+
+        for (key, is_allowed) in
+            [("a", true), (VOLUME_SINGLE_HOST.key, false), (PLACEMENT_CONSTRAINT.key, false)]
+        {
+            let mut spec = spec(1, false);
+            spec.labels.insert(key.into(), "true".into());
+            let service = Service::new(ServiceId::from_u128(1), spec.clone());
+
+            for write in [Write::ServiceSpec(service.id, spec), Write::ServiceCreate(Box::new(service))] {
+                let command = Command { writes: vec![write], ..Command::default() };
+                let result =
+                    state.check_versions(command.requirements(&state), |_| Some(ShoalVersion::new(0, 3)));
+                assert_eq!(result.is_ok(), is_allowed, "{key}");
+            }
+        }
     }
 
     fn creation(id: u128, has_new_field: bool) -> Command {
