@@ -370,7 +370,7 @@ impl DockerController {
         data.provide_subpaths(task, body).await.map_err(mount_error)
     }
 
-    /// Returns the work that passes on what has been written to a container's project files.
+    /// Returns the work that carries over the changes to a container's project files.
     fn carry_files(
         &self,
         container: &ContainerInspectResponse,

@@ -25,7 +25,7 @@ pub struct Options {
     /// The text of the stack file, to store with the release.
     pub source: Option<String>,
     pub commit: Option<String>,
-    /// What the stack remembers, if it is a Compose project.
+    /// The stack's persistent settings, if it is a Compose project.
     pub settings: Option<ProjectSettings>,
     /// Accept that the stack was deployed in the other dialect.
     pub change_dialect: bool,

@@ -54,7 +54,7 @@ pub(crate) struct LocalImage {
     pub(crate) expected_id: Option<String>,
 }
 
-/// What a transfer is for.
+/// The purpose of a transfer.
 #[derive(Clone, Copy)]
 enum Purpose<'a> {
     /// The image that this container names.

@@ -1,4 +1,4 @@
-//! Carries what an application has written in one copy of project files into a later copy.
+//! Carries an application's changes from one copy of project files into a later copy.
 //!
 //! Files are hard-linked. That takes no space, and the old and the new task of an update share
 //! their contents and locks. Containers can be changing both copies, so entries are reached only
@@ -86,7 +86,7 @@ struct Record {
     carried: BTreeMap<String, Inode>,
 }
 
-/// What an application has written in a copy. Directories and empty files do not count, because the
+/// An application's changes to a copy. Directories and empty files do not count, because the
 /// engine creates them as mount points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Changes {

@@ -43,7 +43,7 @@ responses! {
         pub drift: Vec<ObjectChange>,
     }
 
-    /// What `shoal deploy` remembers for the next deployment. The specs already reflect it.
+    /// The settings that the next `shoal deploy` reuses. The specs already reflect them.
     pub struct ProjectSettings {
         /// Whether the stack is a copy of its project, such as staging.
         pub is_copy: bool,

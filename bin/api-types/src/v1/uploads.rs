@@ -16,7 +16,7 @@ object! {
 }
 
 responses! {
-    /// What a client has to send of an image.
+    /// The parts of an image that a client has to send.
     pub struct UploadStatus {
         /// Set if the stack already has the image, so that nothing has to be sent.
         pub upload: Option<Upload>,

@@ -1,4 +1,4 @@
-//! What differs between Linux, macOS and Windows: terminals, signals, files and local sockets.
+//! Code specific to Linux, macOS or Windows: terminals, signals, files and local sockets.
 //!
 //! `unix` and `windows` have the same items. Outside this module, only the code for a node on the
 //! same machine may use the interfaces of one system.

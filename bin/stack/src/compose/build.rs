@@ -101,7 +101,7 @@ pub(super) fn build(context: &mut Context<'_>, at: &At<'_>, service: &At<'_>) ->
 }
 
 /// Gives a build to the services that only name its image. That name must not reach a registry,
-/// where a stranger may own it.
+/// where a third party may own it.
 pub(super) fn share(context: &mut Context<'_>, services: &mut [Service]) -> Result<()> {
     let builds: BTreeMap<String, (Build, usize)> = services
         .iter()

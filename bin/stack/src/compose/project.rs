@@ -186,7 +186,7 @@ pub enum ContentSource {
     Text(String),
 }
 
-/// What a mount needs from a top-level volume, which it refers to by key.
+/// The settings of a top-level volume, which a mount refers to by key.
 #[derive(Debug, Default)]
 pub(super) struct Volume {
     pub(super) name: String,

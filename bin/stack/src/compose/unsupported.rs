@@ -84,7 +84,7 @@ pub(super) fn check(context: &mut Context<'_>, fields: &mut Fields<'_>) -> Resul
     Ok(())
 }
 
-/// Returns whether a value asks for what an engine does anyway.
+/// Returns whether a value is the engine's default.
 fn is_default(key: &str, at: &At<'_>) -> bool {
     let Ok(values) = at.texts() else { return false };
     values.iter().all(|value| match (key, value.as_str()) {

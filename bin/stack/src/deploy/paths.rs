@@ -58,7 +58,7 @@ impl FromStr for PathFlag {
     }
 }
 
-/// What is at a path on the client.
+/// The contents of a path on the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
     Missing,
@@ -253,7 +253,7 @@ impl Known {
         })
     }
 
-    /// A Compose file from a stranger must not be able to upload `~/.ssh`.
+    /// An untrusted Compose file must not be able to upload `~/.ssh`.
     fn lacks_consent(&self, path: &str, found: Found) -> bool {
         self.outside.contains(path)
             && !matches!(found, Found::Missing | Found::Empty)

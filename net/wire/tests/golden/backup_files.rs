@@ -36,6 +36,6 @@ pub(crate) fn round_with_min_version() -> Vec<u8> {
 
 pub(crate) fn import_with_labels() -> Vec<u8> {
     let labels = [("b".into(), "c".into())].into();
-    let call = VolumeCall::Import { id: shoal_model::MoveId::from_u128(1), volume: "a".into(), labels };
+    let call = VolumeCall::Import { id: MoveId::from_u128(1), volume: "a".into(), labels };
     codec::encode(&call, ShoalVersion::new(0, 4)).unwrap()
 }

@@ -1,4 +1,4 @@
-//! What uploads send, and who may use them.
+//! The transfer of uploads and their access control.
 
 use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};

@@ -126,7 +126,7 @@ fn has_same_origin(old: &ServiceSpec, new: &ServiceSpec) -> bool {
 /// Returns whether the image of `new` has to be resolved. Call [`inherit`] first.
 #[must_use]
 pub fn needs_resolution(old: Option<&ServiceSpec>, new: &ServiceSpec, refresh: Refresh) -> bool {
-    // In a registry, a stranger may own the name of an uploaded image.
+    // In a registry, a third party may own the name of an uploaded image.
     let container = &new.task.container;
     if !container.uploaded_image.is_empty() || Reference::parse(&container.image).digest.is_some() {
         return false;

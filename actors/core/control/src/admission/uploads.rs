@@ -28,7 +28,7 @@ fn inherit_image(old: &ContainerSpec, task: &mut TaskSpec) {
         return;
     }
 
-    // Docker's client appends the digest that a registry has for the name, which may be a stranger's.
+    // Docker's client appends the digest that a registry has for the name, which anyone may own.
     if Reference::parse(&old.image).has_tag_of(&Reference::parse(&new.image)) {
         new.image.clone_from(&old.image);
         new.uploaded_image.clone_from(&old.uploaded_image);

@@ -75,7 +75,7 @@ fn roll_back(cluster: &Cluster, to: Option<u32>) -> Result<Rollback, RollbackErr
 
 #[test]
 fn stack_keeps_the_dialect_of_its_latest_release_through_a_rollback() {
-    let mut cluster = Cluster::default();
+    let mut cluster = Cluster::at(NOW);
     let check =
         |cluster: &Cluster| [false, true].map(|is_project| check_dialect(&cluster.state, "shop", is_project));
     assert_eq!(check(&cluster), [Ok(()), Ok(())]);

@@ -140,7 +140,7 @@ impl Scheduler {
         previous: Option<&Task>,
         outcome: &mut Outcome,
     ) -> bool {
-        // What a task has written to its project files exists only on its node.
+        // A task's changes to its project files exist only on its node.
         let writes_files = task.spec.container.mounts.iter().any(|it| it.files.is_some() && !it.read_only);
         if let Some(previous) =
             previous.filter(|_| writes_files || storage.is_writable || !storage.volumes.is_empty())

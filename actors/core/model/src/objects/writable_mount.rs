@@ -78,7 +78,7 @@ pub fn path_slug(path: &str) -> String {
     kept.map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).collect()
 }
 
-/// Tells paths with the same slug apart (FNV-1a). It must never change, because volumes and backups
+/// Distinguishes paths with equal slugs (FNV-1a). It must never change, because volumes and backups
 /// are stored under the names.
 #[must_use]
 pub fn path_checksum(text: &str) -> u32 {

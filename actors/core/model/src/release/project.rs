@@ -1,4 +1,4 @@
-//! What a stack remembers between the deployments of a Compose project.
+//! The settings that persist between the deployments of a Compose project.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct ProjectSettings {
     /// Whether the stack is a copy, such as staging, which shares nothing that the files name.
     pub is_copy: bool,
-    /// What the mounted paths have become, by their path in the project.
+    /// The kinds of the mounts, by their path in the project.
     pub paths: BTreeMap<String, PathKind>,
     /// Values of the label `shoal.route`, by service key.
     pub routes: BTreeMap<String, String>,
@@ -17,7 +17,7 @@ pub struct ProjectSettings {
     pub backups: BTreeMap<String, String>,
 }
 
-/// What a mounted path of a project is in the cluster.
+/// The kind of mount that a project's path gets in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathKind {
     Files,

@@ -1,4 +1,4 @@
-//! What remains of a Compose project's releases when its stack gets another owner.
+//! Reduces a Compose project's release history when its stack gets another owner.
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ use super::implicit::storage_of_slot;
 use crate::store::State;
 
 const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
-/// What every host has for itself. Projects often mount these without `:ro`.
+/// System paths of each host. Projects often mount these without `:ro`.
 const HOST_TREES: [&str; 9] =
     ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/lib/docker", "/var/run"];
 

@@ -186,7 +186,7 @@ pub fn check_container_name(state: &State, name: &str) -> Result<(), ApplyError>
     check(state, None, None, |check| check.unreserved("Name", name, NO_UNDO))
 }
 
-/// Returns the one of a deployer's tenants that owns what `write` changes. A command has one author,
+/// Returns the deployer's tenant that owns the target of `write`. A command has one author,
 /// so it cannot combine the rights or quotas of several tenants.
 #[must_use]
 pub fn author_of<'a>(state: &State, tenants: &[&'a str], write: &Write) -> Option<&'a str> {

@@ -220,7 +220,7 @@ fn release_bytes(state: &State, tenant: &Tenant) -> u64 {
     own.records_not_in(&Releases::default()).into_iter().map(|record| RECORD_BYTES + weigh(&record)).sum()
 }
 
-/// Returns what the uploads of a tenant's stacks use. The tenant has no influence on their holders.
+/// Returns the usage of a tenant's uploads. The tenant has no influence on their holders.
 fn uploaded(state: &State, tenant: &Tenant) -> Amounts {
     let uploads = || tenant.stacks.iter().flat_map(|stack| state.uploads.of_stack(stack));
 

@@ -134,7 +134,7 @@ fn granted_port_can_be_bound_only_to_loopback_once_all_managers_allow_it() {
     };
 
     assert!(!may_bind(&mut cluster, 80, "127.0.0.1"));
-    cluster.state.needs = crate::releases::Releases::SINCE;
+    cluster.state.needs = Releases::SINCE;
     assert!(!may_bind(&mut cluster, 80, "127.0.0.1,10.0.0.1"));
     assert!(!may_bind(&mut cluster, 81, "127.0.0.1"));
     assert!(may_bind(&mut cluster, 80, "127.0.0.1,::1"));

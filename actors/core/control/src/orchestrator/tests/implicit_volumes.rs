@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_SINGLE_HOST};
 use shoal_model::{
-    Backing, ContainerStatus, MountKind, ProjectFiles, UploadRef, WritableKind, WritableMount,
+    Backing, ContainerStatus, MountKind, ProjectFiles, UpdateOrder, UploadRef, WritableKind, WritableMount,
 };
 use shoal_state::protection::{
     Group, ServiceCheck, TakeoverError, check_replaceable, unprotected_mounts, warnings,

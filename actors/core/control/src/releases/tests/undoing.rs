@@ -1,4 +1,4 @@
-//! What a stack returns to when a release is undone.
+//! The state of a stack after a release is undone.
 
 use shoal_model::MountKind;
 use shoal_model::labels::SCALE;

@@ -1,4 +1,4 @@
-//! What a deployer may upload and run, and which changes keep an upload.
+//! A deployer's access to uploads, and the changes that keep an upload.
 
 use shoal_model::Digest;
 use shoal_state::uploads::UploadWrite;

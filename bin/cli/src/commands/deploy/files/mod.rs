@@ -33,7 +33,7 @@ const NAMES_MAX: usize = 8;
 /// The first version of the engine that can mount a subdirectory of a volume.
 const SUBPATH_ENGINE: u32 = 26;
 
-/// What remains to be done for a project whose specs have all their mounts.
+/// The remaining work for a project whose specs have all their mounts.
 #[derive(Default)]
 pub(super) struct Paths {
     pub(super) remembered: BTreeMap<String, String>,

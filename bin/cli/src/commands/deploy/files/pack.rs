@@ -45,7 +45,7 @@ enum Entry {
     },
 }
 
-/// What Git knows about a directory. The paths are those of the layer.
+/// The Git status of a directory's files. The paths are those of the layer.
 #[derive(Default)]
 struct Rules {
     /// `None` if nothing is ignored.
