@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod bake;
+pub mod bases;
 pub mod copy;
 pub mod paths;
 pub mod settings;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use shoal_api_types::{Node, UploadRef};
 use shoal_model::constraint::normalize_arch;
 use shoal_stack::deploy::bake::{Bake, Destination};
+use shoal_stack::deploy::bases;
 use shoal_stack::json::object;
 
 use super::engine::LocalEngine;
@@ -40,6 +41,9 @@ impl<'a> Builds<'a> {
             build.no_cache |= flags.no_cache;
             build.pull |= flags.pull;
         }
+
+        // Buildx reports a Dockerfile that cannot be read.
+        bases::link(project, |path| std::fs::read_to_string(path).ok());
 
         let destination = if flags.push { Destination::Registry } else { Destination::Engine };
         let bake = Bake::plan(project, nodes, destination).map_err(shoal_stack::Error::from)?;
