@@ -139,6 +139,8 @@ struct Deployment<'a> {
     flags: &'a DeployArgs,
     stack: String,
     project: Project,
+    /// The services of all profiles.
+    service_keys: Vec<String>,
     /// The settings in the project's `x-shoal` keys.
     declared: ProjectSettings,
     /// The settings that the release stores. They take precedence.
@@ -170,6 +172,7 @@ impl<'a> Deployment<'a> {
             flags,
             stack,
             project,
+            service_keys: loaded.service_keys(),
             declared,
             remembered: ProjectSettings { is_copy, ..ProjectSettings::default() },
         })
@@ -231,6 +234,7 @@ impl<'a> Deployment<'a> {
 
         let is_original = self.flags.remembered.copy == Some(false);
         copy::check_takeover(&mut self.project, &self.stack, &specs, is_original).map_err(invalid)?;
+        copy::check_renames(&self.project, &self.stack, &self.service_keys, &specs).map_err(invalid)?;
         print_warnings(&mut self.project);
         Ok(addresses::new_ports(&self.project, &specs))
     }
