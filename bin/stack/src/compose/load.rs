@@ -71,6 +71,25 @@ impl LoadedProject {
         &self.files
     }
 
+    /// Returns whether the project's `.env` supplies variables, or is the `env_file` of a service.
+    pub fn reads_default_env_file(&self) -> bool {
+        let Some(default) = discover::default_env_file(&self.directory) else { return false };
+        let is_default = |path: &Path| self.directory.join(path) == default;
+        let names_default = |file: &Node| {
+            file.get("path").unwrap_or(file).as_text().is_some_and(|path| is_default(Path::new(path)))
+        };
+        let has_default = |service: &Node| match service.get("env_file").map(|node| &node.data) {
+            Some(Data::List(files)) => files.iter().any(names_default),
+            _ => false,
+        };
+
+        let in_service = match self.root.get("services").map(|node| &node.data) {
+            Some(Data::Map(entries)) => entries.iter().any(|entry| has_default(&entry.value)),
+            _ => false,
+        };
+        in_service || self.files.iter().any(|file| is_default(file.as_path()))
+    }
+
     /// Returns the keys of all services, whatever their profiles.
     pub fn service_keys(&self) -> Vec<String> {
         match self.root.get("services").map(|node| &node.data) {
@@ -419,5 +438,26 @@ impl Loader {
         let own = std::mem::replace(service, Node::new(&extends.location, Data::Null));
         *service = merge(base, own, &["services", name], self.dialect);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::testing::directory;
+
+    #[test]
+    fn default_env_file_is_read_unless_both_the_flag_and_the_service_name_another() {
+        for (flag, key, expected) in
+            [(None, "qa.env", true), (Some("qa.env"), ".env", true), (Some("qa.env"), "qa.env", false)]
+        {
+            let text = format!("services:\n  web:\n    image: web\n    env_file: {key}\n");
+            let dir = directory(&[("compose.yaml", text.as_str()), (".env", "A=1"), ("qa.env", "A=2")]);
+            let env_files = Vec::from_iter(flag.map(|name| dir.path().join(name)));
+            let sources = Sources { env_files, dialect: Dialect::Compose, ..Sources::default() };
+
+            let loaded = load_in(dir.path(), &sources).unwrap();
+            assert_eq!(loaded.reads_default_env_file(), expected, "{flag:?}, {key}");
+        }
     }
 }

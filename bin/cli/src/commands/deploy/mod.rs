@@ -141,6 +141,7 @@ struct Deployment<'a> {
     project: Project,
     /// The services of all profiles.
     service_keys: Vec<String>,
+    reads_default_env_file: bool,
     /// The settings in the project's `x-shoal` keys.
     declared: ProjectSettings,
     /// The settings that the release stores. They take precedence.
@@ -173,6 +174,7 @@ impl<'a> Deployment<'a> {
             stack,
             project,
             service_keys: loaded.service_keys(),
+            reads_default_env_file: loaded.reads_default_env_file(),
             declared,
             remembered: ProjectSettings { is_copy, ..ProjectSettings::default() },
         })
@@ -200,7 +202,7 @@ impl<'a> Deployment<'a> {
     /// Completes the specs, except for the images that are built.
     async fn convert(&mut self, client: Option<&Client>) -> Outcome<Paths> {
         let RememberedArgs { route, backup, path, copy } = &self.flags.remembered;
-        let Self { stack, project, declared, remembered, .. } = self;
+        let Self { stack, project, declared, remembered, reads_default_env_file, .. } = self;
         let usage = |flag: &str, problem: String| CliError::Usage(format!("{flag}: {problem}"));
 
         remembered.is_copy = copy.unwrap_or(remembered.is_copy);
@@ -208,6 +210,12 @@ impl<'a> Deployment<'a> {
         settings::remember_backups(remembered, project, backup).map_err(|it| usage("--backup", it))?;
         if remembered.is_copy {
             report::copy(stack, &copy::isolate(project, stack).map_err(invalid)?);
+            if *reads_default_env_file {
+                project.warnings.push(format!(
+                    "{stack} reads .env. If that has production's credentials, name another file with \
+                     --env-file on every deployment, and in each `env_file` key"
+                ));
+            }
         }
 
         let mut paths = files::resolve(client, stack, project, &remembered.paths, path).await?;

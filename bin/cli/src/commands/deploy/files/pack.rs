@@ -185,7 +185,11 @@ impl Walk<'_> {
     fn is_ignored(&self, path: &str, local: &Path, rules: &Rules) -> bool {
         let is_ignored = match &rules.kept {
             Some(kept) => !reaches(kept, path),
-            None => local == self.checkout.directory.join(".env"),
+            None => {
+                let name = local.file_name().unwrap_or_default().to_string_lossy();
+                local.parent() == Some(self.checkout.directory.as_path())
+                    && (name == ".env" || name.starts_with(".env."))
+            }
         };
         // Git lists no empty directories.
         let is_empty = || !local.is_symlink() && local.read_dir().is_ok_and(|mut it| it.next().is_none());

@@ -77,6 +77,14 @@ fn ignored_files_travel_only_if_they_are_named() {
 }
 
 #[test]
+fn variable_files_stay_without_git() {
+    let project = Fixture::new(".env .env.production a");
+    fs::remove_file(project.0.path().join(".gitignore")).unwrap();
+
+    assert_eq!(project.names(".", &Selection::default()), "a");
+}
+
+#[test]
 fn checkouts_with_the_same_files_give_the_same_layer() {
     let (first, second) = (Fixture::new("a b/c d"), Fixture::new("d b/c a").tracked());
     let file = fs::File::options().write(true).open(first.0.path().join("a")).unwrap();
