@@ -31,6 +31,12 @@ pub fn remember_routes(
             continue;
         }
 
+        if key.is_none() && !value.contains('.') && find(project, value).is_ok() {
+            return Err(format!(
+                "invalid route {value:?}: expected a host name, as in {value}=app.example.com"
+            ));
+        }
+
         let service = key.map_or_else(|| front_service(project), |key| find(project, key))?;
         routes.entry(service.key.clone()).or_default().push(route(service, value)?);
     }
@@ -253,6 +259,13 @@ x-shoal: {backup: daily}
         assert_eq!(deploy(&[]), "c.test:8000/https");
         assert_eq!(deploy(&["web=d.test:81".into()]), "d.test:81/https");
         assert_eq!(deploy(&["off".into()]), "");
+    }
+
+    #[test]
+    fn service_name_is_not_taken_for_a_host_name() {
+        let result = remember_routes(&mut ProjectSettings::default(), &project(FILE), &["web".into()]);
+
+        assert!(result.unwrap_err().contains("web=app.example.com"));
     }
 
     #[test]
