@@ -20,6 +20,10 @@ const SENT_TO_WORKERS: [(&str, &str); 7] = [
     ("shoal-model", "Network"),
 ];
 
+/// Types that a package does not use, although it uses another one of the same name. The role in
+/// messages is that of a node, and not that of a user.
+const NOT_USED_BY: [(&str, (&str, &str)); 1] = [("shoal-wire", ("shoal-state", "Role"))];
+
 pub(crate) const fn number(major: &str, minor: &str) -> u16 {
     match (u8::from_str_radix(major, 10), u8::from_str_radix(minor, 10)) {
         (Ok(major), Ok(minor)) => u16::from_be_bytes([major, minor]),
@@ -85,7 +89,7 @@ impl<'a> Line<'a> {
 }
 
 /// Returns `roots` and the types within them. A name refers to a type of its own package if there
-/// is one, and otherwise to all types with that name.
+/// is one, and otherwise to all types with that name, except for [`NOT_USED_BY`].
 fn contained<'a>(lines: &[Line<'a>], mut roots: Vec<(&'a str, &'a str)>) -> BTreeSet<(&'a str, &'a str)> {
     let types: BTreeSet<_> = lines.iter().map(Line::key).collect();
     let mut found = BTreeSet::new();
@@ -96,7 +100,9 @@ fn contained<'a>(lines: &[Line<'a>], mut roots: Vec<(&'a str, &'a str)>) -> BTre
         for word in lines.iter().filter(|line| line.key() == root).flat_map(|line| &line.words) {
             match types.get(&(root.0, *word)) {
                 Some(own) => roots.push(*own),
-                None => roots.extend(types.iter().filter(|(_, name)| name == word)),
+                None => roots.extend(
+                    types.iter().filter(|it| it.1 == *word && !NOT_USED_BY.contains(&(root.0, **it))),
+                ),
             }
         }
     }
