@@ -260,7 +260,7 @@ fn layer_transfer() -> Vec<u8> {
     use shoal_agent::image::{ExportedImage, ImageCall, ImageExport, KnownLayer};
 
     let id = Digest([1; 32]);
-    let upload = shoal_model::UploadRef { id, manifest: Digest([2; 32]) };
+    let upload = UploadRef { id, manifest: Digest([2; 32]) };
     let request = ImageRequest { task: TaskId::from_u128(5), skip: Vec::new(), upload: Some(upload) };
     let layers = vec![KnownLayer { digest: Digest([3; 32]), size: Some(9) }];
     let offer = ImageOffer { id, size: Some(9), holder: node(2), layers };
