@@ -134,9 +134,10 @@ impl LayerCheck {
                 self.skip = size.checked_next_multiple_of(BLOCK_BYTES as u64).ok_or(MALFORMED)?;
                 self.add(&name, false)
             }
-            // These have no content, whatever their size says.
+            // A directory has no content, whatever its size says.
             Directory => self.add(&name, false),
-            Link | Symlink | Char | Block | Fifo => self.add(&name, true),
+            // The export opens every entry that has a size, and would follow a link.
+            Link | Symlink | Char | Block | Fifo if size == 0 => self.add(&name, true),
             _ => Err(MALFORMED),
         }
     }
@@ -205,6 +206,14 @@ mod tests {
         let mut check = LayerCheck::default();
         builder.into_inner().unwrap().chunks(77).for_each(|chunk| check.push(chunk));
         check.fault
+    }
+
+    #[test]
+    fn link_or_device_with_a_size_is_rejected() {
+        for kind in [Symlink, Link, Char] {
+            assert_eq!(fault(&[(kind, "a", "\0")]), Some(MALFORMED));
+            assert_eq!(fault(&[(XHeader, "p", "9 size=1\n"), (kind, "a", "")]), Some(MALFORMED));
+        }
     }
 
     #[test]
