@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
 use shoal_api_types::v1::Release;
-use shoal_api_types::v1::operations::InspectRelease;
+use shoal_api_types::v1::operations::{InspectRelease, ListStacks};
 
 use crate::args::{CliCommand, ProjectName};
 use crate::client::Client;
 use crate::compose::{self, Dialect, Sources};
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, ClientError, Outcome};
 
 /// Returns the variables of this process, without those that are not UTF-8.
 pub(crate) fn environment() -> BTreeMap<String, String> {
@@ -61,7 +62,7 @@ pub(crate) async fn expand_names<'a>(
         CliCommand::Logs(args) if args.stack.is_none() => (&args.project, args.services.as_mut_slice()),
         _ => return Ok(()),
     };
-    let Some(short) = ShortNames::find(client().await?, flag).await else { return Ok(()) };
+    let Some(short) = ShortNames::find(client().await?, flag, names).await? else { return Ok(()) };
 
     for name in names {
         short.expand(name);
@@ -76,6 +77,40 @@ pub(crate) async fn expand_names<'a>(
     Ok(())
 }
 
+/// Returns `None` if the node has no releases for this user, like a worker or one of version 0.3.
+async fn if_available<T>(client: &Client, response: Outcome<T>) -> Outcome<Option<T>> {
+    let error = match response {
+        Ok(value) => return Ok(Some(value)),
+        Err(error) => error,
+    };
+
+    let has_none = match rejection_status(&error) {
+        Some(400 | 403 | 404) => true,
+        Some(503) => {
+            let info = Box::pin(client.get_as::<Value>("/info")).await;
+            info.is_ok_and(|info| info["Swarm"]["ControlAvailable"] == false)
+        }
+        _ => false,
+    };
+    if has_none { Ok(None) } else { Err(error) }
+}
+
+fn rejection_status(error: &CliError) -> Option<u16> {
+    if let CliError::Client(ClientError::Rejected { status, .. }) = error { Some(*status) } else { None }
+}
+
+/// Returns whether one of the names is a short name in any deployed project.
+async fn may_be_short(client: &Client, names: &[String]) -> Outcome<bool> {
+    let stacks = client.call(ListStacks {}).await;
+    for stack in if_available(client, stacks).await?.unwrap_or_default() {
+        let short = ShortNames::deployed(client, stack.name).await?;
+        if short.is_some_and(|short| names.iter().any(|name| short.contains(name))) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 struct ShortNames {
     stack: String,
     /// The keys of the services. `None` if the user named the stack: no name may then reach another.
@@ -83,26 +118,37 @@ struct ShortNames {
 }
 
 impl ShortNames {
-    async fn find(client: &Client, flag: &ProjectName) -> Option<Self> {
-        let stack = stack_name(flag).ok()?;
-        if flag.project_name.is_some() {
-            return Some(Self { stack, keys: None });
+    /// Fails if it cannot tell whether `names` are short, because they could reach other services.
+    async fn find(client: &Client, flag: &ProjectName, names: &[String]) -> Outcome<Option<Self>> {
+        match stack_name(flag) {
+            Ok(stack) if flag.project_name.is_some() => Ok(Some(Self { stack, keys: None })),
+            Ok(stack) => Box::pin(Self::deployed(client, stack)).await,
+            Err(error) => {
+                let is_ambiguous = !names.is_empty()
+                    && compose::is_in_project(environment())
+                    && Box::pin(may_be_short(client, names)).await?;
+                if is_ambiguous { Err(error) } else { Ok(None) }
+            }
         }
+    }
 
-        let release = latest_release(client, &stack).await.ok()?.filter(|it| it.project.is_some())?;
-        Some(Self { stack, keys: Some(release.steps.into_iter().map(|step| step.key).collect()) })
+    async fn deployed(client: &Client, stack: String) -> Outcome<Option<Self>> {
+        let release = latest_release(client, &stack).await;
+        let release = if_available(client, release).await?.flatten().filter(|it| it.project.is_some());
+        Ok(release.map(|it| Self { stack, keys: Some(it.steps.into_iter().map(|step| step.key).collect()) }))
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        match &self.keys {
+            Some(keys) => keys.contains(name.split('.').next().unwrap_or_default()),
+            None => !name.starts_with(&format!("{}_", self.stack)),
+        }
     }
 
     /// Expands a service's key, or a slot such as `web.1`.
     fn expand(&self, name: &mut String) {
-        let prefix = format!("{}_", self.stack);
-        let is_short = match &self.keys {
-            Some(keys) => keys.contains(name.split('.').next().unwrap_or_default()),
-            None => !name.starts_with(&prefix),
-        };
-
-        if is_short {
-            name.insert_str(0, &prefix);
+        if self.contains(name) {
+            *name = format!("{}_{name}", self.stack);
         }
     }
 }

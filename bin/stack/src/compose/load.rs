@@ -115,6 +115,12 @@ pub fn load(sources: &Sources) -> Result<LoadedProject> {
     load_in(&working_directory(&sources.environment), sources)
 }
 
+/// Returns whether the current directory belongs to a Compose project, which may be invalid.
+pub fn is_in_project(environment: BTreeMap<String, String>) -> bool {
+    let here = working_directory(&environment);
+    discover::compose_files(&here, &Variables::new(environment, Dialect::Compose)).is_ok()
+}
+
 /// Implements [`load`] for the current directory `here`.
 pub(super) fn load_in(here: &Path, sources: &Sources) -> Result<LoadedProject> {
     let variables = Variables::new(sources.environment.clone(), sources.dialect);

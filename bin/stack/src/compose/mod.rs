@@ -92,7 +92,7 @@ pub use dialect::Dialect;
 pub use error::{ComposeError, ComposeErrors, Location, SourcePosition};
 pub use export::{Export, export};
 pub use host::Host;
-pub use load::{LoadedProject, Sources, load, load_untrusted};
+pub use load::{LoadedProject, Sources, is_in_project, load, load_untrusted};
 pub use mounts::ProjectMount;
 pub use project::{
     Condition, Content, ContentSource, Extension, Grant, Kind, NamedVolume, Network, Project, STACK_LABEL,
