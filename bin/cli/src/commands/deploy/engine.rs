@@ -24,6 +24,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 const VARIABLES: [&str; 5] =
     ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"];
 const DEFAULT_CONTEXT: &str = "default";
+const IS_CLUSTER: &str = "Docker is connected to a cluster";
 
 /// An engine that the local `docker` program can reach.
 #[derive(Default)]
@@ -43,14 +44,36 @@ impl LocalEngine {
             Err(cause) => cause,
         };
 
+        let engine = Self::in_local_context().await.ok().flatten();
+        engine.ok_or_else(|| {
+            CliError::Failed(format!("failed to find a Docker engine on this machine: {cause}"))
+        })
+    }
+
+    /// Like [`Self::find`], but returns `None` if no engine runs, and fails if that is uncertain.
+    pub(super) async fn running() -> Result<Option<Self>, String> {
+        match Self::default().unless_cluster().await {
+            Err(cause) if is_absent(&cause) => Self::in_local_context().await,
+            engine => engine.map(Some),
+        }
+    }
+
+    async fn in_local_context() -> Result<Option<Self>, String> {
         let list = ["context", "ls", "--format", "{{.Name}} {{.DockerEndpoint}}"];
-        let contexts = Self::in_context(DEFAULT_CONTEXT).query(&list).await.unwrap_or_default();
+        let contexts = match Self::in_context(DEFAULT_CONTEXT).query(&list).await {
+            Err(cause) if is_absent(&cause) => return Ok(None),
+            contexts => contexts?,
+        };
+
+        let mut result = Ok(None);
         for name in local_contexts(&contexts) {
-            if let Ok(engine) = Self::in_context(name).unless_cluster().await {
-                return Ok(engine);
+            match Self::in_context(name).unless_cluster().await {
+                Ok(engine) => return Ok(Some(engine)),
+                Err(cause) if is_absent(&cause) => {}
+                Err(cause) => result = Err(cause),
             }
         }
-        Err(CliError::Failed(format!("failed to find a Docker engine on this machine: {cause}")))
+        result
     }
 
     /// Returns the engine of a node, which is reached in the same way as the cluster.
@@ -120,7 +143,7 @@ impl LocalEngine {
         let version: Value = serde_json::from_str(&version).map_err(|error| error.to_string())?;
 
         if decode::<SystemVersion>(&version["Server"]).map_err(|error| error.to_string())?.is_shoal() {
-            return Err("Docker is connected to a cluster".to_owned());
+            return Err(IS_CLUSTER.to_owned());
         }
         Ok(Self { context: text(&version, "/Client/Context").to_owned(), ..self })
     }
@@ -132,6 +155,19 @@ impl LocalEngine {
         self.variables.extend([("DOCKER_TLS_VERIFY", "1".into()), ("DOCKER_CERT_PATH", directory.into())]);
         Ok(())
     }
+}
+
+/// Returns whether an error means that there is no engine, or that it is stopped. Docker has the
+/// same exit code for all errors.
+fn is_absent(cause: &str) -> bool {
+    let signs = [
+        "is the docker daemon running",
+        "connection refused",
+        "no such file or directory",
+        "cannot find the file",
+        "program not found",
+    ];
+    cause == IS_CLUSTER || signs.iter().any(|sign| cause.to_lowercase().contains(sign))
 }
 
 /// Returns the contexts that are on this machine, from lines with a name and an address.
@@ -168,6 +204,14 @@ mod tests {
 
     use super::*;
     use crate::objects::fixture;
+
+    #[test]
+    fn slow_or_forbidden_engine_is_not_absent() {
+        assert!(is_absent("failed to run docker: No such file or directory (os error 2)"));
+        assert!(is_absent("Cannot connect to the Docker daemon. Is the docker daemon running?"));
+        assert!(!is_absent("Docker does not respond"));
+        assert!(!is_absent("dial unix /var/run/docker.sock: connect: permission denied"));
+    }
 
     #[test]
     fn remote_contexts_are_no_fallback() {

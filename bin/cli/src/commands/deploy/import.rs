@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use serde_json::Value;
 use shoal_api_types::v1::operations::ImportStackVolume;
 use shoal_stack::compose::Project;
-use tokio::process::Command;
+use shoal_stack::json::items;
 
 use super::engine::LocalEngine;
 use crate::client::Client;
@@ -40,9 +40,10 @@ impl Import {
 /// would be damaged.
 pub(super) async fn check(imports: &[Import]) -> Outcome {
     let Some(first) = imports.iter().find(|import| !import.is_empty) else { return Ok(()) };
-    // Without an engine, no container runs.
-    let Ok(engine) = LocalEngine::find().await else { return Ok(()) };
-    let containers = running_containers(&engine).await.map_err(|error| first.failed(error))?;
+    let containers = Box::pin(running_containers()).await.map_err(|cause| {
+        let remedy = "Make `docker ps` work, or stop Docker.";
+        first.failed(format!("cannot tell whether a local container is using it: {cause}\n{remedy}"))
+    })?;
 
     for import in imports.iter().filter(|import| !import.is_empty) {
         if let Some(container) = containers.iter().find(|it| writes_to(it, &import.local)) {
@@ -87,8 +88,9 @@ fn request_for(stack: &str, volume: &str, mut specs: Vec<&Value>) -> ImportStack
     while let Some(index) = specs.iter().position(|spec| volumes_of(spec).any(|it| volumes.contains(it))) {
         let spec = specs.swap_remove(index);
         volumes.extend(volumes_of(spec));
-        constraints
-            .extend(items(&spec["TaskTemplate"]["Placement"]["Constraints"]).filter_map(Value::as_str));
+        constraints.extend(
+            items(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().filter_map(Value::as_str),
+        );
     }
 
     let lines = |texts: BTreeSet<&str>| (!texts.is_empty()).then(|| Vec::from_iter(texts).join("\n"));
@@ -102,23 +104,24 @@ fn request_for(stack: &str, volume: &str, mut specs: Vec<&Value>) -> ImportStack
 
 fn volumes_of(spec: &Value) -> impl Iterator<Item = &str> {
     items(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"])
+        .iter()
         .filter(|mount| mount["Type"] == "volume" && mount["Files"].is_null())
         .filter_map(|mount| mount["Source"].as_str())
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
+async fn running_containers() -> Result<Vec<Value>, String> {
+    let Some(engine) = LocalEngine::running().await? else { return Ok(Vec::new()) };
 
-async fn running_containers(engine: &LocalEngine) -> io::Result<Vec<Value>> {
-    let ids = output_of(engine.docker().args(["ps", "--quiet"])).await?;
-    if ids.is_empty() {
-        return Ok(Vec::new());
+    let mut containers = Vec::new();
+    for id in engine.query(&["ps", "--quiet"]).await?.lines() {
+        match engine.query(&["container", "inspect", "--format", "{{json .}}", id]).await {
+            Ok(json) => containers.push(serde_json::from_str(&json).map_err(|error| error.to_string())?),
+            // It has been removed since.
+            Err(cause) if cause.to_lowercase().contains("no such container") => {}
+            Err(cause) => return Err(cause),
+        }
     }
-
-    // If a container has been removed since, the command fails but still describes the others.
-    let inspected = engine.docker().args(["container", "inspect"]).args(ids.lines()).output().await?;
-    Ok(serde_json::from_slice(&inspected.stdout)?)
+    Ok(containers)
 }
 
 fn writes_to(container: &Value, directory: &Path) -> bool {
@@ -127,16 +130,13 @@ fn writes_to(container: &Value, directory: &Path) -> bool {
     // A service can reach it through `.:/app`. So can an editor's container, which never stops.
     let is_service = container["Config"]["Labels"]["com.docker.compose.config-hash"].is_string();
 
-    let binds = items(&container["Mounts"]).filter(|mount| mount["Type"] == "bind" && mount["RW"] == true);
+    let binds =
+        items(&container["Mounts"]).iter().filter(|mount| mount["Type"] == "bind" && mount["RW"] == true);
     binds.filter_map(|mount| mount["Source"].as_str()).any(|source| {
         // Docker Desktop shows the path within its virtual machine.
         let source = resolved(Path::new(source.strip_prefix("/host_mnt").unwrap_or(source)));
         source.starts_with(&directory) || is_service && directory.starts_with(&source)
     })
-}
-
-async fn output_of(command: &mut Command) -> io::Result<String> {
-    stdout_of(&command.output().await?)
 }
 
 fn stdout_of(output: &std::process::Output) -> io::Result<String> {
@@ -247,7 +247,7 @@ async fn upload_through_engine(client: &Client, request: ImportStackVolume, impo
 
     let source = import.local.display().to_string().replace('"', "\"\"");
     let mount = format!("type=bind,\"source={source}\",target=/data,readonly");
-    let created = output_of(engine.docker().args(["create", "--mount", &mount, &image, "none"])).await;
+    let created = engine.query(&["create", "--mount", &mount, &image, "none"]).await;
     let result = match created {
         Ok(container) => {
             let mut copy = engine.docker().into_std();
@@ -255,20 +255,20 @@ async fn upload_through_engine(client: &Client, request: ImportStackVolume, impo
             let produce = move |output: PipeWriter| stdout_of(&copy.stdout(output).output()?).map(drop);
 
             let result = upload(client, request, import, produce).await;
-            let _ = output_of(engine.docker().args(["rm", &container])).await;
+            let _ = engine.query(&["rm", &container]).await;
             result
         }
         Err(error) => Err(unreadable(&error)),
     };
 
-    let _ = output_of(engine.docker().args(["rmi", &image])).await;
+    let _ = engine.query(&["rmi", &image]).await;
     result
 }
 
 async fn create_empty_image(engine: &LocalEngine) -> io::Result<String> {
     let archive = tempfile::tempfile()?;
     archive.set_len(EMPTY_ARCHIVE_BYTES)?;
-    output_of(engine.docker().args(["import", "-"]).stdin(archive)).await
+    stdout_of(&engine.docker().args(["import", "-"]).stdin(archive).output().await?)
 }
 
 #[cfg(test)]
