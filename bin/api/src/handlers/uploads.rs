@@ -113,7 +113,7 @@ async fn authorized_state(context: &Context, stack: &str) -> Result<State, HttpE
     Ok(state)
 }
 
-fn denied(context: &Context, reason: String) -> HttpError {
+pub(super) fn denied(context: &Context, reason: String) -> HttpError {
     context.record_denial(reason.clone());
     HttpError::forbidden(reason)
 }

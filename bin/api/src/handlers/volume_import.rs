@@ -14,6 +14,7 @@ use shoal_state::store::State;
 use shoal_state::tenancy::{self, Quota};
 use tokio::time::timeout;
 
+use super::uploads::denied;
 use crate::clock;
 use crate::context::Context;
 use crate::http::download::IDLE_TIMEOUT;
@@ -82,6 +83,11 @@ async fn import_on_chosen_node(
     upload: &mut ArchiveReader,
 ) -> Result<(), HttpError> {
     check_name(&import.name, &import.volume)?;
+    drop(context.read_fresh().await?);
+    let owner = check_owner(context, &import.volume)?;
+    let _turn = context.server.upload_turns.enter(owner).await;
+
+    // The previous turn may have used up the quota.
     let state = context.read_fresh().await?;
     check_owner(context, &import.volume)?;
 
@@ -105,23 +111,26 @@ fn check_name(stack: &str, volume: &str) -> Result<(), HttpError> {
     )))
 }
 
-/// An import is not a command, so the state machine cannot check it.
-fn check_owner(context: &Context, volume: &str) -> Result<(), HttpError> {
+/// An import is not a command, so the state machine cannot check it. Returns the tenant's name.
+fn check_owner(context: &Context, volume: &str) -> Result<Option<String>, HttpError> {
     let state = context.server.node.state()?;
     let owner = state.tenants().reserving(volume);
     if context.is_deployer() && !context.is_deployer_of(owner) {
-        return Err(HttpError::forbidden(format!("volume {volume} does not belong to one of your stacks")));
+        return Err(denied(context, format!("volume {volume} does not belong to one of your stacks")));
     }
 
-    let Some(owner) = owner else { return Ok(()) };
+    let Some(owner) = owner else { return Ok(None) };
     let limit = owner.limit(Quota::Volumes);
     if tenancy::usage(&state, owner, clock::now()).get(&Quota::Volumes) >= Some(&limit) {
-        return Err(HttpError::forbidden(format!(
-            "tenant {} has reached its quota of {limit} volumes: ask an administrator to raise it",
-            owner.name
-        )));
+        return Err(denied(
+            context,
+            format!(
+                "tenant {} has reached its quota of {limit} volumes: ask an administrator to raise it",
+                owner.name
+            ),
+        ));
     }
-    Ok(())
+    Ok(Some(owner.name.clone()))
 }
 
 fn choose_node(state: &State, import: &ImportStackVolume) -> Result<NodeId, HttpError> {

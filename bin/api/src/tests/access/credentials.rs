@@ -418,3 +418,13 @@ async fn audit_log_shows_that_denials_were_omitted() {
         eventually("the notice is recorded", async || Some(records().await).filter(has_notice)).await;
     assert!(records.as_array().unwrap().len() < 210);
 }
+
+#[tokio::test]
+async fn audit_log_lists_a_denied_volume_import() {
+    let team = Team::new().await;
+    team.call(&team.deployer, "PUT", "/shoal/v1/stacks/blog/volumes/blog_data", &Value::Null).await;
+
+    let records = async || team.get(ROOT, "/shoal/v1/audit?user=dan").await.json();
+    let has_denial = |records: &Value| records.to_string().contains("blog_data does not belong");
+    eventually("the denial is recorded", async || Some(records().await).filter(has_denial)).await;
+}
