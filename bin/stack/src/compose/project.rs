@@ -320,7 +320,7 @@ fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) 
     let mut top = At::new("", root).fields()?;
     let (_, _) = (top.take("name"), top.take("version"));
     let extension = Extension::take(&mut top);
-    let (active, inactive) = select(all(&mut top, "services")?, profiles)?;
+    let (active, inactive) = select(context, all(&mut top, "services")?, profiles)?;
     let networks = declare_networks(context, &mut top)?;
     let volumes = declare_volumes(context, &mut top)?;
     let mut contents = declare_contents(context, &mut top, &active)?;
@@ -351,18 +351,25 @@ fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) 
 
 /// Returns the services of the active profiles, and the keys of the others.
 fn select<'a>(
+    context: &mut Context<'_>,
     defined: Definitions<'a>,
     profiles: &BTreeSet<String>,
 ) -> Result<(Definitions<'a>, BTreeSet<&'a str>)> {
     let (mut active, mut inactive) = (Vec::new(), BTreeSet::new());
+    let mut unknown = profiles.clone();
     for (key, at) in defined {
         let wanted = at.node.get("profiles").map(|node| At::new("profiles", node).texts()).transpose()?;
         let wanted = wanted.unwrap_or_default();
+        unknown.retain(|name| !wanted.contains(name));
         if wanted.is_empty() || profiles.contains("*") || wanted.iter().any(|one| profiles.contains(one)) {
             active.push((key, at));
         } else {
             inactive.insert(key);
         }
+    }
+
+    for name in unknown.iter().filter(|name| !matches!(name.as_str(), "" | "*")) {
+        context.warnings.push(format!("no service has the profile {name:?}: check its spelling"));
     }
     Ok((active, inactive))
 }

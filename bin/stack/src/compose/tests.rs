@@ -152,6 +152,15 @@ fn include_and_extends_resolve_paths_and_reject_cycles() {
 }
 
 #[test]
+fn unknown_profile_causes_a_warning() {
+    let files = [("stack.yml", "services: {a: {image: a, profiles: [x]}}")];
+    let mut warnings = try_read(&files, &["x", "y", "*"]).unwrap().0.warnings;
+    warnings.retain(|it| it.starts_with("no service"));
+
+    assert_eq!(warnings, [r#"no service has the profile "y": check its spelling"#]);
+}
+
+#[test]
 fn profiles_select_services() {
     let text = "services: {a: {image: a, depends_on: {b: {condition: service_healthy, required: false}}}, \
                 b: {image: b, profiles: [x]}}";
