@@ -113,12 +113,12 @@ async fn send(
     let upload = loop {
         match timeout(interval, &mut request).await {
             Ok(response) => break response?,
-            Err(_) => eprintln!("Uploading {name}: {} sent", sent()),
+            Err(_) => print_status!("Uploading {name}: {} sent", sent()),
         }
     };
 
     let layers = image.diff_ids().len();
-    eprintln!(
+    print_status!(
         "Uploaded {name}: {} for {} of {}",
         sent(),
         layers.saturating_sub(omit),
