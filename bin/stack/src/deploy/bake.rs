@@ -26,6 +26,8 @@ pub struct Bake {
     pub environment: BTreeMap<String, String>,
     /// Privileges that the builds ask for, such as `network.host`.
     pub entitlements: BTreeSet<String>,
+    /// The tags that the builds get in the builder's engine.
+    pub local_tags: BTreeSet<String>,
     targets: BTreeMap<String, Value>,
 }
 
@@ -67,6 +69,7 @@ impl Bake {
             let tag = format!("shoal-build:{}-{}", service.name, suffix(&platforms));
 
             let name = self.target(project, build, &platforms)?;
+            self.local_tags.insert(tag.clone());
             self.export(name, service, "type=docker", vec![tag]);
         }
         Ok(())

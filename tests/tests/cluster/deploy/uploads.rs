@@ -44,6 +44,10 @@ fn missing_layers(lab: &mut Lab, peer: Peer, image_store: ImageStore) -> Result<
         ensure_traffic_below(1_000_000, &hosts, || project.run(&change))?;
         cluster.await_tasks("app_web", 3)?;
         hosts[..3].iter().try_for_each(|host| await_site(host, laptop))?;
+
+        let left = project
+            .run("docker images -q --filter dangling=true; docker images -q 'shoal-build:*-previous'")?;
+        ensure!(left.is_empty(), "h{laptop} keeps previous builds: {left}");
     }
     Ok(())
 }

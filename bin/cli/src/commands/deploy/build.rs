@@ -64,7 +64,7 @@ impl<'a> Builds<'a> {
                 CliError::Failed(format!("{error}\nStart Docker, or pass --build-node as an administrator."))
             })?,
         };
-        let results = match self.run_bake(&engine, is_quiet).await {
+        let results = match self.replace_images(&engine, is_quiet).await {
             Ok(results) => results,
             Err(cause) => return Err(failure(&engine, &cause).await),
         };
@@ -94,6 +94,27 @@ impl<'a> Builds<'a> {
 
         project.apply_defaults(&facts);
         Ok(())
+    }
+
+    /// Runs Bake while a second tag keeps each previous image. BuildKit moves a tag before it unpacks
+    /// the new image. If containerd collects the shared layers then, the build fails with "parent
+    /// snapshot does not exist".
+    async fn replace_images(&self, engine: &LocalEngine, is_quiet: bool) -> io::Result<Value> {
+        let mut kept = Vec::new();
+        for tag in &self.bake.local_tags {
+            let previous = format!("{tag}-previous");
+            if engine.query(&["image", "tag", tag, &previous]).await.is_ok() {
+                kept.push(previous);
+            }
+        }
+
+        let results = self.run_bake(engine, is_quiet).await;
+
+        for previous in &kept {
+            // After a failure, the next deployment reuses and removes the tag.
+            let _ = engine.query(&["image", "rm", "--no-prune", previous]).await;
+        }
+        results
     }
 
     /// Returns the results by target. Buildx writes its progress to the terminal.
