@@ -1,6 +1,7 @@
 //! Converts a service's `build` section.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use super::error::{Location, Result};
 use super::fields::{At, Fields};
@@ -43,6 +44,20 @@ pub struct Build {
     /// The service's `image`, if it has one.
     pub image: Option<String>,
     pub location: Location,
+}
+
+impl Build {
+    /// Returns the paths at which the builder looks for the Dockerfile. An inline or remote one has none.
+    pub fn dockerfile_paths(&self) -> Vec<PathBuf> {
+        let (context, name) = (Path::new(&self.context), self.dockerfile.as_deref().unwrap_or_default());
+        if self.dockerfile_inline.is_some() || !context.is_absolute() || name.contains("://") {
+            return Vec::new();
+        }
+
+        let path = context.join(if name.is_empty() { "Dockerfile" } else { name });
+        let fallback = path.ends_with("Dockerfile").then(|| path.with_file_name("dockerfile"));
+        [path].into_iter().chain(fallback).collect()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

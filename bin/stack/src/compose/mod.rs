@@ -99,3 +99,4 @@ pub use project::{
     Service, project,
 };
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};
+pub(crate) use variables::Variables;
