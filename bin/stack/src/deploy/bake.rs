@@ -1,6 +1,7 @@
 //! Plans the builds of a project, as a file for `docker buildx bake`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use serde_json::{Value, json};
 use shoal_api_types::Node;
@@ -185,6 +186,31 @@ impl Bake {
     }
 }
 
+/// Rejects the builds whose local contexts or Dockerfiles are missing.
+pub fn check_paths(project: &Project, exists: impl Fn(&Path) -> bool) -> Result<(), ComposeErrors> {
+    let mut errors = Vec::new();
+
+    for build in project.services.iter().filter_map(|service| service.build.as_ref()) {
+        let mut contexts =
+            [&build.context].into_iter().chain(build.additional_contexts.values()).map(Path::new);
+        let dockerfiles = build.dockerfile_paths();
+
+        let problem = match (contexts.find(|path| path.is_absolute() && !exists(path)), dockerfiles.first()) {
+            (Some(path), _) => {
+                format!("invalid context \"{}\": expected an existing directory", path.display())
+            }
+            (None, Some(path)) if !dockerfiles.iter().any(|path| exists(path)) => {
+                format!("failed to find {}: create it, or set `dockerfile`", path.display())
+            }
+            (None, _) => continue,
+        };
+        errors.push(build.location.error(problem));
+    }
+
+    errors.dedup();
+    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
+}
+
 fn suffix(platforms: &BTreeSet<String>) -> String {
     Vec::from_iter(platforms.iter().map(|platform| architecture(platform))).join("-")
 }
@@ -288,6 +314,21 @@ secrets: {token: {environment: TOKEN}}";
         let bake = plan(file, Destination::Engine).unwrap();
         assert!(bake.file().contains("\"$${B} %%{c}\"") && !bake.file().contains("hunter2"));
         assert_eq!(bake.environment["BUILD_SECRET_0"], "hunter2");
+    }
+
+    #[test]
+    fn missing_contexts_and_dockerfiles_are_reported_together() {
+        let file = "services:
+  a: {build: absent}
+  b: {build: .}
+  c: {build: {context: lower, additional_contexts: {more: absent}}}
+  inline: {build: {dockerfile_inline: FROM scratch, additional_contexts: {more: 'service:lower'}}}
+  lower: {build: lower}
+  remote: {build: 'https://example.com/a.git'}";
+        let (project, _dir) = compose_project("shop", &[("compose.yaml", file), ("lower/dockerfile", "")]);
+
+        let errors = check_paths(&project, Path::exists).unwrap_err().0;
+        assert_eq!(Vec::from_iter(errors.iter().map(|it| it.location.line)), [2, 3, 4]);
     }
 
     #[test]

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
+use std::path::Path;
 
 use serde_json::{Value, json};
 use shoal_api_types::{Node, UploadRef};
 use shoal_model::constraint::normalize_arch;
-use shoal_stack::deploy::bake::{Bake, Destination};
+use shoal_stack::deploy::bake::{Bake, Destination, check_paths};
 use shoal_stack::deploy::bases;
 use shoal_stack::json::object;
 
@@ -42,6 +43,7 @@ impl<'a> Builds<'a> {
             build.pull |= flags.pull;
         }
 
+        check_paths(project, Path::exists).map_err(shoal_stack::Error::from)?;
         // Buildx reports a Dockerfile that cannot be read.
         bases::link(project, |path| std::fs::read_to_string(path).ok());
 
