@@ -8,6 +8,10 @@ use shoal_model::labels::{AT_MOST_ONE, DEVICES, GPUS, PLACEMENT_AFFINITY, VOLUME
 use super::project::{Project, Service};
 use crate::json::{items, object, put, text};
 
+const HEALTHCHECK: &str = "TaskTemplate/ContainerSpec/Healthcheck";
+/// The engine's default is 5 s, for which an update waits with each replica in turn.
+const START_INTERVAL_NANOS: i64 = 1_000_000_000;
+
 /// The settings of an image that affect updates.
 #[derive(Debug, Clone, Default)]
 pub struct ImageFacts {
@@ -30,7 +34,26 @@ impl Project {
             let can_overlap =
                 has_healthcheck(spec, image) && !writes_data(spec, image) && !is_exclusive(spec);
             put(spec, "UpdateConfig/Order", if can_overlap { "start-first" } else { "stop-first" });
+            set_start_interval(service, can_overlap);
         }
+    }
+}
+
+/// Checks a stateless build more often in its start period, in which failures do not count. Other images
+/// may be databases, whose check can pass for a moment while they initialize.
+fn set_start_interval(service: &mut Service, can_overlap: bool) {
+    let has = |key: &str| service.source.get("healthcheck").and_then(|it| it.get(key)).is_some();
+    if service.build.is_none() || !has("start_period") || has("start_interval") {
+        return;
+    }
+
+    let check = object(&mut service.spec, HEALTHCHECK);
+    if can_overlap {
+        let interval = check.get("Interval").and_then(Value::as_i64);
+        let shorter = interval.filter(|nanos| (1..START_INTERVAL_NANOS).contains(nanos));
+        check.insert("StartInterval".to_owned(), shorter.unwrap_or(START_INTERVAL_NANOS).into());
+    } else {
+        check.remove("StartInterval");
     }
 }
 
