@@ -25,9 +25,13 @@ jobs:
       - name: Install the tools
         run: |
           git config --global --add safe.directory "$PWD"
+          # Debian 12 has no Buildx.
+          docker=https://download.docker.com/linux/debian key=/etc/apt/keyrings/docker.asc
+          curl --fail --silent --show-error --output "$key" "$docker/gpg"
+          echo "deb [signed-by=$key] $docker bookworm stable" >/etc/apt/sources.list.d/docker.list
           apt-get update
           apt-get install --yes --no-install-recommends busybox-static gcc-aarch64-linux-gnu \
-            libc6-dev-arm64-cross openssh-client rpm
+            libc6-dev-arm64-cross openssh-client rpm docker-ce-cli docker-buildx-plugin
           rustup toolchain install
           rustup target add aarch64-unknown-linux-gnu
           cargo install --locked cargo-sbom@0.10.0
