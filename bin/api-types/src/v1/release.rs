@@ -53,6 +53,9 @@ responses! {
         pub routes: BTreeMap<String, String>,
         /// Values of the label `shoal.volume.backup`, by service key or `*`.
         pub backups: BTreeMap<String, String>,
+        /// The values of the flags `file`, `env-file` and `profile`, which the next deployment must
+        /// not omit. Paths are relative to the project directory.
+        pub selection: BTreeMap<String, Vec<String>>,
     }
 
     /// The cause of a release's failure.

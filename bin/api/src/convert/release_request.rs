@@ -33,7 +33,9 @@ pub(crate) fn check_request(stack: &str, request: &v1::ReleaseRequest) -> Result
 
 pub(crate) fn project_settings(json: &v1::ProjectSettings) -> Result<ProjectSettings, HttpError> {
     let entries = json.paths.iter().chain(&json.routes).chain(&json.backups);
-    if entries.map(|(key, value)| key.len() + value.len()).sum::<usize>() > SETTINGS_BYTES_MAX {
+    let selected = json.selection.keys().chain(json.selection.values().flatten());
+    let texts = entries.flat_map(<[&String; 2]>::from).chain(selected);
+    if texts.map(|text| text.len() + 1).sum::<usize>() > SETTINGS_BYTES_MAX {
         return Err(HttpError::field(
             "Project",
             format!("too large: expected at most {SETTINGS_BYTES_MAX} bytes"),
@@ -56,6 +58,7 @@ pub(crate) fn project_settings(json: &v1::ProjectSettings) -> Result<ProjectSett
         paths,
         routes: json.routes.clone(),
         backups: json.backups.clone(),
+        selection: json.selection.clone(),
     })
 }
 

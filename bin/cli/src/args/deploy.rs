@@ -1,5 +1,6 @@
 //! Arguments of `shoal deploy`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -27,8 +28,8 @@ pub struct DeployArgs {
     #[command(flatten)]
     pub project: ProjectName,
     /// Read variables from a file (repeatable) [default: .env].
-    #[arg(long, value_name = "FILE")]
-    pub env_file: Vec<PathBuf>,
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub env_file: Vec<OsString>,
     /// Enable the services of a profile, or * for all (repeatable).
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub profile: Vec<String>,

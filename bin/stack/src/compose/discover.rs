@@ -1,5 +1,6 @@
 //! Finds a project's files and name when the user does not specify them.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::variables::Variables;
@@ -44,6 +45,13 @@ pub(super) fn selected_env_files(variables: &Variables) -> Option<Vec<PathBuf>> 
     match variables.non_empty("COMPOSE_ENV_FILES") {
         Some(files) => Some(files.split(',').map(PathBuf::from).collect()),
         None => matches!(variables.get("COMPOSE_DISABLE_ENV_FILE"), Some("1" | "true")).then(Vec::new),
+    }
+}
+
+pub(super) fn active_profiles(requested: &BTreeSet<String>, variables: &Variables) -> BTreeSet<String> {
+    match variables.get("COMPOSE_PROFILES") {
+        Some(names) if requested.is_empty() => names.split(',').map(|name| name.trim().to_owned()).collect(),
+        _ => requested.clone(),
     }
 }
 

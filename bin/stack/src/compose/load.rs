@@ -12,7 +12,8 @@ use super::error::{ComposeError, Result, SourcePosition};
 use super::fields::At;
 use super::host::{Host, clean, working_directory};
 use super::merge::{merge, sweep};
-use super::resolve::Resolver;
+use super::resolve::{Resolver, relative};
+use super::selection::{Choice, Selection};
 use super::tree::{Data, Node, documents, parse};
 use super::untrusted;
 use super::variables::{Variables, read_file};
@@ -28,7 +29,7 @@ pub struct Sources {
     /// Compose files, where later ones override earlier ones and `-` is stdin. If empty, the
     /// default names are tried in the current directory.
     pub files: Vec<PathBuf>,
-    /// Variable files. If empty, `.env` is used if it exists.
+    /// Variable files. If empty, `.env` is used if it exists. An empty path selects no file.
     pub env_files: Vec<PathBuf>,
     /// Process environment, which takes precedence over variable files.
     pub environment: BTreeMap<String, String>,
@@ -47,6 +48,7 @@ pub struct LoadedProject {
     pub(crate) dialect: Dialect,
     pub(crate) directory: PathBuf,
     files: Vec<PathBuf>,
+    choices: Vec<Choice>,
     name: Option<String>,
     own_name: Option<String>,
 }
@@ -69,6 +71,19 @@ impl LoadedProject {
     /// Returns the Compose files and variable files that were read.
     pub fn files(&self) -> &[PathBuf] {
         &self.files
+    }
+
+    /// Returns the files and profiles that are in effect, given the requested profiles.
+    pub fn selection(&self, profiles: &BTreeSet<String>) -> Selection {
+        let active = discover::active_profiles(profiles, &self.variables);
+
+        let mut choices = self.choices.clone();
+        choices.push(Choice {
+            flag: "profile",
+            values: active.into_iter().filter(|name| !name.is_empty()).collect(),
+            is_explicit: !profiles.is_empty() || self.variables.is_in_environment("COMPOSE_PROFILES"),
+        });
+        Selection(choices)
     }
 
     /// Returns whether the project's `.env` supplies variables, or is the `env_file` of a service.
@@ -177,6 +192,7 @@ struct Loader {
     directory: PathBuf,
     /// The files that were read.
     files: Vec<PathBuf>,
+    choices: Vec<Choice>,
 }
 
 struct File {
@@ -193,13 +209,14 @@ impl Loader {
             dialect: Dialect::Stack,
             directory: PathBuf::new(),
             files: Vec::new(),
+            choices: Vec::new(),
         }
     }
 
     fn finish(self, mut root: Node) -> Result<LoadedProject> {
         sweep(&mut root);
         check_service_count(&root)?;
-        let Self { variables, budget, host, dialect, directory, files } = self;
+        let Self { variables, budget, host, dialect, directory, files, choices } = self;
         Ok(LoadedProject {
             root,
             variables,
@@ -208,6 +225,7 @@ impl Loader {
             dialect,
             directory,
             files,
+            choices,
             name: None,
             own_name: None,
         })
@@ -218,7 +236,7 @@ impl Loader {
         let is_compose = self.dialect.is_compose();
         let selected = match &sources.env_files[..] {
             [] => discover::selected_env_files(&self.variables).filter(|_| is_compose),
-            files => Some(files.to_vec()),
+            files => Some(files.iter().filter(|it| !it.as_os_str().is_empty()).cloned().collect()),
         };
         let default_in = |dir: &Path| discover::default_env_file(dir).filter(|_| selected.is_none());
 
@@ -239,6 +257,16 @@ impl Loader {
         if let Some(own) = default_in(&self.directory).filter(|own| Some(own) != nearest.as_ref()) {
             std::iter::once(&own).chain(&nearest).try_for_each(|file| self.read_variables(file))?;
         }
+
+        let names_files = !sources.files.is_empty() || self.variables.is_in_environment("COMPOSE_FILE");
+        let in_project = |paths: &[PathBuf]| {
+            Vec::from_iter(paths.iter().map(|path| relative(&clean(&here.join(path)), &self.directory)))
+        };
+        // Only variable files have been read so far.
+        self.choices = vec![
+            Choice { flag: "file", values: in_project(&files), is_explicit: names_files },
+            Choice { flag: "env-file", values: in_project(&self.files), is_explicit: selected.is_some() },
+        ];
         Ok(files)
     }
 
@@ -451,6 +479,27 @@ impl Loader {
 mod tests {
     use super::*;
     use crate::compose::testing::directory;
+
+    #[test]
+    fn omitted_flags_are_rejected_until_the_defaults_are_named() {
+        let text = "services: {web: {image: web}}";
+        let dir = directory(&[("compose.yaml", text), ("qa.yaml", text), (".env", ""), ("qa.env", "")]);
+        let select = |file: Option<&str>, env_file: Option<&str>, profile: Option<&str>| {
+            let [files, env_files] =
+                [file, env_file].map(|name| Vec::from_iter(name.map(|it| dir.path().join(it))));
+            let sources = Sources { files, env_files, dialect: Dialect::Compose, ..Sources::default() };
+            load_in(dir.path(), &sources).unwrap().selection(&BTreeSet::from_iter(profile.map(str::to_owned)))
+        };
+        let plain = select(None, None, None);
+
+        let staging = select(Some("qa.yaml"), Some("qa.env"), Some("mail")).record(&BTreeMap::new()).unwrap();
+        let error = plain.record(&staging).unwrap_err().to_string();
+        assert!(error.contains("with `--file qa.yaml --env-file qa.env --profile mail`"), "{error}");
+        assert!(error.contains("pass `--file compose.yaml --env-file .env --profile=`"), "{error}");
+
+        let defaults = select(Some("compose.yaml"), Some(".env"), Some("")).record(&staging).unwrap();
+        assert!(plain.record(&defaults).unwrap().is_empty());
+    }
 
     #[test]
     fn default_env_file_is_read_unless_both_the_flag_and_the_service_name_another() {

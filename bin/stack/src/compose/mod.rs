@@ -31,6 +31,7 @@ mod project;
 mod rejection;
 mod resolve;
 mod scalar;
+mod selection;
 mod service;
 mod tree;
 mod unsupported;
@@ -98,5 +99,6 @@ pub use project::{
     Condition, Content, ContentSource, Extension, Grant, Kind, NamedVolume, Network, Project, STACK_LABEL,
     Service, project,
 };
+pub use selection::{OmittedFlags, Selection};
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};
 pub(crate) use variables::Variables;

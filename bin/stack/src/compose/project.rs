@@ -11,6 +11,7 @@ pub use shoal_model::release::Condition;
 use super::budget::Budget;
 use super::build::{self, Build};
 use super::dialect::Dialect;
+use super::discover::active_profiles;
 use super::error::{ComposeError, ComposeErrors, Location, Result};
 use super::fields::{At, Fields};
 use super::host::Host;
@@ -508,13 +509,6 @@ fn needed_networks(
         context.recover(check_driver(network))?;
     }
     Ok(networks)
-}
-
-fn active_profiles(requested: &BTreeSet<String>, variables: &Variables) -> BTreeSet<String> {
-    match variables.get("COMPOSE_PROFILES") {
-        Some(names) if requested.is_empty() => names.split(',').map(|name| name.trim().to_owned()).collect(),
-        _ => requested.clone(),
-    }
 }
 
 fn all<'a>(top: &mut Fields<'a>, key: &'static str) -> Result<Definitions<'a>> {

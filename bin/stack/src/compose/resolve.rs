@@ -43,7 +43,7 @@ impl Resolver<'_> {
 }
 
 /// Returns the way from `base` to `path`, with slashes.
-fn relative(path: &Path, base: &Path) -> String {
+pub(super) fn relative(path: &Path, base: &Path) -> String {
     let common = path.iter().zip(base).take_while(|(a, b)| a == b).count();
     let up = base.iter().skip(common).map(|_| "..".to_owned());
     let down = path.iter().skip(common).map(|name| name.to_string_lossy().into_owned());

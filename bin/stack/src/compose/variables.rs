@@ -59,6 +59,10 @@ impl Variables {
         self.values.get(name).map(String::as_str)
     }
 
+    pub(crate) fn is_in_environment(&self, name: &str) -> bool {
+        self.environment.get(name).is_some_and(|value| !value.is_empty())
+    }
+
     /// Sets a variable that no file can override.
     pub(crate) fn fix(&mut self, name: &str, value: &str) {
         self.environment.insert(name.to_owned(), value.to_owned());

@@ -24,6 +24,7 @@ pub(crate) fn releases() -> Vec<u8> {
         paths: [("data".into(), PathKind::Volume)].into(),
         routes: [("web".into(), "a.test:80".into())].into(),
         backups: [("db".into(), "daily".into())].into(),
+        selection: [("env-file".into(), vec!["qa.env".into()])].into(),
     };
     let release = Release {
         project: Some(project.into()),

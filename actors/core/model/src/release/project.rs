@@ -15,6 +15,8 @@ pub struct ProjectSettings {
     pub routes: BTreeMap<String, String>,
     /// Values of the label `shoal.volume.backup`, by service key or `*`.
     pub backups: BTreeMap<String, String>,
+    /// The values of the flags that selected files and profiles, by flag name.
+    pub selection: BTreeMap<String, Vec<String>>,
 }
 
 /// The kind of mount that a project's path gets in the cluster.

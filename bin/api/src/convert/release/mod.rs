@@ -47,6 +47,7 @@ fn project_json(settings: &ProjectSettings) -> v1::ProjectSettings {
         paths: settings.paths.iter().map(|(path, kind)| (path.clone(), kind.as_str().to_owned())).collect(),
         routes: settings.routes.clone(),
         backups: settings.backups.clone(),
+        selection: settings.selection.clone(),
     }
 }
 

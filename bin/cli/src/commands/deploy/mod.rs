@@ -26,7 +26,7 @@ use self::files::Paths;
 use super::stack::deploy::{add_credentials, commit, release};
 use crate::args::{DeployArgs, RememberedArgs};
 use crate::client::{Client, filters};
-use crate::compose::{self, Dialect, Project, Sources};
+use crate::compose::{self, Dialect, Project, Selection, Sources};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;
@@ -141,6 +141,7 @@ struct Deployment<'a> {
     project: Project,
     /// The services of all profiles.
     service_keys: Vec<String>,
+    selection: Selection,
     reads_default_env_file: bool,
     /// The settings in the project's `x-shoal` keys.
     declared: ProjectSettings,
@@ -152,7 +153,7 @@ impl<'a> Deployment<'a> {
     fn load(flags: &'a DeployArgs) -> Outcome<Self> {
         let sources = Sources {
             files: flags.file.clone(),
-            env_files: flags.env_file.clone(),
+            env_files: flags.env_file.iter().map(Into::into).collect(),
             environment: environment(),
             dialect: Dialect::Compose,
             name: flags.project.project_name.clone(),
@@ -174,6 +175,7 @@ impl<'a> Deployment<'a> {
             stack,
             project,
             service_keys: loaded.service_keys(),
+            selection: loaded.selection(&profiles),
             reads_default_env_file: loaded.reads_default_env_file(),
             declared,
             remembered: ProjectSettings { is_copy, ..ProjectSettings::default() },
@@ -196,6 +198,9 @@ impl<'a> Deployment<'a> {
             self.remembered =
                 latest_release(client, &self.stack).await?.and_then(|it| it.project).unwrap_or_default();
         }
+
+        let selection = self.selection.record(&self.remembered.selection);
+        self.remembered.selection = selection.map_err(|error| CliError::Usage(error.to_string()))?;
         Ok(())
     }
 
@@ -213,7 +218,7 @@ impl<'a> Deployment<'a> {
             if *reads_default_env_file {
                 project.warnings.push(format!(
                     "{stack} reads .env. If that has production's credentials, name another file with \
-                     --env-file on every deployment, and in each `env_file` key"
+                     --env-file, and in each `env_file` key"
                 ));
             }
         }
