@@ -8,7 +8,7 @@ use shoal_model::labels::{
 };
 
 use super::spec::{MOUNTS, below, host_data, is_data_volume, mounts};
-use crate::compose::{ComposeErrors, ContentSource, Project, Service};
+use crate::compose::{ComposeErrors, Project, Service};
 use crate::json::{edit_list, items, object, put, text};
 use crate::placement;
 
@@ -159,14 +159,11 @@ impl Isolation<'_> {
         }
     }
 
+    /// Renames external ones too, which often have the original's credentials. The user creates those.
     fn contents(&mut self, project: &mut Project) {
         for content in &mut project.contents {
             let kind = content.kind.singular();
-            if content.source == ContentSource::External {
-                self.notes.insert(format!("the external {kind} {} is used as it is", content.name));
-            } else {
-                content.name = self.scoped(kind, &content.name);
-            }
+            content.name = self.scoped(kind, &content.name);
         }
     }
 
@@ -387,6 +384,15 @@ configs: {conf: {name: conf, content: x}}
         assert!(errors.contains("shoal service rm shop_db"), "{errors}");
         assert!(check_renames(&renamed, "shop", &keys, &deployed[..1]).is_ok(), "in another profile");
         assert!(check_renames(&renamed, "shop", &keys[..1], &deployed).is_ok(), "both already run");
+    }
+
+    #[test]
+    fn copy_needs_its_own_external_secret() {
+        let text = "services: {web: {image: web, secrets: [pay]}}\nsecrets: {pay: {external: true}}";
+        let mut copy = compose_project("qa", &[("compose.yaml", text)]).0;
+        isolate(&mut copy, "qa").unwrap();
+
+        assert_eq!(copy.contents[0].name, "qa_pay");
     }
 
     #[test]

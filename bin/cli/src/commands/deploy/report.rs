@@ -46,8 +46,8 @@ pub(super) fn sources(loaded: &LoadedProject, stack: &str) {
 
 pub(super) fn copy(stack: &str, notes: &BTreeSet<String>) {
     print_status!(
-        "{stack} is a copy, which does not use the project's volumes, ports, host names or backups. If it \
-         should use them, pass --copy=false."
+        "{stack} is a copy, which does not use the project's volumes, secrets, ports, host names or \
+         backups. If it should use them, pass --copy=false."
     );
     for note in notes {
         print_status!("  {note}");
