@@ -13,6 +13,7 @@ mod contents;
 mod definition;
 mod error;
 mod images;
+mod kept_settings;
 mod rollback;
 #[cfg(test)]
 mod tests;

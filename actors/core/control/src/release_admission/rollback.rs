@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use rand::RngCore;
-use shoal_model::labels::{ROUTE, SCALE, VOLUME_BACKUP};
+use shoal_model::labels::SCALE;
 use shoal_model::release::{Condition, Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind};
 use shoal_model::{Author, ReleaseId, Service, ServiceId, ServiceSpec};
 use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
 use shoal_state::store::State;
 
 use super::error::RollbackError;
+use super::kept_settings::{keep_backups, keep_routes, lost_routes_warning};
 use crate::admission::have_same_registry;
 use crate::releases::{changes_services, has_data, omitted_services};
 use crate::uploads::unavailable;
@@ -23,7 +24,8 @@ pub struct Rollback {
 
 /// Returns a release with the specs and images of release `to`, by default the last successful one
 /// before the latest. If the latest has succeeded, the default skips those that would change nothing.
-/// It keeps rotated secrets, registry credentials and autoscaled replica counts.
+/// It keeps rotated secrets, registry credentials, autoscaled replica counts, backups and the host
+/// names that a project remembers.
 ///
 /// # Errors
 /// If that release is not retained, or has not succeeded: its migrations may not have run.
@@ -59,7 +61,7 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
     let prune = !omitted.is_empty()
         && omitted.iter().all(|it| !has_data(state, it) && later.iter().any(|by| has_created(by, it)));
 
-    let services = target.services.iter().map(|service| restored(state, service, rng)).collect();
+    let services = target.services.iter().map(|service| restored(state, target, service, rng)).collect();
     let release = Release {
         origin: Origin::Rollback { to: target.number },
         commit: target.commit.clone(),
@@ -82,7 +84,7 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
     for (original, service) in target.services.iter().zip(&release.services) {
         warnings.extend(kept_secrets_warning(&original.spec.task, &service.spec));
         warnings.extend(older_image_warning(state, service));
-        warnings.extend(lost_settings_warning(state, service));
+        warnings.extend(lost_routes_warning(state, service));
         warnings.extend(lost_upload_warning(state, service));
     }
 
@@ -102,12 +104,23 @@ fn has_succeeded(release: &Release) -> bool {
     release.status.phase == ReleasePhase::Succeeded
 }
 
-fn restored(state: &State, service: &ReleaseService, rng: &mut dyn RngCore) -> ReleaseService {
+fn restored(
+    state: &State,
+    target: &Release,
+    service: &ReleaseService,
+    rng: &mut dyn RngCore,
+) -> ReleaseService {
     let current = state.service_named(&service.spec.name);
 
     let mut spec = restored_spec(state, current.map(|it| &it.spec), &service.spec, Scope::Stack);
     if let Some(current) = current {
         keep_credentials(&current.spec, &mut spec);
+        keep_backups(&current.spec.labels, &mut spec.labels);
+
+        let project = state.releases().latest(&target.stack).and_then(|latest| latest.project.as_ref());
+        if project.is_some_and(|it| it.routes.contains_key(&service.key)) {
+            keep_routes(&current.spec.labels, &mut spec.labels, target);
+        }
     }
 
     ReleaseService {
@@ -144,20 +157,6 @@ fn lost_upload_warning(state: &State, service: &ReleaseService) -> Option<String
          earlier commit instead",
         service.key
     ))
-}
-
-/// A user who returns to older code does not expect the site or its backups to disappear.
-fn lost_settings_warning(state: &State, service: &ReleaseService) -> Option<String> {
-    let current = &state.service_named(&service.spec.name)?.spec.labels;
-    let lost: Vec<_> = [(ROUTE.key, "host names"), (VOLUME_BACKUP.key, "backups")]
-        .into_iter()
-        .filter(|(label, _)| current.contains_key(*label) && !service.spec.labels.contains_key(*label))
-        .map(|(_, name)| name)
-        .collect();
-
-    (!lost.is_empty()).then(|| {
-        format!("{} has no {} until the next deployment, as in that release", service.key, lost.join(" or "))
-    })
 }
 
 fn older_image_warning(state: &State, service: &ReleaseService) -> Option<String> {

@@ -241,14 +241,39 @@ fn rotated_secret_stays_until_the_file_changes() {
     assert_eq!(["b", "b", "d"].map(|data| current_after(&mut cluster, data)), ["key.3", "key.3", "key.4"]);
 }
 
-#[test]
-fn rollback_to_a_release_without_backups_warns() {
-    let mut cluster = Cluster::at(NOW);
-    let mut db = service(1, "db", "a");
-    deploy(&mut cluster, vec![db.clone()], ReleasePhase::Succeeded);
-    assert!(roll_back(&cluster, Some(1)).unwrap().warnings.is_empty());
+fn labeled(labels: &[(&str, &str)]) -> ReleaseService {
+    let mut service = service(1, "web", "a");
+    service.spec.labels.extend(labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())));
+    service
+}
 
-    db.spec.labels.insert("shoal.volume.backup".into(), "daily".into());
-    cluster.write(Write::ServiceSpec(db.id, db.spec));
-    assert!(roll_back(&cluster, Some(1)).unwrap().warnings[0].starts_with("db has no backups"));
+#[test]
+fn rollback_keeps_backups_and_their_retention() {
+    let current = labeled(&[("shoal.volume.backup", "hourly"), ("shoal.volume.backup.keep", "last=99")]);
+
+    for earlier in [("shoal.volume.disposable", "*"), ("shoal.volume.backup", "weekly")] {
+        let mut cluster = Cluster::at(NOW);
+        deploy(&mut cluster, vec![labeled(&[earlier])], ReleasePhase::Succeeded);
+        deploy(&mut cluster, vec![current.clone()], ReleasePhase::Succeeded);
+
+        assert_eq!(
+            roll_back(&cluster, Some(1)).unwrap().release.services[0].spec.labels,
+            current.spec.labels
+        );
+    }
+}
+
+#[test]
+fn rollback_keeps_added_host_names_but_never_without_their_middleware() {
+    let earlier = labeled(&[("shoal.route", "a.test:80")]);
+    let target = release(&mut Cluster::at(NOW), vec![earlier.clone()]);
+    let routes_after = |current: &[(&str, &str)]| {
+        let mut restored = earlier.spec.labels.clone();
+        kept_settings::keep_routes(&labeled(current).spec.labels, &mut restored, &target);
+        restored["shoal.route"].clone()
+    };
+
+    let both = ("shoal.route", "a.test:81,b.test:80");
+    assert_eq!(routes_after(&[both]), "a.test:80,b.test:80/https");
+    assert_eq!(routes_after(&[both, ("shoal.route.middlewares", "auth")]), "a.test:80");
 }
