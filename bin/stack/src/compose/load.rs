@@ -105,14 +105,6 @@ impl LoadedProject {
         in_service || self.files.iter().any(|file| is_default(file.as_path()))
     }
 
-    /// Returns the keys of all services, whatever their profiles.
-    pub fn service_keys(&self) -> Vec<String> {
-        match self.root.get("services").map(|node| &node.data) {
-            Some(Data::Map(entries)) => entries.iter().map(|entry| entry.key.clone()).collect(),
-            _ => Vec::new(),
-        }
-    }
-
     /// Returns the warnings about the files' syntax and variables.
     pub fn warnings(&self) -> Vec<String> {
         let unset = |name| format!("the variable {name} is not set: defaulting to an empty string");

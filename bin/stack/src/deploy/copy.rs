@@ -261,48 +261,6 @@ pub fn check_takeover(
     if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
 }
 
-/// Rejects a new service that would write to its data while it still runs under its earlier name. A
-/// release removes orphans last, so that does not help. `keys` has the services of all profiles.
-pub fn check_renames(
-    project: &Project,
-    stack: &str,
-    keys: &[String],
-    deployed: &[Value],
-) -> Result<(), ComposeErrors> {
-    let is_orphan = |spec: &Value| {
-        spec["Labels"][STACK_LABEL] == stack
-            && keys.iter().all(|key| text(spec, "/Name") != format!("{stack}_{key}"))
-    };
-    let is_new = |service: &Service| deployed.iter().all(|spec| text(spec, "/Name") != service.name);
-
-    let mut errors = Vec::new();
-    for service in project.services.iter().filter(|it| is_new(it)) {
-        for orphan in deployed.iter().filter(|it| is_orphan(it)) {
-            if let Some(source) = common_data(&service.spec, orphan) {
-                let name = text(orphan, "/Name");
-                errors.push(service.location("volumes").error(format!(
-                    "{name} is no longer in the project, but still writes to {source}: first run \
-                     `shoal service rm {name}`, which keeps that data"
-                )));
-            }
-        }
-    }
-    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
-}
-
-/// Returns a named volume or host path that both specs mount for writing at the same place.
-fn common_data<'a>(spec: &'a Value, other: &Value) -> Option<&'a str> {
-    let is_written = |mount: &Value| is_data_volume(mount) || host_data(mount).is_some();
-    let is_common = |mount: &Value| {
-        mounts(other)
-            .iter()
-            .any(|it| is_written(it) && it["Source"] == mount["Source"] && it["Target"] == mount["Target"])
-    };
-
-    let common = mounts(spec).iter().filter(|it| is_written(it) && is_common(it));
-    common.map(|it| text(it, "/Source")).find(|source| !source.is_empty())
-}
-
 /// Returns a stack that mounts `source`, and all services that do, unless `stack` already mounts it.
 fn other_stack<'a>(deployed: &'a [Value], stack: &str, source: &str) -> Option<(&'a str, Vec<&'a str>)> {
     let users: Vec<_> =
@@ -372,18 +330,6 @@ configs: {conf: {name: conf, content: x}}
 
             assert_eq!(copy.services[0].spec["Labels"][ROUTE_MIDDLEWARES.key] == "auth", has_route);
         }
-    }
-
-    #[test]
-    fn renamed_service_is_rejected_while_the_earlier_one_has_its_data() {
-        let renamed = compose_project("shop", &[("compose.yaml", &FILE.replace("  db:", "  pg:"))]).0;
-        let deployed = [project("shop").services.remove(0).spec, renamed.services[0].spec.clone()];
-        let keys = ["pg".to_owned(), "db".to_owned()];
-
-        let errors = check_renames(&renamed, "shop", &keys[..1], &deployed[..1]).unwrap_err().to_string();
-        assert!(errors.contains("shoal service rm shop_db"), "{errors}");
-        assert!(check_renames(&renamed, "shop", &keys, &deployed[..1]).is_ok(), "in another profile");
-        assert!(check_renames(&renamed, "shop", &keys[..1], &deployed).is_ok(), "both already run");
     }
 
     #[test]

@@ -3,25 +3,12 @@
 use std::net::IpAddr;
 
 use serde_json::Value;
+use shoal_model::labels::is_system_path;
 
 use crate::json::{items, text};
 use crate::placement;
 
 pub(super) const MOUNTS: &str = "TaskTemplate/ContainerSpec/Mounts";
-/// Directories in which a mount gives access to the host, and does not keep an application's data.
-const SYSTEM_DIRECTORIES: [&str; 11] = [
-    "/dev",
-    "/etc/localtime",
-    "/etc/timezone",
-    "/lib",
-    "/proc",
-    "/run",
-    "/sys",
-    "/usr/bin",
-    "/usr/share/zoneinfo",
-    "/var/lib/docker/containers",
-    "/var/run",
-];
 
 pub(super) fn mounts(spec: &Value) -> &[Value] {
     items(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"])
@@ -35,9 +22,7 @@ pub(super) fn is_data_volume(mount: &Value) -> bool {
 /// Returns the path on the host, if the service can write its data there.
 pub(super) fn host_data(mount: &Value) -> Option<&str> {
     let path = text(mount, "/Source").trim_end_matches('/');
-    let is_system = path.is_empty() || SYSTEM_DIRECTORIES.iter().any(|it| below(path, it).is_some());
-
-    (mount["Type"] == "bind" && mount["ReadOnly"] != true && !is_system).then_some(path)
+    (mount["Type"] == "bind" && mount["ReadOnly"] != true && !is_system_path(path)).then_some(path)
 }
 
 /// Returns the rest of `path`, which is empty or starts with a slash, if it is within `directory`.

@@ -1,13 +1,14 @@
 //! Checks that the services of a release form one stack.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::ServiceSpec;
-use shoal_model::labels::stack_of;
+use shoal_model::labels::{is_system_path, stack_of};
 use shoal_model::release::{Condition, Release, ReleaseService};
+use shoal_model::{Mount, MountKind, ServiceSpec};
 use shoal_state::store::State;
 
 use super::error::{DialectError, Reason, Rejection, ReleaseError};
+use crate::releases::omitted_services;
 
 /// Checks that a release is of the same kind as its stack: a Compose project or a stack file.
 ///
@@ -32,11 +33,16 @@ pub(super) fn check(state: &State, release: &Release) -> Result<(), ReleaseError
         return Err(ReleaseError::NoServices);
     }
 
+    let orphans = orphans_by_data(state, release);
     let mut keys = BTreeSet::new();
     let mut names = BTreeSet::new();
     let rejections = release.services.iter().filter_map(|service| {
         let is_unique = keys.insert(&service.key) && names.insert(service.spec.name.to_ascii_lowercase());
-        let reason = if is_unique { fault(state, release, service)? } else { Reason::Duplicate };
+        let reason = if is_unique {
+            fault(state, release, service).or_else(|| second_writer(state, &orphans, &service.spec))?
+        } else {
+            Reason::Duplicate
+        };
         Some(Rejection { key: service.key.clone(), step: None, reason: Box::new(reason) })
     });
     ReleaseError::unless_empty(rejections.collect())
@@ -59,6 +65,41 @@ fn fault(state: &State, release: &Release, service: &ReleaseService) -> Option<R
 
     let unknown = service.needs.keys().find(|key| release.service(key).is_none());
     unknown.cloned().map(Reason::UnknownDependency)
+}
+
+/// The source and the target of a mount.
+type Data<'a> = (&'a str, &'a str);
+
+/// Returns the names of the services that a project omits, by the data that they keep writing to.
+/// Stack files are exempt, as in Swarm.
+fn orphans_by_data<'a>(state: &'a State, release: &'a Release) -> BTreeMap<Data<'a>, &'a str> {
+    omitted_services(state, release)
+        .filter(|it| release.project.is_some() && !it.spec.mode.is_job())
+        .flat_map(|it| written_data(&it.spec).map(move |data| (data, it.spec.name.as_str())))
+        .collect()
+}
+
+/// Rejects a renamed service that still runs under its other name. Pruning comes last in a release,
+/// so it does not help.
+fn second_writer(state: &State, orphans: &BTreeMap<Data<'_>, &str>, spec: &ServiceSpec) -> Option<Reason> {
+    if state.service_named(&spec.name).is_some() {
+        return None;
+    }
+
+    written_data(spec).find_map(|(source, target)| {
+        let writer = *orphans.get(&(source, target))?;
+        Some(Reason::DataInUse { writer: writer.to_owned(), data: source.to_owned() })
+    })
+}
+
+fn written_data(spec: &ServiceSpec) -> impl Iterator<Item = Data<'_>> {
+    let is_data = |mount: &&Mount| {
+        mount.kind == MountKind::Volume && !mount.source.is_empty() && mount.files.is_none()
+            || mount.kind == MountKind::Bind && !is_system_path(&mount.source)
+    };
+
+    let written = spec.task.container.mounts.iter().filter(|mount| !mount.read_only);
+    written.filter(is_data).map(|mount| (mount.source.as_str(), mount.target.as_str()))
 }
 
 fn is_in_stack(spec: &ServiceSpec, release: &Release) -> bool {

@@ -44,6 +44,11 @@ pub enum Reason {
     OtherStack(String),
     #[error("Spec.Name: service {0} already exists outside this stack: remove it, or use another name")]
     NameTaken(String),
+    #[error(
+        "Spec.TaskTemplate.ContainerSpec.Mounts: {writer} is not in this release, but still writes to {data}: \
+         first run `shoal service rm {writer}`, which keeps that data"
+    )]
+    DataInUse { writer: String, data: String },
     #[error("Spec.Mode: expected a job, because another service waits for this one to complete")]
     NotAJob,
     #[error("DependsOn: invalid dependency {0:?}: expected a service of the release")]

@@ -123,6 +123,30 @@ fn service_outside_the_stack_is_not_taken_over() {
 }
 
 #[test]
+fn renamed_service_is_rejected_while_the_earlier_one_has_its_data() {
+    for (kind, source, is_data) in [
+        (MountKind::Volume, "shop_data", true),
+        (MountKind::Bind, "/srv/db", true),
+        (MountKind::Bind, "/run/docker.sock", false),
+    ] {
+        let [old, new] = [service(1, "db", "a"), service(2, "pg", "a")].map(|mut it| {
+            Arc::make_mut(&mut it.spec.task).container.mounts = vec![data_mount(kind, source)];
+            it
+        });
+        let mut cluster = Cluster::at(NOW);
+        deploy(&mut cluster, vec![old.clone()], ReleasePhase::Succeeded);
+
+        let mut is_rejected = |services, project| {
+            let release = Release { project, prune: true, ..release(&mut cluster, services) };
+            definition::check(&cluster.state, &release).is_err()
+        };
+        assert_eq!(is_rejected(vec![new.clone()], Some(Arc::default())), is_data, "{source}");
+        assert!(!is_rejected(vec![old, new.clone()], Some(Arc::default())), "shared on purpose");
+        assert!(!is_rejected(vec![new], None), "a stack file");
+    }
+}
+
+#[test]
 fn port_moves_only_if_its_owner_releases_it() {
     let mut cluster = Cluster::at(NOW);
     let (old, new) = (service(1, "old", "a"), published(service(2, "new", "a")));

@@ -9,6 +9,21 @@ use crate::objects::{
 };
 use crate::template::{Expansion, NodeAttributes};
 
+/// Directories in which a mount gives access to the host, and does not keep an application's data.
+const SYSTEM_DIRECTORIES: [&str; 11] = [
+    "/dev",
+    "/etc/localtime",
+    "/etc/timezone",
+    "/lib",
+    "/proc",
+    "/run",
+    "/sys",
+    "/usr/bin",
+    "/usr/share/zoneinfo",
+    "/var/lib/docker/containers",
+    "/var/run",
+];
+
 /// A mounted named volume whose data may be local to one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeMount {
@@ -117,6 +132,13 @@ pub fn exclusive_directory(mount: &Mount, task: &Task, spec: &ServiceSpec) -> Op
     let name =
         path.split('/').filter(|part| !matches!(*part, "" | ".")).flat_map(|part| ["/", part]).collect();
     (is_exclusive && !is_per_task).then_some(VolumeMount { name, is_writable: true, is_per_slot })
+}
+
+/// Returns whether a host path belongs to the system, so that no application keeps its data there.
+#[must_use]
+pub fn is_system_path(path: &str) -> bool {
+    let mut rests = SYSTEM_DIRECTORIES.into_iter().filter_map(|directory| path.strip_prefix(directory));
+    matches!(path, "" | "/") || rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Returns whether the data at a path in a task's container may be lost.

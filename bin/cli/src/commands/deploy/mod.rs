@@ -139,8 +139,6 @@ struct Deployment<'a> {
     flags: &'a DeployArgs,
     stack: String,
     project: Project,
-    /// The services of all profiles.
-    service_keys: Vec<String>,
     selection: Selection,
     reads_default_env_file: bool,
     /// The settings in the project's `x-shoal` keys.
@@ -174,7 +172,6 @@ impl<'a> Deployment<'a> {
             flags,
             stack,
             project,
-            service_keys: loaded.service_keys(),
             selection: loaded.selection(&profiles),
             reads_default_env_file: loaded.reads_default_env_file(),
             declared,
@@ -247,7 +244,6 @@ impl<'a> Deployment<'a> {
 
         let is_original = self.flags.remembered.copy == Some(false);
         copy::check_takeover(&mut self.project, &self.stack, &specs, is_original).map_err(invalid)?;
-        copy::check_renames(&self.project, &self.stack, &self.service_keys, &specs).map_err(invalid)?;
         print_warnings(&mut self.project);
         Ok(addresses::new_ports(&self.project, &specs))
     }
