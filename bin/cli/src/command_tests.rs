@@ -1,6 +1,7 @@
 //! Tests of the requests that commands send, against a stub node.
 
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,14 +17,12 @@ use tokio::net::UnixListener;
 
 use crate::{Outcome, run_quietly};
 
-/// Runs a command and returns its outcome and the paths that it requested.
+/// Starts a stub node, and returns the list to which it adds the requested paths.
 ///
 /// `respond` gets the path and the number of earlier requests for it. It returns `None` for status
 /// 404, and `Value::Null` for an empty body. A number is returned as the status.
-async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outcome, Vec<String>) {
-    let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("node.sock");
-    let listener = UnixListener::bind(&socket).unwrap();
+pub(crate) fn serve(socket: &Path, respond: fn(&str, usize) -> Option<Value>) -> Arc<Mutex<Vec<String>>> {
+    let listener = UnixListener::bind(socket).unwrap();
     let paths = Arc::new(Mutex::new(Vec::<String>::new()));
     let seen = Arc::clone(&paths);
     let service = service_fn(move |request: Request<Incoming>| {
@@ -40,6 +39,15 @@ async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outco
             tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone()));
         }
     });
+    paths
+}
+
+/// Runs a command and returns its outcome and the paths that it requested.
+async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outcome, Vec<String>) {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("node.sock");
+    let paths = serve(&socket, respond);
+
     let host = format!("unix://{}", socket.display());
     let args: Vec<&str> = ["shoal", "--host", &host].into_iter().chain(command.split(' ')).collect();
     let outcome = run_quietly(&args).await;

@@ -20,11 +20,16 @@ pub(crate) fn environment() -> BTreeMap<String, String> {
 
 /// Returns the name that the flag, `COMPOSE_PROJECT_NAME` or the files give the project.
 pub(crate) fn stack_name(flag: &ProjectName) -> Outcome<String> {
-    if let Some(name) = explicit_name(flag) {
-        return Ok(name);
+    stack_name_in(flag, environment())
+}
+
+fn stack_name_in(flag: &ProjectName, environment: BTreeMap<String, String>) -> Outcome<String> {
+    let explicit = flag.project_name.as_ref().or_else(|| environment.get("COMPOSE_PROJECT_NAME"));
+    if let Some(name) = explicit.filter(|it| !it.is_empty()) {
+        return Ok(name.clone());
     }
 
-    let sources = Sources { environment: environment(), dialect: Dialect::Compose, ..Sources::default() };
+    let sources = Sources { environment, dialect: Dialect::Compose, ..Sources::default() };
     let name = compose::load(&sources)
         .map_err(|error| error.to_string())
         .and_then(|it| it.name().ok_or_else(|| "it has no name".to_owned()));
@@ -33,13 +38,6 @@ pub(crate) fn stack_name(flag: &ProjectName) -> Outcome<String> {
             "failed to find the project: {cause}\nName its stack with -p, or run `shoal stack ls`."
         ))
     })
-}
-
-fn explicit_name(flag: &ProjectName) -> Option<String> {
-    flag.project_name
-        .clone()
-        .or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok())
-        .filter(|it| !it.is_empty())
 }
 
 pub(crate) async fn latest_release(client: &Client, stack: &str) -> Outcome<Option<Release>> {
@@ -62,7 +60,9 @@ pub(crate) async fn expand_names<'a>(
         CliCommand::Logs(args) if args.stack.is_none() => (&args.project, args.services.as_mut_slice()),
         _ => return Ok(()),
     };
-    let Some(short) = ShortNames::find(client().await?, flag, names).await? else { return Ok(()) };
+    let Some(short) = ShortNames::find(client().await?, flag, environment(), names).await? else {
+        return Ok(());
+    };
 
     for name in names {
         short.expand(name);
@@ -118,14 +118,19 @@ struct ShortNames {
 }
 
 impl ShortNames {
-    /// Fails if it cannot tell whether `names` are short, because they could reach other services.
-    async fn find(client: &Client, flag: &ProjectName, names: &[String]) -> Outcome<Option<Self>> {
-        match stack_name(flag) {
+    /// Fails if `names` may be short but cannot be resolved, because they could reach other services.
+    async fn find(
+        client: &Client,
+        flag: &ProjectName,
+        environment: BTreeMap<String, String>,
+        names: &[String],
+    ) -> Outcome<Option<Self>> {
+        match stack_name_in(flag, environment.clone()) {
             Ok(stack) if flag.project_name.is_some() => Ok(Some(Self { stack, keys: None })),
             Ok(stack) => Box::pin(Self::deployed(client, stack)).await,
             Err(error) => {
                 let is_ambiguous = !names.is_empty()
-                    && compose::is_in_project(environment())
+                    && compose::is_in_project(environment)
                     && Box::pin(may_be_short(client, names)).await?;
                 if is_ambiguous { Err(error) } else { Ok(None) }
             }
@@ -155,7 +160,48 @@ impl ShortNames {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use shoal_api_types::v1::{ProjectSettings, ReleaseStep, StackSummary};
+
     use super::*;
+    use crate::command_tests::serve;
+    use crate::host::Host;
+
+    /// The project `shop` has the service `db`, and the release of `blog` cannot be read.
+    fn respond(path: &str, _: usize) -> Option<Value> {
+        let stack = StackSummary { name: "shop".into(), ..StackSummary::default() };
+        let steps = vec![ReleaseStep { key: "db".into(), ..ReleaseStep::default() }];
+        let release = Release { project: Some(ProjectSettings::default()), steps, ..Release::default() };
+
+        match path {
+            "/shoal/v1/stacks" => Some(json!([stack])),
+            "/shoal/v1/stacks/shop/releases/latest" => Some(json!(release)),
+            "/shoal/v1/stacks/blog/releases/latest" => Some(json!(500)),
+            _ => None,
+        }
+    }
+
+    #[tokio::test]
+    async fn name_that_may_be_short_fails_if_the_project_or_its_release_is_unreadable() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("node.sock");
+        serve(&socket, respond);
+        let client = Client::new(Host::Unix(socket));
+
+        for (variable, value, name, expected) in [
+            ("COMPOSE_PROJECT_NAME", "shop", "db", Ok(true)),
+            ("COMPOSE_PROJECT_NAME", "undeployed", "db", Ok(false)),
+            ("COMPOSE_PROJECT_NAME", "blog", "db", Err(())),
+            ("COMPOSE_FILE", "missing.yaml", "db", Err(())),
+            ("COMPOSE_FILE", "missing.yaml", "shop_db", Ok(false)),
+        ] {
+            let environment = [(variable.to_owned(), value.to_owned())].into();
+            let flag = ProjectName { project_name: None };
+            let found = ShortNames::find(&client, &flag, environment, &[name.to_owned()]).await;
+
+            assert_eq!(found.map(|short| short.is_some()).map_err(drop), expected, "{value}, {name}");
+        }
+    }
 
     #[test]
     fn other_stacks_are_reachable_unless_the_stack_was_named() {
