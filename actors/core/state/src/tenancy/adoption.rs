@@ -116,7 +116,10 @@ fn release_obstacles(state: &State, tenant: &Tenant) -> Vec<Obstacle> {
 
 /// Completes a new or changed tenant for the stacks that it gains. Their ports, host names and
 /// volumes become grants, as do the objects with their prefix that they use. Quotas that are not
-/// set start above the current use, and put no memory limit on a service that has none.
+/// set start above the current use.
+///
+/// A new tenant puts no memory limit on a service that has none. An existing one keeps its limits
+/// for single tasks, because they also restrict its other stacks.
 #[must_use]
 pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
     let gained = Tenant { stacks: gained_stacks(state, &tenant).cloned().collect(), ..Tenant::default() };
@@ -134,10 +137,12 @@ pub fn adopt(state: &State, mut tenant: Tenant) -> Tenant {
         }
     }
 
+    let exists = state.tenants.get(&tenant.name).is_some();
     let mut after = state.clone();
     register(&mut after, tenant.clone());
     for (quota, used) in usage(&after, &tenant, Timestamp(0)) {
         let limit = match quota {
+            _ if quota.is_per_task() && exists => continue,
             Quota::TaskMemory => used.max(unlimited_bytes),
             _ if quota.is_per_task() => used,
             _ => used.saturating_mul(2),

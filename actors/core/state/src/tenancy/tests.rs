@@ -376,6 +376,27 @@ fn adoption_does_not_limit_the_memory_of_a_service_without_a_limit() {
 }
 
 #[test]
+fn existing_tenant_keeps_its_task_limits_when_it_adopts_a_stack() {
+    for memory_bytes in [0, 64 << 30] {
+        let mut cluster = before_adoption();
+        let node = cluster.state.nodes.get_mut(&node_id(1)).unwrap();
+        Arc::make_mut(node).description.get_or_insert_default().resources.memory_bytes = 512 << 30;
+        cluster.change_task(WEB, |task| task.resources.limits.memory_bytes = memory_bytes);
+
+        let mut shop = cluster.state.tenants.get("shop").unwrap().clone();
+        shop.stacks.insert("blog".into());
+        let shop = adopt(&cluster.state, shop);
+        assert_eq!(shop.limit(Quota::TaskMemory), Quota::TaskMemory.default_limit());
+
+        // The service can still be isolated with its own limit.
+        cluster.write(Write::Tenant(shop.into()));
+        let mut spec = cluster.state.service(WEB).unwrap().spec.clone();
+        Arc::make_mut(&mut spec.task).force_update += 1;
+        as_deployer(&mut cluster, Write::ServiceSpec(WEB, spec)).unwrap();
+    }
+}
+
+#[test]
 fn copy_of_a_task_from_before_the_adoption_is_confined() {
     let mut cluster = before_adoption();
     change_tenant(&mut cluster, |tenant| _ = tenant.stacks.insert("blog".into()));
