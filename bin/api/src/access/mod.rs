@@ -40,8 +40,8 @@ impl Context {
             let slot = task.slot_name();
             let service = &task.service_name;
             let reason = format!(
-                "exec in {slot}: the task is not isolated from its host (replace it with `service update --force \
-                 {service}`)"
+                "task {slot} started before its stack was adopted, and is not isolated from its host (to \
+                 restart it isolated, run `shoal service update --force {service}`)"
             );
             return Err(self.deny(Permission::Administer, reason));
         }

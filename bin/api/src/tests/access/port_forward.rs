@@ -76,7 +76,10 @@ async fn deployer_reaches_neither_foreign_nor_unconfined_tasks() {
 
     // The task was started before its stack had a tenant.
     team.call(ROOT, "POST", "/shoal/v1/tenants/shop/update", &json!({"StacksAdd": ["blog"]})).await;
-    assert_denied(&request(&team, "blog_db.1", "80").await, &["not isolated"]);
+    assert_denied(
+        &request(&team, "blog_db.1", "80").await,
+        &["not isolated", "`shoal service update --force blog_db`"],
+    );
 }
 
 #[tokio::test]

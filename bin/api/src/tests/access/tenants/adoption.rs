@@ -55,7 +55,7 @@ async fn running_stack_is_adopted_and_its_deployer_releases_an_image() {
     // The old tasks still have raw sockets and can reach their hosts.
     let bo = team.add_deployer("bo", "blog").await;
     let exec = team.call(&bo, "POST", "/containers/blog_web.1/exec", &json!({"Cmd": ["sh"]})).await;
-    assert_denied(&exec, &["not isolated"]);
+    assert_denied(&exec, &["not isolated", "`shoal service update --force blog_web`"]);
     let assert_isolated = |expected: &str| {
         let state = team.fake.now();
         assert_eq!(state.tasks().count(), 60);
