@@ -26,6 +26,9 @@ pub(crate) fn job(
     let image = Some(parent.spec.task.container.image.clone());
     let given = ContainerSpec { image, command, args, env, user, dir, ..ContainerSpec::default() };
     let given = container("Run", given, state)?;
+    if given.command == [""] && given.args.is_empty() {
+        return Err(HttpError::invalid("a command is required, because the entrypoint is empty"));
+    }
     if given.command.is_empty() && given.args.is_empty() {
         check_default_command(state, parent)?;
     }

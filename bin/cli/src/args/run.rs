@@ -32,8 +32,8 @@ pub struct OneOffArgs {
     /// Working directory inside the container.
     #[arg(long, short, value_name = "PATH")]
     pub workdir: Option<String>,
-    /// Replace the service's entrypoint.
-    #[arg(long, value_name = "PROGRAM", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    /// Replace the service's entrypoint. An empty value runs the command without one.
+    #[arg(long, value_name = "PROGRAM")]
     pub entrypoint: Option<String>,
     /// Accepted for compatibility with Compose. The container is always removed.
     #[arg(long, hide = true)]

@@ -192,6 +192,16 @@ mod tests {
     }
 
     #[test]
+    fn empty_entrypoint_is_sent_as_one_empty_word() {
+        let words = ["run", "--entrypoint", "", "web", "sh"];
+        let matches = OneOffArgs::augment_args(Command::new("run")).try_get_matches_from(words).unwrap();
+        let flags = OneOffArgs::from_arg_matches(&matches).unwrap();
+
+        let run = creation(flags, Streams::new(false, false).unwrap()).unwrap();
+        assert_eq!(run.request.entrypoint, Some(vec![String::new()]));
+    }
+
+    #[test]
     fn starting_is_not_a_reason_to_wait() {
         let is_reason =
             |message: &str| has_reason_to_wait(&Run { message: message.into(), ..Run::default() });

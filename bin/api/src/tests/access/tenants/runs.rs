@@ -47,9 +47,11 @@ async fn run_is_audited_unlisted_and_immutable() {
 async fn invalid_run_creates_nothing() {
     let (team, _) = with_run().await;
 
-    for (request, text) in
-        [(json!({}), "command is required"), (json!({"Command": ["a"], "Env": ["=1"]}), "Env.0")]
-    {
+    for (request, text) in [
+        (json!({}), "command is required"),
+        (json!({"Entrypoint": [""]}), "entrypoint is empty"),
+        (json!({"Command": ["a"], "Env": ["=1"]}), "Env.0"),
+    ] {
         assert_rejected(&team.call(&team.deployer, "POST", RUNS, &request).await, 400, &[text]);
     }
     assert_eq!(team.fake.now().services().len(), 2);
