@@ -134,11 +134,12 @@ async fn stack_logs_reads_every_service_even_if_one_fails() {
     let (outcome, mut paths) = run("stack logs --tail 5 shop", |path, _| match path {
         "/services" => Some(json!([service("db"), service("web")])),
         "/services/web-id/logs" => Some(Value::Null),
+        "/tasks" => Some(json!([])),
         _ => None,
     })
     .await;
     paths.sort();
-    assert_eq!(paths, ["/services", "/services/db-id/logs", "/services/web-id/logs"]);
+    assert_eq!(paths, ["/services", "/services/db-id/logs", "/services/web-id/logs", "/tasks"]);
     assert_eq!(outcome.unwrap_err().code(), 1);
 }
 

@@ -22,7 +22,7 @@ const HINTS_MAX: usize = 10;
 pub(crate) async fn print(client: &Client, tasks: Vec<WithJson<Task>>, flags: &PsArgs) -> Outcome {
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
     let nodes: Names = nodes.iter().map(|node| (node.id().to_owned(), node.hostname().to_owned())).collect();
-    let services = services_of(client, &tasks).await?;
+    let services = with_jobs(client, get_list(client, "/services").await?, &tasks).await;
     let services = services_by_id(&services);
     let mut kept = Vec::new();
     for task in tasks {
@@ -45,9 +45,12 @@ pub(crate) async fn print(client: &Client, tasks: Vec<WithJson<Task>>, flags: &P
     Ok(())
 }
 
-/// Fetches all services, and the one-off jobs of `tasks`, which the API's list omits.
-async fn services_of(client: &Client, tasks: &[WithJson<Task>]) -> Outcome<Vec<Service>> {
-    let mut services: Vec<Service> = get_list(client, "/services").await?;
+/// Adds the one-off jobs of `tasks`, which the API's list of services omits.
+pub(crate) async fn with_jobs(
+    client: &Client,
+    mut services: Vec<Service>,
+    tasks: &[WithJson<Task>],
+) -> Vec<Service> {
     let kept = tasks.iter().filter(|task| task.desired_state() != "remove");
     let mut unlisted: BTreeSet<&str> = kept.map(|task| task.service_id()).collect();
     for service in &services {
@@ -58,7 +61,7 @@ async fn services_of(client: &Client, tasks: &[WithJson<Task>]) -> Outcome<Vec<S
         // The job may have been removed since.
         services.extend(client.get_as::<Service>(&format!("/services/{}", encode(id))).await.ok());
     }
-    Ok(services)
+    services
 }
 
 type Names = BTreeMap<String, String>;

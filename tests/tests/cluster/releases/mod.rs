@@ -55,6 +55,7 @@ fn failing_migration(lab: &mut Lab, peer: Peer) -> Result<()> {
     let failed = sh::run(&mut stack.command("stack deploy", 3)?, RELEASE_MAX)?;
     ensure!(!failed.ok(), "the deployment succeeded: {}", failed.text());
     ensure_contains(&failed.text(), MIGRATION_ERROR)?;
+    ensure_contains(&cluster.try_shoal(1, &["stack", "logs", "app"])?.text(), "app_web-pre-start-")?;
 
     stack.run("stack deploy --detach", 3)?;
     stack.await_end(3, FAILED)?;

@@ -56,7 +56,9 @@ pub(crate) async fn run(client: &Client, subcommand: StackCommand) -> Outcome {
             tasks::print(client, known(&stack, found)?, &ps).await
         }
         StackCommand::Logs { stack, options } => {
-            let services = known(&stack, list_in_stack(client, "/services?", &stack).await?)?;
+            let services = list_in_stack(client, "/services?", &stack).await?;
+            let found: Vec<_> = list_in_stack(client, "/tasks?", &stack).await?;
+            let services = known(&stack, tasks::with_jobs(client, services, &found).await)?;
             logs::run_all(client, &services, &options).await
         }
         StackCommand::Rm { stacks, volumes: false, converge, .. } => rm(client, &stacks, &converge).await,
