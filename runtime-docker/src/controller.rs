@@ -333,7 +333,14 @@ impl DockerController {
     ) -> Result<(), ControllerError> {
         if !task.implicit_volumes.is_empty() {
             let image = images::inspect(self.docker()?, image).await?;
-            mounts::add_kept(body, task, &image.map(|image| image.volumes).unwrap_or_default())?;
+            let mut declared = image.map(|image| image.volumes).unwrap_or_default();
+            // A step can have another image than the one that declares its service's volumes.
+            if task.spec.job_name.is_some()
+                && let Some((data, _)) = self.volume_stores()
+            {
+                declared.extend(data.kept_paths(task).await.map_err(volume_error)?);
+            }
+            mounts::add_kept(body, task, &declared)?;
         }
 
         let Some((data, _)) = self.volume_stores() else { return Ok(()) };

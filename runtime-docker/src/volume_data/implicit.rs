@@ -226,6 +226,23 @@ impl VolumeData {
         Ok(())
     }
 
+    /// Returns the paths at which this node's containers of a task's service have its kept volumes.
+    pub(crate) async fn kept_paths(&self, task: &Task) -> Result<Vec<String>, VolumeError> {
+        let mut paths = Vec::new();
+        for name in task.implicit_volumes.keys() {
+            let users = self.users(name, true).await?;
+            let own = users.into_iter().filter(|user| self.is_of_same_service(user, task));
+            let points = own.flat_map(|user| user.mounts.unwrap_or_default());
+            paths.extend(points.filter(|it| it.name.as_ref() == Some(name)).filter_map(|it| it.destination));
+        }
+        Ok(paths)
+    }
+
+    fn is_of_same_service(&self, container: &ContainerSummary, task: &Task) -> bool {
+        let service = container.labels.as_ref().and_then(labels::workload_name);
+        self.is_task(container) && service == Some(&*task.service_name)
+    }
+
     async fn link_anonymous(
         &self,
         task: &Task,
@@ -239,10 +256,7 @@ impl VolumeData {
         }
 
         // Another node may have reported the name, so it must be that of this service's volume.
-        let is_own = |user: &ContainerSummary| {
-            let service = user.labels.as_ref().and_then(labels::workload_name);
-            self.is_task(user) && service == Some(&*task.service_name)
-        };
+        let is_own = |user: &ContainerSummary| self.is_of_same_service(user, task);
         if !self.containers("volume", anonymous.to_owned(), true).await?.iter().any(is_own) {
             return Ok(());
         }

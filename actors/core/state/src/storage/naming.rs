@@ -3,10 +3,10 @@
 //! The report is untrusted. It only selects among the bind mounts of the task's spec, or adds a
 //! bounded number of new names that belong to the task's service.
 
-use shoal_model::labels::{ProtectionPolicy, exclusive_directory};
+use shoal_model::labels::{ProtectionPolicy, exclusive_directory, stack_of};
 use shoal_model::{
-    Backing, ImplicitMount, ImplicitSource, Service, Task, WritableKind, WritableMount, is_anonymous_volume,
-    is_same_path, path_checksum, path_slug,
+    Backing, ImplicitMount, ImplicitSource, Service, ServiceSpec, Task, WritableKind, WritableMount,
+    is_anonymous_volume, is_same_path, path_checksum, path_slug,
 };
 
 use super::implicit::{anonymous_prefix, directory_prefix, find, may_keep, pins, starting_with};
@@ -111,7 +111,9 @@ fn name_anonymous(
     mount: &WritableMount,
 ) -> Result<Named, Uncovered> {
     let WritableMount { source, target, .. } = mount;
-    if ProtectionPolicy::of(&service.spec.labels).is_none() && !is_single_host(state, &service.spec) {
+    let keeps =
+        |spec: &ServiceSpec| ProtectionPolicy::of(&spec.labels).is_some() || is_single_host(state, spec);
+    if !volume_owner(state, service, target).is_some_and(keeps) {
         return Err(Uncovered::NotKept);
     }
     if !may_keep(service, task, target) {
@@ -137,6 +139,20 @@ fn name_anonymous(
         && pins(state, service, prefix).count() < KEPT_MAX;
     let mount = ImplicitMount { target: target.clone(), source: ImplicitSource::Anonymous(source.clone()) };
     is_valid.then_some(Named { volume, mount }).ok_or(Uncovered::Limit)
+}
+
+/// Returns the spec of the service that would keep the anonymous volume at `target`. For a
+/// `pre_start` step, that is the service that its release is about to create.
+fn volume_owner<'a>(state: &'a State, service: &'a Service, target: &str) -> Option<&'a ServiceSpec> {
+    let Some(job) = &service.one_off else { return Some(&service.spec) };
+    let release = state.releases().active(stack_of(&service.spec.labels)?)?;
+    let parent = &release.service_named(&job.parent)?.spec;
+
+    // The service's tasks would be rejected for a volume that only the step's image declares.
+    let container = &parent.task.container;
+    let has_volume =
+        container.image == service.spec.task.container.image || container.mount_at(target).is_some();
+    (has_volume && !parent.mode.is_global()).then_some(parent)
 }
 
 fn name_directory(state: &State, service: &Service, task: &Task, target: &str) -> Result<Named, Uncovered> {

@@ -1,13 +1,17 @@
 //! Tests that each mount which a node reports is a pinned volume, or is named as unprotected.
 
 use proptest::prelude::*;
-use shoal_model::labels::{MIN_VERSION, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_SINGLE_HOST};
+use shoal_model::labels::{MIN_VERSION, STACK_LABEL, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_SINGLE_HOST};
+use shoal_model::one_off::{Overrides, Purpose, derive};
+use shoal_model::release::{Release, ReleasePhase, ReleaseService};
 use shoal_model::{
-    Backing, ContainerStatus, MountKind, ProjectFiles, UpdateOrder, UploadRef, WritableKind, WritableMount,
+    Author, Backing, ContainerStatus, MountKind, ProjectFiles, ReleaseId, UpdateOrder, UploadRef,
+    WritableKind, WritableMount,
 };
 use shoal_state::protection::{
     Group, ServiceCheck, TakeoverError, check_replaceable, unprotected_mounts, warnings,
 };
+use shoal_state::releases::{Progress, ReleaseWrite};
 use shoal_state::storage::{PinError, PinRequest, Uncovered, is_implicit_name, pin};
 
 use super::with_scheduler::*;
@@ -218,6 +222,42 @@ fn single_host_service_keeps_its_anonymous_volume_and_stops_first() {
 
     world.settle();
     assert_eq!((world.placement(S), implicit(&world)), (vec![3], kept));
+}
+
+/// Returns the implicit volumes of a new service, whose step with `image` had two anonymous ones.
+fn kept_from_step(image: &str, is_single_host: bool) -> Vec<String> {
+    let mut world = World::scheduled(3);
+    world.write(Write::Cluster(shoal_state::testkit::cluster_record(&[(MIN_VERSION.key, "0.4")])));
+
+    let mut web = shoal_state::testkit::service(1, "shop_web").spec;
+    web.mode = ServiceMode::Replicated { replicas: 1 };
+    web.task = Arc::new(with_mount(MountKind::Volume, ""));
+    web.labels.insert(STACK_LABEL.into(), "shop".into());
+    web.labels.insert(VOLUME_SINGLE_HOST.key.into(), is_single_host.to_string());
+
+    let (id, parent) = (ReleaseId::from_u128(1), ServiceId::from_u128(800));
+    let services = vec![ReleaseService::new("web", parent, web.clone())];
+    world.write(ReleaseWrite::Submit(Release::new(id, "shop", Author::Cluster, services)).into());
+    let progress = Progress::of(world.state.releases().get(id).unwrap());
+    world.write(ReleaseWrite::Progress(Progress { phase: Some(ReleasePhase::Running), ..progress }).into());
+
+    let overrides = Overrides { image: image.into(), ..Overrides::default() };
+    world.write(Write::ServiceCreate(Box::new(derive(S, &web, Purpose::PreStart, &overrides))));
+    world.wait(seconds(2));
+    report(&mut world, &[anonymous("/data"), anonymous(KEPT_PATH)]);
+    let step = world.live_in(1);
+    world.report(step.id, TaskState::Complete);
+
+    world.write(Write::ServiceCreate(Box::new(Service::new(parent, web))));
+    world.wait(seconds(2));
+    world.state.tasks_of_service(parent).flat_map(|task| task.implicit_volumes.keys().cloned()).collect()
+}
+
+#[test]
+fn new_service_keeps_its_own_anonymous_volumes_from_its_step() {
+    assert_eq!(kept_from_step("", true), ["shop_web.1.data", "shop_web.1.var-lib-db"]);
+    assert_eq!(kept_from_step("tools", true), ["shop_web.1.data"]);
+    assert!(kept_from_step("", false).is_empty());
 }
 
 #[test]
