@@ -193,7 +193,7 @@ impl Images {
             Some(upload) => {
                 image::offer_upload(&self.raft.get()?.state(), upload, self.node, from, &request.skip)
             }
-            // The name of an uploaded image says nothing about other images of that name.
+            // An uploaded image is unrelated to other images with the same name.
             None if !container.uploaded_image.is_empty() => return None,
             None => Box::pin(self.offer_named(container, from, &request.skip)).await,
         };

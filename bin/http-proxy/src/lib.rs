@@ -113,7 +113,7 @@ impl Proxy {
         opened.map_err(|cause| ProxyError::Tunnel { proxy: self.address.clone(), cause })
     }
 
-    // hyper-util's tunnel hides the status, which tells a blocked port from a host that is down.
+    // hyper-util's tunnel hides the status, which distinguishes a blocked port from a failed host.
     async fn request_tunnel(&self, stream: TcpStream, destination: &str) -> Result<TcpStream, Cause> {
         let mut request = Request::connect(destination).header(HOST, destination).body(String::new())?;
         self.authorize(request.headers_mut());

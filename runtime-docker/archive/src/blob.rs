@@ -29,7 +29,7 @@ pub fn finish_digest(hash: Context) -> Digest {
     digest
 }
 
-/// The formats that an engine decompresses, whatever the media type of a layer says.
+/// The formats that an engine decompresses, regardless of a layer's media type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
     Gzip,

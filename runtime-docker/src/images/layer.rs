@@ -134,7 +134,7 @@ impl LayerCheck {
                 self.skip = size.checked_next_multiple_of(BLOCK_BYTES as u64).ok_or(MALFORMED)?;
                 self.add(&name, false)
             }
-            // A directory has no content, whatever its size says.
+            // A directory has no content, regardless of its declared size.
             Directory => self.add(&name, false),
             // The export opens every entry that has a size, and would follow a link.
             Link | Symlink | Char | Block | Fifo if size == 0 => self.add(&name, true),

@@ -107,7 +107,7 @@ fn may_continue(copies: &[FilesCopy], owner: &Labels) -> bool {
 
 /// Returns the series of a volume, or `None` if it has no project files.
 pub(crate) fn series_of(volume: &str) -> Option<&str> {
-    // The volumes of a stack have an underscore, whatever its name is.
+    // The volumes of a stack have an underscore, regardless of its name.
     let rest = volume.strip_prefix(FILES_PREFIX).filter(|rest| !rest.contains('_'))?;
     rest.split_once('-').map(|(series, _)| series).filter(|series| series.len() == 32)
 }

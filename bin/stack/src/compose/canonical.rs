@@ -61,7 +61,7 @@ pub(crate) fn canonical(root: &mut Node, resolve: &Resolver<'_>) {
     }
 }
 
-/// Fills in what the services of an included project take from its own directory and variables.
+/// Completes the services of an included project from its own directory and variables.
 pub(super) fn complete_included(root: &mut Node, dir: &str, variables: &Variables) {
     let inherit = |map: &mut Node| {
         let Data::Map(entries) = &mut map.data else { return };

@@ -251,7 +251,7 @@ impl Context<'_> {
         }
     }
 
-    /// Escapes what a node would expand as a template. Compose has no templates.
+    /// Escapes text that a node would expand as a template. Compose has no templates.
     pub(super) fn literal(&self, text: String) -> String {
         if self.dialect.is_compose() { text.replace("{{", r#"{{"{{"}}"#) } else { text }
     }

@@ -1,7 +1,7 @@
 //! Finds the builds that use the image of another service.
 //!
 //! A build does not get its service's image name. Without a link, the builder would take an old local
-//! image of that name, or ask a registry, where a stranger may own it.
+//! image of that name, or pull an untrusted one from a registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

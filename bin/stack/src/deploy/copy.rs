@@ -229,7 +229,7 @@ pub fn drop_unused_route_options(project: &mut Project) {
 /// another stack's networks, ports and host names.
 ///
 /// External volumes and host paths count only if a service with the same key has them, and not if the
-/// user has said that the stack `is_original`.
+/// user has declared that the stack `is_original`.
 pub fn check_takeover(
     project: &mut Project,
     stack: &str,

@@ -211,7 +211,7 @@ impl Known {
             None => whole,
         };
 
-        // A volume of its own would hide what an existing one has at that place.
+        // A separate volume would hide the existing volume's files at that path.
         if whole == Start::Existing || own == whole && !self.lacks_subpaths {
             return Role::PartOf(outer.to_owned());
         }

@@ -45,7 +45,7 @@ impl RouteReport {
         self.responses.sort_by_key(|route| route.all.failure_ages.is_empty());
         self.responses.truncate(ITEMS_MAX);
 
-        // Each route gets an equal share, and what the small ones leave goes to the larger ones.
+        // Each route gets an equal share, and unused shares go to the larger routes.
         self.responses.sort_by_key(|route| route.tasks.len());
         let (routes, mut tasks_left) = (self.responses.len(), ITEMS_MAX);
         for (done, route) in self.responses.iter_mut().enumerate() {

@@ -57,7 +57,7 @@ pub(super) fn advance(pass: &mut Pass<'_>) {
 }
 
 /// Returns the failure of a deployment that was already waiting when a migration lost its node.
-/// That migration may still be running, and nobody has had the chance to check.
+/// That migration may still be running, and the user could not check it before submitting.
 fn lost_migration(pass: &Pass<'_>) -> Option<ReleaseFailure> {
     let (state, release) = (pass.state, pass.release);
     let previous = state.releases().of_stack(&release.stack).rfind(|it| it.status.started_at.is_some())?;

@@ -1,4 +1,4 @@
-//! Decides what a client must send of an upload, which managers keep it, and when it expires.
+//! Decides which layers of an upload a client sends, which managers keep it, and when it expires.
 
 #[cfg(test)]
 mod tests;

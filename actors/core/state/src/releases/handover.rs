@@ -10,7 +10,7 @@ use shoal_model::release::{
 use crate::store::State;
 
 /// Returns the release that replaces the history of a project, so that its next deployment still has
-/// the remembered settings. Apart from those, it has only what the new owner can read anyway: the
+/// the remembered settings. Apart from those, it has only data that the new owner can read: the
 /// deployed specs, but no files, earlier specs or `pre_start` commands.
 pub(crate) fn handed_over(state: &State, stack: &str) -> Option<Release> {
     let latest = state.releases.latest(stack)?;

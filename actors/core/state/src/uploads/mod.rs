@@ -1,4 +1,4 @@
-//! The uploads of stacks: who may use them, and how long they are kept.
+//! The uploads of stacks, with their access rules and retention.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -180,7 +180,7 @@ fn local_contexts(list: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the `DOCKER_HOST` of a node. `is_connected` tells whether `host` is that node.
+/// Returns the `DOCKER_HOST` of a node. `is_connected` is true if `host` is that node.
 fn docker_host(host: &Host, node: &Node, is_connected: bool) -> Option<String> {
     let address = node.addr().parse::<std::net::IpAddr>().ok();
 

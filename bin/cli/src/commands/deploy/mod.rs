@@ -1,6 +1,6 @@
 //! `shoal deploy`: builds a Compose project and submits it as one release.
 //!
-//! [`run`] has the order of the stages. Whatever can reject the project comes before the build, and
+//! [`run`] has the order of the stages. All validation comes before the build, and
 //! nothing is sent before the build has succeeded. [`shoal_stack::deploy`] has the decisions.
 
 mod build;

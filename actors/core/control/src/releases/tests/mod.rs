@@ -2,7 +2,7 @@
 //!
 //! The image decides what a container does. One that contains `bad` fails, `slow` never starts,
 //! `hang` never completes, and `exit` completes even if its service is not a job. The test
-//! itself reports what happens to a `manual` one from the state `Starting` on.
+//! itself reports the states of a `manual` one from `Starting` on.
 
 mod failures;
 mod migrations;

@@ -95,7 +95,7 @@ fn content(directory: &Path) -> io::Result<Found> {
     Ok(found)
 }
 
-/// Returns whether a directory lets a user write who could not write to a new volume.
+/// Returns whether a directory is writable by more users than a new volume.
 pub(super) fn has_own_permissions(directory: &Path) -> bool {
     directory.metadata().is_ok_and(|status| {
         platform::file_owner(&status).is_some_and(|(user, _)| user != 0)
