@@ -197,6 +197,16 @@ fn image_transfer_size_is_limited_by_free_disk_space() {
 }
 
 #[test]
+fn slow_client_may_upload_but_a_trickle_times_out() {
+    let wait = Duration::from_secs(60);
+    for (bytes, is_accepted) in [(128 << 10, true), (100, false)] {
+        let mut budget = TransferBudget::new(TransferLimits::for_upload(1 << 30));
+        (0..100).for_each(|_| budget.record(bytes, wait));
+        assert_eq!(budget.allowance > wait, is_accepted);
+    }
+}
+
+#[test]
 fn image_transfer_waits_for_the_export_of_a_busy_engine() {
     let (size, rate) = (200 << 20, 2 << 20);
     let budget = TransferBudget::new(TransferLimits::for_size(Some(size)));

@@ -193,20 +193,29 @@ pub struct TransferLimits {
     pub first_byte: Duration,
     /// Maximum duration, including the time that the receiving engine takes.
     pub total: Duration,
+    /// Maximum time without data once the transfer has begun.
+    idle: Duration,
+    /// Minimum rate, in bytes per second.
+    rate_min: u32,
 }
 
 impl TransferLimits {
-    /// Maximum time without data once the transfer has begun.
+    /// Maximum time without data between nodes.
     pub const IDLE: Duration = Duration::from_secs(30);
-    /// Minimum transfer rate, in bytes per second.
+    /// Minimum rate between nodes, in bytes per second.
     const RATE_MIN: u32 = 128 << 10;
     /// Lowest expected rate at which a busy engine exports an image, in bytes per second. A retry
     /// starts over, so a slower engine can never supply the image.
     const EXPORT_RATE: u64 = 1 << 20;
     const SIZE_MAX: u64 = 128 << 30;
     const BASE_TIME: Duration = Duration::from_secs(300);
-    const UNKNOWN_SIZE: Self =
-        Self { bytes: 16 << 30, first_byte: Self::IDLE, total: Duration::from_secs(1200) };
+    const UNKNOWN_SIZE: Self = Self {
+        bytes: 16 << 30,
+        first_byte: Self::IDLE,
+        total: Duration::from_secs(1200),
+        idle: Self::IDLE,
+        rate_min: Self::RATE_MIN,
+    };
 
     /// Returns the limits for an image of `size` bytes.
     #[must_use]
@@ -218,20 +227,24 @@ impl TransferLimits {
             // The sender writes the whole archive to disk before it sends any of it.
             first_byte: Self::IDLE + Duration::from_secs(size / Self::EXPORT_RATE),
             total: Self::BASE_TIME + Duration::from_secs(size / u64::from(Self::RATE_MIN)),
+            ..Self::UNKNOWN_SIZE
         }
     }
 
-    /// Returns the limits for a client's archive of at most `bytes_max`.
+    /// Returns the limits for a client's archive of at most `bytes_max`. Its link may be so slow
+    /// that one compressed block takes minutes.
     #[must_use]
     pub fn for_upload(bytes_max: u64) -> Self {
         Self {
             bytes: bytes_max.min(Self::SIZE_MAX),
-            first_byte: Self::IDLE,
-            ..Self::for_size(Some(bytes_max))
+            first_byte: Self::BASE_TIME,
+            total: Duration::from_secs(24 * 3600),
+            idle: Self::BASE_TIME,
+            rate_min: 1 << 10,
         }
     }
 
-    /// Limits the archive to a quarter of the `free` bytes on the engine's disk, so that concurrent
+    /// Limits the archive to a quarter of the `free` bytes on the target disk, so that concurrent
     /// transfers cannot fill it. If the image's `size` is known from a trusted source, twice that
     /// size is allowed regardless of free space.
     #[must_use]
@@ -242,27 +255,30 @@ impl TransferLimits {
 }
 
 /// Enforces the minimum transfer rate with a time budget. Received data adds to the budget and
-/// waiting consumes it. It is capped at [`TransferLimits::IDLE`], so an early burst cannot make up
+/// waiting consumes it. It is capped at the time without data, so an early burst cannot make up
 /// for a slow transfer later.
 #[derive(Debug, Clone, Copy)]
 pub struct TransferBudget {
     /// How long to wait for the next data.
     pub allowance: Duration,
     has_started: bool,
+    limits: TransferLimits,
 }
 
 impl TransferBudget {
     #[must_use]
     pub fn new(limits: TransferLimits) -> Self {
-        Self { allowance: limits.first_byte, has_started: false }
+        Self { allowance: limits.first_byte, has_started: false, limits }
     }
 
     /// Records that `bytes` arrived after a wait of `waited`.
     pub fn record(&mut self, bytes: usize, waited: Duration) {
-        let earned = Duration::from_secs(bytes as u64) / TransferLimits::RATE_MIN;
-        let left =
-            if self.has_started { self.allowance.saturating_sub(waited) } else { TransferLimits::IDLE };
-        *self = Self { allowance: left.saturating_add(earned).min(TransferLimits::IDLE), has_started: true };
+        let TransferLimits { idle, rate_min, .. } = self.limits;
+        let earned = Duration::from_secs(bytes as u64) / rate_min;
+        let left = if self.has_started { self.allowance.saturating_sub(waited) } else { idle };
+
+        self.allowance = left.saturating_add(earned).min(idle);
+        self.has_started = true;
     }
 }
 
