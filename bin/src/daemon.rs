@@ -57,6 +57,8 @@ const PROCESSES: &str = "processes";
 const PROCESS_MARKER: &str = "containers-visible";
 /// File in the data directory that lists the images that this node has added to its engine.
 const FETCHED_IMAGES: &str = "fetched-images.json";
+/// Subdirectory of the data directory for the uploads that a manager holds.
+const UPLOADS: &str = "uploads";
 /// File in the data directory that lists the cgroups of the containers that are paused.
 const PAUSED_CONTAINERS: &str = "paused-containers";
 /// Subdirectory of the data directory for restic's cache.
@@ -330,12 +332,14 @@ async fn controller(
             let path = path.to_str().context("--engine: the path is not UTF-8")?.to_owned();
             let marker = config.data_dir.join(PROCESS_MARKER);
             let (fetched, threshold) = (config.data_dir.join(FETCHED_IMAGES), config.image_cleanup);
+            let uploads = config.data_dir.join(UPLOADS);
             let freezer =
                 Arc::new(Freezer::new(config.data_dir.join(PAUSED_CONTAINERS), "/proc/self/exe".into()));
             Ok(Arc::new(move |node| -> Arc<dyn Controller> {
                 let runtime = DockerController::connect(&path, node).with_process_marker(marker.clone());
-                let runtime =
-                    runtime.with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space);
+                let runtime = runtime
+                    .with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space)
+                    .with_upload_store(uploads.clone());
                 let runtime = match &logs {
                     Some((store, thread)) => runtime.with_logs(store.clone(), thread.runtime().clone()),
                     None => runtime,

@@ -33,7 +33,7 @@ use crate::files::Files;
 use crate::freezer::Freezer;
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
-use crate::images::{self, Cleanup, Images, MeasureDisk};
+use crate::images::{self, Cleanup, Images, MeasureDisk, UploadStore};
 use crate::log_limit::EngineDefaults;
 use crate::logs::Collector;
 use crate::mounts::{self, EngineDirectory};
@@ -174,6 +174,13 @@ impl DockerController {
         measure: MeasureDisk,
     ) -> Self {
         self.images.cleanup = Some(Cleanup::open(file, threshold, measure));
+        self
+    }
+
+    /// Keeps the uploads of which this node is a holder in `directory`.
+    #[must_use]
+    pub fn with_upload_store(mut self, directory: PathBuf) -> Self {
+        self.images.store = Some(UploadStore::open(directory));
         self
     }
 
@@ -725,7 +732,9 @@ impl Controller for DockerController {
             }
 
             match self.images.cleanup.as_ref().zip(self.images.source.get()) {
-                Some((cleanup, cluster)) => cleanup.run(self.docker()?, &**cluster).await,
+                Some((cleanup, cluster)) => {
+                    cleanup.run(self.docker()?, &**cluster, self.images.store.as_ref()).await
+                }
                 None => Ok(CleanupOutcome::Unsupported),
             }
         })

@@ -1,4 +1,4 @@
-//! The engine's images, as transfers, uploads and backups see them.
+//! The node's images, as transfers, uploads and backups see them.
 
 use shoal_agent::image::{
     ImageArchive, ImageExport, ImageOffers, ImageStore, ImportError, UploadContent, UploadImport,
@@ -6,7 +6,6 @@ use shoal_agent::image::{
 use shoal_model::{BoxFuture, Digest, UploadRef};
 
 use crate::controller::DockerController;
-use crate::images::find_upload;
 
 fn text(error: impl ToString) -> String {
     error.to_string()
@@ -14,14 +13,7 @@ fn text(error: impl ToString) -> String {
 
 impl ImageStore for DockerController {
     fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>> {
-        Box::pin(async move {
-            let docker = self.docker().map_err(text)?;
-            let mut found = Vec::new();
-            for image in images {
-                found.extend(find_upload(docker, image).await.map_err(text)?.map(|_| image));
-            }
-            Ok(found)
-        })
+        Box::pin(async move { self.images.find_stored(images).await.map_err(text) })
     }
 
     fn fetch_upload<'a>(
@@ -30,11 +22,7 @@ impl ImageStore for DockerController {
         offers: &'a dyn ImageOffers,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            self.images
-                .fetch_upload(self.docker().map_err(text)?, image, offers)
-                .await
-                .map(drop)
-                .map_err(text)
+            self.images.hold_upload(self.docker().map_err(text)?, image, offers).await.map_err(text)
         })
     }
 
@@ -43,10 +31,7 @@ impl ImageStore for DockerController {
         import: UploadImport,
         archive: Box<dyn ImageArchive>,
     ) -> BoxFuture<'_, Result<UploadContent, ImportError>> {
-        Box::pin(async move {
-            let docker = self.docker().map_err(|error| ImportError::Failed(error.to_string()))?;
-            self.images.import_upload(docker, import, archive).await
-        })
+        Box::pin(self.images.import_upload(import, archive))
     }
 
     fn import_image(

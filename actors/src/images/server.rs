@@ -63,7 +63,7 @@ impl Images {
         }
     }
 
-    /// Returns those of at most 1,000 `images` that the engine of `node` has.
+    /// Returns those of at most 1,000 `images` that `node` holds.
     pub(crate) async fn has_uploads(
         &self,
         node: NodeId,
@@ -99,21 +99,13 @@ impl Images {
         response(&mut rx).await
     }
 
-    /// Verifies an untrusted upload, and loads it into this node's engine.
+    /// Verifies an untrusted upload, and stores it on this node.
     pub(crate) async fn import_upload(
         &self,
         import: UploadImport,
         archive: Box<dyn ImageArchive>,
     ) -> Result<UploadContent, ImportError> {
-        // A client that disconnects during the load must not leave an image that is never removed.
-        let (result, response) = tokio::sync::oneshot::channel();
-        let exporter = self.exporter.clone();
-        self.engines.scope.spawn(async move {
-            let import =
-                async { exporter.store().map_err(ImportError::Failed)?.import_upload(import, archive).await };
-            drop(result.send(import.await));
-        });
-        response.await.map_err(|_| ImportError::Failed("the node is stopping".to_owned()))?
+        self.exporter.store().map_err(ImportError::Failed)?.import_upload(import, archive).await
     }
 
     /// Reads an image from `node`. The caller must limit the size and duration of the archive.

@@ -25,7 +25,7 @@ use tar::{EntryType, Header, PaxExtensions};
 
 use super::layer::LayerCheck;
 
-const BLOCK_BYTES: usize = 512;
+pub(super) const BLOCK_BYTES: usize = 512;
 const ENTRIES_MAX: usize = 8192;
 /// Maximum size of an index, manifest, image configuration or PAX header.
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
@@ -480,7 +480,12 @@ impl ArchiveFilter {
         Ok(Files { config: name(config, false)?, layers: layers.collect::<Result<_, _>>()? })
     }
 
-    fn bytes_of(&self, document: Digest) -> Result<&[u8], ArchiveError> {
+    /// Returns the name that a blob has in the output.
+    pub(super) fn file_of(&self, blob: Digest) -> Option<String> {
+        self.blobs.get(&blob).map(|blob| self.file_name(blob.entry))
+    }
+
+    pub(super) fn bytes_of(&self, document: Digest) -> Result<&[u8], ArchiveError> {
         self.documents.get(&document).map(Vec::as_slice).ok_or(ArchiveError::Missing(document))
     }
 
@@ -512,11 +517,11 @@ fn parse(digest: &str) -> Result<Digest, ArchiveError> {
     digest.parse().map_err(|_| ArchiveError::Invalid("unsupported digest"))
 }
 
-fn padding(size: u64) -> usize {
+pub(super) fn padding(size: u64) -> usize {
     (size.wrapping_neg() % BLOCK_BYTES as u64) as usize
 }
 
-fn write_header(output: &mut Vec<u8>, name: &str, size: u64) -> Result<(), ArchiveError> {
+pub(super) fn write_header(output: &mut Vec<u8>, name: &str, size: u64) -> Result<(), ArchiveError> {
     let mut header = Header::new_gnu();
     header.set_path(name).map_err(|_| ArchiveError::Invalid("file name too long"))?;
     header.set_entry_type(EntryType::Regular);
@@ -527,7 +532,7 @@ fn write_header(output: &mut Vec<u8>, name: &str, size: u64) -> Result<(), Archi
     Ok(())
 }
 
-fn write_file(output: &mut Vec<u8>, name: &str, content: &[u8]) -> Result<(), ArchiveError> {
+pub(super) fn write_file(output: &mut Vec<u8>, name: &str, content: &[u8]) -> Result<(), ArchiveError> {
     write_header(output, name, content.len() as u64)?;
     output.extend_from_slice(content);
     output.resize(output.len() + padding(content.len() as u64), 0);

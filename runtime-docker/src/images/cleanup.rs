@@ -13,7 +13,9 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
 };
 use parking_lot::Mutex;
-use shoal_agent::image::cleanup::{Candidate, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages};
+use shoal_agent::image::cleanup::{
+    Candidate, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages, UPLOAD_GRACE,
+};
 use shoal_agent::image::{ImageSource, KnownLayer, UploadContent};
 use shoal_agent::task::{CleanupOutcome, ControllerError};
 use shoal_model::host::{CleanupThreshold, DiskSpace};
@@ -21,6 +23,7 @@ use shoal_model::{ContainerSpec, Timestamp, UploadRef};
 use tokio::sync::RwLock;
 
 use super::id_of;
+use super::upload_store::UploadStore;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 
 /// How often a node with uploads asks a manager which of them have expired.
@@ -169,8 +172,9 @@ impl Cleanup {
         &self,
         docker: &Docker,
         cluster: &dyn ImageSource,
+        store: Option<&UploadStore>,
     ) -> Result<CleanupOutcome, ControllerError> {
-        let expired = self.remove_expired_uploads(docker, cluster).await?;
+        let expired = self.remove_expired_uploads(docker, cluster, store).await?;
         if expired > 0 {
             self.save().await;
             return Ok(CleanupOutcome::Removed(expired));
@@ -202,11 +206,18 @@ impl Cleanup {
         &self,
         docker: &Docker,
         cluster: &dyn ImageSource,
+        store: Option<&UploadStore>,
     ) -> Result<u64, ControllerError> {
         if self.uploads_checked_at.lock().elapsed() < UPLOAD_CHECK_INTERVAL {
             return Ok(0);
         }
         *self.uploads_checked_at.lock() = Instant::now();
+
+        if let Some(store) = store
+            && let Err(error) = remove_expired_copies(store, cluster).await
+        {
+            tracing::info!(%error, "postponed the removal of stored uploads");
+        }
 
         // Asking the manager first usually saves listing the engine's images and containers.
         let idle = self.fetched.lock().idle_uploads(now());
@@ -267,6 +278,19 @@ impl Cleanup {
         self.fetched.lock().forget(&candidate.id);
         Ok(true)
     }
+}
+
+async fn remove_expired_copies(store: &UploadStore, cluster: &dyn ImageSource) -> io::Result<()> {
+    let stored_until = SystemTime::now() - UPLOAD_GRACE;
+    let manifests = store.run(UploadStore::manifests).await?;
+
+    let mut unused = BTreeSet::new();
+    for part in manifests.chunks(KEYS_PER_REQUEST) {
+        let keys = part.iter().map(ToString::to_string).collect();
+        let in_use = cluster.keys_in_use(keys).await.map_err(io::Error::other)?;
+        unused.extend(part.iter().copied().filter(|id| !in_use.contains(&id.to_string())));
+    }
+    store.run(move |store| store.remove(&unused, stored_until)).await
 }
 
 async fn unused_by_cluster(

@@ -12,8 +12,6 @@ use zstd::stream::write::Encoder;
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
 /// Limits the memory that a sender can make the decoder take to 8 MiB.
 const WINDOW_LOG_MAX: u32 = 23;
-/// Maximum size of a compressed archive of which a copy is kept.
-const COPY_BYTES_MAX: usize = 2 << 20;
 
 pub(super) struct Compressed {
     archive: Box<dyn ImageArchive>,
@@ -57,13 +55,11 @@ pub(super) struct Decompressed {
     archive: Box<dyn ImageArchive>,
     format: Format,
     input: Bytes,
-    /// All bytes so far, if the archive is compressed and small.
-    pub(super) copy: Option<Vec<u8>>,
 }
 
 impl Decompressed {
     pub(super) fn new(archive: Box<dyn ImageArchive>) -> Self {
-        Self { archive, format: Format::Unknown, input: Bytes::new(), copy: None }
+        Self { archive, format: Format::Unknown, input: Bytes::new() }
     }
 
     pub(super) async fn read(&mut self) -> io::Result<Option<Vec<u8>>> {
@@ -79,10 +75,6 @@ impl Decompressed {
     }
 
     fn append(&mut self, bytes: Vec<u8>) -> io::Result<()> {
-        self.copy.take_if(|copy| copy.len() + bytes.len() > COPY_BYTES_MAX);
-        if let Some(copy) = &mut self.copy {
-            copy.extend_from_slice(&bytes);
-        }
         self.input =
             if self.input.is_empty() { bytes } else { [&self.input[..], &bytes[..]].concat() }.into();
 
@@ -92,7 +84,6 @@ impl Decompressed {
                 let mut decoder = Decoder::new()?;
                 decoder.set_parameter(DParameter::WindowLogMax(WINDOW_LOG_MAX))?;
                 self.format = Format::Zstd(decoder);
-                self.copy = Some(self.input.to_vec());
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Sends images of the local engine, without the layers that the receiver has.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::PathBuf;
@@ -23,8 +23,6 @@ use crate::call::Failure;
 const QUEUE_CHUNKS: usize = 8;
 /// The classic image store writes the whole archive to disk before it responds.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
-const RECENT_BYTES_MAX: usize = 4 << 20;
-const RECENT_MAX: usize = 64;
 
 type Chunks = mpsc::Receiver<Result<Vec<u8>, String>>;
 
@@ -32,24 +30,9 @@ type Chunks = mpsc::Receiver<Result<Vec<u8>, String>>;
 pub(super) struct Exports {
     /// The temporary files of running exports, by image ID. All nodes ask at about the same time.
     saved: Mutex<BTreeMap<String, Weak<OnceCell<SavedImage>>>>,
-    /// Small uploads as they have arrived, oldest first. Other nodes usually lack the same layers,
-    /// and the engine can only export a whole image.
-    recent: Mutex<VecDeque<(ImageExport, Vec<u8>)>>,
 }
 
 impl Exports {
-    /// Keeps a verified `archive` as the response to `export`.
-    pub(super) fn remember(&self, export: ImageExport, mut archive: Vec<u8>) {
-        archive.shrink_to_fit();
-        let mut recent = self.recent.lock();
-        recent.push_back((export, archive));
-        while recent.len() > RECENT_MAX
-            || recent.iter().map(|(_, it)| it.len()).sum::<usize>() > RECENT_BYTES_MAX
-        {
-            recent.pop_front();
-        }
-    }
-
     /// `id` is the image's ID in this engine.
     pub(super) async fn open(
         &self,
@@ -57,19 +40,13 @@ impl Exports {
         id: String,
         export: ImageExport,
     ) -> io::Result<Box<dyn ImageArchive>> {
-        let recent = self.recent.lock().iter().find(|(it, _)| *it == export).map(|(_, it)| it.clone());
-        if recent.is_some() {
-            return Ok(Box::new(Queued { first: recent, rest: mpsc::channel(1).1 }));
-        }
-
         let mut rest = match export {
             ImageExport { image: ExportedImage::Engine(_), omit: 0, .. } => save(docker, id),
             _ => self.pack(docker, id, export).await?,
         };
         let first = rest.recv().await.transpose().map_err(io::Error::other)?;
 
-        let archive = Box::new(Queued { first, rest });
-        if export.compress { Ok(Box::new(Compressed::new(archive)?)) } else { Ok(archive) }
+        Queued { first, rest }.into_archive(export.compress)
     }
 
     async fn pack(&self, docker: &Docker, id: String, export: ImageExport) -> io::Result<Chunks> {
@@ -98,6 +75,17 @@ impl Exports {
         saved.insert(id.to_owned(), Arc::downgrade(&image));
         image
     }
+}
+
+/// Reads a blocking stream on its own thread.
+pub(super) fn from_stream(stream: Stream, compress: bool) -> io::Result<Box<dyn ImageArchive>> {
+    let (sender, rest) = mpsc::channel(QUEUE_CHUNKS);
+    spawn_blocking(move || {
+        if let Err(error) = send(stream, &sender) {
+            drop(sender.blocking_send(Err(error.to_string())));
+        }
+    });
+    Queued { first: None, rest }.into_archive(compress)
 }
 
 fn send(mut stream: Stream, sender: &mpsc::Sender<Result<Vec<u8>, String>>) -> io::Result<()> {
@@ -157,6 +145,13 @@ fn temporary_file(engine_directory: Option<PathBuf>) -> io::Result<(File, u64)> 
 struct Queued {
     first: Option<Vec<u8>>,
     rest: Chunks,
+}
+
+impl Queued {
+    fn into_archive(self, compress: bool) -> io::Result<Box<dyn ImageArchive>> {
+        let archive = Box::new(self);
+        if compress { Ok(Box::new(Compressed::new(archive)?)) } else { Ok(archive) }
+    }
 }
 
 impl ImageArchive for Queued {

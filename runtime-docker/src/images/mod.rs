@@ -11,6 +11,7 @@ mod pull;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod upload_store;
 mod uploads;
 
 use std::collections::BTreeMap;
@@ -36,7 +37,8 @@ use self::export::Exports;
 use self::progress::ReceivedBytes;
 use self::pull::PullError;
 use self::transfer::{Reception, TransferError, limits_for};
-pub(crate) use self::uploads::find_upload;
+pub(crate) use self::upload_store::UploadStore;
+use self::uploads::find_upload;
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 
 /// Maximum number of images that are received at once.
@@ -59,7 +61,10 @@ pub(crate) struct LocalImage {
 enum Purpose<'a> {
     /// The image that this container names.
     Container(&'a ContainerSpec),
+    /// An upload for the engine.
     Upload(UploadRef),
+    /// An upload for the [`UploadStore`].
+    Copy(UploadRef),
 }
 
 impl Purpose<'_> {
@@ -69,7 +74,7 @@ impl Purpose<'_> {
                 Some(image.id)
             }
             Self::Container(_) => None,
-            Self::Upload(image) => Some(image.id),
+            Self::Upload(image) | Self::Copy(image) => Some(image.id),
         }
     }
 
@@ -87,6 +92,8 @@ pub(crate) struct Images {
     pub(crate) source: OnceLock<Arc<dyn ImageSource>>,
     /// `None` if fetched images are neither recorded nor removed.
     pub(crate) cleanup: Option<Cleanup>,
+    /// `None` if this node cannot be a holder of uploads.
+    pub(crate) store: Option<UploadStore>,
     /// Local IDs of received images, keyed by the requested immutable reference. IDs differ between
     /// image stores, and a received image has no registry digest.
     aliases: Mutex<BTreeMap<String, String>>,
@@ -102,6 +109,7 @@ impl Default for Images {
         Self {
             source: OnceLock::new(),
             cleanup: None,
+            store: None,
             aliases: Mutex::default(),
             receiving: Mutex::default(),
             transfers: Semaphore::new(TRANSFERS_MAX),
@@ -291,6 +299,7 @@ impl Images {
                 // Trying another source node would not fix these errors.
                 Err(
                     error @ (TransferError::Unavailable(_)
+                    | TransferError::Store(_)
                     | TransferError::Archive(ArchiveError::Platform(_))),
                 ) => return Err(error),
                 Err(error) => error,
@@ -309,13 +318,20 @@ impl Images {
         first_error.map_or(Ok(None), Err)
     }
 
-    /// Returns how many leading `layers` the engine has from earlier transfers.
+    /// Returns how many leading `layers` the destination has from earlier transfers.
     async fn present_count(
         &self,
         docker: &Docker,
         purpose: Purpose<'_>,
         layers: &[KnownLayer],
-    ) -> Result<usize, ControllerError> {
+    ) -> Result<usize, TransferError> {
+        if matches!(purpose, Purpose::Copy(_)) {
+            let layers = layers.to_vec();
+            let count =
+                self.store()?.run(move |store| Ok(layers.iter().take_while(|it| store.has_blob(it)).count()));
+            return Ok(count.await?);
+        }
+
         let Some(cleanup) = &self.cleanup else { return Ok(0) };
         for (id, count) in cleanup.bases(layers, matches!(purpose, Purpose::Upload(_))) {
             if id_of(docker, &id).await?.is_some() {
@@ -343,10 +359,10 @@ impl Images {
         let present = &offer.layers[..omit];
         let archive = self.received.counting(archive.accept(omit as u32).await.map_err(TransferError::Peer)?);
         match purpose {
-            Purpose::Upload(image) => {
-                let limits = limits_for(docker, offer.size).await;
-                let reception = Reception::read(docker, Wanted::Upload(image), limits, archive).await?;
-                Ok(self.load_upload(docker, reception, present).await?.0)
+            Purpose::Upload(image) => self.load_upload(docker, image, offer.size, present, archive).await,
+            Purpose::Copy(image) => {
+                self.store_copy(image, offer.size, present, archive).await?;
+                Ok(image.id.to_string())
             }
             Purpose::Container(container) => {
                 let import = Box::pin(self.import(docker, offer.id, offer.size, present, archive));
@@ -381,6 +397,12 @@ impl Images {
         docker: &Docker,
         export: ImageExport,
     ) -> io::Result<Box<dyn ImageArchive>> {
+        if let ExportedImage::Upload(image) = export.image
+            && let Some(archive) = self.read_stored(image, export.omit as usize, export.compress).await?
+        {
+            return Ok(archive);
+        }
+
         let found = match export.image {
             ExportedImage::Upload(image) => find_upload(docker, image).await,
             ExportedImage::Engine(id) => id_of(docker, &id.to_string()).await,

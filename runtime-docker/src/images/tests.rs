@@ -310,7 +310,6 @@ async fn compressed_archive_expands_in_bounded_chunks() {
         received.extend(chunk);
     }
     assert!(received == content.concat());
-    assert!(zstd::decode_all(&archive.copy.unwrap()[..]).unwrap() == received);
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ use super::compression::Decompressed;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 
 /// Maximum number of chunks queued for the engine.
-const QUEUE_CHUNKS: usize = 16;
+pub(super) const QUEUE_CHUNKS: usize = 16;
 /// Additional time for the engine to unpack an image, or to discard an incomplete one.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Precedes the ID of an untagged image in the output of a load.
@@ -38,6 +38,8 @@ pub(crate) enum TransferError {
     Timeout,
     #[error("failed to load the image: {0}")]
     Load(String),
+    #[error("failed to store the upload in the manager's data directory: {0}")]
+    Store(#[from] io::Error),
     /// The local engine or the managers are unavailable, so the task is tried again.
     #[error(transparent)]
     Unavailable(#[from] ControllerError),
@@ -46,8 +48,6 @@ pub(crate) enum TransferError {
 /// An archive whose blobs the engine has read. It discards them unless [`Self::load`] follows.
 pub(super) struct Reception {
     pub(super) filter: ArchiveFilter,
-    /// The archive as it has arrived, if it is compressed and small.
-    pub(super) copy: Option<Vec<u8>>,
     engine: mpsc::Sender<Bytes>,
     loading: JoinHandle<Result<String, TransferError>>,
 }
@@ -74,7 +74,7 @@ impl Reception {
 
         let mut archive = Decompressed::new(archive);
         let forwarded = timeout(limits.total, forward(&mut archive, &mut filter, limits, &engine)).await;
-        let reception = Self { filter, copy: archive.copy, engine, loading };
+        let reception = Self { filter, engine, loading };
         match forwarded.map_err(|_| TransferError::Timeout).flatten() {
             Ok(()) => Ok(reception),
             Err(error @ TransferError::Load(_)) => reception.end().await.and(Err(error)),
@@ -109,7 +109,7 @@ pub(super) fn free_bytes(directory: &Path) -> io::Result<u64> {
 
 /// Returns the free space in the engine's data directory, or `u64::MAX` if this process cannot
 /// access it.
-pub(super) async fn available_bytes(docker: &Docker) -> u64 {
+async fn available_bytes(docker: &Docker) -> u64 {
     let directory = engine_directory(docker).await;
     let measured = tokio::task::spawn_blocking(move || free_bytes(&directory?).ok()).await;
     measured.ok().flatten().unwrap_or(u64::MAX)

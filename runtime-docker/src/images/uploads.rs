@@ -1,4 +1,6 @@
-//! Gets uploads into the local engine, from other nodes or from a client.
+//! Gets uploads into a manager's store, and into the engine of a node whose task needs them.
+
+use std::io;
 
 use bollard::Docker;
 use shoal_agent::image::{
@@ -9,11 +11,13 @@ use shoal_agent::task::{ControllerError, Progress};
 use shoal_model::{TaskId, UploadRef};
 
 use super::archive::{ArchiveError, Wanted};
-use super::transfer::{Reception, TransferError, available_bytes};
+use super::export::from_stream;
+use super::transfer::{Reception, TransferError, limits_for};
+use super::upload_store::UploadStore;
 use super::{Images, Purpose, id_of};
 
 /// Returns the ID that an upload has in this engine, if it is there.
-pub(crate) async fn find_upload(
+pub(super) async fn find_upload(
     docker: &Docker,
     image: UploadRef,
 ) -> Result<Option<String>, ControllerError> {
@@ -21,6 +25,10 @@ pub(crate) async fn find_upload(
         Some(id) => Ok(Some(id)),
         None => id_of(docker, &image.manifest.to_string()).await,
     }
+}
+
+fn no_holder() -> TransferError {
+    TransferError::Peer("no node has it".to_owned())
 }
 
 impl Images {
@@ -63,7 +71,7 @@ impl Images {
         find_upload(docker, image).await
     }
 
-    pub(crate) async fn fetch_upload(
+    async fn fetch_upload(
         &self,
         docker: &Docker,
         image: UploadRef,
@@ -74,49 +82,128 @@ impl Images {
             return Ok(id);
         }
 
+        let failure = match Box::pin(self.load_stored(docker, image)).await {
+            Ok(Some(id)) => return Ok(id),
+            Ok(None) => None,
+            Err(error) => Some(error),
+        };
         let received = Box::pin(self.receive_from_any(docker, Purpose::Upload(image), offers)).await?;
-        received.ok_or_else(|| TransferError::Peer("no node has it".to_owned()))
+        received.ok_or_else(|| failure.unwrap_or_else(no_holder))
     }
 
-    /// Completes the reception of an upload, and records it for its removal.
+    /// Loads an upload from this node's store into the engine. Returns `None` if it is not stored.
+    async fn load_stored(&self, docker: &Docker, image: UploadRef) -> Result<Option<String>, TransferError> {
+        let Some(store) = &self.store else { return Ok(None) };
+        let Some(layers) = store.run(move |store| Ok(store.layers(image))).await? else { return Ok(None) };
+        let size = Some(layers.iter().map(|layer| layer.size).sum::<u64>());
+        let layers: Vec<_> = layers.iter().map(KnownLayer::from).collect();
+
+        let _permit = self.transfers.acquire().await;
+        let mut omit = self.present_count(docker, Purpose::Upload(image), &layers).await?;
+        while let Some(archive) = self.read_stored(image, omit, false).await? {
+            let archive = self.received.counting(archive);
+            match Box::pin(self.load_upload(docker, image, size, &layers[..omit], archive)).await {
+                // A prune may just have removed the omitted layers.
+                Err(_) if omit > 0 => omit = 0,
+                result => return result.map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Verifies and loads an upload, and records it for its removal. Returns its local ID.
     pub(super) async fn load_upload(
         &self,
         docker: &Docker,
-        mut reception: Reception,
+        image: UploadRef,
+        size: Option<u64>,
         present: &[KnownLayer],
-    ) -> Result<(String, UploadContent), TransferError> {
+        archive: Box<dyn ImageArchive>,
+    ) -> Result<String, TransferError> {
+        let limits = limits_for(docker, size).await;
+        let reception = Reception::read(docker, Wanted::Upload(image), limits, archive).await?;
         let content = reception.filter.upload(present)?;
-        let copy = reception.copy.take();
+
         // An image that the engine has without a record belongs to the user.
-        let is_new = self.select_upload(docker, content.image).await?.is_none();
+        let is_new = self.select_upload(docker, image).await?.is_none();
         let id = reception.load(present).await?;
 
         if let Some(cleanup) = self.cleanup.as_ref().filter(|_| is_new) {
             cleanup.record_upload(&id, &content).await;
         }
-        if let Some(copy) = copy {
-            let image = ExportedImage::Upload(content.image);
-            let omit = present.iter().zip(&content.layers).take_while(|(a, b)| a.digest == b.digest).count();
-            self.exports.remember(ImageExport { image, omit: omit as u32, compress: true }, copy);
+        Ok(id)
+    }
+
+    pub(super) fn store(&self) -> io::Result<&UploadStore> {
+        self.store.as_ref().ok_or_else(|| io::Error::other("this node stores no uploads"))
+    }
+
+    /// Returns those of `images` that this node's store has.
+    pub(crate) async fn find_stored(&self, images: Vec<UploadRef>) -> io::Result<Vec<UploadRef>> {
+        self.store()?
+            .run(move |store| Ok(images.into_iter().filter(|it| store.layers(*it).is_some()).collect()))
+            .await
+    }
+
+    pub(super) async fn read_stored(
+        &self,
+        image: UploadRef,
+        omit: usize,
+        compress: bool,
+    ) -> io::Result<Option<Box<dyn ImageArchive>>> {
+        let Some(store) = &self.store else { return Ok(None) };
+        let stream = store.run(move |store| store.read(image, omit)).await?;
+        stream.map(|stream| from_stream(stream, compress)).transpose()
+    }
+
+    /// Makes this node a holder of an upload.
+    pub(crate) async fn hold_upload(
+        &self,
+        docker: &Docker,
+        image: UploadRef,
+        offers: &dyn ImageOffers,
+    ) -> Result<(), TransferError> {
+        let _lock = self.lock_of(&image.manifest.to_string()).lock_owned().await;
+        if !self.find_stored(vec![image]).await?.is_empty() {
+            return Ok(());
         }
-        Ok((id, content))
+
+        let failure = match Box::pin(self.receive_from_any(docker, Purpose::Copy(image), offers)).await {
+            Ok(Some(_)) => return Ok(()),
+            Ok(None) => no_holder(),
+            Err(error @ TransferError::Store(_)) => return Err(error),
+            Err(error) => error,
+        };
+
+        // This node's engine may have the last copy.
+        let export = ImageExport { image: ExportedImage::Upload(image), omit: 0, compress: false };
+        let archive = Box::pin(self.export(docker, export)).await.map_err(|_| failure)?;
+        self.store_copy(image, None, &[], archive).await
+    }
+
+    pub(super) async fn store_copy(
+        &self,
+        image: UploadRef,
+        size: Option<u64>,
+        present: &[KnownLayer],
+        archive: Box<dyn ImageArchive>,
+    ) -> Result<(), TransferError> {
+        let limits = TransferLimits::for_size(size);
+        Box::pin(self.store()?.receive(Wanted::Upload(image), size, limits, present, archive)).await.map(drop)
     }
 
     pub(crate) async fn import_upload(
         &self,
-        docker: &Docker,
         import: UploadImport,
         archive: Box<dyn ImageArchive>,
     ) -> Result<UploadContent, ImportError> {
         let UploadImport { id, present, bytes_max } = import;
         let present: Vec<_> = present.iter().map(KnownLayer::from).collect();
-        let limits = TransferLimits::for_upload(bytes_max).within(None, available_bytes(docker).await);
-        let imported = async {
-            let reception = Reception::read(docker, Wanted::NewUpload(id), limits, archive).await?;
-            self.load_upload(docker, reception, &present).await
-        };
+        let store = self.store().map_err(|error| ImportError::Failed(error.to_string()))?;
 
-        Box::pin(imported).await.map(|(_, content)| content).map_err(|error| match error {
+        let limits = TransferLimits::for_upload(bytes_max);
+        let imported = Box::pin(store.receive(Wanted::NewUpload(id), None, limits, &present, archive)).await;
+        imported.map_err(|error| match error {
             TransferError::Archive(ArchiveError::Missing(blob)) if blob != id => ImportError::MissingLayers,
             TransferError::Archive(ArchiveError::TooLarge(bytes)) if bytes == bytes_max => {
                 ImportError::TooLarge(bytes)
@@ -124,7 +211,12 @@ impl Images {
             TransferError::Archive(ArchiveError::TooLarge(_)) => {
                 ImportError::Failed(format!("{error}, for which the manager has room: free some disk space"))
             }
-            TransferError::Load(_) | TransferError::Unavailable(_) => ImportError::Failed(error.to_string()),
+            TransferError::Store(cause) if cause.kind() == io::ErrorKind::StorageFull => {
+                ImportError::Failed("the manager's disk is nearly full: free some disk space".to_owned())
+            }
+            TransferError::Load(_) | TransferError::Store(_) | TransferError::Unavailable(_) => {
+                ImportError::Failed(error.to_string())
+            }
             TransferError::Archive(_) | TransferError::Peer(_) | TransferError::Timeout => {
                 ImportError::Invalid(error.to_string())
             }

@@ -36,7 +36,7 @@ mod reflink;
 mod release_tests;
 mod replica;
 mod replicas;
-mod reserve;
+pub(crate) mod reserve;
 mod round;
 #[cfg(test)]
 mod round_tests;

@@ -11,7 +11,7 @@ pub(super) const ENTRY_BYTES: u64 = 4096;
 /// The space and inodes that are left free for the host's other users, or a share of the disk if
 /// that is less.
 #[derive(Clone, Copy)]
-pub(super) struct Reserve {
+pub(crate) struct Reserve {
     bytes: u64,
     inodes: u64,
     percent: u64,
@@ -24,10 +24,12 @@ impl Reserve {
         Self { bytes: 256 << 20, inodes: 10_000, percent: 5, unchecked_bytes: CHECK_BYTES };
     /// A replica must not take the space that the node's own tasks need to grow.
     pub(super) const REPLICA: Self = Self { bytes: 2 << 30, inodes: 20_000, percent: 10, ..Self::COPY };
+    /// Uploads share their disk with Raft's log and snapshots.
+    pub(crate) const UPLOAD: Self = Self { bytes: 1 << 30, percent: 10, ..Self::COPY };
     pub(super) const NONE: Self = Self { percent: 0, ..Self::COPY };
 
     /// Counts bytes that are about to be written to the file system of `file`.
-    pub(super) fn charge(&mut self, file: &File, bytes: u64) -> io::Result<()> {
+    pub(crate) fn charge(&mut self, file: &File, bytes: u64) -> io::Result<()> {
         self.unchecked_bytes += bytes;
         if self.unchecked_bytes < CHECK_BYTES {
             return Ok(());
@@ -37,7 +39,7 @@ impl Reserve {
     }
 
     /// Fails with [`ErrorKind::StorageFull`] unless `bytes` fit in addition to the reserve.
-    pub(super) fn require(&self, file: &File, bytes: u64) -> io::Result<()> {
+    pub(crate) fn require(&self, file: &File, bytes: u64) -> io::Result<()> {
         let disk = rustix::fs::fstatvfs(file)?;
         let reserved = self.bytes.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 100 * self.percent);
         let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < reserved.saturating_add(bytes)

@@ -24,7 +24,7 @@ use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
 use crate::http::{body, input};
 
-/// Maximum number of uploads that the engine is asked for, in search of shared layers.
+/// Maximum number of uploads that the store is asked for, in search of shared layers.
 const BASES_MAX: usize = 16;
 /// Maximum number of uploads of a stack. The quota does not limit images without new layers.
 const UPLOADS_MAX: usize = 2_000;
@@ -97,7 +97,7 @@ pub(crate) async fn create(context: &Context, call: input::Upload<CreateUpload>)
 
     let upload = replicate(&*store, Arc::new(upload)).await?;
     if upload.copies == 0 {
-        return Err(HttpError::unavailable("failed to find the upload in the manager's engine: try again"));
+        return Err(HttpError::unavailable("failed to find the upload on the manager: try again"));
     }
     Ok(Reply::json(&upload))
 }

@@ -1,4 +1,4 @@
-//! A manager's engine for uploads. An archive is a JSON list of the layers' sizes in MiB.
+//! A manager's store for uploads. An archive is a JSON list of the layers' sizes in MiB.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

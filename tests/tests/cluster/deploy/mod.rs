@@ -40,6 +40,15 @@ fn release(project: Checkout<'_>, version: usize) -> Result<()> {
     project.run(&format!("echo {version} | tee version static/version; shoal deploy")).map(drop)
 }
 
+/// Removes all images that no running container uses, as the cron jobs of many hosts do.
+fn prune(cluster: &Cluster<'_>, hosts: &[usize]) -> Result<()> {
+    for &host in hosts {
+        let output = cluster.lab.docker(host, &["system", "prune", "--all", "--force"])?;
+        ensure!(output.ok(), "failed to prune h{host}: {}", output.text());
+    }
+    Ok(())
+}
+
 /// Waits until `host` serves this version of the image and the project files of [`SITE`].
 fn await_site(host: &Host, version: usize) -> Result<()> {
     eventually(&format!("version {version} on h{}", host.number()), || {

@@ -10,7 +10,7 @@ use shoal_tests::laptop::Checkout;
 use shoal_tests::migration::file;
 use shoal_tests::protection::{S3, bash};
 
-use super::{DEPLOYER, SITE, await_site, check_out, release};
+use super::{DEPLOYER, SITE, await_site, check_out, prune, release};
 use crate::{START_MAX, eventually};
 
 /// Only h3 receives and runs the two releases, so no other host gets them for a task.
@@ -21,6 +21,7 @@ pub(super) fn lost_manager(lab: &mut Lab, peer: Peer) -> Result<()> {
     project.log_in(&cluster, &format!("{DEPLOYER} --endpoint {}", cluster.lab.host(3).address()))?;
     cluster.place_on(3, &["app_web"], || (1..=2).try_for_each(|version| release(project, version)))?;
 
+    prune(&cluster, &[1, 2, 3])?;
     cluster.lab.power_off(&[3, 4]);
     cluster.await_state(1, 3, "down", START_MAX)?;
 

@@ -7,7 +7,7 @@ use shoal_tests::lab::{Engine, ImageStore, Lab};
 use shoal_tests::laptop::Checkout;
 use shoal_tests::runner;
 
-use super::{SITE, await_site, check_out, ensure_tasks_stay, ensure_traffic_below, release, repeat};
+use super::{SITE, await_site, check_out, ensure_tasks_stay, ensure_traffic_below, prune, release, repeat};
 use crate::engines::newer_engine;
 use crate::ensure_contains;
 
@@ -22,6 +22,7 @@ pub(super) fn containerd(lab: &mut Lab, peer: Peer) -> Result<()> {
 /// The manager h1 has `image_store`. The workers h2 and h3 have one store each, and so do the
 /// laptops h4 and h5.
 fn missing_layers(lab: &mut Lab, peer: Peer, image_store: ImageStore) -> Result<()> {
+    lab.discard_after_use();
     let containerd = Engine { image_store: ImageStore::Containerd, ..newer_engine()? };
     let manager = Engine { image_store, ..newer_engine()? };
     let engines = [manager, Engine::default(), containerd.clone(), Engine::default(), containerd];
@@ -49,7 +50,16 @@ fn missing_layers(lab: &mut Lab, peer: Peer, image_store: ImageStore) -> Result<
             .run("docker images -q --filter dangling=true; docker images -q 'shoal-build:*-previous'")?;
         ensure!(left.is_empty(), "h{laptop} keeps previous builds: {left}");
     }
-    Ok(())
+    rollback_after_prune(&cluster)
+}
+
+/// No engine has the second release any longer, and h1 is the only manager.
+fn rollback_after_prune(cluster: &Cluster<'_>) -> Result<()> {
+    prune(cluster, &[1, 2, 3])?;
+    shoal(cluster, "stack rollback --to 2 app")?;
+
+    cluster.await_tasks("app_web", 3)?;
+    (1..=3).try_for_each(|host| await_site(cluster.lab.host(host), 4))
 }
 
 pub(super) fn confinement(lab: &mut Lab, peer: Peer) -> Result<()> {

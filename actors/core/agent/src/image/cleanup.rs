@@ -14,7 +14,7 @@ use shoal_state::store::State;
 use super::store::UploadContent;
 use super::transfer::{KnownLayer, shared_layers};
 
-/// How long an upload stays after its last use. A manager loads it before the cluster records it.
+/// How long an upload stays after its last use. A manager stores it before the cluster records it.
 pub const UPLOAD_GRACE: Duration = Duration::from_secs(120);
 /// Maximum number of keys in one request to a manager.
 pub const KEYS_PER_REQUEST: usize = 200;

@@ -18,7 +18,7 @@ pub enum ExportedImage {
 pub enum ImageCall {
     /// Returns `()`, followed by the archive.
     Export(ImageExport),
-    /// Returns those of the uploads that the engine has.
+    /// Returns those of the uploads that the node holds.
     Find(Vec<UploadRef>),
     /// Makes a manager fetch a recorded upload, and returns `()`.
     Fetch(UploadRef),
@@ -44,7 +44,7 @@ impl ImageExport {
 pub struct UploadImport {
     /// The digest of the configuration.
     pub id: Digest,
-    /// The layers of an upload of the same owner that the engine has. The archive may omit the
+    /// The layers of an upload of the same owner that the node holds. The archive may omit the
     /// leading layers that it shares with them.
     pub present: Vec<UploadLayer>,
     /// Maximum size of the uncompressed archive.
@@ -68,24 +68,24 @@ pub enum ImportError {
     TooLarge(u64),
     #[error("the archive lacks a layer of its image: send all layers")]
     MissingLayers,
-    /// The engine or its disk is at fault.
+    /// The node or its disk is at fault.
     #[error("{0}")]
     Failed(String),
 }
 
-/// The images in a node's engine.
+/// The images in a node's engine, and the uploads that it holds outside of it.
 pub trait ImageStore: Send + Sync {
-    /// Returns those of the `images` that the engine has.
+    /// Returns those of the `images` that the node holds.
     fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>>;
 
-    /// Receives an upload from one of the nodes that `offers` names, unless the engine has it.
+    /// Receives an upload from one of the nodes that `offers` names, unless this one holds it.
     fn fetch_upload<'a>(
         &'a self,
         image: UploadRef,
         offers: &'a dyn ImageOffers,
     ) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Verifies and loads an upload of any architecture. It is removed again unless the cluster
+    /// Verifies and stores an upload of any architecture. It is removed again unless the cluster
     /// records it within [`UPLOAD_GRACE`](super::cleanup::UPLOAD_GRACE).
     fn import_upload(
         &self,
