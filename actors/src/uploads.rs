@@ -17,16 +17,16 @@ use tokio::time::timeout;
 use crate::clock::Clock;
 use crate::images::Images;
 
-/// A manager whose engine does not answer in this time gets no copy.
+/// A manager that does not answer in this time gets no copy.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_WRITES_MAX: usize = 512;
 
 /// A manager's access to the content of uploads. It does not authorize its callers.
 pub trait UploadStore: Send + Sync {
-    /// Returns those of `images` that this manager's engine is known to have.
+    /// Returns those of `images` that this manager is known to hold.
     fn present<'a>(&'a self, images: &'a [UploadRef]) -> BoxFuture<'a, BTreeSet<UploadRef>>;
 
-    /// Verifies an archive, and loads it into this manager's engine.
+    /// Verifies an archive, and stores it on this manager.
     fn import(
         &self,
         import: UploadImport,
@@ -58,6 +58,7 @@ impl UploadKeeper {
     /// Asks the managers which of `uploads` they have, and corrects the recorded holders.
     pub(crate) async fn survey(
         &self,
+        term: Option<u64>,
         state: &State,
         uploads: &[Arc<Upload>],
     ) -> Result<Survey, ProposeError> {
@@ -69,7 +70,7 @@ impl UploadKeeper {
         let found = nodes.into_iter().zip(answers).filter_map(|(node, found)| Some((node, found?))).collect();
         let survey = Survey { found };
         let corrections: Vec<_> = uploads.iter().flat_map(|it| survey.corrections(state, it)).collect();
-        self.commit(&corrections).await?;
+        self.commit(term, &corrections).await?;
         Ok(survey)
     }
 
@@ -85,9 +86,17 @@ impl UploadKeeper {
         Some(found)
     }
 
+    /// Replaces the lost copies of an upload, for the leader of `term`.
+    pub(crate) async fn repair(&self, term: u64, upload: &Arc<Upload>) -> Result<(), CopyError> {
+        let state = self.raft.state();
+        let mut survey = self.survey(Some(term), &state, std::slice::from_ref(upload)).await?;
+        self.complete(Some(term), &state, &mut survey, upload).await
+    }
+
     /// Makes the missing copies of an upload, and adds them to `survey`.
-    pub(crate) async fn complete(
+    async fn complete(
         &self,
+        term: Option<u64>,
         state: &State,
         survey: &mut Survey,
         upload: &Upload,
@@ -102,7 +111,7 @@ impl UploadKeeper {
                 continue;
             }
 
-            self.commit(&[UploadWrite::Holder { id: image.id, node, has_copy: true }.into()]).await?;
+            self.commit(term, &[UploadWrite::Holder { id: image.id, node, has_copy: true }.into()]).await?;
             survey.found.entry(node).or_default().insert(image);
             if survey.copies(state, image) >= COPIES {
                 return Ok(());
@@ -111,11 +120,11 @@ impl UploadKeeper {
         result
     }
 
-    /// The writes need no term, because each is valid whichever manager proposes it.
-    pub(crate) async fn commit(&self, writes: &[Write]) -> Result<(), ProposeError> {
+    /// `term` is `None` for a client's request, which any manager serves.
+    pub(crate) async fn commit(&self, term: Option<u64>, writes: &[Write]) -> Result<(), ProposeError> {
         for part in writes.chunks(COMMAND_WRITES_MAX) {
             self.raft
-                .propose(Command { at: (self.clock)(), writes: part.to_vec(), ..Command::default() })
+                .propose(Command { term, at: (self.clock)(), writes: part.to_vec(), ..Command::default() })
                 .await?;
         }
         Ok(())
@@ -138,10 +147,10 @@ impl UploadStore for UploadKeeper {
     fn replicate(&self, upload: Arc<Upload>) -> BoxFuture<'_, Result<usize, CopyError>> {
         Box::pin(async move {
             let state = self.raft.state();
-            let mut survey = self.survey(&state, std::slice::from_ref(&upload)).await?;
+            let mut survey = self.survey(None, &state, std::slice::from_ref(&upload)).await?;
 
             if survey.copies(&state, upload.image) > 0 {
-                self.complete(&state, &mut survey, &upload).await?;
+                self.complete(None, &state, &mut survey, &upload).await?;
             }
             Ok(survey.copies(&state, upload.image))
         })

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_model::labels::stack_of;
-use shoal_model::{Digest, NodeId, NodeState, Role, ServiceSpec, Timestamp, Upload, UploadRef};
+use shoal_model::{Backoff, Digest, NodeId, NodeState, Role, ServiceSpec, Timestamp, Upload, UploadRef};
 use shoal_state::store::{State, Write};
 use shoal_state::tenancy::Quota;
 use shoal_state::uploads::{self, UploadWrite};
@@ -18,6 +18,8 @@ use shoal_state::uploads::{self, UploadWrite};
 pub const COPIES: usize = 2;
 /// How long an upload waits for its release, which follows the other uploads and imports of data.
 const GRACE: Duration = Duration::from_secs(60 * 60);
+/// The time between the attempts to repair one upload.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(120));
 /// Maximum size of an upload to a stack that has no quota.
 const BYTES_MAX: u64 = 100 << 30;
 /// Room for the configuration and the headers of an archive, which count against no quota.
@@ -60,7 +62,7 @@ pub fn bytes_max(state: &State, stack: &str) -> u64 {
 #[must_use]
 pub fn expiry(state: &State, now: Timestamp) -> Option<Write> {
     // Nodes may still report services that the backup does not have.
-    if state.is_collecting_reports() {
+    if state.uploads().iter().len() == 0 || state.is_collecting_reports() {
         return None;
     }
 
@@ -92,7 +94,66 @@ fn is_manager(state: &State, id: NodeId) -> bool {
     state.node(id).is_some_and(|node| node.manager.is_some() && node.spec.role == Role::Manager)
 }
 
-/// The uploads that the engines really have. Anyone with access to an engine can prune them.
+/// What the records say about an upload that needs another copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shortage {
+    TooFewCopies,
+    /// No holder is ready, but an engine or a backup may have it.
+    NoCopy,
+}
+
+/// Returns the uploads in use that have this shortage, newest first.
+fn lacking(state: &State, shortage: Shortage) -> Vec<Arc<Upload>> {
+    if state.uploads().iter().len() == 0 {
+        return Vec::new();
+    }
+
+    let wanted = Survey::nodes(state, &[]).len().min(COPIES);
+    let shortage_of = |upload: &Upload| {
+        if uploads::holders(state, upload).next().is_none() {
+            return Some(Shortage::NoCopy);
+        }
+        let copies = uploads::holders(state, upload).filter(|node| is_manager(state, *node)).count();
+        (copies < wanted).then_some(Shortage::TooFewCopies)
+    };
+
+    // The manager that receives an upload makes its first copies, before any release uses it.
+    let mut lacking: Vec<_> =
+        uploads::in_use(state).into_iter().filter(|it| shortage_of(it) == Some(shortage)).cloned().collect();
+    lacking.sort_by_key(|upload| Reverse(upload.renewed_at));
+    lacking
+}
+
+/// The attempts to end one kind of [`Shortage`]. Each upload has its own backoff.
+#[derive(Debug, Default)]
+pub struct Repairs(BTreeMap<UploadRef, Retry>);
+
+#[derive(Debug)]
+struct Retry {
+    at: Timestamp,
+    backoff: Backoff,
+}
+
+impl Repairs {
+    /// Returns the uploads to repair now, and counts an attempt for each.
+    pub fn start_due(&mut self, state: &State, shortage: Shortage, now: Timestamp) -> Vec<Arc<Upload>> {
+        let lacking = lacking(state, shortage);
+        let images: BTreeSet<_> = lacking.iter().map(|upload| upload.image).collect();
+        self.0.retain(|image, _| images.contains(image));
+
+        let mut due = Vec::new();
+        for upload in lacking {
+            let retry = self.0.entry(upload.image).or_insert(Retry { at: now, backoff: RETRY });
+            if retry.at <= now {
+                retry.at = now.plus(retry.backoff.next_delay());
+                due.push(upload);
+            }
+        }
+        due
+    }
+}
+
+/// The uploads that the nodes really hold. Their files can be damaged or deleted.
 #[derive(Debug, Default)]
 pub struct Survey {
     /// Has only the nodes that have answered.

@@ -78,7 +78,34 @@ fn second_copy_goes_to_the_manager_with_the_most_layers() {
 }
 
 #[test]
-fn pruned_copy_is_forgotten_and_a_silent_holder_is_not() {
+fn only_uploads_that_lack_copies_are_repaired_each_with_its_own_backoff() {
+    let mut cluster = cluster();
+    let [first, second] = [1, 2].map(|id| web(&add(&mut cluster, id, &[id], &[u128::from(id), 3])));
+    cluster.write(Write::ServiceCreate(Box::new(first)));
+    cluster.write(Write::ServiceSpec(second.id, second.spec));
+
+    let mut repairs = Repairs::default();
+    let mut due = |cluster: &Cluster| -> Vec<u8> {
+        let due = repairs.start_due(&cluster.state, Shortage::TooFewCopies, cluster.now);
+        due.iter().map(|upload| upload.image.id.0[0]).collect()
+    };
+    let lose =
+        |id: u8, node| UploadWrite::Holder { id: Digest([id; 32]), node: node_id(node), has_copy: false };
+    assert!(due(&cluster).is_empty());
+
+    for id in [1, 2] {
+        cluster.write(lose(id, 3).into());
+        assert_eq!(due(&cluster), [id]);
+    }
+
+    cluster.write(lose(1, 1).into());
+    cluster.pass(RETRY.min_delay());
+    assert_eq!(due(&cluster), [2]);
+    assert_eq!(lacking(&cluster.state, Shortage::NoCopy).len(), 1);
+}
+
+#[test]
+fn deleted_copy_is_forgotten_and_a_silent_holder_is_not() {
     let mut cluster = cluster();
     let upload = add(&mut cluster, 1, &[1], &[1, 2]);
 
