@@ -23,7 +23,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         restore_on_new_host,
     )
     .long(),
-    ours("damaged_backup_changes_nothing_and_wiped_manager_keeps_its_containers", restore_in_place).light(),
+    ours("damaged_backup_changes_nothing_and_wiped_manager_keeps_its_containers", restore_in_place)
+        .light()
+        .long(),
     ours("held_cron_job_is_resumed_with_a_warning", resume).light().long(),
     ours("container_of_wiped_node_blocks_its_volume_until_removed", wiped_node_rejoins).light().long(),
     ours("full_state_rejects_growth_and_survives_restart_and_restore", full_state).light().long(),

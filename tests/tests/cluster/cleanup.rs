@@ -15,7 +15,7 @@ use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("bridges_are_removed_despite_restarting_tasks", removal_during_restarts).long(),
     ours("subnet_held_by_down_node_is_not_reallocated", subnet_of_down_node).light().long(),
-    ours("subnet_conflict_is_reported_on_tasks", subnet_conflict).light(),
+    ours("subnet_conflict_is_reported_on_tasks", subnet_conflict).light().long(),
     ours("leaving_cluster_restores_host_state", leave_cluster),
     ours("unpublished_port_is_removed_from_kernel_rules", unpublish_port),
 ];

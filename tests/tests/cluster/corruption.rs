@@ -15,7 +15,7 @@ use shoal_tests::wait;
 use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("corrupt_caches_are_rebuilt_without_restarting_containers", corrupt_caches),
+    ours("corrupt_caches_are_rebuilt_without_restarting_containers", corrupt_caches).long(),
     ours("corrupt_files_are_reported_with_a_remedy", corrupt_each_file),
 ];
 

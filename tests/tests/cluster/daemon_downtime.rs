@@ -15,7 +15,7 @@ use super::{START_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("stopping_node_completes_in_flight_requests", restart_under_load).long(),
-    ours("overlay_connections_survive_node_restart", traffic_outlives_daemon),
+    ours("overlay_connections_survive_node_restart", traffic_outlives_daemon).long(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);

@@ -14,8 +14,8 @@ use super::quorum::fill;
 use super::{START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("task_output_cannot_fill_the_disk_with_process_engine", output_flood).alone(),
-    ours("manager_started_on_full_disk_waits_for_space", start_on_full_disk),
+    ours("task_output_cannot_fill_the_disk_with_process_engine", output_flood).alone().long(),
+    ours("manager_started_on_full_disk_waits_for_space", start_on_full_disk).long(),
     ours("raft_log_and_moved_volume_survive_a_power_cut", power_cut).light().long(),
 ];
 

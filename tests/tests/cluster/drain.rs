@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("upgraded_connection_lasts_until_drain_timeout", upgraded_connections).light().long(),
     ours("removed_service_completes_requests_via_port", removal_via_port).light(),
     ours("removed_service_completes_requests_via_dns_name", removal_via_dns_name).long(),
-    ours("short_drain_timeout_stops_task_with_open_connections", short_drain_timeout).light(),
+    ours("short_drain_timeout_stops_task_with_open_connections", short_drain_timeout).light().long(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);

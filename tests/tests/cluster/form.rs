@@ -14,13 +14,13 @@ use super::{START_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_forms_and_changes_cluster", through_docker),
-    ours("shoal_cli_forms_and_changes_cluster", through_shoal),
+    ours("shoal_cli_forms_and_changes_cluster", through_shoal).long(),
     both("old_join_token_is_rejected_after_rotation", rotated_token),
     ours("init_and_join_flags_form_a_cluster", daemon_flags),
     ours("cluster_forms_over_ipv6", over_ipv6),
-    both("demoting_last_manager_is_rejected", last_manager),
-    ours("demotion_that_loses_quorum_is_rejected", demotion_without_quorum),
-    ours("writes_are_visible_on_all_managers", read_after_write),
+    both("demoting_last_manager_is_rejected", last_manager).long(),
+    ours("demotion_that_loses_quorum_is_rejected", demotion_without_quorum).long(),
+    ours("writes_are_visible_on_all_managers", read_after_write).long(),
 ];
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -21,7 +21,7 @@ use super::mesh;
 use super::{START_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("node_restart_fails_no_request", restart_under_load),
+    ours("node_restart_fails_no_request", restart_under_load).long(),
     ours("only_published_ports_stay_open_if_no_daemon_takes_over", no_successor).light().long(),
     ours("systemd_restart_keeps_ports_and_stop_closes_them", with_systemd).light(),
 ];

@@ -14,7 +14,7 @@ use super::{ensure_contains, eventually, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("overlays_and_ports_coexist_with_host_networking", coexistence),
-    ours("thousands_of_published_ports_cost_no_descriptors", port_ranges).light(),
+    ours("thousands_of_published_ports_cost_no_descriptors", port_ranges).light().long(),
 ];
 
 /// Hosts outside the cluster: a client, and a machine in the hosts' private network.

@@ -17,7 +17,7 @@ use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("published_port_works_on_every_node", port_on_every_node),
-    ours("conflicting_published_port_is_rejected", port_conflicts),
+    ours("conflicting_published_port_is_rejected", port_conflicts).long(),
     ours("published_port_binds_only_labeled_addresses", bind_addresses),
     ours("rollouts_lose_no_requests", rolling_updates),
     ours("published_ports_forward_udp_traffic", udp_traffic),

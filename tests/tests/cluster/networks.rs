@@ -22,7 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("large_transfers_work_with_small_host_mtu", small_mtu).long(),
     ours("networks_are_isolated", network_isolation),
     ours("internal_network_reaches_only_its_members", internal_network),
-    ours("invalid_network_requests_are_rejected", rejections),
+    ours("invalid_network_requests_are_rejected", rejections).long(),
     ours("prune_removes_only_unused_networks", prune_networks),
     ours("running_service_can_add_and_remove_networks", add_and_remove_network).long(),
     ours("network_survives_rule_flush_and_daemon_crash", rule_flush_and_daemon_crash).long(),

@@ -13,7 +13,7 @@ use super::mesh::port;
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("refused_connection_is_retried_on_another_task", task_refuses_connections),
+    ours("refused_connection_is_retried_on_another_task", task_refuses_connections).long(),
     ours("requests_wait_for_task_that_listens_late", listens_late).long(),
     ours("port_conflict_on_one_node_does_not_affect_other_nodes", host_port_in_use).long(),
     ours("published_ports_and_virtual_ips_work_over_ipv6", over_ipv6),

@@ -17,7 +17,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("manager_features_work_after_demotion_and_promotion", demote_and_promote).long().with_controllers(),
-    ours("manager_features_work_after_leave_and_init", leave_and_init).with_controllers(),
+    ours("manager_features_work_after_leave_and_init", leave_and_init).with_controllers().long(),
 ];
 
 /// The node that goes through the cycle. It ends up as the only manager.

@@ -22,7 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("first_request_scales_service_up_from_zero", wake_from_zero).light().long(),
     ours("rollout_with_high_error_rate_is_rolled_back", roll_back_errors).light().long(),
     ours("node_is_paused_while_its_disk_is_full", pause_on_full_disk).light().long(),
-    ours("metrics_history_survives_node_loss", history_after_node_loss).with_controllers(),
+    ours("metrics_history_survives_node_loss", history_after_node_loss).with_controllers().long(),
 ];
 
 /// The documented time between two samples of metrics.

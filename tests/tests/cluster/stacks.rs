@@ -17,7 +17,7 @@ use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("docker_cli_redeploys_and_removes_stack", through_docker),
     ours("changed_secret_is_rolled_out_and_back", secret_versions),
-    ours("stack_services_start_in_dependency_order", dependency_order).light(),
+    ours("stack_services_start_in_dependency_order", dependency_order).light().long(),
     ours("redeploying_failing_stack_fails_again", repeated_failure).light().long(),
     ours("stack_deploy_moves_port_between_services_atomically", port_handover).light().long(),
     ours("mounted_docker_socket_serves_cluster_api", mounted_socket).light(),

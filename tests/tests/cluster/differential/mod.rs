@@ -27,7 +27,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("swarm_differential_cases", each_case).with_controllers(),
     ours("swarm_differential_sequences", sequences).long().with_controllers(),
     ours("swarm_differential_observations", observed).light(),
-    ours("swarm_differential_generic_resources", generic_resources),
+    ours("swarm_differential_generic_resources", generic_resources).long(),
 ];
 
 const PAGE: &str = "docs/reference/swarm-differences.md";
