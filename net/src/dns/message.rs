@@ -10,7 +10,7 @@ use hickory_server::proto::serialize::binary::BinEncoder;
 use hickory_server::server::Request;
 use hickory_server::zone_handler::MessageResponseBuilder;
 use shoal_agent::dns::{Answer, ConsulQuery, ConsulZone, NameTable, QueryKind, Scope};
-use shoal_model::AttachmentId;
+use shoal_model::NetworkId;
 
 /// Size of a DNS message header.
 pub(super) const HEAD_BYTES: usize = 12;
@@ -123,14 +123,14 @@ impl Question {
         self.request.max_payload().into()
     }
 
-    /// Resolves the query. If it was sent by `container`, that container's link aliases are
-    /// resolved too.
+    /// Resolves the query. `client` has the addresses of the container that sent it, if any, whose
+    /// links and own names take precedence.
     pub(super) fn answer(
         &self,
         table: &NameTable,
         consul: &ConsulZone,
         scope: &Scope,
-        container: Option<AttachmentId>,
+        client: &[(NetworkId, IpAddr)],
         turn: u64,
     ) -> Reply {
         let kind = match self.kind {
@@ -149,9 +149,11 @@ impl Question {
         if let Some(answer) = consul.answer(&name, ConsulQuery { kind, scope, names: table, turn }) {
             return Reply::Known(super::consul::response(self, answer));
         }
+        let container = client.iter().find_map(|(network, address)| table.container_at(*address, *network));
         let target = container.and_then(|container| table.link_target(container, scope, &name));
-        let gateway = consul.gateway(scope, &name, kind);
-        match gateway.unwrap_or_else(|| table.answer(scope, target.unwrap_or(&name), kind, turn)) {
+        let special =
+            consul.gateway(scope, &name, kind).or_else(|| table.own_address(client, scope, &name, kind));
+        match special.unwrap_or_else(|| table.answer(scope, target.unwrap_or(&name), kind, turn)) {
             Answer::NotClusterName => return Reply::Forward,
             Answer::NoSuchName => code = ResponseCode::NXDomain,
             Answer::Empty => {}
@@ -289,7 +291,7 @@ pub(crate) fn fuzz(bytes: &[u8], table: &NameTable) {
         let Read::Question(question) = read(bytes, from, transport) else { continue };
         assert!(!question.is_answered_by(bytes), "a query should not be accepted as its own response");
         let replies = [
-            question.answer(table, &ConsulZone::default(), &Scope::All, None, 1),
+            question.answer(table, &ConsulZone::default(), &Scope::All, &[], 1),
             Reply::Known(question.failure(ResponseCode::ServFail)),
         ];
         for reply in replies {

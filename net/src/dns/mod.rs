@@ -30,7 +30,7 @@ use std::time::Duration;
 use hickory_server::proto::op::ResponseCode;
 use serde::{Deserialize, Serialize};
 use shoal_agent::dns::{ConsulZone, NameTable, Scope};
-use shoal_model::{AttachmentId, NetworkId};
+use shoal_model::NetworkId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -169,10 +169,9 @@ impl ListenAddress {
         }
     }
 
-    /// Returns the standalone container whose links apply.
-    fn attachment(&self, table: &NameTable) -> Option<AttachmentId> {
-        let endpoints = self.container()?.endpoints.read();
-        endpoints.iter().find_map(|(network, address)| table.container_at(*address, *network))
+    /// Returns the addresses of the container that asks, if it is known.
+    fn endpoints(&self) -> Vec<(NetworkId, IpAddr)> {
+        self.container().map(|container| container.endpoints.read().clone()).unwrap_or_default()
     }
 
     /// Returns the scope of names that `source` may resolve, or `None` if it may not use this
@@ -244,9 +243,9 @@ impl Shared {
         // value. With an even number of tasks, half of the tasks would then never be listed first.
         let count_so_far = self.turn.fetch_add(1, Ordering::Relaxed);
         let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one(count_so_far);
-        let container = listen_address.attachment(&table);
+        let client = listen_address.endpoints();
         let consul = self.consul.read().clone();
-        if let Reply::Known(reply) = question.answer(&table, &consul, &scope, container, turn) {
+        if let Reply::Known(reply) = question.answer(&table, &consul, &scope, &client, turn) {
             count(&self.stats.answered);
             return Step::Send(reply);
         }

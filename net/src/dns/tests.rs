@@ -9,7 +9,8 @@ use proptest::prelude::*;
 use shoal_agent::feed::{GrantedNetwork, InstanceKey, InstanceRecord, Key, Record, Update, View};
 use shoal_agent::mesh::{Backend, Backends, Options, Reach, Route, RouteNetwork, RouteOwner};
 use shoal_model::{
-    NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId,
+    AttachmentId, NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot,
+    TaskId,
 };
 use tempfile::TempDir;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};

@@ -6,6 +6,7 @@ services:
   proxy:
     <<: *server
     environment: {NAME: proxy, PEERS: proxy api fixed-name db store}
+    healthcheck: {test: "wget -qO- http://proxy/", interval: 1s, retries: 30}
     networks: [front]
   api:
     <<: *server

@@ -1,9 +1,11 @@
-//! The storage, restart and update policies of a Compose service that sets none.
+//! The DNS, storage, restart and update policies of a Compose service that sets none.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use shoal_model::labels::{AT_MOST_ONE, DEVICES, GPUS, PLACEMENT_AFFINITY, VOLUME_SINGLE_HOST};
+use shoal_model::labels::{
+    AT_MOST_ONE, DEVICES, DNS_OWN_ADDRESS, GPUS, PLACEMENT_AFFINITY, VOLUME_SINGLE_HOST,
+};
 
 use super::project::{Project, Service};
 use crate::json::{items, object, put, text};
@@ -58,6 +60,7 @@ fn set_start_interval(service: &mut Service, can_overlap: bool) {
 }
 
 pub(super) fn set_policies(service: &mut Service) {
+    object(&mut service.spec, "Labels").entry(DNS_OWN_ADDRESS.key).or_insert_with(|| "true".into());
     if !is_global(&service.spec) {
         object(&mut service.spec, "Labels").entry(VOLUME_SINGLE_HOST.key).or_insert_with(|| "true".into());
     }

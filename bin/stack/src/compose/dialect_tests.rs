@@ -183,6 +183,7 @@ fn container_names_and_links_become_aliases() {
     assert_eq!(task(&project, "db")["Networks"][0]["Aliases"], json!(["db", "main", "mysql"]));
     assert_eq!(task(&project, "web")["Networks"][0]["Aliases"], json!(["web", "app-web-1"]));
     assert_eq!(named(&project, "web").needs["db"], Condition::Started);
+    assert_eq!(named(&project, "db").spec["Labels"]["shoal.dns.own-address"], "true");
 
     let ambiguous = "services: {a: {image: a, links: ['b:peer']}, b: {image: a, links: ['a:peer']}}";
     assert!(errors(ambiguous)[0].problem.starts_with("peer is also a name of service b"));

@@ -47,6 +47,7 @@ pub(crate) fn route() -> Route {
             proxy_header: true,
             balance: Balance::RoundRobin,
             is_replacing: true,
+            resolves_own_address: false,
         },
         backends: vec![backend(5)].into(),
         networks: vec![RouteNetwork {
@@ -58,6 +59,11 @@ pub(crate) fn route() -> Route {
         http: Default::default(),
         next_version_field: false,
     }
+}
+
+pub(crate) fn own_address_option() -> Vec<u8> {
+    let options = Options { resolves_own_address: true, ..route().options };
+    codec::encode(&options, ShoalVersion::new(0, 4)).unwrap()
 }
 
 pub(crate) fn networks_of_new_kinds() -> [Network; 3] {

@@ -240,6 +240,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("stack releases", stack_releases::releases()),
         ("uploads", uploads::uploads()),
         ("feed", feed()),
+        ("own address option", own_address_option()),
         ("key-value store", key_value_store()),
         ("volume moves", volume_moves()),
         ("job rerun", bytes(&Write::JobRerun(ServiceId::from_u128(6)))),

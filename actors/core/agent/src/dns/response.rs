@@ -228,6 +228,36 @@ impl NameTable {
         }
     }
 
+    /// Answers a task that asks for its own service, if that has the label `shoal.dns.own-address`.
+    /// A server cannot listen on a virtual IP, and a health check cannot reach its task through one.
+    #[must_use]
+    pub fn own_address(
+        &self,
+        client: &[(NetworkId, IpAddr)],
+        scope: &Scope,
+        name: &str,
+        kind: QueryKind,
+    ) -> Option<Answer> {
+        let found = self.find(scope, &parse::normalized(name)?)?;
+        let &(network, route) = found.entries.first()?;
+        let applies = route.options.resolves_own_address
+            && matches!(found.name_kind, NameKind::Service)
+            && matches!(kind, QueryKind::A | QueryKind::Aaaa | QueryKind::Any);
+        // Peers find each other through a shared alias, or through a name without a virtual IP.
+        let is_one_virtual_ip = found.entries.iter().all(|(_, other)| other.owner == route.owner)
+            && route.networks.iter().any(|it| !it.addresses.is_empty());
+        if !(applies && is_one_virtual_ip) {
+            return None;
+        }
+
+        let (_, address) = client.iter().find(|(id, _)| *id == network)?;
+        let owner = self.owners(*address).find(|it| it.route == route.owner && it.network == network)?;
+        let task = route.task(owner.task?)?;
+        let own: Vec<IpAddr> =
+            addresses(task, network).copied().filter(|it| kind.matches_family(it)).collect();
+        Some(if own.is_empty() { Answer::Empty } else { Answer::Addresses(own) })
+    }
+
     /// Returns the addresses of `name` in a network. For a service, they include those of its
     /// tasks.
     #[must_use]

@@ -643,6 +643,26 @@ fn virtual_ip_without_backends_resolves_only_during_a_replacement() {
 }
 
 #[test]
+fn starting_task_resolves_only_its_own_service_to_itself() {
+    for is_enabled in [true, false] {
+        let mut db = route(1, "app_db", &[(2, 10)], &["db", "peers"]);
+        db.options.resolves_own_address = is_enabled;
+        db.others = vec![task(21, Slot::Replica(1), &[2])].into();
+        let mut web = route(2, "web", &[(2, 11)], &["peers"]);
+        web.backends = vec![task(31, Slot::Replica(1), &[2])].into();
+        let names = table([db, web]);
+        let ask = |host: u8, name: &str| {
+            names.own_address(&[(network_id(2), v4(2, host))], &scope(&[2]), name, QueryKind::A)
+        };
+
+        assert_eq!(ask(21, "db."), is_enabled.then(|| addresses([(2, 21)])));
+        for (host, name) in [(31, "db"), (21, "web"), (21, "peers"), (21, "tasks.db")] {
+            assert_eq!(ask(host, name), None, "{name}");
+        }
+    }
+}
+
+#[test]
 fn shared_alias_does_not_resolve_to_stopped_containers() {
     let mut stopped = attached(73, "db-3", &[1], &["db"]);
     stopped.others = std::mem::take(&mut stopped.backends);

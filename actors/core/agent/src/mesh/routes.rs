@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::{NEXT, Since};
+use shoal_model::fields::{InfoSince, NEXT, Since};
 use shoal_model::labels::{
-    BALANCE, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, PROXY_PROTOCOL, allows_domain_aliases,
+    BALANCE, DNS_OWN_ADDRESS, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, PROXY_PROTOCOL, allows_domain_aliases,
 };
 use shoal_model::{
     AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, RolloutStage, Service, ServiceId,
@@ -52,6 +52,9 @@ pub struct Options {
     /// Whether the service has no backend only because its tasks are being replaced. New clients
     /// then wait instead of being rejected.
     pub is_replacing: bool,
+    /// Whether a task resolves the service's names to its own address.
+    #[serde(default, with = "InfoSince::<4>")]
+    pub resolves_own_address: bool,
 }
 
 impl Default for Options {
@@ -63,6 +66,7 @@ impl Default for Options {
             proxy_header: false,
             balance: Balance::default(),
             is_replacing: false,
+            resolves_own_address: false,
         }
     }
 }
@@ -82,6 +86,7 @@ impl Options {
             proxy_header: PROXY_PROTOCOL.stored_or_default(labels),
             balance: BALANCE.stored_or_default(labels),
             is_replacing: false,
+            resolves_own_address: DNS_OWN_ADDRESS.stored_or_default(labels),
         }
     }
 }

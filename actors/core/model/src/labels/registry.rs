@@ -149,6 +149,10 @@ registry! {
         /// How published ports distribute traffic over tasks.
         BALANCE: Balance = "shoal.balance",
             Service, values::BALANCE, default "round-robin";
+        /// Resolves the service's names to a task's own address within that task, instead of the
+        /// virtual IP, even before it is healthy. `shoal deploy` sets it.
+        DNS_OWN_ADDRESS: bool = "shoal.dns.own-address",
+            Service, values::BOOLEAN, default "false";
         /// How long open connections may delay the stop signal of a task. The default applies to
         /// HTTP/1 requests on published ports. For other connections, it is 10 seconds.
         DRAIN: Duration = "shoal.drain",

@@ -3,7 +3,7 @@
 //! those nodes. See `docs/internals/formats.md`.
 
 use shoal_model::fields::{Needs, SetField};
-use shoal_model::labels::{Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, VOLUME_SINGLE_HOST};
+use shoal_model::labels::{DNS_OWN_ADDRESS, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, VOLUME_SINGLE_HOST};
 use shoal_model::version::{ShoalVersion, TooOld};
 use shoal_model::{Node, NodeId, Role};
 
@@ -70,7 +70,7 @@ impl Requirement {
 
 /// A manager of 0.3 rejects these labels in a tenant's service, so its state would diverge.
 fn label_requirement(labels: &Labels) -> Option<Requirement> {
-    let keys = [VOLUME_SINGLE_HOST.key, PLACEMENT_CONSTRAINT.key];
+    let keys = [VOLUME_SINGLE_HOST.key, PLACEMENT_CONSTRAINT.key, DNS_OWN_ADDRESS.key];
     let subject = keys.into_iter().find(|key| labels.contains_key(*key))?;
     Some(Requirement { subject, since: ShoalVersion::new(0, 4), readers: Readers::Managers })
 }
@@ -359,9 +359,12 @@ mod tests {
     fn labels_that_old_managers_deny_to_tenants_wait_for_their_upgrade() {
         let state = state(&[Role::Manager]);
 
-        for (key, is_allowed) in
-            [("a", true), (VOLUME_SINGLE_HOST.key, false), (PLACEMENT_CONSTRAINT.key, false)]
-        {
+        for (key, is_allowed) in [
+            ("a", true),
+            (VOLUME_SINGLE_HOST.key, false),
+            (PLACEMENT_CONSTRAINT.key, false),
+            (DNS_OWN_ADDRESS.key, false),
+        ] {
             let mut spec = spec(1, false);
             spec.labels.insert(key.into(), "true".into());
             let service = Service::new(ServiceId::from_u128(1), spec.clone());
