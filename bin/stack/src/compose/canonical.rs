@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::budget::Budget;
-use super::error::{ComposeError, Result};
+use super::error::{ComposeError, ERRORS_MAX};
 use super::fields::At;
 use super::resolve::{Resolver, is_path, mount_parts};
 use super::tree::{Data, Entry, Node};
@@ -13,33 +13,50 @@ use super::variables::Variables;
 /// Maximum length of a name in `extra_hosts` that is copied for each of its addresses.
 const HOST_NAME_BYTES_MAX: usize = 255;
 
-/// Substitutes variables in all values. Keys are left unchanged.
-pub(crate) fn interpolate(node: &mut Node, variables: &mut Variables, budget: &mut Budget) -> Result<()> {
-    let below = |parent: &str, error: ComposeError| {
-        let dot = if error.path.is_empty() || error.path.starts_with('[') { "" } else { "." };
-        ComposeError { path: format!("{parent}{dot}{}", error.path), ..error }
-    };
-    match &mut node.data {
-        Data::Text { text, is_plain } if text.contains('$') => {
-            let invalid =
-                |problem| ComposeError { location: node.location.clone(), path: String::new(), problem };
-            *text = variables.expand(text).map_err(invalid)?;
-            *is_plain = false;
-            budget.spend(text.len()).map_err(invalid)?;
-        }
-        Data::Null | Data::Text { .. } => {}
-        Data::List(items) => {
-            for (at, item) in items.iter_mut().enumerate() {
-                interpolate(item, variables, budget).map_err(|error| below(&format!("[{at}]"), error))?;
+/// Substitutes variables in all values, and returns the errors. Keys and invalid values are left
+/// unchanged.
+pub(crate) fn interpolate(
+    root: &mut Node,
+    variables: &mut Variables,
+    budget: &mut Budget,
+) -> Vec<ComposeError> {
+    let mut errors = Vec::new();
+    let mut pending = vec![(String::new(), root)];
+    while let Some((path, node)) = pending.pop() {
+        // `At` limits the length of the path.
+        let location = At::new(path, node).location();
+        let path = &location.path;
+
+        match &mut node.data {
+            Data::Text { text, is_plain } if text.contains('$') => {
+                let expanded = variables.expand(text);
+                if let Err(problem) = budget.spend(expanded.as_ref().map_or_else(String::len, String::len)) {
+                    errors.push(location.error(problem));
+                    break;
+                }
+                match expanded {
+                    Ok(value) => (*text, *is_plain) = (value, false),
+                    Err(problem) => errors.push(location.error(problem)),
+                }
+            }
+            Data::Null | Data::Text { .. } => {}
+            Data::List(items) => {
+                pending
+                    .extend(items.iter_mut().enumerate().rev().map(|(at, it)| (format!("{path}[{at}]"), it)));
+            }
+            Data::Map(entries) => {
+                let dot = if path.is_empty() { "" } else { "." };
+                pending.extend(
+                    entries.iter_mut().rev().map(|it| (format!("{path}{dot}{}", it.key), &mut it.value)),
+                );
             }
         }
-        Data::Map(entries) => {
-            for entry in entries {
-                interpolate(&mut entry.value, variables, budget).map_err(|error| below(&entry.key, error))?;
-            }
+
+        if errors.len() >= ERRORS_MAX {
+            break;
         }
     }
-    Ok(())
+    errors
 }
 
 /// Normalizes a file's tree.

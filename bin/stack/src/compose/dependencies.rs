@@ -6,10 +6,9 @@ use serde_json::{Value, json};
 use shoal_model::labels::SCHEDULE;
 use shoal_model::suggest::did_you_mean;
 
-use super::dialect::Dialect;
 use super::error::Result;
 use super::fields::At;
-use super::project::{Condition, EXTENSION, Service};
+use super::project::{Condition, Context, EXTENSION, Service};
 use crate::json::{number, object, put, text};
 
 const RESTART_CONDITION: &str = "/TaskTemplate/RestartPolicy/Condition";
@@ -18,13 +17,12 @@ const RESTART_CONDITION: &str = "/TaskTemplate/RestartPolicy/Condition";
 /// `depends_on`, and turns awaited services into jobs. `inactive` has the keys of the services whose
 /// profiles are not active.
 pub(super) fn resolve(
+    context: &mut Context<'_>,
     services: &mut [Service],
     inactive: &BTreeSet<&str>,
-    dialect: Dialect,
-    warnings: &mut Vec<String>,
 ) -> Result<()> {
-    drop_missing(services, inactive, dialect, warnings)?;
-    drop_cycles(services, warnings);
+    drop_missing(context, services, inactive)?;
+    drop_cycles(services, &mut context.warnings);
 
     let needs = services.iter().flat_map(|service| &service.needs);
     let awaited: BTreeSet<String> = needs
@@ -32,16 +30,15 @@ pub(super) fn resolve(
         .map(|(key, _)| key.clone())
         .collect();
     for service in services.iter_mut().filter(|service| awaited.contains(&service.key)) {
-        run_once(service, warnings);
+        run_once(service, &mut context.warnings);
     }
     Ok(())
 }
 
 fn drop_missing(
+    context: &mut Context<'_>,
     services: &mut [Service],
     inactive: &BTreeSet<&str>,
-    dialect: Dialect,
-    warnings: &mut Vec<String>,
 ) -> Result<()> {
     let keys: BTreeSet<String> = services.iter().map(|service| service.key.clone()).collect();
     for service in services {
@@ -56,13 +53,14 @@ fn drop_missing(
             // Docker's client rejects conditions, so no file that works with Swarm is affected.
             let is_inactive = inactive.contains(needed);
             let is_awaited = service.needs.get(needed) == Some(&Condition::Completed);
-            if !is_inactive && (is_awaited || dialect.is_compose()) {
-                return Err(service.at_key("depends_on").error(undefined(needed, &keys)));
+            if !is_inactive && (is_awaited || context.dialect.is_compose()) {
+                context.recover::<()>(Err(service.at_key("depends_on").error(undefined(needed, &keys))))?;
+                continue;
             }
 
             let why = if is_inactive { "is not in an active profile" } else { "is not defined" };
             let problem = format!("ignoring the dependency on {needed}, which {why}");
-            warnings.push(service.at().error(problem).to_string());
+            context.warn(&service.at(), &problem);
         }
 
         service.needs.retain(|needed, _| keys.contains(needed));

@@ -305,6 +305,61 @@ networks: {lan: {driver: macvlan}}",
 }
 
 #[test]
+fn errors_of_every_stage_and_depth_are_reported_together() {
+    let text = "include: [missing.yaml] # error
+servces: {} # error
+volums: {} # error
+configs: [a] # error
+services:
+  web:
+    image: a
+    image: b # error
+    <<: text # error
+    user: ${USER_ID:?} # error
+    profiles: {a: b} # error
+    ports:
+      - ${PORT:?} # error
+      - http # error
+      - 80
+      - https # error
+    deploy:
+      replicas: many # error
+      resources:
+        limit: {} # error
+        reservation: {} # error
+    volumes:
+      - type: volume
+        target: /data
+        readonly: true # error
+        sorce: data # error
+    depends_on: [one] # error
+  worker:
+    extends: nothing # error
+    tty: maybe # error
+  db:
+    image: a
+    depends_on: [two] # error
+networks:
+  lan:
+    internal: maybe # error
+    drive: bridge # error";
+
+    let found = errors(text);
+
+    let marked = text.lines().zip(1..).filter(|(line, _)| line.ends_with("# error"));
+    let expected: Vec<usize> = marked.map(|(_, number)| number).collect();
+    assert_eq!(Vec::from_iter(found.iter().map(|error| error.location.line)), expected, "{found:#?}");
+    assert!(found.iter().any(|error| error.path == "services.web.ports[3]"));
+}
+
+#[test]
+fn error_in_an_anchor_fails_an_otherwise_valid_project_once() {
+    let found = errors("services:\n  a: &base {image: a, user: '${USER_ID:?}'}\n  b: *base");
+
+    assert_eq!(found.len(), 1, "{found:#?}");
+}
+
+#[test]
 fn forbidden_host_access_is_an_error() {
     let project = read("services: {web: {image: a, privileged: true, pid: host}}");
 

@@ -3,6 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+/// The number of errors after which the loader stops.
+pub(super) const ERRORS_MAX: usize = 200;
+
 /// A file and line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourcePosition {
@@ -45,6 +48,13 @@ pub struct ComposeError {
     pub path: String,
     /// Description of the problem and the expected value.
     pub problem: String,
+}
+
+impl ComposeError {
+    /// Returns whether the error is about a part of the key at `path`.
+    pub(super) fn is_below(&self, path: &str) -> bool {
+        self.path.strip_prefix(path).is_some_and(|rest| rest.starts_with(['.', '[']))
+    }
 }
 
 impl fmt::Display for ComposeError {

@@ -3,7 +3,7 @@
 
 use super::error::{ComposeError, Location, Result};
 use super::scalar;
-use super::tree::{Data, Entry, Node};
+use super::tree::{Data, Entry, MergeTag, Node};
 use crate::parse;
 use shoal_model::suggest::did_you_mean;
 
@@ -102,7 +102,12 @@ impl<'a> At<'a> {
         match &self.node.data {
             Data::List(items) => {
                 let at = |(at, node)| At::new(format!("{}[{at}]", self.path), node);
-                Ok(items.iter().enumerate().map(at).collect())
+                Ok(items
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, node)| node.mark != MergeTag::Reset)
+                    .map(at)
+                    .collect())
             }
             Data::Null => Ok(Vec::new()),
             _ => Err(self.error("expected a list")),
@@ -201,13 +206,18 @@ impl<'a> Fields<'a> {
 
     /// Rejects any key that was not read, except extension keys starting with `x-`.
     pub(crate) fn finish(self) -> Result<()> {
-        let Some(entry) = self.left.iter().find(|entry| !entry.key.starts_with("x-")) else { return Ok(()) };
-        let did_you_mean = did_you_mean(self.requested.iter().copied(), &entry.key);
-        let hint = did_you_mean.map_or_else(String::new, |known| format!("; did you mean {known}?"));
-        Err(ComposeError {
-            location: entry.location.clone(),
-            path: self.at(&entry.key),
-            problem: format!("unknown key{hint}"),
+        self.unknown_keys().next().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn unknown_keys(&self) -> impl Iterator<Item = ComposeError> {
+        self.left.iter().filter(|entry| !entry.key.starts_with("x-")).map(move |entry| {
+            let did_you_mean = did_you_mean(self.requested.iter().copied(), &entry.key);
+            let hint = did_you_mean.map_or_else(String::new, |known| format!("; did you mean {known}?"));
+            ComposeError {
+                location: entry.location.clone(),
+                path: self.at(&entry.key),
+                problem: format!("unknown key{hint}"),
+            }
         })
     }
 }

@@ -12,6 +12,7 @@ use super::error::{ComposeError, Result, SourcePosition};
 use super::fields::At;
 use super::host::{Host, clean, working_directory};
 use super::merge::{merge, sweep};
+use super::recovery::recover;
 use super::resolve::{Resolver, relative};
 use super::selection::{Choice, Selection};
 use super::tree::{Data, Node, documents, parse};
@@ -47,6 +48,8 @@ pub struct LoadedProject {
     pub(crate) host: Host,
     pub(crate) dialect: Dialect,
     pub(crate) directory: PathBuf,
+    /// The errors after which loading has continued. The conversion reports them with its own.
+    pub(crate) errors: Vec<ComposeError>,
     files: Vec<PathBuf>,
     choices: Vec<Choice>,
     name: Option<String>,
@@ -185,6 +188,7 @@ struct Loader {
     /// The files that were read.
     files: Vec<PathBuf>,
     choices: Vec<Choice>,
+    errors: Vec<ComposeError>,
 }
 
 struct File {
@@ -201,14 +205,19 @@ impl Loader {
             dialect: Dialect::Stack,
             directory: PathBuf::new(),
             files: Vec::new(),
+            errors: Vec::new(),
             choices: Vec::new(),
         }
+    }
+
+    fn recover<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        recover(result, &mut self.errors, self.dialect, &mut self.budget)
     }
 
     fn finish(self, mut root: Node) -> Result<LoadedProject> {
         sweep(&mut root);
         check_service_count(&root)?;
-        let Self { variables, budget, host, dialect, directory, files, choices } = self;
+        let Self { variables, budget, host, dialect, directory, files, choices, errors } = self;
         Ok(LoadedProject {
             root,
             variables,
@@ -216,6 +225,7 @@ impl Loader {
             host,
             dialect,
             directory,
+            errors,
             files,
             choices,
             name: None,
@@ -269,9 +279,15 @@ impl Loader {
         }
 
         for File { path, text } in files.iter().rev() {
-            let mut root = parse(&self.shown(path), text, &mut self.budget.clone(), &mut BTreeSet::new())?;
+            let mut root = parse(
+                &self.shown(path),
+                text,
+                &mut self.budget.clone(),
+                &mut BTreeSet::new(),
+                &mut Vec::new(),
+            )?;
             let Some(mut name) = root.remove("name") else { continue };
-            interpolate(&mut name, &mut self.variables, &mut self.budget)?;
+            interpolate(&mut name, &mut self.variables, &mut self.budget).pop().map_or(Ok(()), Err)?;
             if let Some(name) = name.as_text().and_then(discover::normalize_name) {
                 return Ok(Some(name));
             }
@@ -345,13 +361,19 @@ impl Loader {
     /// Parses and normalizes a file, without the files that it refers to.
     fn parse_alone(&mut self, text: &str, path: &Path, dir: &Path) -> Result<Node> {
         let name = self.shown(path);
-        let mut root = parse(&name, text, &mut self.budget, &mut self.variables.warnings)?;
+        let mut errors = Vec::new();
+        let mut root = parse(&name, text, &mut self.budget, &mut self.variables.warnings, &mut errors)?;
         if !matches!(root.data, Data::Map(_)) {
             let problem = "expected a map with top-level keys such as services".to_owned();
             return Err(ComposeError { location: root.location, path: String::new(), problem });
         }
         check_service_count(&root)?;
-        interpolate(&mut root, &mut self.variables, &mut self.budget)?;
+
+        errors.extend(interpolate(&mut root, &mut self.variables, &mut self.budget));
+        for error in errors {
+            self.recover::<()>(Err(error))?;
+        }
+
         canonical(
             &mut root,
             &Resolver { host: self.host, dialect: self.dialect, dir, project: &self.directory },
@@ -364,27 +386,39 @@ impl Loader {
 
     fn include(&mut self, include: &Node, dir: &Path, depth: usize) -> Result<Node> {
         let mut all = Node::new(&include.location, Data::Map(Vec::new()));
-        for one in At::new("include", include).items()? {
-            let (files, below, env_files) = if one.node.as_text().is_some() {
-                (vec![one.text()?.to_owned()], None, Vec::new())
-            } else {
-                let mut fields = one.fields()?;
-                let files = fields.texts("path")?;
-                let below = fields.text("project_directory")?;
-                let env_files = fields.texts("env_file")?;
-                fields.finish()?;
-                (files, below, env_files)
-            };
-            let files: Vec<PathBuf> = files.iter().map(|file| self.host.absolute(file, dir).into()).collect();
-            let first = files.first().ok_or_else(|| one.error("no file specified: path is required"))?;
-            let below: PathBuf = match below {
-                Some(below) => self.host.absolute(&below, dir).into(),
-                None => first.parent().map(Path::to_path_buf).unwrap_or_default(),
-            };
-            let env_files = env_files.iter().map(|file| self.host.absolute(file, dir).into()).collect();
-            all = merge(all, self.read_included(&files, env_files, &below, depth + 1)?, &[], self.dialect);
+        for one in self.recover(At::new("include", include).items())?.unwrap_or_default() {
+            let included = self.include_one(&one, dir, depth).map_err(|error| self.with_line(error, &one));
+            if let Some(included) = self.recover(included)? {
+                all = merge(all, included, &[], self.dialect);
+            }
         }
         Ok(all)
+    }
+
+    /// Attributes an error about a whole file to the key that names the file.
+    fn with_line(&self, error: ComposeError, at: &At<'_>) -> ComposeError {
+        if error.location.line == 0 && self.dialect.is_compose() { at.error(error) } else { error }
+    }
+
+    fn include_one(&mut self, one: &At<'_>, dir: &Path, depth: usize) -> Result<Node> {
+        let (files, below, env_files) = if one.node.as_text().is_some() {
+            (vec![one.text()?.to_owned()], None, Vec::new())
+        } else {
+            let mut fields = one.fields()?;
+            let files = fields.texts("path")?;
+            let below = fields.text("project_directory")?;
+            let env_files = fields.texts("env_file")?;
+            fields.finish()?;
+            (files, below, env_files)
+        };
+        let files: Vec<PathBuf> = files.iter().map(|file| self.host.absolute(file, dir).into()).collect();
+        let first = files.first().ok_or_else(|| one.error("no file specified: path is required"))?;
+        let below: PathBuf = match below {
+            Some(below) => self.host.absolute(&below, dir).into(),
+            None => first.parent().map(Path::to_path_buf).unwrap_or_default(),
+        };
+        let env_files = env_files.iter().map(|file| self.host.absolute(file, dir).into()).collect();
+        self.read_included(&files, env_files, &below, depth + 1)
     }
 
     /// Reads an included project. In the Compose dialect, it has its own `.env` and keeps its
@@ -401,16 +435,18 @@ impl Loader {
         if scope.is_some() && env_files.is_empty() {
             env_files.extend(discover::default_env_file(dir));
         }
-        env_files.iter().try_for_each(|file| self.read_variables(file))?;
 
-        let files = self.read_texts(paths)?;
-        let mut root = self.parse_all(&files, dir, depth)?;
+        let read = env_files.iter().try_for_each(|file| self.read_variables(file));
+        let files = read.and_then(|()| self.read_texts(paths));
+        let mut root = files.and_then(|files| self.parse_all(&files, dir, depth));
         if let Some(scope) = scope {
-            complete_included(&mut root, &dir.to_string_lossy(), &self.variables);
-            root.remove("name");
+            if let Ok(root) = &mut root {
+                complete_included(root, &dir.to_string_lossy(), &self.variables);
+                root.remove("name");
+            }
             self.variables.leave(scope);
         }
-        Ok(root)
+        root
     }
 
     fn extend_all(&mut self, root: &mut Node, path: &Path, dir: &Path, depth: usize) -> Result<()> {
@@ -419,7 +455,8 @@ impl Loader {
         let Some(services) = entries.iter_mut().find(|entry| entry.key == "services") else { return Ok(()) };
         let Data::Map(services) = &mut services.value.data else { return Ok(()) };
         for service in services {
-            self.extend(&mut service.value, &service.key, &before, path, dir, depth)?;
+            let extended = self.extend(&mut service.value, &service.key, &before, path, dir, depth);
+            self.recover(extended)?;
         }
         Ok(())
     }
@@ -451,7 +488,8 @@ impl Loader {
         };
         let file = file.filter(|file| file != path);
         let (path, dir) = file.as_deref().map_or((path, dir), |file| (file, file.parent().unwrap_or(dir)));
-        let text = file.as_deref().map(|file| self.read_text(file)).transpose()?;
+        let text = file.as_deref().map(|file| self.read_text(file)).transpose();
+        let text = text.map_err(|error| self.with_line(error, &at))?;
         let other = text.map(|text| self.parse_alone(&text, path, dir)).transpose()?;
         let root = other.as_ref().unwrap_or(root);
         let mut base = root

@@ -28,6 +28,7 @@ mod merge;
 mod mounts;
 mod pre_start;
 mod project;
+mod recovery;
 mod rejection;
 mod resolve;
 mod scalar;
@@ -97,7 +98,7 @@ pub use load::{LoadedProject, Sources, is_in_project, load, load_untrusted};
 pub use mounts::ProjectMount;
 pub use project::{
     Condition, Content, ContentSource, Extension, Grant, Kind, NamedVolume, Network, Project, STACK_LABEL,
-    Service, project,
+    Service, checked_project, project,
 };
 pub use selection::{OmittedFlags, Selection};
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};

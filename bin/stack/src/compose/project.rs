@@ -20,7 +20,7 @@ use super::mounts::ProjectMount;
 use super::service::service;
 use super::tree::{Data, Node};
 use super::variables::Variables;
-use super::{aliases, defaults, dependencies, directives, unsupported, volumes_from};
+use super::{aliases, defaults, dependencies, directives, recovery, unsupported, volumes_from};
 use crate::json::{edit_map, object, put};
 
 pub(super) const EXTENSION: &str =
@@ -28,8 +28,6 @@ pub(super) const EXTENSION: &str =
 /// Maximum length of object keys and names. The limit bounds memory use, because each use of a key
 /// or name makes a copy.
 const NAME_BYTES_MAX: usize = 255;
-/// The number of errors after which the conversion stops.
-const ERRORS_MAX: usize = 200;
 
 #[derive(Debug, Clone)]
 pub struct Project {
@@ -239,16 +237,8 @@ impl Context<'_> {
     }
 
     /// Records an error if the conversion should continue after it, and otherwise returns it.
-    fn recover<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
-        let can_continue =
-            self.dialect.is_compose() && self.errors.len() < ERRORS_MAX && self.budget.spend(0).is_ok();
-        match result {
-            Err(error) if can_continue => {
-                self.errors.push(error);
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
+    pub(super) fn recover<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        recovery::recover(result, &mut self.errors, self.dialect, self.budget)
     }
 
     /// Escapes text that a node would expand as a template. Compose has no templates.
@@ -288,6 +278,16 @@ pub fn project(
     stack: &str,
     profiles: &BTreeSet<String>,
 ) -> Result<Project, ComposeErrors> {
+    checked_project(loaded, stack, profiles, |_| None)
+}
+
+/// Like [`project`], but also reports the errors that `check` finds in the valid part.
+pub fn checked_project(
+    loaded: &mut LoadedProject,
+    stack: &str,
+    profiles: &BTreeSet<String>,
+    check: impl FnOnce(&Project) -> Option<ComposeErrors>,
+) -> Result<Project, ComposeErrors> {
     let profiles = active_profiles(profiles, &loaded.variables);
     let mut context = Context {
         stack,
@@ -304,15 +304,13 @@ pub fn project(
         errors: Vec::new(),
     };
 
-    match convert(&mut context, &loaded.root, &profiles) {
-        Ok(project) if context.errors.is_empty() => Ok(project),
-        result => {
-            let mut errors = context.errors;
-            errors.extend(result.err());
-            errors.sort_by_key(|error| (error.location.file.clone(), error.location.line));
-            Err(ComposeErrors(errors))
-        }
-    }
+    let converted = convert(&mut context, &loaded.root, &profiles);
+    let mut errors = context.errors;
+    let project = converted.map_err(|error| errors.push(error)).ok();
+    errors.extend(project.as_ref().and_then(check).into_iter().flat_map(|found| found.0));
+
+    let errors = recovery::combine(&loaded.errors, errors);
+    project.filter(|_| errors.is_empty()).ok_or(ComposeErrors(errors))
 }
 
 type Definitions<'a> = Vec<(&'a str, At<'a>)>;
@@ -321,11 +319,14 @@ fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) 
     let mut top = At::new("", root).fields()?;
     let (_, _) = (top.take("name"), top.take("version"));
     let extension = Extension::take(&mut top);
-    let (active, inactive) = select(context, all(&mut top, "services")?, profiles)?;
+    let defined = all(context, &mut top, "services")?;
+    let (active, inactive) = select(context, defined, profiles)?;
     let networks = declare_networks(context, &mut top)?;
     let volumes = declare_volumes(context, &mut top)?;
     let mut contents = declare_contents(context, &mut top, &active)?;
-    context.recover(top.finish())?;
+    for error in top.unknown_keys() {
+        context.recover::<()>(Err(error))?;
+    }
 
     let services = services(context, &active, inactive)?;
     let networks = needed_networks(context, networks, &services, root)?;
@@ -359,8 +360,9 @@ fn select<'a>(
     let (mut active, mut inactive) = (Vec::new(), BTreeSet::new());
     let mut unknown = profiles.clone();
     for (key, at) in defined {
-        let wanted = at.node.get("profiles").map(|node| At::new("profiles", node).texts()).transpose()?;
-        let wanted = wanted.unwrap_or_default();
+        let wanted =
+            at.node.get("profiles").map(|node| At::new(format!("{}.profiles", at.path), node).texts());
+        let wanted = context.recover(wanted.transpose())?.flatten().unwrap_or_default();
         unknown.retain(|name| !wanted.contains(name));
         if wanted.is_empty() || profiles.contains("*") || wanted.iter().any(|one| profiles.contains(one)) {
             active.push((key, at));
@@ -378,9 +380,8 @@ fn select<'a>(
 // An invalid object is declared too, so that its uses cause no further errors.
 fn declare_networks(context: &mut Context<'_>, top: &mut Fields<'_>) -> Result<BTreeMap<String, Network>> {
     let mut networks = BTreeMap::new();
-    for (key, at) in all(top, "networks")? {
-        let network = network(context, key, &at);
-        let network = context.recover(network)?;
+    for (key, at) in all(context, top, "networks")? {
+        let network = valid_part(context, &at, |context, at| network(context, key, at))?;
         context.networks.insert(key.to_owned(), network.as_ref().map_or(key, |it| &it.name).to_owned());
         networks.extend(network.map(|network| (key.to_owned(), network)));
     }
@@ -389,9 +390,8 @@ fn declare_networks(context: &mut Context<'_>, top: &mut Fields<'_>) -> Result<B
 
 fn declare_volumes(context: &mut Context<'_>, top: &mut Fields<'_>) -> Result<Vec<NamedVolume>> {
     let mut volumes = Vec::new();
-    for (key, at) in all(top, "volumes")? {
-        let volume = volume(context, key, &at);
-        let (named, mounted) = context.recover(volume)?.unzip();
+    for (key, at) in all(context, top, "volumes")? {
+        let (named, mounted) = valid_part(context, &at, |context, at| volume(context, key, at))?.unzip();
         context.volumes.insert(key.to_owned(), mounted.unwrap_or_default());
         volumes.extend(named);
     }
@@ -405,7 +405,7 @@ fn declare_contents(
 ) -> Result<Vec<Content>> {
     let mut contents = Vec::new();
     for kind in [Kind::Secret, Kind::Config] {
-        let mut declared = all(top, kind.noun())?;
+        let mut declared = all(context, top, kind.noun())?;
         if context.dialect.is_compose() {
             // Compose needs no value for one that is not used.
             let used = used_contents(services, kind);
@@ -413,8 +413,7 @@ fn declare_contents(
         }
 
         for (key, at) in declared {
-            let content = content(context, kind, key, &at);
-            let content = context.recover(content)?;
+            let content = valid_part(context, &at, |context, at| content(context, kind, key, at))?;
             context
                 .contents
                 .insert((kind, key.to_owned()), content.as_ref().map_or(key, |it| &it.name).to_owned());
@@ -441,7 +440,7 @@ fn services<'a>(
 ) -> Result<Vec<Service>> {
     let mut services = Vec::new();
     for (key, at) in active {
-        match valid_part(context, key, at)? {
+        match valid_part(context, at, |context, at| service(context, key, at))? {
             Some(service) => services.push(service),
             None => skipped.extend([*key]),
         }
@@ -454,37 +453,37 @@ fn services<'a>(
         volumes_from::resolve(context, &mut services);
         build::share(context, &mut services)?;
     }
-    let resolved = dependencies::resolve(&mut services, &skipped, context.dialect, &mut context.warnings);
-    context.recover(resolved)?;
+    dependencies::resolve(context, &mut services, &skipped)?;
     if is_compose {
         services.iter_mut().for_each(defaults::set_policies);
     }
     Ok(services)
 }
 
-/// Converts a service. After an error, it starts again without the invalid key, in order to find the
-/// errors in the other keys.
-fn valid_part(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Option<Service>> {
-    let mut node = at.node.clone();
+/// Converts a definition. After errors, it starts again without the invalid parts, in order to find
+/// the errors in the others.
+fn valid_part<T>(
+    context: &mut Context<'_>,
+    at: &At<'_>,
+    convert: impl Fn(&mut Context<'_>, &At<'_>) -> Result<T>,
+) -> Result<Option<T>> {
+    let (mut node, first) = (at.node.clone(), context.errors.len());
     loop {
         let known = context.errors.len();
-        let error = match service(context, key, &At::new(at.path.clone(), &node)) {
-            Ok(service) => return Ok(Some(service)),
-            Err(error) => error,
-        };
+        let result = convert(context, &At::new(at.path.clone(), &node));
+        let converted = context.recover(result)?;
 
-        let culprit = error.path.strip_prefix(&at.path).and_then(|rest| rest.split(['.', '[']).nth(1));
-        // The key that is missing now may be one that was removed.
-        if culprit.is_none() && node != *at.node {
-            return Ok(None);
+        let mut has_shrunk = false;
+        for error in context.errors.split_off(known) {
+            has_shrunk |= error.path.strip_prefix(&at.path).is_some_and(|path| node.discard(path));
+            // The key that is missing now may be one that was discarded.
+            if !context.errors[first..known].iter().any(|earlier| earlier.is_below(&error.path)) {
+                context.recover::<()>(Err(error))?;
+            }
         }
-        if culprit.and_then(|key| node.remove(key)).is_none() {
-            return context.recover(Err(error));
+        if !has_shrunk {
+            return Ok(converted);
         }
-
-        // The next attempt records the other errors again.
-        context.errors.truncate(known);
-        context.recover::<()>(Err(error))?;
     }
 }
 
@@ -511,8 +510,9 @@ fn needed_networks(
     Ok(networks)
 }
 
-fn all<'a>(top: &mut Fields<'a>, key: &'static str) -> Result<Definitions<'a>> {
-    let all = top.take(key).map(|at| at.entries()).transpose()?.unwrap_or_default();
+fn all<'a>(context: &mut Context<'_>, top: &mut Fields<'a>, key: &'static str) -> Result<Definitions<'a>> {
+    let all =
+        context.recover(top.take(key).map(|at| at.entries()).transpose())?.flatten().unwrap_or_default();
     all.iter().try_for_each(|(key, at)| check_name(key, at))?;
     Ok(all)
 }

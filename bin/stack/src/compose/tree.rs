@@ -7,7 +7,7 @@ use std::sync::Arc;
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::budget::Budget;
-use super::error::{ComposeError, Result, SourcePosition};
+use super::error::{ComposeError, ERRORS_MAX, Result, SourcePosition};
 
 /// Maximum nesting depth, well beyond that of any hand-written file.
 const DEPTH_MAX: usize = 64;
@@ -79,6 +79,31 @@ impl Node {
         Some(entries.remove(at).value)
     }
 
+    /// Removes the part at a path such as `.ports[0].mode`, and returns whether it existed. A list
+    /// item is only marked, so that the others keep their indexes.
+    pub(super) fn discard(&mut self, path: &str) -> bool {
+        if path.strip_prefix('.').is_some_and(|key| self.remove(key).is_some()) {
+            return true;
+        }
+
+        match &mut self.data {
+            Data::Map(entries) => entries.iter_mut().any(|entry| {
+                let rest = path.strip_prefix('.').and_then(|path| path.strip_prefix(entry.key.as_str()));
+                rest.is_some_and(|rest| entry.value.discard(rest))
+            }),
+            Data::List(items) => {
+                let (index, rest) =
+                    path.strip_prefix('[').and_then(|it| it.split_once(']')).unwrap_or_default();
+                let Some(item) = items.get_mut(index.parse().unwrap_or(usize::MAX)) else { return false };
+                if rest.is_empty() {
+                    return std::mem::replace(&mut item.mark, MergeTag::Reset) != MergeTag::Reset;
+                }
+                item.discard(rest)
+            }
+            Data::Null | Data::Text { .. } => false,
+        }
+    }
+
     pub(crate) fn as_text(&self) -> Option<&str> {
         match &self.data {
             Data::Text { text, .. } => Some(text),
@@ -131,12 +156,13 @@ pub(crate) fn documents(text: &str, budget: &mut Budget) -> Result<Vec<String>, 
 /// Parses the first YAML document of a file.
 ///
 /// The Docker CLI accepts some text that the YAML specification forbids. Such text is corrected,
-/// and the file is parsed again.
+/// and the file is parsed again. Duplicate keys and invalid merge keys are added to `errors`.
 pub(crate) fn parse(
     file: &Arc<str>,
     text: &str,
     budget: &mut Budget,
     warnings: &mut BTreeSet<String>,
+    errors: &mut Vec<ComposeError>,
 ) -> Result<Node> {
     // YAML counts a lone CR as a line break, and corrections find their line by counting LFs.
     let mut text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
@@ -150,9 +176,11 @@ pub(crate) fn parse(
             anchors: BTreeMap::new(),
             budget,
             warnings: BTreeSet::new(),
+            errors: Vec::new(),
         };
         let Some(syntax) = builder.read(&text)? else {
             warnings.append(&mut builder.warnings);
+            errors.append(&mut builder.errors);
             let start = SourcePosition { file: Arc::clone(file), line: 1 };
             return Ok(builder.root.unwrap_or_else(|| Node::new(&start, Data::Map(Vec::new()))));
         };
@@ -254,6 +282,7 @@ struct Builder<'a> {
     anchors: BTreeMap<usize, Node>,
     budget: &'a mut Budget,
     warnings: BTreeSet<String>,
+    errors: Vec<ComposeError>,
 }
 
 impl Builder<'_> {
@@ -292,6 +321,16 @@ impl Builder<'_> {
 
     fn warn(&mut self, line: usize, problem: &str) {
         self.warnings.insert(self.error(line, problem).to_string());
+    }
+
+    /// Records an error, or fails if there are too many.
+    fn reject(&mut self, line: usize, problem: &str) -> Result<()> {
+        let error = self.error(line, problem);
+        if self.errors.len() >= ERRORS_MAX {
+            return Err(error);
+        }
+        self.errors.push(error);
+        Ok(())
     }
 
     fn error(&self, line: usize, problem: &str) -> ComposeError {
@@ -387,19 +426,19 @@ impl Builder<'_> {
     }
 
     /// Finishes a list or map. A map gets the entries from `<<` that it does not define itself.
-    fn close(&self, open: Open) -> Result<Node> {
+    fn close(&mut self, open: Open) -> Result<Node> {
         let Open { mut node, mut keys, merged, .. } = open;
         let Data::Map(entries) = &mut node.data else { return Ok(node) };
         for source in merged {
             let line = source.location.line;
             let sources = match source.data {
-                Data::Map(_) => vec![source],
                 Data::List(list) => list,
-                _ => return Err(self.error(line, "invalid value for <<: expected a map or a list of maps")),
+                _ => vec![source],
             };
             for source in sources {
                 let Data::Map(more) = source.data else {
-                    return Err(self.error(line, "invalid value for <<: expected a map or a list of maps"));
+                    self.reject(line, "invalid value for <<: expected a map or a list of maps")?;
+                    continue;
                 };
                 for entry in more {
                     if keys.insert(entry.key.clone(), entry.location.line).is_none() {
@@ -430,11 +469,15 @@ impl Builder<'_> {
                     };
                     let is_merge = is_plain && text == "<<";
                     let before = if is_merge { None } else { open.keys.insert(text.clone(), line) };
-                    if let Some(before) = before {
-                        let problem = format!("duplicate key {text:?}, first defined on line {before}");
-                        return Err(self.error(line, &problem));
+                    let problem = before
+                        .map(|before| format!("duplicate key {text:?}, first defined on line {before}"));
+                    if before.is_some() {
+                        entries.retain(|entry| entry.key != text);
                     }
                     open.key = Some((text, node.location, is_merge));
+                    if let Some(problem) = problem {
+                        self.reject(line, &problem)?;
+                    }
                 }
                 Some((_, _, true)) => open.merged.push(node),
                 Some((key, location, false)) => entries.push(Entry { key, location, value: node }),

@@ -163,7 +163,9 @@ impl<'a> Deployment<'a> {
         report::sources(&loaded, &stack);
 
         let profiles = flags.profile.iter().cloned().collect();
-        let mut project = compose::project(&mut loaded, &stack, &profiles).map_err(invalid)?;
+        let mut project =
+            compose::checked_project(&mut loaded, &stack, &profiles, |it| settings::declared(it).err())
+                .map_err(invalid)?;
         project.warnings.extend(loaded.warnings());
 
         let declared = settings::declared(&project).map_err(invalid)?;
