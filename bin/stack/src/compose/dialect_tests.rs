@@ -419,3 +419,25 @@ fn restart_policy_accepts_the_values_of_restart() {
 
     assert_eq!(task(&project, "web")["RestartPolicy"]["Condition"], "any");
 }
+
+#[test]
+fn config_directory_and_empty_secret_become_project_files() {
+    let text = "
+services: {web: {image: a, configs: [sites, plain], secrets: [empty, keys]}}
+configs: {sites: {file: dir}, plain: {file: dir/a}}
+secrets: {empty: {file: empty}, keys: {file: dir}}";
+
+    let (project, _) = compose_project("app", &[("compose.yaml", text), ("dir/a", "a"), ("empty", "")]);
+
+    let mounts =
+        named(&project, "web").project_mounts.iter().map(|it| (it.path.as_str(), it.target.as_str()));
+    assert_eq!(Vec::from_iter(mounts), [("empty", "/run/secrets/empty"), ("dir", "/sites")]);
+    assert_eq!(Vec::from_iter(project.contents.iter().map(|it| it.key.as_str())), ["keys", "plain"]);
+}
+
+#[test]
+fn restart_with_a_dependency_causes_a_warning() {
+    let project = read("services: {web: {image: a, depends_on: {db: {restart: true}}}, db: {image: a}}");
+
+    assert!(project.warnings[0].contains("does not restart"));
+}

@@ -23,7 +23,27 @@ pub enum Host {
     Denied,
 }
 
+pub(super) struct FileFacts {
+    /// `None` for a directory.
+    pub(super) bytes: Option<u64>,
+    pub(super) is_executable: bool,
+}
+
 impl Host {
+    /// Describes a regular file or a directory.
+    pub(super) fn inspect(self, path: &Path) -> Option<FileFacts> {
+        if self == Self::Denied {
+            return None;
+        }
+        let metadata = std::fs::metadata(path).ok().filter(|it| it.is_file() || it.is_dir())?;
+
+        #[cfg(unix)]
+        let is_executable = std::os::unix::fs::MetadataExt::mode(&metadata) & 0o111 != 0;
+        #[cfg(not(unix))]
+        let is_executable = false;
+        Some(FileFacts { bytes: metadata.is_file().then_some(metadata.len()), is_executable })
+    }
+
     /// Reads at most `limit` bytes of a file, or of stdin for `-`.
     fn read(self, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();

@@ -25,6 +25,7 @@ mod fields;
 mod host;
 mod load;
 mod merge;
+mod mounted_contents;
 mod mounts;
 mod pre_start;
 mod project;

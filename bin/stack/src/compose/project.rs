@@ -20,7 +20,9 @@ use super::mounts::ProjectMount;
 use super::service::service;
 use super::tree::{Data, Node};
 use super::variables::Variables;
-use super::{aliases, defaults, dependencies, directives, recovery, unsupported, volumes_from};
+use super::{
+    aliases, defaults, dependencies, directives, mounted_contents, recovery, unsupported, volumes_from,
+};
 use crate::json::{edit_map, object, put};
 
 pub(super) const EXTENSION: &str =
@@ -328,7 +330,10 @@ fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) 
         context.recover::<()>(Err(error))?;
     }
 
-    let services = services(context, &active, inactive)?;
+    let mut services = services(context, &active, inactive)?;
+    if context.dialect.is_compose() {
+        mounted_contents::resolve(context, &mut services, &contents);
+    }
     let networks = needed_networks(context, networks, &services, root)?;
 
     // A secret that only a build uses stays on this machine.

@@ -89,7 +89,7 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
     }
     let mut grants = granted(context, Kind::Secret, fields.take("secrets"))?;
     grants.extend(granted(context, Kind::Config, fields.take("configs"))?);
-    let needs = needs(&mut fields)?;
+    let needs = needs(context, &mut fields)?;
     let pre_start = pre_start::steps(context, &mut fields)?;
     let extension = Extension::take(&mut fields);
     if is_compose {
@@ -724,7 +724,7 @@ fn file_mode(context: &mut Context<'_>, at: &At<'_>) -> Result<i64> {
     Ok(mode)
 }
 
-fn needs(fields: &mut Fields<'_>) -> Result<BTreeMap<String, Condition>> {
+fn needs(context: &mut Context<'_>, fields: &mut Fields<'_>) -> Result<BTreeMap<String, Condition>> {
     let mut all = BTreeMap::new();
     for (key, at) in fields.take("depends_on").map(|at| at.entries()).transpose()?.unwrap_or_default() {
         let mut fields = at.fields()?;
@@ -742,7 +742,13 @@ fn needs(fields: &mut Fields<'_>) -> Result<BTreeMap<String, Condition>> {
                 }
             },
         };
-        let _ = (fields.take("restart"), fields.take("required"));
+        if let Some(at) =
+            fields.take("restart").filter(|at| context.dialect.is_compose() && at.flag() == Ok(true))
+        {
+            context
+                .warn(&at, &format!("an update of {key} does not restart this service: it must reconnect"));
+        }
+        let _ = fields.take("required");
         fields.finish()?;
         all.insert(key.to_owned(), condition);
     }
