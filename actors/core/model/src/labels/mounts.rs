@@ -9,10 +9,16 @@ use crate::objects::{
 };
 use crate::template::{Expansion, NodeAttributes};
 
-/// Directories in which a mount gives access to the host, and does not keep an application's data.
-const SYSTEM_DIRECTORIES: [&str; 11] = [
+/// Projects often mount these without `:ro`. Applications do keep data elsewhere in `/etc` and `/usr`.
+const HOST_PATHS: [&str; 17] = [
     "/dev",
+    "/etc/group",
+    "/etc/hosts",
     "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/passwd",
+    "/etc/resolv.conf",
+    "/etc/ssl/certs",
     "/etc/timezone",
     "/lib",
     "/proc",
@@ -134,11 +140,17 @@ pub fn exclusive_directory(mount: &Mount, task: &Task, spec: &ServiceSpec) -> Op
     (is_exclusive && !is_per_task).then_some(VolumeMount { name, is_writable: true, is_per_slot })
 }
 
-/// Returns whether a host path belongs to the system, so that no application keeps its data there.
+/// Returns whether a bind mount of `path` is for access to the host, not for an application's data.
 #[must_use]
 pub fn is_system_path(path: &str) -> bool {
-    let mut rests = SYSTEM_DIRECTORIES.into_iter().filter_map(|directory| path.strip_prefix(directory));
-    matches!(path, "" | "/") || rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
+    HOST_PATHS.iter().any(|own| paths_overlap(own, path))
+}
+
+/// Returns whether one of two paths is or contains the other.
+#[must_use]
+pub fn paths_overlap(first: &str, second: &str) -> bool {
+    let is_name = |part: &&str| !matches!(*part, "" | ".");
+    first.split('/').filter(is_name).zip(second.split('/').filter(is_name)).all(|(a, b)| a == b)
 }
 
 /// Returns whether the data at a path in a task's container may be lost.

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_model::constraint::Constraint;
-use shoal_model::labels::{Storage, VOLUME_SINGLE_HOST, has_one_writer, is_disposable, stack_of};
+use shoal_model::labels::{
+    Storage, VOLUME_SINGLE_HOST, has_one_writer, is_disposable, is_system_path, paths_overlap, stack_of,
+};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{Mount, MountKind, Node, NodeId, Service, ServiceId, ServiceSpec, Slot, VolumeScope};
 
@@ -15,9 +17,6 @@ use super::implicit::storage_of_slot;
 use crate::store::State;
 
 const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
-/// System paths of each host. Projects often mount these without `:ro`.
-const HOST_TREES: [&str; 9] =
-    ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/lib/docker", "/var/run"];
 
 /// Returns whether [`VOLUME_SINGLE_HOST`] applies to a service.
 #[must_use]
@@ -60,7 +59,7 @@ impl<'a> Member<'a> {
             mount.kind == MountKind::Bind
                 && !mount.source.contains("{{")
                 && !is_disposable(mount, &spec.labels)
-                && !HOST_TREES.iter().any(|tree| overlaps(tree, &mount.source))
+                && !is_system_path(&mount.source)
         };
 
         Self {
@@ -72,16 +71,13 @@ impl<'a> Member<'a> {
 
     fn shares_with(&self, other: &Self) -> bool {
         let is_shared = |own: &&Mount| {
-            other.binds.iter().any(|it| !(own.read_only && it.read_only) && overlaps(&own.source, &it.source))
+            other
+                .binds
+                .iter()
+                .any(|it| !(own.read_only && it.read_only) && paths_overlap(&own.source, &it.source))
         };
         !self.volumes.is_disjoint(&other.volumes) || self.binds.iter().any(is_shared)
     }
-}
-
-/// Returns whether one of two paths is or contains the other.
-fn overlaps(first: &str, second: &str) -> bool {
-    let is_name = |part: &&str| !matches!(*part, "" | ".");
-    first.split('/').filter(is_name).zip(second.split('/').filter(is_name)).all(|(a, b)| a == b)
 }
 
 /// A service, followed by those that share data with it, directly or through others.

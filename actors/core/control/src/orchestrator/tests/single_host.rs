@@ -35,7 +35,8 @@ fn run(world: &mut World, services: &[(u64, &[&str])]) -> BTreeSet<u128> {
 
 #[test]
 fn tasks_that_share_data_run_on_one_node() {
-    let cases: [&[(u64, &[&str])]; 5] = [
+    let cases: [&[(u64, &[&str])]; 6] = [
+        &[(1, &["/etc/letsencrypt"]), (1, &["/etc/letsencrypt/live"])],
         &[(3, &["media"])],
         &[(3, &["/srv/media"])],
         &[(2, &["media"]), (2, &["media"])],
@@ -52,7 +53,7 @@ fn tasks_with_separate_data_are_spread() {
     let cases: [&[(u64, &[&str])]; 3] = [
         &[(1, &["db"]), (1, &["media"])],
         &[(1, &["/srv/db"]), (1, &["/srv/db2"])],
-        &[(2, &["/var/run/docker.sock", "/etc/localtime"])],
+        &[(2, &["/var/run/docker.sock", "/etc/localtime", "/var/lib/docker"])],
     ];
     for services in cases {
         assert_eq!(run(&mut cluster(), services).len(), 2, "{services:?}");
