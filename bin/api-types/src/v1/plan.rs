@@ -172,6 +172,9 @@ responses! {
         pub from: String,
         /// Name of the new node. Empty if there is none.
         pub to: String,
+        /// ID of the new node. Empty if there is none.
+        #[serde(rename = "ToID")]
+        pub to_id: String,
         /// The reason for a `wait` or `stay` action. Empty for other actions.
         #[serde(rename = "Why")]
         pub reason: String,

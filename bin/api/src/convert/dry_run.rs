@@ -120,6 +120,7 @@ fn change_json(name: String, change: &TaskChange, node_name: &dyn Fn(NodeId) -> 
         action: action.to_owned(),
         from: node_label(from),
         to: node_label(to),
+        to_id: to.map(|node| node.to_string()).unwrap_or_default(),
         reason: reason.to_owned(),
         volumes: Vec::new(),
     }

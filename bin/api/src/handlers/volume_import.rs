@@ -9,18 +9,18 @@ use shoal_api_types::v1::operations::{ImportStackVolume, ImportVolume};
 use shoal_model::constraint::Constraint;
 use shoal_model::labels::{Labels, STACK_LABEL};
 use shoal_model::{BoxFuture, MoveId, NodeId, Quoted};
-use shoal_state::storage::{DataReader, StreamError, import_node, is_implicit_name};
+use shoal_state::storage::{DataReader, StreamError, is_implicit_name};
 use shoal_state::store::State;
 use shoal_state::tenancy::{self, Quota};
 use tokio::time::timeout;
 
 use super::uploads::denied;
-use crate::clock;
 use crate::context::Context;
 use crate::http::download::IDLE_TIMEOUT;
 use crate::http::error::HttpError;
 use crate::http::input::Upload;
 use crate::http::reply::{Handled, Reply};
+use crate::{clock, scheduler};
 
 /// Time for which a rejected upload is still read, so that the client sees the response instead of
 /// a broken pipe.
@@ -91,7 +91,7 @@ async fn import_on_chosen_node(
     let state = context.read_fresh().await?;
     check_owner(context, &import.volume)?;
 
-    let node = choose_node(&state, &import)?;
+    let node = choose_node(&state, &import).await?;
     // Without it, the node would not let a tenant's task mount the volume.
     let labels = Labels::from([(STACK_LABEL.to_owned(), import.name)]);
     Ok(context.server.node.import_volume(node, import.volume, labels, upload).await?)
@@ -133,7 +133,7 @@ fn check_owner(context: &Context, volume: &str) -> Result<Option<String>, HttpEr
     Ok(Some(owner.name.clone()))
 }
 
-fn choose_node(state: &State, import: &ImportStackVolume) -> Result<NodeId, HttpError> {
+async fn choose_node(state: &State, import: &ImportStackVolume) -> Result<NodeId, HttpError> {
     let ImportStackVolume { volume, beside, constraints, .. } = import;
     if state.volume(volume).is_some() {
         return Err(HttpError::conflict(format!("volume {volume} already exists, and keeps its data")));
@@ -144,9 +144,10 @@ fn choose_node(state: &State, import: &ImportStackVolume) -> Result<NodeId, Http
         constraints.iter().flat_map(|text| text.lines()).map(str::parse::<Constraint>).collect();
     let constraints = constraints.map_err(|error| HttpError::field("constraints", error.to_string()))?;
 
-    import_node(state, &beside, &constraints).ok_or_else(|| {
+    let mut scheduler = scheduler::build(state).await?;
+    scheduler.node_for_data(state, &beside, constraints, clock::now()).ok_or_else(|| {
         HttpError::conflict(format!(
-            "no active node satisfies the constraints of all services that use volume {volume}"
+            "no active node suits the constraints and other volumes of the services that use volume {volume}"
         ))
     })
 }

@@ -188,8 +188,8 @@ async fn plans_of_node_loss_and_removal_list_the_containers_of_the_node() {
         let response = plan(&server, calls, &json!({ "Lost": lost })).await.json();
         let containers = &response["Forecast"]["Containers"];
         assert_eq!(containers[0]["Does"], db, "{response}");
-        let web =
-            json!({"Name": "web", "Does": "move", "From": "host2", "To": "host1", "Why": "", "Volumes": []});
+        let web = json!({"Name": "web", "Does": "move", "From": "host2", "To": "host1", "ToID": OWN.to_string(),
+            "Why": "", "Volumes": []});
         assert_eq!(containers[1], web, "{response}");
     }
 }

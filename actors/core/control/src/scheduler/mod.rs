@@ -21,6 +21,7 @@ mod expressions;
 mod failures;
 mod filter;
 mod heaps;
+mod new_data;
 mod node_info;
 mod overlaps;
 mod predecessor;

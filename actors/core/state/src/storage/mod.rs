@@ -53,7 +53,7 @@ pub use removal::{
     stack_leftovers,
 };
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
-pub use single_host::{import_node, is_single_host};
+pub use single_host::is_single_host;
 pub use store::{CopyPass, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture, VolumeStore};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};
 

@@ -4,14 +4,12 @@
 //! both, the first two must already choose the same node, before their release creates the third.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use shoal_model::constraint::Constraint;
 use shoal_model::labels::{
     Storage, VOLUME_SINGLE_HOST, has_one_writer, is_disposable, is_system_path, paths_overlap, stack_of,
 };
 use shoal_model::version::ShoalVersion;
-use shoal_model::{Mount, MountKind, Node, NodeId, Service, ServiceId, ServiceSpec, Slot, VolumeScope};
+use shoal_model::{Mount, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, VolumeScope};
 
 use super::implicit::storage_of_slot;
 use crate::store::State;
@@ -22,18 +20,6 @@ const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
 #[must_use]
 pub fn is_single_host(state: &State, spec: &ServiceSpec) -> bool {
     state.needs() >= SINCE && !spec.mode.is_global() && VOLUME_SINGLE_HOST.stored_or_default(&spec.labels)
-}
-
-/// Chooses the node for new data that services with these constraints mount together with the
-/// volumes in `beside`.
-#[must_use]
-pub fn import_node(state: &State, beside: &[&str], constraints: &[Constraint]) -> Option<NodeId> {
-    beside.iter().find_map(|volume| node_of(state, volume)).or_else(|| {
-        let is_suitable =
-            |node: &&Arc<Node>| node.is_schedulable() && constraints.iter().all(|it| it.matches(node));
-        let nodes = state.nodes().filter(is_suitable).map(|node| node.id);
-        nodes.min_by_key(|node| state.tasks_of_node(*node).filter(|task| task.is_live()).count())
-    })
 }
 
 /// Returns the node that has the data of a local volume.

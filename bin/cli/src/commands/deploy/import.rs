@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::thread::JoinHandle;
 
 use serde_json::Value;
+use shoal_api_types::v1::Forecast;
 use shoal_api_types::v1::operations::ImportStackVolume;
 use shoal_stack::compose::Project;
 use shoal_stack::json::items;
@@ -56,13 +57,19 @@ pub(super) async fn check(imports: &[Import]) -> Outcome {
 }
 
 /// Creates the volumes. Each one exists only once it has all of its data.
-pub(super) async fn run(client: &Client, stack: &str, project: &Project, imports: &[Import]) -> Outcome {
+pub(super) async fn run(
+    client: &Client,
+    stack: &str,
+    project: &Project,
+    forecast: &Forecast,
+    imports: &[Import],
+) -> Outcome {
     // A container can have started during the build.
     check(imports).await?;
 
     for import in imports {
         let specs = project.services.iter().map(|service| &service.spec).collect();
-        let request = request_for(stack, &import.volume, specs);
+        let request = on_planned_node(request_for(stack, &import.volume, specs), forecast);
         if !import.is_empty {
             print_status!("Importing {} into volume {}", import.path, import.volume);
         }
@@ -100,6 +107,17 @@ fn request_for(stack: &str, volume: &str, mut specs: Vec<&Value>) -> ImportStack
         beside: lines(volumes),
         constraints: lines(constraints),
     }
+}
+
+/// Asks for the node that the release's dry run has chosen, which also has the resources and the
+/// platform. There is none if no task would mount the volume yet.
+fn on_planned_node(request: ImportStackVolume, forecast: &Forecast) -> ImportStackVolume {
+    let mut tasks = forecast.services.iter().flat_map(|service| &service.tasks);
+    let Some(task) = tasks.find(|it| !it.to_id.is_empty() && it.volumes.contains(&request.volume)) else {
+        return request;
+    };
+
+    ImportStackVolume { beside: None, constraints: Some(format!("node.id=={}", task.to_id)), ..request }
 }
 
 fn volumes_of(spec: &Value) -> impl Iterator<Item = &str> {
@@ -289,6 +307,15 @@ mod tests {
 
         assert_eq!(request.beside.as_deref(), Some("a\nb\nc"));
         assert_eq!(request.constraints.as_deref(), Some("x\nz"));
+    }
+
+    #[test]
+    fn import_goes_to_the_node_of_the_planned_task() {
+        let tasks = json!([{"ToID": "n1", "Volumes": ["b"]}, {"ToID": "n2", "Volumes": ["a"]}]);
+        let forecast: Forecast = serde_json::from_value(json!({"Services": [{"Tasks": tasks}]})).unwrap();
+        let request = on_planned_node(request_for("shop", "a", Vec::new()), &forecast);
+
+        assert_eq!(request.constraints.as_deref(), Some("node.id==n2"));
     }
 
     #[test]

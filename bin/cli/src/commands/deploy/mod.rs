@@ -73,7 +73,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
         report::changes(&forecast, &new_ports);
     }
 
-    import::run(client, &stack, &project, &paths.imports).await?;
+    import::run(client, &stack, &project, &forecast, &paths.imports).await?;
     release(client, &submission, &flags.converge).await?;
     report::anonymous_volumes(client, &project).await;
 

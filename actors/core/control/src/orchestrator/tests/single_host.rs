@@ -2,7 +2,6 @@
 
 use shoal_model::labels::{MIN_VERSION, VOLUME_SINGLE_HOST};
 use shoal_model::{MountKind, VolumeScope};
-use shoal_state::storage::import_node;
 
 use super::with_scheduler::*;
 use super::*;
@@ -65,7 +64,16 @@ fn imports_and_new_volumes_follow_the_existing_data() {
     let mut world = cluster();
     world.report_volume(n(3), "media", VolumeScope::Local);
 
-    assert_eq!(import_node(&world.state, &["db", "media"], &[]), Some(n(3)));
-    assert_eq!(import_node(&world.state, &["db"], &["node.labels.disk==ssd".parse().unwrap()]), None);
+    let choose = |beside: &[&str], constraints| {
+        crate::scheduler::Scheduler::new(&world.state).node_for_data(
+            &world.state,
+            beside,
+            constraints,
+            world.now,
+        )
+    };
+
+    assert_eq!(choose(&["db", "media"], Vec::new()), Some(n(3)));
+    assert_eq!(choose(&["db", "media"], vec!["node.labels.disk==ssd".parse().unwrap()]), None);
     assert_eq!(run(&mut world, &[(1, &["db"]), (0, &["db", "media"])]), BTreeSet::from([3]));
 }
