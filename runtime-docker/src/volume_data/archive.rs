@@ -226,7 +226,7 @@ fn parse_records(mut bytes: &[u8], records: &mut Extended) -> Option<()> {
 
 /// Unpacks an archive into the empty directory `root`.
 pub(super) fn import(root: &Path, ids: &IdMap, input: &mut impl Read) -> io::Result<()> {
-    import_within(root, ids, Reserve::COPY, input)
+    import_within(root, ids, Reserve::IMPORT, input)
 }
 
 /// Like [`import`], and leaves `reserve` free.

@@ -85,7 +85,9 @@ async fn import_on_chosen_node(
     check_name(&import.name, &import.volume)?;
     drop(context.read_fresh().await?);
     let owner = check_owner(context, &import.volume)?;
-    let _turn = context.server.upload_turns.enter(owner).await;
+    // Without any turn, two imports could create the volume on different nodes.
+    let queue = owner.unwrap_or_else(|| format!("volume {}", import.volume));
+    let _turn = context.server.upload_turns.enter(Some(queue)).await;
 
     // The previous turn may have used up the quota.
     let state = context.read_fresh().await?;

@@ -29,6 +29,7 @@ use shoal_model::{EngineImage, Metric, ServiceId};
 use shoal_net::mesh::{MeshStats, PortStats};
 use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
 use shoal_state::root_rotation::next_step;
+use shoal_state::storage::{DataReader, VolumeFuture};
 use shoal_state::store::{Command, ContainerChange, Event, State, Write};
 use tokio::sync::{Barrier, broadcast, watch};
 
@@ -514,6 +515,23 @@ impl ContainerApi for Fake {
 }
 
 impl EngineApi for Fake {
+    fn import_volume<'a>(
+        &'a self,
+        node: NodeId,
+        volume: String,
+        _labels: BTreeMap<String, String>,
+        _reader: &'a mut dyn DataReader,
+    ) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            // Lets concurrent imports overlap.
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+
+            let copy = VolumeCopy { scope: VolumeScope::Local, stamp: None, created_by: None };
+            self.apply(vec![Write::NodeVolumes { node, added: vec![(volume, copy)], removed: Vec::new() }]);
+            Ok(())
+        })
+    }
+
     fn engine_of(&self, node: NodeId) -> BoxFuture<'_, Result<EngineConnection, ApiError>> {
         Box::pin(async move {
             let socket = self.inner.lock().engines.get(&node).cloned();

@@ -1,8 +1,8 @@
 //! Tests which volumes a deployer can create from an archive.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::Team;
+use super::{ROOT, Team};
 
 #[tokio::test]
 async fn import_is_rejected_outside_the_own_stacks_and_nodes() {
@@ -16,5 +16,31 @@ async fn import_is_rejected_outside_the_own_stacks_and_nodes() {
     ] {
         let reply = team.call(&team.deployer, "PUT", &format!("/shoal/v1/stacks/{path}"), &Value::Null).await;
         assert!(reply.status == status && reply.message().contains(text), "{path}: {reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_imports_neither_repeat_a_volume_nor_exceed_the_quota() {
+    let team = Team::new().await;
+    let limit = json!({"Quotas": ["volumes=3"]});
+    assert_eq!(team.call(ROOT, "POST", "/shoal/v1/tenants/shop/update", &limit).await.status, 200);
+
+    for (token, names, expected) in [
+        (&team.deployer, ["shop/volumes/shop_a"; 3], [201, 409, 409]),
+        (
+            &team.deployer,
+            ["shop/volumes/shop_b", "shop/volumes/shop_c", "shop/volumes/shop_d"],
+            [201, 201, 403],
+        ),
+        (ROOT, ["blog/volumes/blog_a"; 3], [201, 409, 409]),
+    ] {
+        let import = async |name: &str| {
+            team.call(token, "PUT", &format!("/shoal/v1/stacks/{name}"), &Value::Null).await.status
+        };
+        let (a, b, c) = tokio::join!(import(names[0]), import(names[1]), import(names[2]));
+
+        let mut statuses = [a, b, c];
+        statuses.sort_unstable();
+        assert_eq!(statuses, expected, "{names:?}");
     }
 }
