@@ -377,8 +377,7 @@ impl DockerController {
                 return Err(ControllerError::Task(problem.into()));
             }
 
-            let (source, target) = (mount.source.clone(), mount.target.clone());
-            let request = FilesRequest { source, target, is_file: files.is_file, image, drill };
+            let request = FilesRequest { mount: mount.clone(), files: files.clone(), image, drill };
             data.mount_files(task, request, body).await.map_err(mount_error)?;
         }
         data.provide_subpaths(task, body).await.map_err(mount_error)
@@ -804,7 +803,7 @@ impl Controller for DockerController {
                 Some((data, _)) => data.list_linked().await.map_err(volume_error)?,
                 None => BTreeMap::new(),
             };
-            let mut listed = volumes::list(self.docker()?).await?;
+            let mut listed = volumes::list(self.docker()?, self.node).await?;
             listed.extend(linked);
             Ok(listed)
         })

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use shoal_model::labels::files_volumes;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{Backoff, NodeId};
 use shoal_state::protection::ProtectionChange;
@@ -70,7 +71,10 @@ impl VolumeCaller {
 
         let has_stopped = |state: &State| {
             let mut tasks = confirmed.copies.keys().flat_map(|node| state.tasks_of_node(*node));
-            !tasks.any(|task| task.occupies_node() && mounts(state, task, volume))
+            !tasks.any(|task| {
+                task.occupies_node()
+                    && (mounts(state, task, volume) || files_volumes(task).any(|it| it == volume.as_str()))
+            })
         };
         self.await_state("the volume's tasks to stop", has_stopped).await?;
 

@@ -279,7 +279,8 @@ impl VolumeTransfers {
     async fn delete(&self, volume: String, confirmed: Option<VolumeStamp>) -> Result<(), VolumeError> {
         let store = self.volumes()?;
         match store.inspect(&volume).await? {
-            FoundCopy::Missing => Ok(()),
+            // Copies of project files have other names in the engine, and no stamp.
+            FoundCopy::Missing if confirmed.is_some() => Ok(()),
             found if copy_identity(found.stamp()) == copy_identity(confirmed) => store.delete(&volume).await,
             _ => Err(VolumeError::Conflict(RemovalError::Changed(volume).to_string())),
         }

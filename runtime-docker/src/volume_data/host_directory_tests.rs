@@ -21,6 +21,7 @@ fn respond(engine: &Path, method: &str, resource: &str, body: &Value) -> (u16, V
     match (method, resource) {
         (_, "info") => return (200, json!({"DockerRootDir": engine})),
         (_, "json") => return (200, json!([])),
+        ("GET", "volumes") => return (200, json!({"Volumes": []})),
         ("POST", _) => fs::create_dir_all(volume.join("_data")).unwrap(),
         _ if !volume.exists() => return (404, json!({"message": "no such volume"})),
         ("DELETE", _) => fs::remove_dir_all(&volume).unwrap(),

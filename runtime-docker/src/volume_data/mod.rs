@@ -70,7 +70,7 @@ use tokio::sync::{Mutex, Notify, RwLock};
 
 use self::index::{Index, fingerprint};
 use self::project_files::SeriesLocks;
-pub(crate) use self::project_files::{FilesRequest, series_of};
+pub(crate) use self::project_files::{FilesRequest, reported_name, series_of};
 use self::receive::{Received, receive_for_move};
 use self::record::{Header, Record};
 pub(crate) use self::replicas::Replicas;
@@ -557,6 +557,7 @@ impl VolumeStore for VolumeData {
 
     fn delete<'a>(&'a self, volume: &'a str) -> VolumeFuture<'a> {
         Box::pin(async move {
+            Box::pin(self.delete_files(volume)).await?;
             let Some(found) = self.find(volume).await? else { return Ok(()) };
             // A plugin could delete data that other hosts use.
             directory(&found)?;

@@ -3,6 +3,8 @@
 //! The copies of one project path form a *series*. Each new upload adds a volume at its end, and
 //! what applications have written moves toward that end. The engine fills the volumes, so that a
 //! daemon without access to their directories can still mount project files.
+//!
+//! The cluster knows all copies of a path as one volume, which has the name of the mount's source.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,8 +16,8 @@ use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVo
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, ListVolumesOptionsBuilder, RemoveContainerOptionsBuilder,
 };
-use shoal_model::labels::VOLUME_DISPOSABLE;
-use shoal_model::{Backing, DrillId, ProjectFiles, Task};
+use shoal_model::labels::{STACK_LABEL, VOLUME_DISPOSABLE, VOLUME_FILES};
+use shoal_model::{Backing, DrillId, NodeId, ProjectFiles, Task};
 use shoal_state::storage::VolumeError;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
@@ -26,12 +28,12 @@ use super::{Labels, VolumeData, blocking, engine_error};
 use crate::call::{CHANGE_TIMEOUT, within};
 use crate::{labels, mounts};
 
-/// Prefix of the copies' volumes. They are not reported to the cluster.
+/// Prefix of the copies' volumes.
 const FILES_PREFIX: &str = "shoal-files-";
 /// Suffix of an empty volume that exists for as long as a copy is incomplete.
 const FILLING_SUFFIX: &str = "-filling";
 const FILL_TIMEOUT: Duration = Duration::from_secs(900);
-/// Time for which a copy waits for the container that has requested it.
+/// Time for which an unused copy stays. A container or a confirmed removal may be about to need it.
 const UNUSED_GRACE: Duration = Duration::from_secs(120);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -39,20 +41,47 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct SeriesLocks {
     locks: BTreeMap<String, Arc<Mutex<()>>>,
-    /// When each copy was last requested.
-    requested: BTreeMap<String, Instant>,
+    /// When a sweep first found each copy without a container.
+    unused_since: BTreeMap<String, Instant>,
     swept_at: Option<Instant>,
+}
+
+impl SeriesLocks {
+    /// Records whether a copy is in use, and returns whether its grace period is over.
+    fn has_expired(&mut self, copy: &str, is_used: bool, now: Instant) -> bool {
+        if is_used {
+            self.unused_since.remove(copy);
+            return false;
+        }
+        now >= *self.unused_since.entry(copy.to_owned()).or_insert(now) + UNUSED_GRACE
+    }
 }
 
 /// One mount of project files.
 pub(crate) struct FilesRequest {
-    pub(crate) source: String,
-    pub(crate) target: String,
-    pub(crate) is_file: bool,
+    pub(crate) mount: shoal_model::Mount,
+    pub(crate) files: ProjectFiles,
     /// The engine's ID of the upload.
     pub(crate) image: String,
     /// A drill has copies of its own, which are discarded.
     pub(crate) drill: Option<DrillId>,
+}
+
+impl FilesRequest {
+    /// Returns the labels that decide who removes the copy.
+    fn labels(&self) -> Labels {
+        let mut labels = Labels::new();
+        if self.drill.is_some() {
+            labels.insert(VOLUME_DISPOSABLE.key.to_owned(), "*".to_owned());
+        }
+        if self.drill.is_none() {
+            labels.insert(VOLUME_FILES.key.to_owned(), self.mount.source.clone());
+            labels.extend(
+                self.mount.volume_labels.get(STACK_LABEL).map(|it| (STACK_LABEL.to_owned(), it.clone())),
+            );
+        }
+        labels
+    }
 }
 
 /// A volume named `shoal-files-SERIES-NUMBER-UPLOAD`.
@@ -110,6 +139,13 @@ pub(crate) fn series_of(volume: &str) -> Option<&str> {
     // The volumes of a stack have an underscore, regardless of its name.
     let rest = volume.strip_prefix(FILES_PREFIX).filter(|rest| !rest.contains('_'))?;
     rest.split_once('-').map(|(series, _)| series).filter(|series| series.len() == 32)
+}
+
+/// Returns the name by which the cluster knows a volume, if it is one of the copies of `node`.
+pub(crate) fn reported_name(volume: &Volume, node: NodeId) -> Option<&str> {
+    series_of(&volume.name)?;
+    let is_own = volume.labels.get(labels::NODE_ID) == Some(&node.to_string());
+    volume.labels.get(VOLUME_FILES.key).filter(|_| is_own).map(String::as_str)
 }
 
 /// Carries changes from each copy to the next. With `retries`, the last one also gets those that
@@ -180,7 +216,7 @@ impl VolumeData {
         request: FilesRequest,
         body: &mut ContainerCreateBody,
     ) -> Result<(), VolumeError> {
-        let (target, is_file) = (request.target.clone(), request.is_file);
+        let (target, is_file) = (request.mount.target.clone(), request.files.is_file);
         let owner = owner_labels(task);
         // The engine finishes its part even if the caller is cancelled, so the lock has to last.
         let data = self.clone();
@@ -223,7 +259,7 @@ impl VolumeData {
         owner: &Labels,
     ) -> Result<(String, PathBuf), VolumeError> {
         let drill = request.drill.map(|id| id.to_string()).unwrap_or_default();
-        let identity = format!("{}/{drill}/{}/{}", self.node, request.is_file, request.source);
+        let identity = format!("{}/{drill}/{}/{}", self.node, request.files.is_file, request.mount.source);
         let first = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
         let own = format!("{:032x}", owned_fingerprint(&identity, owner));
         // A new owner gets a new copy, because the labels of a volume cannot change.
@@ -247,7 +283,7 @@ impl VolumeData {
             }
         };
 
-        self.series.lock().requested.insert(name.clone(), Instant::now());
+        self.series.lock().unused_since.remove(&name);
         Ok((name, root))
     }
 
@@ -270,7 +306,7 @@ impl VolumeData {
     ) -> Result<PathBuf, VolumeError> {
         let mut own = Labels::from([(labels::NODE_ID.to_owned(), self.node.to_string())]);
         own.extend(owner.clone());
-        own.extend(request.drill.map(|_| (VOLUME_DISPOSABLE.key.to_owned(), "*".to_owned())));
+        own.extend(request.labels());
 
         let marker = format!("{name}{FILLING_SUFFIX}");
         self.create(&marker, own.clone()).await?;
@@ -340,6 +376,37 @@ impl VolumeData {
         Ok(blocking("examine", volume, find).await?.map(|copy| (copy.name, Backing::Local)))
     }
 
+    /// Returns the copies that the cluster knows as the volume `name`, the oldest first.
+    async fn reported_as(&self, name: &str) -> Result<Vec<Volume>, VolumeError> {
+        let mut volumes = self.files_volumes("").await?;
+        volumes.retain(|volume| reported_name(volume, self.node) == Some(name));
+        // The marker of an incomplete copy follows that copy.
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(volumes)
+    }
+
+    /// Returns the directory of the latest copy that the cluster knows as the volume `name`.
+    pub(super) async fn latest_files(&self, name: &str) -> Result<Option<PathBuf>, VolumeError> {
+        let volumes = self.reported_as(name).await?;
+        Ok(volumes.iter().filter_map(FilesCopy::of).max_by_key(|copy| copy.number).map(|copy| copy.root))
+    }
+
+    /// Deletes all copies that the cluster knows as the volume `name`, with what was written there.
+    pub(super) async fn delete_files(&self, name: &str) -> Result<(), VolumeError> {
+        let volumes = self.reported_as(name).await?;
+        for volume in &volumes {
+            self.require_unused(&volume.name, false).await?;
+        }
+
+        for volume in &volumes {
+            let _lock = self.lock_series(series_of(&volume.name).unwrap_or_default()).await;
+            self.remove_filler(&volume.name).await?;
+            self.remove_exited_users(&volume.name).await?;
+            self.remove_from_engine(&volume.name).await?;
+        }
+        Ok(())
+    }
+
     /// Removes the unused copies that have nothing of their own. Does nothing if called too soon.
     pub(crate) async fn sweep_files(&self) -> Result<(), VolumeError> {
         {
@@ -348,13 +415,14 @@ impl VolumeData {
                 return Ok(());
             }
             state.swept_at = Some(Instant::now());
-            state.requested.retain(|_, at| at.elapsed() < UNUSED_GRACE);
         }
         if !self.has_access().await? {
             return Ok(());
         }
 
         let volumes = self.files_volumes("").await?;
+        self.series.lock().unused_since.retain(|name, _| volumes.iter().any(|it| it.name == *name));
+
         let mut all: Vec<_> = volumes.iter().filter_map(|volume| series_of(&volume.name)).collect();
         all.sort_unstable();
         all.dedup();
@@ -373,8 +441,8 @@ impl VolumeData {
         // This comes first, so that nothing can write to a copy after it has been examined.
         let mut unused = Vec::new();
         for copy in &copies {
-            let is_requested = self.series.lock().requested.contains_key(&copy.name);
-            if !is_requested && self.users(&copy.name, true).await?.is_empty() {
+            let is_used = !self.users(&copy.name, true).await?.is_empty();
+            if self.series.lock().has_expired(&copy.name, is_used, Instant::now()) {
                 unused.push(copy.clone());
             }
         }
@@ -443,6 +511,33 @@ mod tests {
         assert!(may_continue(&copies, &Labels::new()));
         assert!(!may_continue(&copies, &tenant("b")));
         assert_ne!(owned_fingerprint("path", &tenant("a")), owned_fingerprint("path", &tenant("b")));
+    }
+
+    #[test]
+    fn copy_is_reported_by_its_own_node_under_the_source_of_its_mount() {
+        let node = NodeId::from_u128(1);
+        let own = [
+            (labels::NODE_ID.to_owned(), node.to_string()),
+            (VOLUME_FILES.key.to_owned(), "shop_files-www".to_owned()),
+        ];
+        let copy =
+            Volume { name: format!("{FILES_PREFIX}{:032}-1-b", 0), labels: own.into(), ..Volume::default() };
+
+        assert_eq!(reported_name(&copy, node), Some("shop_files-www"));
+        assert_eq!(reported_name(&copy, NodeId::from_u128(2)), None);
+        assert_eq!(reported_name(&Volume { name: "blog_data".into(), ..copy }, node), None);
+    }
+
+    #[test]
+    fn grace_period_starts_after_the_last_use() {
+        let mut locks = SeriesLocks::default();
+        let start = Instant::now();
+
+        for (periods, is_used, expected) in
+            [(0u32, false, false), (1, true, false), (2, false, false), (3, false, true)]
+        {
+            assert_eq!(locks.has_expired("copy", is_used, start + UNUSED_GRACE * periods), expected);
+        }
     }
 
     #[test]

@@ -417,7 +417,12 @@ impl ReplicaStore for Replicas {
         Box::pin(async move {
             // Unlike rounds, this continues after the protection has ended.
             let _ = self.start_cleanup().await;
-            let root = directory(&self.data.require(volume).await?)?;
+            let root = match self.data.require(volume).await {
+                Err(error @ VolumeError::NotFound(_)) => {
+                    self.data.latest_files(volume).await?.ok_or(error)?
+                }
+                found => directory(&found?)?,
+            };
             blocking("measure", volume, move || Ok(summarize(&root, &IdMap::default())?.bytes)).await
         })
     }

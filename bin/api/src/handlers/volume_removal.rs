@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hyper::Method;
+use serde_json::{Value, json};
 use shoal_api_types::v1::operations::{PlanVolumeRemoval, RemoveVolume};
 use shoal_api_types::{Empty, v1};
-use shoal_model::labels::STACK_LABEL;
+use shoal_model::labels::{STACK_LABEL, VOLUME_FILES};
 use shoal_model::{NodeId, ObjectId, sanitize_text};
 use shoal_state::storage::{
     RemovalError, StackRemoval, VolumeRemoval, node_names, plan_removal, plan_stack_removal, stack_leftovers,
@@ -55,16 +56,22 @@ async fn labeled_leftovers<'a>(
             planned => planned?,
         };
 
-        let path = format!("/volumes/{}", escape(name));
         let mut has_label = !removal.copies.is_empty();
         for &node in removal.copies.keys() {
-            let reply = fleet::call(context, node, Method::GET, &path, INSPECT_TIMEOUT).await;
-            let labels = fleet::string_map(&fleet::parse::<fleet::Object>(reply)?, "Labels");
-            has_label &= labels.get(STACK_LABEL).is_some_and(|it| it == stack);
+            has_label &= is_labeled_on(context, node, name, stack).await?;
         }
         labeled.extend(has_label.then_some(name));
     }
     Ok(labeled)
+}
+
+async fn is_labeled_on(context: &Context, node: NodeId, name: &str, stack: &str) -> Result<bool, HttpError> {
+    let filters = json!({"label": [format!("{STACK_LABEL}={stack}")]}).to_string();
+    let path = format!("/volumes?filters={}", escape(&filters));
+    let listed: Value = fleet::parse(fleet::call(context, node, Method::GET, &path, INSPECT_TIMEOUT).await)?;
+
+    let mut volumes = listed["Volumes"].as_array().into_iter().flatten();
+    Ok(volumes.any(|it| it["Name"] == name || it["Labels"][VOLUME_FILES.key] == name))
 }
 
 pub(crate) async fn plan(

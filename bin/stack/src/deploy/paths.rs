@@ -426,6 +426,7 @@ impl Mounter<'_> {
         if let Some(Packed { upload, is_file }) = self.packed.get(path) {
             put(&mut mount, "Source", name(self.stack, "files", path));
             put(&mut mount, "Files", json!({"Upload": upload, "Path": path, "IsFile": is_file}));
+            put(&mut mount, "VolumeOptions/Labels", json!({STACK_LABEL: self.stack}));
             return mount;
         }
 

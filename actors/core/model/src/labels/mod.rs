@@ -46,8 +46,8 @@ pub use job::COUNTED_MAX;
 pub use job::{JobOptions, Overlap, Schedule};
 pub use label::{Entry, Label, LabelError, Labels, Scope};
 pub use mounts::{
-    Storage, VolumeMount, exclusive_directory, exclusive_volume, has_one_writer, is_disposable,
-    is_disposable_at, is_system_path, paths_overlap, written_volumes,
+    Storage, VolumeMount, exclusive_directory, exclusive_volume, files_volumes, has_one_writer,
+    is_disposable, is_disposable_at, is_system_path, paths_overlap, written_volumes,
 };
 pub use protection::{BackupPolicy, PointCommands, ProtectionPolicy};
 pub use reference::{reference_page, reference_text};

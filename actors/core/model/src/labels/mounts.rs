@@ -92,6 +92,11 @@ pub fn written_volumes(task: &Task) -> BTreeSet<String> {
     named.chain(task.implicit_volumes.keys().cloned()).collect()
 }
 
+/// Returns the volume names under which a node reports its copies of a task's project files.
+pub fn files_volumes(task: &Task) -> impl Iterator<Item = &str> {
+    task.spec.container.mounts.iter().filter(|it| it.files.is_some()).map(|it| it.source.as_str())
+}
+
 /// Returns whether the service runs one task at a time, except during updates.
 #[must_use]
 pub const fn has_one_writer(mode: &ServiceMode) -> bool {

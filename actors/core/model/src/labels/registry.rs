@@ -440,6 +440,9 @@ registry! {
         /// The cluster network that an engine's network belongs to.
         BRIDGE_NETWORK: String = "shoal.network.id",
             Engine, text("a network ID");
+        /// The name by which the cluster knows a node's copy of project files.
+        VOLUME_FILES: String = "shoal.volume.files",
+            Engine, text("a volume's name");
         /// The move that has created a volume.
         VOLUME_MOVE: String = "shoal.volume.move",
             Engine, text("a move ID");

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_model::labels::Storage;
+use shoal_model::labels::{Storage, files_volumes};
 use shoal_model::{
     FoundCopy, Node, NodeId, ObjectId, PinCause, PinChange, Service, Slot, StopRecord, Task, TaskState,
     Timestamp, VolumePin, VolumeStamp,
@@ -225,7 +225,8 @@ pub fn creators(state: &State, node: NodeId) -> BTreeMap<String, String> {
     for task in state.tasks_of_node(node).filter(|_| state.has_reported_volumes(node)) {
         let Some(service) = state.service(task.service_id) else { continue };
         let volumes = Storage::of(task, &service.spec.labels).volumes;
-        creators.extend(volumes.into_iter().map(|mount| (mount.name, service.workload_name().to_owned())));
+        let names = volumes.into_iter().map(|mount| mount.name).chain(files_volumes(task).map(str::to_owned));
+        creators.extend(names.map(|name| (name, service.workload_name().to_owned())));
         pinned.extend(pinned_volumes(state, service, task));
     }
     for name in pinned {

@@ -130,7 +130,9 @@ fn add_service(amounts: &mut Amounts, state: &State, service: &Service) {
     amounts.raise_to(Quota::Tasks, 1);
 
     let copies = ProtectionPolicy::of(&spec.labels).map_or(0, |policy| policy.copies() as u64);
-    for mount in volumes::named_mounts(&spec.task).filter(|mount| mount.files.is_none()) {
+    for mount in volumes::named_mounts(&spec.task) {
+        // Project files have no replicas.
+        let copies = if mount.files.is_some() { 0 } else { copies };
         let names = if mount.source.contains(SLOT_TEMPLATE) { slots } else { 1 };
         let recorded = volumes::recorded(state, &mount.source);
         let existing: u64 = recorded.map(|(name, _)| with_replicas(state, name)).sum();

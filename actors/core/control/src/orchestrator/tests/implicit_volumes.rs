@@ -88,6 +88,11 @@ fn project_files_are_reported_once_changed_and_never_pin_a_task() {
     report(&mut world, &[WritableMount { kind: WritableKind::Named, ..bind(Backing::Local) }]);
     assert_eq!(reasons(&world), [Uncovered::ProjectFiles]);
 
+    // The copy can be traced to its stack, and does not keep the task on its node.
+    let node = n(world.placement(S).into_iter().next().unwrap());
+    world.report_volume(node, "app_files-src", shoal_model::VolumeScope::Local);
+    assert!(shoal_state::storage::creators(&world.state, node).contains_key("app_files-src"));
+
     lose_node(&mut world);
     assert!(world.live().iter().any(|task| task.node_id.is_some_and(|node| node != n(3))));
 }
