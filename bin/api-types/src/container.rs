@@ -172,6 +172,7 @@ object! {
         upload: UploadRef,
         path: String,
         is_file: bool,
+        is_disposable: bool,
     }
 }
 

@@ -71,7 +71,7 @@ impl FilesRequest {
     /// Returns the labels that decide who removes the copy.
     fn labels(&self) -> Labels {
         let mut labels = Labels::new();
-        if self.drill.is_some() {
+        if self.drill.is_some() || self.files.is_disposable {
             labels.insert(VOLUME_DISPOSABLE.key.to_owned(), "*".to_owned());
         }
         if self.drill.is_none() {
@@ -262,8 +262,9 @@ impl VolumeData {
         let identity = format!("{}/{drill}/{}/{}", self.node, request.files.is_file, request.mount.source);
         let first = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
         let own = format!("{:032x}", owned_fingerprint(&identity, owner));
-        // A new owner gets a new copy, because the labels of a volume cannot change.
-        let upload = format!("{:016x}", owned_fingerprint(&request.image, owner) as u64);
+        // A new owner or setting needs a new copy, because the labels of a volume cannot change.
+        let content = format!("{}/{}", request.image, request.files.is_disposable);
+        let upload = format!("{:016x}", owned_fingerprint(&content, owner) as u64);
 
         let _first_lock = self.lock_series(&first).await;
         let _own_lock = if own == first { None } else { Some(self.lock_series(&own).await) };
@@ -407,7 +408,7 @@ impl VolumeData {
         Ok(())
     }
 
-    /// Removes the unused copies that have nothing of their own. Does nothing if called too soon.
+    /// Removes the unused copies that are disposable or redundant. Does nothing if called too soon.
     pub(crate) async fn sweep_files(&self) -> Result<(), VolumeError> {
         {
             let mut state = self.series.lock();

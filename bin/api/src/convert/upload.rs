@@ -74,6 +74,7 @@ pub(super) fn project_files(
         upload: upload_ref(&format!("{path}.Upload"), &json.upload.unwrap_or_default())?,
         path: project_path,
         is_file: json.is_file.unwrap_or_default(),
+        is_disposable: json.is_disposable.unwrap_or_default(),
     })
 }
 
@@ -82,5 +83,6 @@ pub(super) fn project_files_json(files: &ProjectFiles) -> types::ProjectFiles {
         upload: Some(upload_ref_json(files.upload)),
         path: non_default(&files.path),
         is_file: non_default(&files.is_file),
+        is_disposable: non_default(&files.is_disposable),
     }
 }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use serde_json::{Value, json};
 use shoal_api_types::UploadRef;
-use shoal_model::labels::STACK_LABEL;
+use shoal_model::labels::{STACK_LABEL, VOLUME_DISPOSABLE};
 use shoal_model::release::PathKind;
 use shoal_model::{is_same_path, path_checksum, path_slug};
 
@@ -372,6 +372,24 @@ pub fn add_mounts(project: &mut Project, stack: &str, roles: &Roles, packed: &BT
     }
 }
 
+/// Returns whether services can write to `path`, and all of them list their mount as disposable.
+fn is_disposable(project: &Project, path: &str) -> bool {
+    let mut is_written = false;
+    for service in &project.services {
+        let listed = service.spec["Labels"][VOLUME_DISPOSABLE.key].as_str().unwrap_or_default();
+
+        for mount in service.project_mounts.iter().filter(|it| it.path == path && !it.read_only) {
+            let names_mount =
+                |item: &str| item == "*" || item.starts_with('/') && is_same_path(item, &mount.target);
+            if !listed.split(',').map(str::trim).any(names_mount) {
+                return false;
+            }
+            is_written = true;
+        }
+    }
+    is_written
+}
+
 struct Mounter<'a> {
     project: &'a Project,
     stack: &'a str,
@@ -427,6 +445,9 @@ impl Mounter<'_> {
             put(&mut mount, "Source", name(self.stack, "files", path));
             put(&mut mount, "Files", json!({"Upload": upload, "Path": path, "IsFile": is_file}));
             put(&mut mount, "VolumeOptions/Labels", json!({STACK_LABEL: self.stack}));
+            if is_disposable(self.project, path) {
+                put(&mut mount, "Files/IsDisposable", true);
+            }
             return mount;
         }
 

@@ -133,3 +133,14 @@ fn old_engine_gets_nested_volumes_unless_the_outer_one_exists() {
     known.volumes.insert("app_path-m".into());
     assert_eq!(found(&known), ["app_path-m[]:/m", "app_path-m[new]:/in"]);
 }
+
+#[test]
+fn files_are_disposable_only_if_all_writers_list_them() {
+    let mut project = project(&["./www:/a", "./www:/b", "./www:/c:ro ./conf:/conf:ro"]);
+
+    for (at, listed, expected) in [(0usize, "*", false), (1, "/a", false), (1, "/tmp, /b", true)] {
+        put(&mut project.services[at].spec, "Labels", json!({"shoal.volume.disposable": listed}));
+        assert_eq!(is_disposable(&project, "www"), expected, "{listed}");
+    }
+    assert!(!is_disposable(&project, "conf"));
+}

@@ -25,7 +25,8 @@ pub(crate) fn uploads() -> Vec<u8> {
         UploadWrite::Expire { renewed_until: Timestamp(6) },
     ];
 
-    let files = Some(ProjectFiles { upload: image, path: "nginx.conf".into(), is_file: true });
+    let files =
+        Some(ProjectFiles { upload: image, path: "nginx.conf".into(), is_file: true, is_disposable: true });
     let container = ContainerSpec {
         uploaded_image: [("amd64".into(), image)].into(),
         mounts: vec![Mount { files, ..Mount::default() }],

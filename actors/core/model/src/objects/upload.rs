@@ -65,6 +65,8 @@ pub struct ProjectFiles {
     pub path: String,
     /// Whether the path is a single file.
     pub is_file: bool,
+    /// Whether all services that can write to the path list it as disposable.
+    pub is_disposable: bool,
 }
 
 impl ProjectFiles {

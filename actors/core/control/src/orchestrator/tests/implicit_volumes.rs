@@ -80,7 +80,8 @@ fn lose_node(world: &mut World) {
 #[test]
 fn project_files_are_reported_once_changed_and_never_pin_a_task() {
     let mut task = with_mount(MountKind::Volume, "app_files-src");
-    let files = ProjectFiles { upload: UploadRef::PENDING, path: "src".into(), is_file: false };
+    let files =
+        ProjectFiles { upload: UploadRef::PENDING, path: "src".into(), is_file: false, is_disposable: false };
     task.container.mounts[0].files = Some(files);
     let mut world = running(1, task);
     assert_eq!(reasons(&world), []);
