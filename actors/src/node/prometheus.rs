@@ -1,7 +1,7 @@
 //! Prometheus metrics that are collected at scrape time: Raft, store, tasks, networking and
 //! process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::Ordering;
 
@@ -856,6 +856,23 @@ fn uploads(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     )
 }
 
+fn project_files(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let mounts = state.regular_services().flat_map(|service| &service.spec.task.container.mounts);
+    let paths: BTreeSet<_> = mounts.filter(|it| it.files.is_some()).map(|it| &it.source).collect();
+    let modified = state.regular_services().filter_map(|it| protection::modified_files(state, it)).count();
+
+    out.gauge(
+        "shoal_project_files",
+        "Number of paths that services mount as project files",
+        paths.len() as u64,
+    )?;
+    out.gauge(
+        "shoal_project_files_modified",
+        "Number of services that have written to their project files",
+        modified as u64,
+    )
+}
+
 fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     let nodes = |wanted| state.nodes().filter(|n| n.status.state == wanted).count() as u64;
     out.gauge("shoal_store_nodes", "Number of nodes in the cluster", state.nodes().len() as u64)?;
@@ -863,6 +880,7 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
     conditions(out, state)?;
     uploads(out, state)?;
+    project_files(out, state)?;
     containers(out, state)?;
     let usage = state.usage();
     out.gauge("shoal_store_size_bytes", "Estimated size of the cluster state", usage.size)?;

@@ -81,7 +81,8 @@ pub fn mounts_lost_with(state: &State, lost: &BTreeSet<NodeId>) -> Vec<Unprotect
 }
 
 /// Returns the problem of a service that has written to its project files.
-fn modified_files(state: &State, service: &Service) -> Option<Problem> {
+#[must_use]
+pub fn modified_files(state: &State, service: &Service) -> Option<Problem> {
     service.spec.task.container.mounts.iter().find(|it| it.files.is_some() && !it.read_only)?;
 
     let cause = state.tasks_of_service(service.id).find_map(|task| {
