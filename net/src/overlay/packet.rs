@@ -58,7 +58,7 @@ pub(super) fn ends(bytes: &[u8]) -> Option<Endpoints> {
 /// Computes a 32-bit FNV-1a hash of `fields` and folds the high bits into the low ones.
 fn hash(fields: &[&[u8]]) -> u32 {
     let bytes = fields.iter().flat_map(|field| field.iter());
-    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+    let hash = shoal_model::checksum::fnv1a(bytes);
     hash ^ hash >> 15
 }
 

@@ -12,10 +12,12 @@
 //! - [`host`]: the checks of a host's disks and engine.
 //! - [`time_scale`] and [`cluster_size`]: the rules by which timeouts are extended.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
+//! - [`checksum`]: the hash in stored names and records.
 //! - [`fields`]: the marks for fields that a version adds to a stored or sent type.
 
 #![forbid(unsafe_code)]
 
+pub mod checksum;
 pub mod cluster_size;
 pub mod directives;
 pub mod fair;

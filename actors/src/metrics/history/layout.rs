@@ -13,6 +13,7 @@
 //! format.
 
 use shoal_agent::metrics::{SAMPLE_INTERVAL, Sample, Subject};
+use shoal_model::checksum::fnv1a;
 use shoal_model::{Metric, NodeId, ServiceId, TaskId, Timestamp};
 
 /// File signature. The last byte is the format version, and files of other versions are replaced.
@@ -90,7 +91,7 @@ pub(super) fn encode_head(series: &[Option<Series>]) -> Vec<u8> {
         if let Some(Series { subject, newest }) = series {
             head.extend(encode_subject(*subject));
             head.extend(newest.0.to_le_bytes());
-            head.extend(check(&head[begin..]).to_le_bytes());
+            head.extend(fnv1a(&head[begin..]).to_le_bytes());
         }
         head.resize(begin + ENTRY_BYTES, 0);
     }
@@ -108,7 +109,7 @@ fn decode_series(entry: &[u8]) -> Option<Series> {
     let (subject, newest) = content.split_last_chunk()?;
     let subject = decode_subject(subject)?;
     let newest = Timestamp(u64::from_le_bytes(*newest));
-    (check(content) == u32::from_le_bytes(*found)).then_some(Series { subject, newest })
+    (fnv1a(content) == u32::from_le_bytes(*found)).then_some(Series { subject, newest })
 }
 
 fn encode_subject(subject: Subject) -> [u8; 20] {
@@ -167,12 +168,7 @@ pub(super) fn decode_slot(subject: Subject, step: u64, slot: &[u8]) -> Option<Sa
 /// another subject therefore does not need to be cleared, because the old subject's slots fail the
 /// check.
 fn slot_check(subject: Subject, content: &[u8]) -> u32 {
-    check(encode_subject(subject).iter().chain(content))
-}
-
-/// Computes the 32-bit FNV-1a hash of `bytes`.
-fn check<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u32 {
-    bytes.into_iter().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+    fnv1a(encode_subject(subject).iter().chain(content))
 }
 
 #[cfg(test)]

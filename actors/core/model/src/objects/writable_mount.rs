@@ -82,7 +82,7 @@ pub fn path_slug(path: &str) -> String {
 /// are stored under the names.
 #[must_use]
 pub fn path_checksum(text: &str) -> u32 {
-    text.bytes().fold(0x811c_9dc5, |sum, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+    crate::checksum::fnv1a(text.as_bytes())
 }
 
 /// Compares two absolute paths, ignoring redundant slashes and `.`.
