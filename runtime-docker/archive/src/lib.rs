@@ -16,6 +16,7 @@ mod saved;
 #[cfg(test)]
 mod tests;
 
+use std::fs::File;
 use std::io::{self, Read};
 
 use shoal_model::{Digest, UploadLayer};
@@ -50,4 +51,16 @@ pub fn manifest(config: &[u8], layers: &[UploadLayer]) -> Vec<u8> {
 /// Fails if the compressor cannot be allocated.
 pub fn compress(stream: impl Read + Send + 'static) -> io::Result<Stream> {
     Ok(Box::new(zstd::stream::read::Encoder::new(stream, COMPRESSION_LEVEL)?))
+}
+
+/// Returns a file without a name for an archive. Prefers `/var/tmp` to the default, because `/tmp`
+/// is often in memory.
+///
+/// # Errors
+/// Fails if no temporary directory is writable.
+pub fn temporary_file() -> io::Result<File> {
+    if cfg!(target_os = "linux") && std::env::var_os("TMPDIR").is_none() {
+        return tempfile::tempfile_in("/var/tmp").or_else(|_| tempfile::tempfile());
+    }
+    tempfile::tempfile()
 }

@@ -1,9 +1,7 @@
 //! Sends images of the local engine, without the layers that the receiver has.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,7 +15,7 @@ use tokio::sync::{OnceCell, mpsc};
 use tokio::task::spawn_blocking;
 
 use super::compression::{CHUNK_BYTES, Compressed};
-use super::transfer::{engine_directory, free_bytes};
+use super::transfer::engine_directory;
 use crate::call::Failure;
 
 const QUEUE_CHUNKS: usize = 8;
@@ -117,7 +115,11 @@ async fn save_to_file(docker: &Docker, id: String) -> io::Result<SavedImage> {
     let mut chunks = save(docker, id);
 
     let write = move || {
-        let (mut file, free) = temporary_file(directory)?;
+        let on_engine_disk = directory.and_then(|it| tempfile::tempfile_in(it).ok());
+        let mut file = on_engine_disk.map_or_else(shoal_image_archive::temporary_file, Ok)?;
+        let disk = rustix::fs::fstatvfs(&file)?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+
         let mut written = 0;
         while let Some(chunk) = chunks.blocking_recv() {
             let chunk = chunk.map_err(io::Error::other)?;
@@ -130,16 +132,6 @@ async fn save_to_file(docker: &Docker, id: String) -> io::Result<SavedImage> {
         SavedImage::open(file)
     };
     spawn_blocking(write).await?
-}
-
-/// Returns a file without a name, and the free space on its disk. It prefers the engine's disk,
-/// because the system's temporary directory is often in memory.
-fn temporary_file(engine_directory: Option<PathBuf>) -> io::Result<(File, u64)> {
-    let create = |directory: PathBuf| -> io::Result<_> {
-        Ok((tempfile::tempfile_in(&directory)?, free_bytes(&directory)?))
-    };
-    let preferred = engine_directory.into_iter().chain(["/var/tmp".into()]).find_map(|it| create(it).ok());
-    preferred.map_or_else(|| create(std::env::temp_dir()), Ok)
 }
 
 struct Queued {

@@ -284,7 +284,7 @@ async fn upload_through_engine(client: &Client, request: ImportStackVolume, impo
 }
 
 async fn create_empty_image(engine: &LocalEngine) -> io::Result<String> {
-    let archive = tempfile::tempfile()?;
+    let archive = shoal_image_archive::temporary_file()?;
     archive.set_len(EMPTY_ARCHIVE_BYTES)?;
     stdout_of(&engine.docker().args(["import", "-"]).stdin(archive).output().await?)
 }

@@ -1,6 +1,5 @@
 //! Sends images and project files to a stack, without the layers that it already has.
 
-use std::fs::File;
 use std::io::{self, IsTerminal as _, Read};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use shoal_api_types::UploadRef;
 use shoal_api_types::v1::operations::{CheckUpload, CreateUpload};
 use shoal_api_types::v1::{UploadQuery, UploadStatus};
-use shoal_image_archive::{SavedImage, Stream, compress};
+use shoal_image_archive::{SavedImage, Stream, compress, temporary_file};
 use shoal_model::Digest;
 use shoal_model::units::format_size;
 use tokio::process::Command;
@@ -74,14 +73,6 @@ async fn check(client: &Client, stack: &str, id: Digest, layers: &[Digest]) -> O
     let layers = layers.iter().map(Digest::to_string).collect();
     let request = UploadQuery { id: Some(id.to_string()), layers: Some(layers) };
     client.call(CheckUpload { name: stack.to_owned(), request }).await
-}
-
-/// Prefers `/var/tmp` to the default, because `/tmp` is often in memory.
-fn temporary_file() -> io::Result<File> {
-    if cfg!(target_os = "linux") && std::env::var_os("TMPDIR").is_none() {
-        return tempfile::tempfile_in("/var/tmp").or_else(|_| tempfile::tempfile());
-    }
-    tempfile::tempfile()
 }
 
 async fn save(mut docker: Command, reference: &str) -> io::Result<SavedImage> {

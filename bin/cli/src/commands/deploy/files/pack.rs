@@ -97,7 +97,7 @@ pub(super) fn pack(checkout: &Checkout, used: &UsedPath, selection: &Selection) 
         entries.entry(path.to_owned()).or_insert(Entry::Placeholder { is_file });
     }
 
-    let mut archive = tar::Builder::new(BufWriter::new(tempfile::tempfile()?));
+    let mut archive = tar::Builder::new(BufWriter::new(shoal_image_archive::temporary_file()?));
     for (path, entry) in &entries {
         append(&mut archive, path, entry, used.is_written).map_err(|error| at(path, &error))?;
     }
