@@ -370,15 +370,15 @@ impl OffsiteBackups {
     }
 
     /// Uploads this manager's newest backup of the cluster, or a new one if that is older than
-    /// `request`. Its images are stored first, so that it can be restored as soon as it is listed.
+    /// `not_before`. Its images are stored first, so that it can be restored once it is listed.
     pub(crate) async fn store_cluster(
         &self,
         repository: &dyn Repository,
         permit: &WritePermit,
-        request: Option<Timestamp>,
+        not_before: Option<Timestamp>,
     ) -> Result<ClusterSnapshot, OffsiteError> {
         let local = &self.backups.backups;
-        let is_current = |at: Timestamp| Some(at) >= request && !is_in_future(at, (self.backups.clock)());
+        let is_current = |at: Timestamp| Some(at) >= not_before && !is_in_future(at, (self.backups.clock)());
         let file = match local.last().success.filter(|file| is_current(file.name.created_at)) {
             Some(file) => file,
             None => self.backups.back_up(true).await?,

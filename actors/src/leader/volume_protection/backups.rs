@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use shoal_control::volume_protection::retention::Series;
 use shoal_control::volume_protection::{
-    BackupPlan, Owner, Pool, StoredBackup, Upload, Volumes, Writer, plan_backup,
+    BackupPlan, Owner, Pool, StoredBackup, Upload, Volumes, Writer, plan_backup, release_times,
 };
 use shoal_model::NodeId;
 use shoal_state::protection::{ProtectionChange, ProtectionWrite, Work, WorkChange, record_read_only};
@@ -139,6 +139,8 @@ impl Attempt<'_> {
         let state = self.state();
         let offsite = state.protection().offsite.as_ref().ok_or_else(changed)?;
         let request = offsite.uploads.requested_at;
+        let now = self.now();
+        let not_before = release_times(&state).filter(|at| *at <= now).max().max(request);
         let new_key = state.backup_key().filter(|key| **key != offsite.key).cloned();
         drop(state);
 
@@ -153,7 +155,7 @@ impl Attempt<'_> {
         }
 
         self.term.retention.lock().begin(&Subject::Cluster);
-        let stored = self.offsite()?.store_cluster(&*repository, &permit, request).await?;
+        let stored = self.offsite()?.store_cluster(&*repository, &permit, not_before).await?;
         let upload = Uploaded { id: Some(stored.id), series: vec![Series::of_cluster()] };
         self.term.retention.lock().end(Subject::Cluster, upload);
         drop(slot);

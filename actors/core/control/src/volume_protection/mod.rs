@@ -41,6 +41,7 @@ pub use self::drills::{CheckError, plan_check};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::preflight::{PreflightPlan, plan_preflight, takeover_warnings};
 pub use self::replicas::{REPLACE_DELAY, add_replicas};
+pub use self::schedule::release_times;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
 pub use self::slots::{Owner, Pool, SlotId, Slots};
 pub use self::snapshot::{ImageSnapshot, Position, Snapshot, SnapshotGroup};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use shoal_model::{NodeId, Timestamp};
 use shoal_state::protection::{Group, Offsite, Work, WorkChange, WorkStatus};
+use shoal_state::store::State;
 
 use super::replicas::update_failures;
 use super::{Job, JobVersion, PlannedJob, Planner, backup_standbys, is_in_future, spec_version};
@@ -11,6 +12,24 @@ use super::{Job, JobVersion, PlannedJob, Planner, backup_standbys, is_in_future,
 /// Age of a service at which an earlier backup is repeated. That backup can have a half-initialized
 /// database, and would be the only one for a whole interval.
 const SETUP_TIME: Duration = Duration::from_secs(600);
+
+/// Covers the time between the end of a release and its commit, in which a backup still lacks it.
+const COMMIT_TIME: Duration = Duration::from_secs(5);
+/// The releases that end within this time share one backup.
+const RELEASE_DELAY: Duration = Duration::from_secs(55);
+
+/// Returns, for each finished release, the time from which backups of the cluster include it.
+pub fn release_times(state: &State) -> impl Iterator<Item = Timestamp> {
+    state.releases().iter().filter_map(|release| Some(release.status.ended_at?.plus(COMMIT_TIME)))
+}
+
+/// Returns when to back up the releases that the last upload lacks. Later ones do not postpone it.
+fn release_backup_at(
+    releases: impl Iterator<Item = Timestamp>,
+    uploaded_at: Option<Timestamp>,
+) -> Option<Timestamp> {
+    releases.filter(|at| Some(*at) > uploaded_at).min().map(|at| at.plus(RELEASE_DELAY))
+}
 
 impl Planner<'_> {
     pub(super) fn upload(&mut self, offsite: &Offsite, cluster_backup_at: Option<Timestamp>) {
@@ -20,10 +39,11 @@ impl Planner<'_> {
         let is_due = requested_at.is_some()
             || valid(cluster_backup_at) > valid(offsite.uploads.succeeded_at)
             || self.state.backup_key() != Some(&offsite.key);
+        let for_release = release_backup_at(release_times(self.state), valid(offsite.uploads.succeeded_at));
 
         self.plan.jobs.push(PlannedJob {
             job: Job::Upload { destination: offsite.changed_at },
-            due_at: is_due.then_some(self.now),
+            due_at: is_due.then_some(self.now).or(for_release),
             version: JobVersion { requested_at, ..JobVersion::default() },
         });
     }
@@ -99,5 +119,20 @@ impl Planner<'_> {
             Some(set_up_at) if status.succeeded_at < Some(set_up_at) => regular.min(set_up_at),
             _ => regular,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_release_after_an_upload_sets_the_time_of_the_next() {
+        let next = |uploaded_at| {
+            release_backup_at([30, 10, 20].map(Timestamp).into_iter(), Some(Timestamp(uploaded_at)))
+        };
+
+        assert_eq!(next(15), Some(Timestamp(20).plus(RELEASE_DELAY)));
+        assert_eq!(next(30), None);
     }
 }
