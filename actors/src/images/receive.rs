@@ -76,7 +76,7 @@ impl ClusterImages {
             tokio::time::timeout(OFFER_TIMEOUT, rx.recv()).await.map_err(|error| error.to_string())?;
         let frame = frame
             .map_err(|error| error.to_string())?
-            .ok_or("the manager is busy, or the node that has the image is down")?;
+            .ok_or("the manager is busy, or the node or backup that has the image is unavailable")?;
         let offer: Option<ImageOffer> = frame.decode().map_err(|error| error.to_string())?;
         let archive = Relayed { tx, rx, stats: Arc::clone(&self.stats) };
         Ok(offer.map(|offer| (offer, Box::new(archive) as Box<dyn PendingArchive>)))
@@ -123,7 +123,8 @@ impl ImageOffers for UploadHolders {
 
             let mut offer = offer_upload(&state, self.image, engines.node, engines.node, skip);
             if offer.is_none() {
-                offer = self.exporter.backups.offer_upload(self.image, skip).await;
+                let backed_up = self.exporter.backups.offer_upload(self.image, skip).await;
+                offer = backed_up.map_err(|error| error.to_string())?;
             }
             Ok(offer.map(|offer| {
                 let archive = Direct { holders: self.clone(), holder: offer.holder, size: offer.size };

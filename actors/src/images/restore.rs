@@ -21,16 +21,44 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(25);
 const LISTING_LIFETIME: Duration = Duration::from_secs(30);
 const QUEUED_PARTS: usize = 4;
 
+/// The destination may or may not have the image, so its receiver has to ask again.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("failed to list the images at the backup destination")]
+pub(super) struct ListingFailed;
+
+type Listed = Result<Arc<Inventory>, ListingFailed>;
+
 struct Listing {
-    at: Instant,
-    inventory: Inventory,
+    ended_at: Instant,
+    result: Listed,
+}
+
+#[derive(Default)]
+struct SharedListing(Mutex<Option<Listing>>);
+
+impl SharedListing {
+    /// Returns a recent result, or runs `list`. Only those who have waited for a failure share it.
+    async fn get(&self, list: impl Future<Output = Listed>) -> Listed {
+        let asked_at = Instant::now();
+        let mut last = self.0.lock().await;
+        if let Some(Listing { ended_at, result }) = &*last {
+            let lifetime = if result.is_ok() { LISTING_LIFETIME } else { Duration::ZERO };
+            if asked_at < *ended_at + lifetime {
+                return result.clone();
+            }
+        }
+
+        let result = list.await;
+        *last = Some(Listing { ended_at: Instant::now(), result: result.clone() });
+        result
+    }
 }
 
 #[derive(Clone)]
 pub(super) struct BackedUpImages {
     raft: WhileManager<RaftHandle>,
     open: Option<OpenRepository>,
-    listing: Arc<Mutex<Option<Listing>>>,
+    listing: Arc<SharedListing>,
 }
 
 impl BackedUpImages {
@@ -38,24 +66,35 @@ impl BackedUpImages {
         Self { raft, open, listing: Arc::default() }
     }
 
-    pub(super) async fn offer(&self, id: Digest, size: u64, skip: &[NodeId]) -> Option<ImageOffer> {
+    pub(super) async fn offer(
+        &self,
+        id: Digest,
+        size: u64,
+        skip: &[NodeId],
+    ) -> Result<Option<ImageOffer>, ListingFailed> {
         if skip.contains(&ImageOffer::BACKUP) {
-            return None;
+            return Ok(None);
         }
 
-        Box::pin(self.find(id)).await?;
-        Some(ImageOffer { id, size: Some(size), holder: ImageOffer::BACKUP, layers: Vec::new() })
+        let found = Box::pin(self.find(id)).await?;
+        Ok(found.map(|_| ImageOffer { id, size: Some(size), holder: ImageOffer::BACKUP, layers: Vec::new() }))
     }
 
-    pub(super) async fn offer_upload(&self, image: UploadRef, skip: &[NodeId]) -> Option<ImageOffer> {
-        let size = self.raft.get()?.state().uploads().find(image.id)?.size();
+    pub(super) async fn offer_upload(
+        &self,
+        image: UploadRef,
+        skip: &[NodeId],
+    ) -> Result<Option<ImageOffer>, ListingFailed> {
+        let size = self.raft.get().and_then(|raft| raft.state().uploads().find(image.id).map(|it| it.size()));
+        let Some(size) = size else { return Ok(None) };
         self.offer(image.id, size, skip).await
     }
 
     /// Returns the whole archive without compression.
     pub(super) async fn read(&self, image: ExportedImage) -> Result<Box<dyn ImageArchive>, String> {
         let (ExportedImage::Upload(UploadRef { id, .. }) | ExportedImage::Engine(id)) = image;
-        let snapshot = self.find(id).await.ok_or("no backup has the image")?;
+        let found = self.find(id).await.map_err(|error| error.to_string())?;
+        let snapshot = found.ok_or("no backup has the image")?;
         let repository = self.repository().ok_or("the cluster has no backup destination")?;
         tracing::info!(image = %id, "restoring image from the backup destination");
 
@@ -74,29 +113,22 @@ impl BackedUpImages {
         Some(self.open.as_ref()?(&offsite.destination, &offsite.key))
     }
 
-    async fn find(&self, id: Digest) -> Option<ImageSnapshot> {
-        let repository = self.repository().filter(|repository| repository.images().is_some())?;
+    async fn find(&self, id: Digest) -> Result<Option<ImageSnapshot>, ListingFailed> {
+        let Some(repository) = self.repository().filter(|it| it.images().is_some()) else { return Ok(None) };
 
-        let mut listing = self.listing.lock().await;
-        if listing.as_ref().is_none_or(|listing| listing.at.elapsed() > LISTING_LIFETIME) {
-            let inventory = list(&*repository).await;
-            *listing = Some(Listing { at: Instant::now(), inventory });
-        }
-
-        let inventory = &listing.as_ref()?.inventory;
-        images::find(&inventory.images, inventory.snapshots.iter(), id).cloned()
+        let inventory = self.listing.get(list(&*repository)).await?;
+        Ok(images::find(&inventory.images, inventory.snapshots.iter(), id).cloned())
     }
 }
 
-/// An unreachable destination counts as empty, so that a node goes on to the registry.
-async fn list(repository: &dyn Repository) -> Inventory {
+async fn list(repository: &dyn Repository) -> Listed {
     let error = match timeout(LIST_TIMEOUT, repository.inventory()).await {
-        Ok(Ok(inventory)) => return inventory,
+        Ok(Ok(inventory)) => return Ok(Arc::new(inventory)),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "timed out".to_owned(),
     };
     tracing::warn!(error, "failed to list the images at the backup destination");
-    Inventory::default()
+    Err(ListingFailed)
 }
 
 /// A download that advances while it is read.
@@ -119,5 +151,25 @@ impl ImageArchive for Download {
             }
             Ok(self.parts.recv().await)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_listing_is_repeated_for_the_next_request() {
+        let shared = SharedListing::default();
+        let succeed = || std::future::ready(Listed::Ok(Arc::default()));
+        let fail = || async {
+            tokio::time::sleep(LIST_TIMEOUT).await;
+            Listed::Err(ListingFailed)
+        };
+
+        let (first, waiting) = futures_util::future::join(shared.get(fail()), shared.get(succeed())).await;
+        assert!(first.is_err() && waiting.is_err());
+        assert!(shared.get(succeed()).await.is_ok());
+        assert!(shared.get(fail()).await.is_ok());
     }
 }

@@ -10,6 +10,7 @@ use shoal_agent::image::{
     ImportError, KnownLayer, TransferLimits, UploadContent, UploadImport,
 };
 use shoal_agent::task::Controller;
+use shoal_control::volume_protection::images::built_image;
 use shoal_model::{
     ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId, UploadRef,
     resolved_image,
@@ -26,7 +27,7 @@ use tokio::time::timeout;
 use super::export::{Exporter, copy, response};
 use super::permits::ImagePermits;
 use super::receive::{TransferStats, UploadHolders};
-use super::restore::BackedUpImages;
+use super::restore::{BackedUpImages, ListingFailed};
 use crate::engine::{Engines, InspectedImage};
 use crate::error::ApiError;
 use crate::repository::OpenRepository;
@@ -190,7 +191,7 @@ impl Images {
             None => Box::pin(self.offer_named(container, from, &request.skip)).await,
         };
         if offer.is_none() {
-            offer = Box::pin(self.offer_backup(container, &request)).await;
+            offer = Box::pin(self.offer_backup(container, &request)).await.ok()?;
         }
 
         let is_down = match request.upload {
@@ -212,14 +213,16 @@ impl Images {
         Some(())
     }
 
-    async fn offer_backup(&self, container: &ContainerSpec, request: &ImageRequest) -> Option<ImageOffer> {
+    async fn offer_backup(
+        &self,
+        container: &ContainerSpec,
+        request: &ImageRequest,
+    ) -> Result<Option<ImageOffer>, ListingFailed> {
         let backups = &self.exporter.backups;
-        match (request.upload, container.resolved_image) {
+        match (request.upload, built_image(container)) {
             (Some(upload), _) => backups.offer_upload(upload, &request.skip).await,
-            (None, Some(ResolvedImage::Engine(image))) => {
-                backups.offer(image.id, image.size, &request.skip).await
-            }
-            (None, _) => None,
+            (None, Some(image)) => backups.offer(image.id, image.size, &request.skip).await,
+            (None, None) => Ok(None),
         }
     }
 

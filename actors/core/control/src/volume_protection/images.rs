@@ -56,8 +56,11 @@ pub fn needed(state: &State) -> BTreeMap<Digest, NeededImage> {
     needed
 }
 
+/// Returns the image of a container, if it was built or loaded on a node.
+///
 /// The containerd image store reports the ID as the digest of every image, even of a local build.
-fn built_image(container: &ContainerSpec) -> Option<EngineImage> {
+#[must_use]
+pub fn built_image(container: &ContainerSpec) -> Option<EngineImage> {
     let Some(ResolvedImage::Engine(image)) = container.resolved_image else { return None };
     image.digest.is_none_or(|digest| digest == image.id).then_some(image)
 }
