@@ -1,11 +1,13 @@
 //! The node's images, as transfers, uploads and backups see them.
 
 use shoal_agent::image::{
-    ImageArchive, ImageExport, ImageOffers, ImageStore, ImportError, UploadContent, UploadImport,
+    ExportedImage, ImageArchive, ImageExport, ImageOffers, ImageStore, ImportError, UploadContent,
+    UploadImport,
 };
 use shoal_model::{BoxFuture, Digest, UploadRef};
 
 use crate::controller::DockerController;
+use crate::images::Verified;
 
 fn text(error: impl ToString) -> String {
     error.to_string()
@@ -43,6 +45,10 @@ impl ImageStore for DockerController {
         Box::pin(async move {
             self.images.import(self.docker().map_err(text)?, id, size, &[], archive).await.map_err(text)
         })
+    }
+
+    fn verify_image(&self, image: ExportedImage, archive: Box<dyn ImageArchive>) -> Box<dyn ImageArchive> {
+        Box::new(Verified::new(image, archive))
     }
 
     fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn ImageArchive>, String>> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_agent::image::{ImageArchive, ImageExport, TransferLimits};
+use shoal_agent::image::{ImageArchive, TransferLimits};
 use shoal_control::volume_protection::ImageSnapshot;
 use shoal_control::volume_protection::images::{NeededImage, dependent_service, find};
 use shoal_model::{BoxFuture, Digest, NodeId};
@@ -93,10 +93,9 @@ impl ImageBackup<'_> {
         id: Digest,
         image: &NeededImage,
     ) -> Result<ImageSnapshot, StoreError> {
-        // restic finds the layers that it already has only in an uncompressed archive.
-        let export = ImageExport { image: image.image, omit: 0, compress: false };
         let limits = TransferLimits::for_size(Some(image.size));
-        let opened = timeout(limits.first_byte, self.images.export_image(node, export)).await;
+        // restic finds the layers that it already has only in an uncompressed archive.
+        let opened = timeout(limits.first_byte, self.images.export_verified(node, image.image)).await;
         let archive = opened.map_err(|error| error.to_string()).flatten().map_err(StoreError::Export)?;
 
         let mut reader = ArchiveReader { archive, bytes_left: limits.bytes, time_left: limits.total };

@@ -118,6 +118,17 @@ impl Images {
         Box::pin(self.exporter.open(node, export)).await
     }
 
+    /// Like [`Self::export_image`], for a whole, uncompressed archive. It fails at its end if it
+    /// does not match the image's ID.
+    pub(crate) async fn export_verified(
+        &self,
+        node: NodeId,
+        image: ExportedImage,
+    ) -> Result<Box<dyn ImageArchive>, String> {
+        let archive = self.export_image(node, ImageExport { image, omit: 0, compress: false }).await?;
+        Ok(self.exporter.store()?.verify_image(image, archive))
+    }
+
     /// Serves [`Kind::ImageCall`].
     pub(crate) async fn serve_call(&self, from: NodeId, call: ImageCall, mut tx: FrameSender) {
         let serve = async move {

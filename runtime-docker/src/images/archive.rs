@@ -37,6 +37,7 @@ const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 /// The limit of the overlay file system.
 const UPLOAD_LAYERS_MAX: usize = 128;
 const VERIFIED_KEYS: [&str; 4] = ["architecture", "os", "rootfs", "diff_ids"];
+const NODE_ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
 const ARCHITECTURE_BYTES_MAX: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -377,6 +378,18 @@ impl ArchiveFilter {
         }
         output.resize(output.len() + 2 * BLOCK_BYTES, 0);
         Ok(output)
+    }
+
+    /// Verifies that a node of some architecture could import the archive into an empty engine.
+    pub(super) fn verify_for_any_node(&mut self) -> Result<(), ArchiveError> {
+        let Err(error) = self.finish(&[]) else { return Ok(()) };
+        for architecture in NODE_ARCHITECTURES {
+            self.architecture = architecture;
+            if self.finish(&[]).is_ok() {
+                return Ok(());
+            }
+        }
+        Err(error)
     }
 
     /// Returns the descriptor whose digest becomes the ID in the containerd image store. If `id` is

@@ -13,6 +13,7 @@ mod tests;
 mod transfer;
 mod upload_store;
 mod uploads;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,6 +40,7 @@ use self::pull::PullError;
 use self::transfer::{Reception, TransferError, limits_for};
 pub(crate) use self::upload_store::UploadStore;
 use self::uploads::find_upload;
+pub(crate) use self::verify::Verified;
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
 
 /// Maximum number of images that are received at once.

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use shoal_agent::image::{ImageArchive, KnownLayer, TransferLimits};
+use shoal_agent::image::{ExportedImage, ImageArchive, KnownLayer, TransferLimits};
 use shoal_model::{BoxFuture, Digest};
 use tar::{EntryType, Header};
 
 use super::archive::{ArchiveError, ArchiveFilter, Wanted, fuzz_archive};
 use super::compression::{CHUNK_BYTES, Compressed, Decompressed};
 use super::transfer::{TransferError, forward};
+use super::verify::Verified;
 
 const LAYER: &[u8] = b"the content of a layer";
 const BYTES_MAX: u64 = 64 << 20;
@@ -295,6 +296,20 @@ struct Chunks(std::vec::IntoIter<Vec<u8>>);
 impl ImageArchive for Chunks {
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
         Box::pin(async { Ok(self.0.next()) })
+    }
+}
+
+#[tokio::test]
+async fn archive_for_a_backup_fails_at_its_end_unless_it_has_the_image() {
+    for config in [config("amd64"), config("arm64")] {
+        for (layer, is_accepted) in [(LAYER, true), (&b"forged"[..], false)] {
+            let sent = archive(&[&config, layer]);
+            let chunks = Box::new(Chunks(vec![sent.clone()].into_iter()));
+            let mut verified = Verified::new(ExportedImage::Engine(digest(&config)), chunks);
+
+            assert_eq!(verified.read().await, Ok(Some(sent)));
+            assert_eq!(verified.read().await.is_ok(), is_accepted);
+        }
     }
 }
 

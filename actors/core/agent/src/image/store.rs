@@ -102,6 +102,9 @@ pub trait ImageStore: Send + Sync {
         archive: Box<dyn ImageArchive>,
     ) -> BoxFuture<'_, Result<String, String>>;
 
+    /// Passes an uncompressed archive through. It fails at its end unless it has all of `image`.
+    fn verify_image(&self, image: ExportedImage, archive: Box<dyn ImageArchive>) -> Box<dyn ImageArchive>;
+
     /// Returns once the archive is ready to be read.
     fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn ImageArchive>, String>>;
 }
