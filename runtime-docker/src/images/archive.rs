@@ -23,7 +23,7 @@ use shoal_image_archive::{Compression, OCI_MANIFEST, finish_digest};
 use shoal_model::{Digest, UploadLayer, UploadRef};
 use tar::{EntryType, Header, PaxExtensions};
 
-use super::layer::LayerCheck;
+use super::layer::BlobCheck;
 
 pub(super) const BLOCK_BYTES: usize = 512;
 const ENTRIES_MAX: usize = 8192;
@@ -67,7 +67,8 @@ struct Blob {
     /// The number of its tar entry.
     entry: usize,
     size: u64,
-    /// Why it cannot be an uncompressed layer.
+    compression: Option<Compression>,
+    /// Why it cannot be a layer.
     fault: Option<&'static str>,
 }
 
@@ -78,8 +79,7 @@ struct Entry {
     /// Bytes between the content and the next header.
     padding: usize,
     kind: EntryKind,
-    /// Set for the files of a client, any of which may turn out to be a layer.
-    check: Option<Box<LayerCheck>>,
+    check: Option<Box<BlobCheck>>,
     /// The content so far, or only its start if it is too large for a document.
     kept: Vec<u8>,
 }
@@ -146,8 +146,11 @@ struct Files {
 }
 
 /// Turns an untrusted archive into one with a single verified image and no tags. Uses at most about
-/// 6 MiB of memory, and that of one [`LayerCheck`].
+/// 6 MiB of memory, and that of one [`BlobCheck`].
 pub(super) struct ArchiveFilter {
+    /// Whether to check the paths in layers. A recorded upload has passed that check, and its
+    /// digests allow no other content.
+    pub(super) checks_paths: bool,
     wanted: Wanted,
     architecture: &'static str,
     bytes_max: u64,
@@ -175,6 +178,7 @@ impl ArchiveFilter {
         name_prefix: String,
     ) -> Self {
         Self {
+            checks_paths: matches!(wanted, Wanted::NewUpload(_)),
             wanted,
             architecture,
             bytes_max,
@@ -240,7 +244,8 @@ impl ArchiveFilter {
             EntryType::XHeader => EntryKind::Pax,
             _ => EntryKind::Ignored,
         };
-        let check = matches!(self.wanted, Wanted::NewUpload(_)).then(Box::default);
+        let allows_gzip = matches!(self.wanted, Wanted::Image(_));
+        let check = self.checks_paths.then(|| Box::new(BlobCheck::new(allows_gzip)));
         let entry = Entry { check, size, remaining: size, padding: padding(size), kind, kept: Vec::new() };
         // Make this the current entry, or finish it now if it is empty.
         self.read_content(entry, &[], output);
@@ -276,11 +281,10 @@ impl ArchiveFilter {
         match entry.kind {
             EntryKind::File(hash) => {
                 let digest = finish_digest(*hash);
-                // The engine would decompress it, beyond any limit, before it compares the digest.
-                let fault =
-                    Compression::detect(&kept).map(|_| "compressed layer").or_else(|| entry.check?.fault);
+                let compression = Compression::detect(&kept);
+                let fault = entry.check.and_then(|check| check.fault(compression));
                 self.first_blob.get_or_insert(digest);
-                self.blobs.insert(digest, Blob { entry: self.entries, size: entry.size, fault });
+                self.blobs.insert(digest, Blob { entry: self.entries, size: entry.size, compression, fault });
 
                 let is_document =
                     entry.size <= DOCUMENT_BYTES_MAX && kept.trim_ascii_start().starts_with(b"{");
@@ -342,6 +346,10 @@ impl ArchiveFilter {
 
         let layer = |(index, digest): (usize, Digest)| {
             let size = match self.blobs.get(&digest) {
+                // The engine would decompress it, beyond any limit, before it compares the digest.
+                Some(Blob { compression: Some(_), .. }) => {
+                    return Err(ArchiveError::Invalid("compressed layer"));
+                }
                 Some(&Blob { fault: Some(fault), .. }) => return Err(ArchiveError::Invalid(fault)),
                 Some(blob) => Some(blob.size),
                 None => present.get(index).and_then(|layer| layer.size.or_else(|| self.claimed_size(index))),
@@ -485,12 +493,14 @@ impl ArchiveFilter {
         }
 
         let name = |digest, may_omit: bool| match self.blobs.get(&digest) {
+            Some(&Blob { fault: Some(fault), .. }) => Err(ArchiveError::Invalid(fault)),
             Some(blob) => Ok(self.file_name(blob.entry)),
             None if may_omit => Ok(self.file_name("omitted")),
             None => Err(ArchiveError::Missing(digest)),
         };
         let layers = layers.enumerate().map(|(index, layer)| name(parse(layer)?, index < omittable));
-        Ok(Files { config: name(config, false)?, layers: layers.collect::<Result<_, _>>()? })
+        let config = self.blobs.get(&config).ok_or(ArchiveError::Missing(config))?;
+        Ok(Files { config: self.file_name(config.entry), layers: layers.collect::<Result<_, _>>()? })
     }
 
     /// Returns the name that a blob has in the output.
@@ -557,7 +567,7 @@ pub(super) fn write_file(output: &mut Vec<u8>, name: &str, content: &[u8]) -> Re
 #[cfg(any(test, fuzzing))]
 #[cfg_attr(test, expect(unreachable_pub))]
 pub fn fuzz_archive(data: &[u8]) {
-    LayerCheck::default().push(data);
+    BlobCheck::new(true).push(data);
 
     let mut packed = Vec::new();
     for file in data.split(|byte| *byte == 0xff).take(16) {

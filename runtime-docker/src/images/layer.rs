@@ -1,4 +1,4 @@
-//! Checks the paths in a client's layer while it streams.
+//! Checks the paths in an untrusted layer while it streams.
 //!
 //! The engine confines the unpacking of a layer, but not its export: the classic image store then
 //! opens each file by its original name, as root on the host. A name with `..`, or one that leads
@@ -8,7 +8,10 @@
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
+use std::io::{self, Write};
 
+use flate2::write::MultiGzDecoder;
+use shoal_image_archive::Compression;
 use tar::{EntryType, Header};
 
 const BLOCK_BYTES: usize = 512;
@@ -19,8 +22,42 @@ const PATHS_MAX: usize = 1_500_000;
 const MALFORMED: &str = "a layer has a malformed or unsupported tar header";
 const ESCAPES: &str = "a layer has a path that contains `..` or leads through a link";
 const TOO_MANY: &str = "a layer has too many files";
+const UNREADABLE: &str = "a layer is damaged, or has another compression than gzip";
 
 type Checked<T = ()> = Result<T, &'static str>;
+
+/// Checks a file that may turn out to be a layer, as it is and after decompression. Formats other
+/// than gzip expand too much to be read from an untrusted sender.
+pub(super) struct BlobCheck {
+    plain: LayerCheck,
+    /// `None` once the file is known not to be valid gzip.
+    gzip: Option<MultiGzDecoder<LayerCheck>>,
+}
+
+impl BlobCheck {
+    pub(super) fn new(allows_gzip: bool) -> Self {
+        Self {
+            plain: LayerCheck::default(),
+            gzip: allows_gzip.then(|| MultiGzDecoder::new(LayerCheck::default())),
+        }
+    }
+
+    pub(super) fn push(&mut self, input: &[u8]) {
+        self.plain.push(input);
+        self.gzip.take_if(|decoder| decoder.write_all(input).is_err());
+    }
+
+    /// Returns why the file is not an acceptable layer.
+    pub(super) fn fault(self, compression: Option<Compression>) -> Option<&'static str> {
+        match (compression, self.gzip) {
+            (None, _) => self.plain.fault,
+            (Some(Compression::Gzip), Some(decoder)) => {
+                decoder.finish().map_or(Some(UNREADABLE), |it| it.fault)
+            }
+            _ => Some(UNREADABLE),
+        }
+    }
+}
 
 #[derive(Clone, Copy, Default)]
 enum Expected {
@@ -35,9 +72,9 @@ enum Expected {
 }
 
 #[derive(Default)]
-pub(super) struct LayerCheck {
+struct LayerCheck {
     /// Why the content so far is not an acceptable layer.
-    pub(super) fault: Option<&'static str>,
+    fault: Option<&'static str>,
     /// Bytes to pass over before the `expected` part.
     skip: u64,
     expected: Expected,
@@ -50,8 +87,19 @@ pub(super) struct LayerCheck {
     special: HashSet<u64>,
 }
 
+impl Write for LayerCheck {
+    fn write(&mut self, input: &[u8]) -> io::Result<usize> {
+        self.push(input);
+        Ok(input.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl LayerCheck {
-    pub(super) fn push(&mut self, mut input: &[u8]) {
+    fn push(&mut self, mut input: &[u8]) {
         while !input.is_empty() && self.fault.is_none() {
             let wanted = match self.expected {
                 Expected::Header => BLOCK_BYTES,

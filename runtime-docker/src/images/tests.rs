@@ -291,6 +291,36 @@ fn upload_with_a_file_behind_a_link_is_rejected() {
     }
 }
 
+#[test]
+fn image_with_a_file_behind_a_link_is_rejected_with_any_compression() {
+    let is_accepted = |layer: &[u8]| {
+        let config = config("amd64");
+        let manifest = json!({ "config": descriptor(&config), "layers": [descriptor(layer)] }).to_string();
+        let mut filter = new_filter(digest(manifest.as_bytes()));
+        filter.checks_paths = true;
+        for chunk in archive(&[manifest.as_bytes(), &config, layer]).chunks(7) {
+            filter.push(chunk).unwrap();
+        }
+        filter.finish(&[]).is_ok()
+    };
+    let gzip = |bytes: &[u8]| {
+        let mut output = Vec::new();
+        flate2::read::GzEncoder::new(bytes, flate2::Compression::fast()).read_to_end(&mut output).unwrap();
+        output
+    };
+
+    for (kind, is_safe) in [(EntryType::Directory, true), (EntryType::Symlink, false)] {
+        let mut builder = tar::Builder::new(Vec::new());
+        append(&mut builder, kind, "dev", b"");
+        append(&mut builder, EntryType::Regular, "dev/watchdog", b"x");
+        let layer = builder.into_inner().unwrap();
+
+        assert_eq!(is_accepted(&layer), is_safe);
+        assert_eq!(is_accepted(&[gzip(&layer[..512]), gzip(&layer[512..])].concat()), is_safe);
+        assert!(!is_accepted(&zstd::encode_all(&layer[..], 1).unwrap()));
+    }
+}
+
 struct Chunks(std::vec::IntoIter<Vec<u8>>);
 
 impl ImageArchive for Chunks {

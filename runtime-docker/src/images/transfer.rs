@@ -21,6 +21,8 @@ use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 
 /// Maximum number of chunks queued for the engine.
 pub(super) const QUEUE_CHUNKS: usize = 16;
+/// The filter may expand its input a thousandfold, and the thread also serves the heartbeats.
+const STEP_BYTES: usize = 8 << 10;
 /// Additional time for the engine to unpack an image, or to discard an incomplete one.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Precedes the ID of an untagged image in the output of a load.
@@ -62,6 +64,10 @@ impl Reception {
         let nonce = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let architecture = normalize_arch(std::env::consts::ARCH);
         let mut filter = ArchiveFilter::new(wanted, architecture, limits.bytes, format!("{nonce:x}"));
+        // A worker that is the source of an image has chosen its ID, and thus its layers.
+        if matches!(wanted, Wanted::Image(_)) {
+            filter.checks_paths = !has_containerd_store(docker).await;
+        }
 
         // The request must end normally even if verification fails or this future is dropped. After
         // an aborted request, the containerd image store keeps the blobs for 24 hours.
@@ -96,6 +102,12 @@ impl Reception {
         drop(self.engine);
         self.loading.await.map_err(|error| TransferError::Load(error.to_string()))?
     }
+}
+
+/// That store exports layers as it has received them, without opening their files.
+async fn has_containerd_store(docker: &Docker) -> bool {
+    let status = within(INSPECT_TIMEOUT, docker.info()).await.ok().and_then(|info| info.driver_status);
+    status.iter().flatten().flatten().any(|value| value.starts_with("io.containerd.snapshotter"))
 }
 
 pub(super) async fn engine_directory(docker: &Docker) -> Option<PathBuf> {
@@ -134,7 +146,13 @@ pub(super) async fn forward(
         let Some(bytes) = read.map_err(|error| TransferError::Peer(error.to_string()))? else { break };
         pace.record(bytes.len(), start.elapsed());
 
-        let sent = engine.send(filter.push(&bytes)?.into()).await;
+        let mut output = Vec::with_capacity(bytes.len());
+        for step in bytes.chunks(STEP_BYTES) {
+            output.extend(filter.push(step)?);
+            tokio::task::yield_now().await;
+        }
+
+        let sent = engine.send(output.into()).await;
         sent.map_err(|_| TransferError::Load("the engine stopped reading".to_owned()))?;
     }
     Ok(())
