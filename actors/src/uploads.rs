@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use shoal_agent::image::cleanup::KEYS_PER_REQUEST;
-use shoal_agent::image::{ImageArchive, ImportError, UploadContent, UploadImport};
+use shoal_agent::image::{ImportError, UploadContent, UploadImport};
 use shoal_control::uploads::{COPIES, Survey};
 use shoal_model::{BoxFuture, NodeId, Upload, UploadRef};
 use shoal_raft::{ProposeError, RaftHandle};
+use shoal_state::storage::DataReader;
 use shoal_state::store::{Command, State, Write};
 use shoal_state::uploads::UploadWrite;
 use tokio::time::timeout;
@@ -30,7 +31,7 @@ pub trait UploadStore: Send + Sync {
     fn import(
         &self,
         import: UploadImport,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> BoxFuture<'_, Result<UploadContent, ImportError>>;
 
     /// Copies a recorded upload until two managers have it, or all that answer. Returns the number
@@ -139,7 +140,7 @@ impl UploadStore for UploadKeeper {
     fn import(
         &self,
         import: UploadImport,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> BoxFuture<'_, Result<UploadContent, ImportError>> {
         Box::pin(self.images.import_upload(import, archive))
     }

@@ -11,9 +11,9 @@ use std::task::{Context, Poll, Waker};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_actors::engine::{EngineConnection, EngineConnector, ForwardRequest, InspectedImage};
-use shoal_agent::image::ImageArchive;
 use shoal_model::{BoxFuture, NodeId};
 use shoal_runtime_docker::raw::Request;
+use shoal_state::storage::DataReader;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::UnixStream;
 
@@ -56,7 +56,7 @@ impl EngineConnector for DockerConnector {
         &'a self,
         engine: EngineConnection,
         name: &'a str,
-    ) -> BoxFuture<'a, io::Result<Box<dyn ImageArchive>>> {
+    ) -> BoxFuture<'a, io::Result<Box<dyn DataReader>>> {
         Box::pin(images::save(engine, name))
     }
 

@@ -17,8 +17,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
-use shoal_agent::image::ImageArchive;
 use shoal_model::{BoxFuture, NodeId, TaskId};
+use shoal_state::storage::DataReader;
 use tokio::sync::mpsc;
 
 use shoal_api_types::frames;
@@ -64,7 +64,7 @@ impl EngineConnector for ProcessConnector {
         &'a self,
         _: EngineConnection,
         _: &'a str,
-    ) -> BoxFuture<'a, io::Result<Box<dyn ImageArchive>>> {
+    ) -> BoxFuture<'a, io::Result<Box<dyn DataReader>>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 }

@@ -1,10 +1,10 @@
 //! The node's images, as transfers, uploads and backups see them.
 
 use shoal_agent::image::{
-    ExportedImage, ImageArchive, ImageExport, ImageOffers, ImageStore, ImportError, UploadContent,
-    UploadImport,
+    ExportedImage, ImageExport, ImageOffers, ImageStore, ImportError, UploadContent, UploadImport,
 };
 use shoal_model::{BoxFuture, Digest, UploadRef};
+use shoal_state::storage::DataReader;
 
 use crate::controller::DockerController;
 use crate::images::Verified;
@@ -31,7 +31,7 @@ impl ImageStore for DockerController {
     fn import_upload(
         &self,
         import: UploadImport,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> BoxFuture<'_, Result<UploadContent, ImportError>> {
         Box::pin(self.images.import_upload(import, archive))
     }
@@ -40,18 +40,18 @@ impl ImageStore for DockerController {
         &self,
         id: Digest,
         size: Option<u64>,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
             self.images.import(self.docker().map_err(text)?, id, size, &[], archive).await.map_err(text)
         })
     }
 
-    fn verify_image(&self, image: ExportedImage, archive: Box<dyn ImageArchive>) -> Box<dyn ImageArchive> {
+    fn verify_image(&self, image: ExportedImage, archive: Box<dyn DataReader>) -> Box<dyn DataReader> {
         Box::new(Verified::new(image, archive))
     }
 
-    fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn ImageArchive>, String>> {
+    fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn DataReader>, String>> {
         Box::pin(async move { self.images.export(self.docker().map_err(text)?, export).await.map_err(text) })
     }
 }

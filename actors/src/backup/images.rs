@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_agent::image::{ImageArchive, TransferLimits};
+use shoal_agent::image::TransferLimits;
 use shoal_control::volume_protection::ImageSnapshot;
 use shoal_control::volume_protection::images::{NeededImage, dependent_service, find};
 use shoal_model::{BoxFuture, Digest, NodeId};
@@ -108,7 +108,7 @@ impl ImageBackup<'_> {
 
 /// Limits an archive, because a user can select a worker as the source of an image.
 struct ArchiveReader {
-    archive: Box<dyn ImageArchive>,
+    archive: Box<dyn DataReader>,
     bytes_left: u64,
     /// The time for which the node may still make the reader wait.
     time_left: Duration,
@@ -121,7 +121,7 @@ impl DataReader for ArchiveReader {
             let read = timeout(self.time_left, self.archive.read()).await;
             self.time_left = self.time_left.saturating_sub(started_at.elapsed());
 
-            let part = read.map_err(|_| StreamError::TimedOut)?.map_err(StreamError::Broken)?;
+            let part = read.map_err(|_| StreamError::TimedOut)??;
             let left = self.bytes_left.checked_sub(part.as_ref().map_or(0, Vec::len) as u64);
             self.bytes_left = left.ok_or_else(|| StreamError::Broken("the archive is too large".into()))?;
             Ok(part)

@@ -10,8 +10,8 @@ pub use shoal_wire::v1::ForwardRequest;
 
 use std::io;
 
-use shoal_agent::image::ImageArchive;
 use shoal_model::{BoxFuture, Digest, EngineImage, NodeId};
+use shoal_state::storage::DataReader;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A bidirectional byte stream.
@@ -53,7 +53,7 @@ pub trait EngineConnector: Send + Sync + 'static {
         &'a self,
         engine: EngineConnection,
         name: &'a str,
-    ) -> BoxFuture<'a, io::Result<Box<dyn ImageArchive>>>;
+    ) -> BoxFuture<'a, io::Result<Box<dyn DataReader>>>;
 
     /// Returns the engine's data directory, or `None` if it has none.
     fn data_root(&self) -> BoxFuture<'_, io::Result<Option<std::path::PathBuf>>> {

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use shoal_agent::image::{ExportedImage, ImageArchive, ImageCall, ImageExport, ImageOffer, ImageStore};
+use shoal_agent::image::{ExportedImage, ImageCall, ImageExport, ImageOffer, ImageStore};
 use shoal_agent::task::Controller;
 use shoal_model::{BoxFuture, NodeId};
 use shoal_net::transport::{Rx, Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_state::peering::printable;
+use shoal_state::storage::{DataReader, StreamError};
 use shoal_wire::Kind;
 use tokio::time::timeout;
 
@@ -38,7 +39,7 @@ impl Exporter {
         &self,
         node: NodeId,
         export: ImageExport,
-    ) -> Result<Box<dyn ImageArchive>, String> {
+    ) -> Result<Box<dyn DataReader>, String> {
         if node == ImageOffer::BACKUP {
             return Box::pin(self.backups.read(export.image)).await;
         }
@@ -63,7 +64,7 @@ impl Exporter {
         &self,
         node: NodeId,
         image: ExportedImage,
-    ) -> Result<Box<dyn ImageArchive>, String> {
+    ) -> Result<Box<dyn DataReader>, String> {
         let ExportedImage::Engine(id) = image else {
             return Err("the node is too old for uploads".to_owned());
         };
@@ -103,20 +104,22 @@ pub(super) async fn response<T: DeserializeOwned>(rx: &mut FrameReceiver) -> Res
 
 /// Writes an archive of at most `bytes_max` to `tx`, and waits at most `idle` for each part.
 pub(super) async fn copy(
-    mut archive: Box<dyn ImageArchive>,
+    mut archive: Box<dyn DataReader>,
     tx: &mut dyn Tx,
     bytes_max: u64,
     idle: Duration,
 ) -> Result<(), String> {
     let mut sent = 0;
-    while let Some(bytes) = timeout(idle, archive.read()).await.map_err(|error| error.to_string())?? {
+    loop {
+        let read = timeout(idle, archive.read()).await.unwrap_or(Err(StreamError::TimedOut));
+        let Some(bytes) = read.map_err(|error| error.to_string())? else { return Ok(()) };
+
         sent += bytes.len() as u64;
         if sent > bytes_max {
             return Err(format!("the archive is larger than {bytes_max} bytes"));
         }
         tx.write(bytes.into()).await?;
     }
-    Ok(())
 }
 
 /// The rest of a stream from another node.
@@ -133,13 +136,13 @@ impl RemoteArchive {
     }
 }
 
-impl ImageArchive for RemoteArchive {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for RemoteArchive {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
             if !self.first.is_empty() {
                 return Ok(Some(std::mem::take(&mut self.first).into()));
             }
-            Ok(self.rx.read().await?.map(Vec::from))
+            Ok(self.rx.read().await.map_err(StreamError::broken)?.map(Vec::from))
         })
     }
 }

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_agent::image::{
-    ExportedImage, ImageArchive, ImageExport, ImageOffer, ImageOffers, ImageRequest, ImageSource,
-    PendingArchive, Transfer, TransferLimits, offer_upload,
+    ExportedImage, ImageExport, ImageOffer, ImageOffers, ImageRequest, ImageSource, PendingArchive, Transfer,
+    TransferLimits, offer_upload,
 };
 use shoal_model::{BoxFuture, NodeId, UploadRef};
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
+use shoal_state::storage::{CountedReader, DataReader};
 use shoal_wire::Kind;
 
 use super::export::{Exporter, RemoteArchive};
@@ -91,7 +92,7 @@ struct Relayed {
 }
 
 impl PendingArchive for Relayed {
-    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn ImageArchive>, String>> {
+    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn DataReader>, String>> {
         let Self { mut tx, rx, stats } = *self;
         Box::pin(async move {
             if tx.version() < ImageExport::SINCE {
@@ -142,7 +143,7 @@ struct Direct {
 }
 
 impl PendingArchive for Direct {
-    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn ImageArchive>, String>> {
+    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn DataReader>, String>> {
         let Self { holders: UploadHolders { image, exporter, stats }, holder, size } = *self;
         Box::pin(async move {
             let export = ImageExport { image: ExportedImage::Upload(image), omit, compress: true };
@@ -153,22 +154,10 @@ impl PendingArchive for Direct {
     }
 }
 
-fn counted(archive: Box<dyn ImageArchive>, stats: Arc<TransferStats>) -> Box<dyn ImageArchive> {
+fn counted(archive: Box<dyn DataReader>, stats: Arc<TransferStats>) -> Box<dyn DataReader> {
     stats.started.fetch_add(1, Ordering::Relaxed);
-    Box::new(Counted { archive, stats })
-}
-
-struct Counted {
-    archive: Box<dyn ImageArchive>,
-    stats: Arc<TransferStats>,
-}
-
-impl ImageArchive for Counted {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
-        Box::pin(async {
-            let bytes = self.archive.read().await?;
-            self.stats.received_bytes.fetch_add(bytes.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
-            Ok(bytes)
-        })
-    }
+    let count = move |bytes: u64| {
+        stats.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+    };
+    Box::new(CountedReader { reader: archive, count })
 }

@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::image::{ExportedImage, ImageArchive, ImageOffer};
+use shoal_agent::image::{ExportedImage, ImageOffer};
 use shoal_control::volume_protection::{ImageSnapshot, Inventory, images};
 use shoal_model::{BoxFuture, Digest, NodeId, UploadRef};
 use shoal_raft::RaftHandle;
+use shoal_state::storage::{DataReader, StreamError};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, timeout};
 
@@ -91,7 +92,7 @@ impl BackedUpImages {
     }
 
     /// Returns the whole archive without compression.
-    pub(super) async fn read(&self, image: ExportedImage) -> Result<Box<dyn ImageArchive>, String> {
+    pub(super) async fn read(&self, image: ExportedImage) -> Result<Box<dyn DataReader>, String> {
         let (ExportedImage::Upload(UploadRef { id, .. }) | ExportedImage::Engine(id)) = image;
         let found = self.find(id).await.map_err(|error| error.to_string())?;
         let snapshot = found.ok_or("no backup has the image")?;
@@ -137,8 +138,8 @@ struct Download {
     parts: mpsc::Receiver<Vec<u8>>,
 }
 
-impl ImageArchive for Download {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for Download {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
             if let Some(loading) = &mut self.loading {
                 let result = tokio::select! {
@@ -147,7 +148,7 @@ impl ImageArchive for Download {
                     result = loading => result,
                 };
                 self.loading = None;
-                result?;
+                result.map_err(StreamError::Broken)?;
             }
             Ok(self.parts.recv().await)
         })

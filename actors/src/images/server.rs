@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use shoal_agent::image::{
-    self, ExportedImage, HOLDERS_MAX, ImageArchive, ImageCall, ImageExport, ImageOffer, ImageRequest,
-    ImportError, KnownLayer, TransferLimits, UploadContent, UploadImport,
+    self, ExportedImage, HOLDERS_MAX, ImageCall, ImageExport, ImageOffer, ImageRequest, ImportError,
+    KnownLayer, TransferLimits, UploadContent, UploadImport,
 };
 use shoal_agent::task::Controller;
 use shoal_control::volume_protection::images::built_image;
@@ -19,7 +19,7 @@ use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
 use shoal_raft::RaftHandle;
 use shoal_state::protection::is_drilled_on;
-use shoal_state::storage::{is_moving_to, mounts};
+use shoal_state::storage::{DataReader, is_moving_to, mounts};
 use shoal_state::store::State;
 use shoal_wire::{Kind, codec};
 use tokio::time::timeout;
@@ -104,7 +104,7 @@ impl Images {
     pub(crate) async fn import_upload(
         &self,
         import: UploadImport,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> Result<UploadContent, ImportError> {
         self.exporter.store().map_err(ImportError::Failed)?.import_upload(import, archive).await
     }
@@ -114,7 +114,7 @@ impl Images {
         &self,
         node: NodeId,
         export: ImageExport,
-    ) -> Result<Box<dyn ImageArchive>, String> {
+    ) -> Result<Box<dyn DataReader>, String> {
         Box::pin(self.exporter.open(node, export)).await
     }
 
@@ -124,7 +124,7 @@ impl Images {
         &self,
         node: NodeId,
         image: ExportedImage,
-    ) -> Result<Box<dyn ImageArchive>, String> {
+    ) -> Result<Box<dyn DataReader>, String> {
         let archive = self.export_image(node, ImageExport { image, omit: 0, compress: false }).await?;
         Ok(self.exporter.store()?.verify_image(image, archive))
     }

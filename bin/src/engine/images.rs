@@ -13,8 +13,8 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_actors::engine::{EngineConnection, InspectedImage};
-use shoal_agent::image::ImageArchive;
 use shoal_model::{BoxFuture, EngineImage, NodeId, Reference};
+use shoal_state::storage::{DataReader, StreamError};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -70,7 +70,7 @@ pub(super) async fn inspect(
     Ok(Some(InspectedImage { image, layers, created: created.map_or(0, OffsetDateTime::unix_timestamp) }))
 }
 
-pub(super) async fn save(engine: EngineConnection, name: &str) -> io::Result<Box<dyn ImageArchive>> {
+pub(super) async fn save(engine: EngineConnection, name: &str) -> io::Result<Box<dyn DataReader>> {
     let response = send_get(engine, &path(name, "get")).await?;
     match response.status() {
         StatusCode::OK => Ok(Box::new(Export(response.into_body()))),
@@ -80,10 +80,10 @@ pub(super) async fn save(engine: EngineConnection, name: &str) -> io::Result<Box
 
 struct Export(Incoming);
 
-impl ImageArchive for Export {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for Export {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
-            let frame = self.0.frame().await.transpose().map_err(|error| error.to_string())?;
+            let frame = self.0.frame().await.transpose().map_err(StreamError::broken)?;
             Ok(frame.and_then(|frame| frame.into_data().ok()).map(Vec::from))
         })
     }

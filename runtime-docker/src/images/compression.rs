@@ -3,9 +3,9 @@
 use std::io::{self, Write as _};
 
 use bytes::{Buf as _, Bytes};
-use shoal_agent::image::ImageArchive;
 use shoal_image_archive::{COMPRESSION_LEVEL, Compression};
 use shoal_model::BoxFuture;
+use shoal_state::storage::{DataReader, StreamError};
 use zstd::stream::raw::{DParameter, Decoder, Operation as _};
 use zstd::stream::write::Encoder;
 
@@ -14,13 +14,13 @@ pub(super) const CHUNK_BYTES: usize = 64 << 10;
 const WINDOW_LOG_MAX: u32 = 23;
 
 pub(super) struct Compressed {
-    archive: Box<dyn ImageArchive>,
+    archive: Box<dyn DataReader>,
     /// `None` after the end.
     encoder: Option<Encoder<'static, Vec<u8>>>,
 }
 
 impl Compressed {
-    pub(super) fn new(archive: Box<dyn ImageArchive>) -> io::Result<Self> {
+    pub(super) fn new(archive: Box<dyn DataReader>) -> io::Result<Self> {
         Ok(Self { archive, encoder: Some(Encoder::new(Vec::new(), COMPRESSION_LEVEL)?) })
     }
 
@@ -38,9 +38,9 @@ impl Compressed {
     }
 }
 
-impl ImageArchive for Compressed {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
-        Box::pin(async { self.next().await.map_err(|error| error.to_string()) })
+impl DataReader for Compressed {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
+        Box::pin(async { self.next().await.map_err(StreamError::broken) })
     }
 }
 
@@ -52,13 +52,13 @@ enum Format {
 
 /// An untrusted archive that may be compressed.
 pub(super) struct Decompressed {
-    archive: Box<dyn ImageArchive>,
+    archive: Box<dyn DataReader>,
     format: Format,
     input: Bytes,
 }
 
 impl Decompressed {
-    pub(super) fn new(archive: Box<dyn ImageArchive>) -> Self {
+    pub(super) fn new(archive: Box<dyn DataReader>) -> Self {
         Self { archive, format: Format::Unknown, input: Bytes::new() }
     }
 

@@ -8,9 +8,10 @@ use std::time::Duration;
 use bollard::Docker;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
-use shoal_agent::image::{ExportedImage, ImageArchive, ImageExport};
+use shoal_agent::image::{ExportedImage, ImageExport};
 use shoal_image_archive::{SavedImage, Stream};
 use shoal_model::BoxFuture;
+use shoal_state::storage::{DataReader, StreamError};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::spawn_blocking;
 
@@ -37,7 +38,7 @@ impl Exports {
         docker: &Docker,
         id: String,
         export: ImageExport,
-    ) -> io::Result<Box<dyn ImageArchive>> {
+    ) -> io::Result<Box<dyn DataReader>> {
         let mut rest = match export {
             ImageExport { image: ExportedImage::Engine(_), omit: 0, .. } => save(docker, id),
             _ => self.pack(docker, id, export).await?,
@@ -76,7 +77,7 @@ impl Exports {
 }
 
 /// Reads a blocking stream on its own thread.
-pub(super) fn from_stream(stream: Stream, compress: bool) -> io::Result<Box<dyn ImageArchive>> {
+pub(super) fn from_stream(stream: Stream, compress: bool) -> io::Result<Box<dyn DataReader>> {
     let (sender, rest) = mpsc::channel(QUEUE_CHUNKS);
     spawn_blocking(move || {
         if let Err(error) = send(stream, &sender) {
@@ -140,18 +141,18 @@ struct Queued {
 }
 
 impl Queued {
-    fn into_archive(self, compress: bool) -> io::Result<Box<dyn ImageArchive>> {
+    fn into_archive(self, compress: bool) -> io::Result<Box<dyn DataReader>> {
         let archive = Box::new(self);
         if compress { Ok(Box::new(Compressed::new(archive)?)) } else { Ok(archive) }
     }
 }
 
-impl ImageArchive for Queued {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for Queued {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
             match self.first.take() {
                 Some(first) => Ok(Some(first)),
-                None => self.rest.recv().await.transpose(),
+                None => self.rest.recv().await.transpose().map_err(StreamError::Broken),
             }
         })
     }

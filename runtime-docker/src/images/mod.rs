@@ -22,11 +22,12 @@ use std::sync::{Arc, OnceLock};
 use bollard::Docker;
 use parking_lot::Mutex;
 use shoal_agent::image::{
-    self, ExportedImage, HOLDERS_MAX, ImageArchive, ImageExport, ImageOffer, ImageOffers, ImageRequest,
-    ImageSource, KnownLayer, PendingArchive, Step, TaskOffers,
+    self, ExportedImage, HOLDERS_MAX, ImageExport, ImageOffer, ImageOffers, ImageRequest, ImageSource,
+    KnownLayer, PendingArchive, Step, TaskOffers,
 };
 use shoal_agent::task::{ControllerError, Progress};
 use shoal_model::{ContainerSpec, Digest, Reference, ResolvedImage, Task, TaskId, UploadRef, resolved_image};
+use shoal_state::storage::DataReader;
 use tokio::sync::Semaphore;
 
 #[cfg(fuzzing)]
@@ -384,7 +385,7 @@ impl Images {
         id: Digest,
         size: Option<u64>,
         present: &[KnownLayer],
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> Result<String, TransferError> {
         let limits = limits_for(docker, size).await;
         let reception = Reception::read(docker, Wanted::Image(id), limits, archive).await?;
@@ -398,7 +399,7 @@ impl Images {
         &self,
         docker: &Docker,
         export: ImageExport,
-    ) -> io::Result<Box<dyn ImageArchive>> {
+    ) -> io::Result<Box<dyn DataReader>> {
         if let ExportedImage::Upload(image) = export.image
             && let Some(archive) = self.read_stored(image, export.omit as usize, export.compress).await?
         {

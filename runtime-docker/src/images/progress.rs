@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use shoal_agent::image::ImageArchive;
 use shoal_agent::task::Progress;
 use shoal_model::units::format_size;
+use shoal_state::storage::{CountedReader, DataReader};
 use tokio::time::{Instant, timeout};
 
 /// Minimum interval between reports of bytes. Each report is a write to the Raft log.
@@ -25,8 +25,12 @@ pub(super) fn amount(bytes: u64, elapsed: Duration) -> String {
 pub(super) struct ReceivedBytes(Arc<AtomicU64>);
 
 impl ReceivedBytes {
-    pub(super) fn counting(&self, archive: Box<dyn ImageArchive>) -> Box<dyn ImageArchive> {
-        Box::new(CountedArchive { archive, received: self.clone() })
+    pub(super) fn counting(&self, archive: Box<dyn DataReader>) -> Box<dyn DataReader> {
+        let total = Arc::clone(&self.0);
+        let count = move |bytes: u64| {
+            total.fetch_add(bytes, Ordering::Relaxed);
+        };
+        Box::new(CountedReader { reader: archive, count })
     }
 
     /// Runs `transfer`, and reports the bytes that arrive meanwhile.
@@ -49,29 +53,16 @@ impl ReceivedBytes {
     }
 }
 
-struct CountedArchive {
-    archive: Box<dyn ImageArchive>,
-    received: ReceivedBytes,
-}
-
-impl ImageArchive for CountedArchive {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
-        Box::pin(async move {
-            let chunk = self.archive.read().await?;
-            self.received.0.fetch_add(chunk.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
-            Ok(chunk)
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use shoal_state::storage::StreamError;
+
     use super::*;
 
     struct SlowArchive;
 
-    impl ImageArchive for SlowArchive {
-        fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+    impl DataReader for SlowArchive {
+        fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
             Box::pin(async {
                 tokio::time::sleep(REPORT_INTERVAL * 10).await;
                 Ok(Some(vec![0; 100]))

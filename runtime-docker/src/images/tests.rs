@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use shoal_agent::image::{ExportedImage, ImageArchive, KnownLayer, TransferLimits};
+use shoal_agent::image::{ExportedImage, KnownLayer, TransferLimits};
 use shoal_model::{BoxFuture, Digest};
+use shoal_state::storage::{DataReader, StreamError};
 use tar::{EntryType, Header};
 
 use super::archive::{ArchiveError, ArchiveFilter, Wanted, fuzz_archive};
@@ -189,8 +190,8 @@ fn json_files_beyond_the_memory_limit_are_not_kept() {
 /// Sends one byte of a valid archive per interval.
 struct SlowHolder(Duration, std::vec::IntoIter<u8>);
 
-impl ImageArchive for SlowHolder {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for SlowHolder {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
             tokio::time::sleep(self.0).await;
             Ok(self.1.next().map(|byte| vec![byte]))
@@ -323,8 +324,8 @@ fn image_with_a_file_behind_a_link_is_rejected_with_any_compression() {
 
 struct Chunks(std::vec::IntoIter<Vec<u8>>);
 
-impl ImageArchive for Chunks {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for Chunks {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async { Ok(self.0.next()) })
     }
 }

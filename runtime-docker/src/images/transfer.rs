@@ -8,9 +8,10 @@ use bollard::Docker;
 use bollard::query_parameters::{ImportImageOptionsBuilder, RemoveImageOptionsBuilder};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use shoal_agent::image::{ImageArchive, KnownLayer, TransferBudget, TransferLimits};
+use shoal_agent::image::{KnownLayer, TransferBudget, TransferLimits};
 use shoal_agent::task::ControllerError;
 use shoal_model::constraint::normalize_arch;
+use shoal_state::storage::DataReader;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -59,7 +60,7 @@ impl Reception {
         docker: &Docker,
         wanted: Wanted,
         limits: TransferLimits,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> Result<Self, TransferError> {
         let nonce = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let architecture = normalize_arch(std::env::consts::ARCH);

@@ -15,9 +15,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use serde_json::Value;
-use shoal_agent::image::{ImageArchive, KnownLayer, TransferLimits, UploadContent};
+use shoal_agent::image::{KnownLayer, TransferLimits, UploadContent};
 use shoal_image_archive::{Stream, digest, finish_digest, manifest};
 use shoal_model::{Digest, UploadLayer, UploadRef};
+use shoal_state::storage::DataReader;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -136,7 +137,7 @@ impl UploadStore {
         size: Option<u64>,
         limits: TransferLimits,
         present: &[KnownLayer],
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> Result<UploadContent, TransferError> {
         let (staging, free) = self.run(Self::stage).await?;
         let limits = limits.within(size, free);

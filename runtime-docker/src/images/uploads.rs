@@ -4,11 +4,12 @@ use std::io;
 
 use bollard::Docker;
 use shoal_agent::image::{
-    ExportedImage, ImageArchive, ImageExport, ImageOffers, ImageRequest, ImportError, KnownLayer, TaskOffers,
+    ExportedImage, ImageExport, ImageOffers, ImageRequest, ImportError, KnownLayer, TaskOffers,
     TransferLimits, UploadContent, UploadImport,
 };
 use shoal_agent::task::{ControllerError, Progress};
 use shoal_model::{TaskId, UploadRef};
+use shoal_state::storage::DataReader;
 
 use super::archive::{ArchiveError, Wanted};
 use super::export::from_stream;
@@ -118,7 +119,7 @@ impl Images {
         image: UploadRef,
         size: Option<u64>,
         present: &[KnownLayer],
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> Result<String, TransferError> {
         let limits = limits_for(docker, size).await;
         let reception = Reception::read(docker, Wanted::Upload(image), limits, archive).await?;
@@ -150,7 +151,7 @@ impl Images {
         image: UploadRef,
         omit: usize,
         compress: bool,
-    ) -> io::Result<Option<Box<dyn ImageArchive>>> {
+    ) -> io::Result<Option<Box<dyn DataReader>>> {
         let Some(store) = &self.store else { return Ok(None) };
         let stream = store.run(move |store| store.read(image, omit)).await?;
         stream.map(|stream| from_stream(stream, compress)).transpose()
@@ -186,7 +187,7 @@ impl Images {
         image: UploadRef,
         size: Option<u64>,
         present: &[KnownLayer],
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> Result<(), TransferError> {
         let limits = TransferLimits::for_size(size);
         Box::pin(self.store()?.receive(Wanted::Upload(image), size, limits, present, archive)).await.map(drop)
@@ -195,7 +196,7 @@ impl Images {
     pub(crate) async fn import_upload(
         &self,
         import: UploadImport,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> Result<UploadContent, ImportError> {
         let UploadImport { id, present, bytes_max } = import;
         let present: Vec<_> = present.iter().map(KnownLayer::from).collect();

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use shoal_actors::api::UploadStore;
-use shoal_agent::image::{ImageArchive, ImportError, UploadContent, UploadImport};
+use shoal_agent::image::{ImportError, UploadContent, UploadImport};
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{CheckUpload, CreateUpload};
 use shoal_control::uploads::{bases, bytes_max};
 use shoal_model::{BoxFuture, Digest, Upload, UploadLayer};
+use shoal_state::storage::{DataReader, StreamError};
 use shoal_state::store::State;
 use shoal_state::tenancy::Quota;
 use shoal_state::uploads::{self, UploadWrite};
@@ -178,10 +179,10 @@ async fn replicate(store: &dyn UploadStore, upload: Arc<Upload>) -> Result<v1::U
 
 struct RequestArchive(BoxStream<'static, io::Result<Bytes>>);
 
-impl ImageArchive for RequestArchive {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for RequestArchive {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
-            let part = self.0.try_next().await.map_err(|error| error.to_string())?;
+            let part = self.0.try_next().await.map_err(StreamError::broken)?;
             Ok(part.map(Vec::from))
         })
     }

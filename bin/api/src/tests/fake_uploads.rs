@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use shoal_actors::api::{CopyError, UploadStore};
-use shoal_agent::image::{ImageArchive, ImportError, UploadContent, UploadImport};
+use shoal_agent::image::{ImportError, UploadContent, UploadImport};
 use shoal_model::{BoxFuture, Digest, Upload, UploadLayer, UploadRef};
+use shoal_state::storage::DataReader;
 
 #[derive(Default)]
 pub(crate) struct FakeUploads(pub(crate) Mutex<BTreeSet<UploadRef>>);
@@ -19,7 +20,7 @@ impl UploadStore for FakeUploads {
     fn import(
         &self,
         import: UploadImport,
-        mut archive: Box<dyn ImageArchive>,
+        mut archive: Box<dyn DataReader>,
     ) -> BoxFuture<'_, Result<UploadContent, ImportError>> {
         Box::pin(async move {
             let mut bytes = Vec::new();

@@ -20,7 +20,7 @@ pub use store::{
     ExportedImage, ImageCall, ImageExport, ImageStore, ImportError, UploadContent, UploadImport,
 };
 pub use transfer::{
-    HOLDERS_MAX, ImageArchive, ImageOffer, ImageOffers, ImageRequest, ImageSource, KnownLayer,
-    PendingArchive, Step, TaskOffers, Transfer, TransferBudget, TransferLimits, is_holder_down,
-    is_source_down, offer, offer_upload, shared_layers, steps,
+    HOLDERS_MAX, ImageOffer, ImageOffers, ImageRequest, ImageSource, KnownLayer, PendingArchive, Step,
+    TaskOffers, Transfer, TransferBudget, TransferLimits, is_holder_down, is_source_down, offer,
+    offer_upload, shared_layers, steps,
 };

@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, Digest, UploadLayer, UploadRef};
+use shoal_state::storage::DataReader;
 
-use super::transfer::{ImageArchive, ImageOffers};
+use super::transfer::ImageOffers;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExportedImage {
@@ -90,7 +91,7 @@ pub trait ImageStore: Send + Sync {
     fn import_upload(
         &self,
         import: UploadImport,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> BoxFuture<'_, Result<UploadContent, ImportError>>;
 
     /// Verifies a complete archive against `id`, and loads the image without tags. `size` must come
@@ -99,12 +100,12 @@ pub trait ImageStore: Send + Sync {
         &self,
         id: Digest,
         size: Option<u64>,
-        archive: Box<dyn ImageArchive>,
+        archive: Box<dyn DataReader>,
     ) -> BoxFuture<'_, Result<String, String>>;
 
     /// Passes an uncompressed archive through. It fails at its end unless it has all of `image`.
-    fn verify_image(&self, image: ExportedImage, archive: Box<dyn ImageArchive>) -> Box<dyn ImageArchive>;
+    fn verify_image(&self, image: ExportedImage, archive: Box<dyn DataReader>) -> Box<dyn DataReader>;
 
     /// Returns once the archive is ready to be read.
-    fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn ImageArchive>, String>>;
+    fn export_image(&self, export: ImageExport) -> BoxFuture<'_, Result<Box<dyn DataReader>, String>>;
 }

@@ -9,6 +9,7 @@ use shoal_model::{
     BoxFuture, ContainerSpec, Digest, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId,
     TaskState, UploadLayer, UploadRef, is_same_image, resolved_image,
 };
+use shoal_state::storage::DataReader;
 use shoal_state::store::State;
 
 /// Maximum number of nodes that are asked for one image.
@@ -282,16 +283,10 @@ impl TransferBudget {
     }
 }
 
-/// An untrusted stream of a tar archive with an image's blobs, which may be compressed with zstd.
-pub trait ImageArchive: Send {
-    /// Returns the next bytes, or `None` at the end.
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;
-}
-
-/// An archive that has been offered.
+/// An offered tar archive with an image's blobs, which may be compressed with zstd.
 pub trait PendingArchive: Send {
     /// Starts the transfer. The sender may leave out the first `omit` layers.
-    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn ImageArchive>, String>>;
+    fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn DataReader>, String>>;
 }
 
 /// An offer and its archive.

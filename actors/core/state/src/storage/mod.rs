@@ -54,7 +54,9 @@ pub use removal::{
 };
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
 pub use single_host::is_single_host;
-pub use store::{CopyPass, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture, VolumeStore};
+pub use store::{
+    CopyPass, CountedReader, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture, VolumeStore,
+};
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};
 
 pub use moves::is_pinned_by;

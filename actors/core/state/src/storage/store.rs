@@ -47,10 +47,33 @@ pub enum StreamError {
     Broken(String),
 }
 
+impl StreamError {
+    #[must_use]
+    pub fn broken(cause: impl std::fmt::Display) -> Self {
+        Self::Broken(cause.to_string())
+    }
+}
+
 /// A stream of untrusted bytes.
 pub trait DataReader: Send {
     /// Returns the next bytes, or `None` at the end.
     fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>>;
+}
+
+/// A reader that passes the size of each part to `count`.
+pub struct CountedReader<F> {
+    pub reader: Box<dyn DataReader>,
+    pub count: F,
+}
+
+impl<F: Fn(u64) + Send> DataReader for CountedReader<F> {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
+        Box::pin(async move {
+            let part = self.reader.read().await?;
+            (self.count)(part.as_ref().map_or(0, Vec::len) as u64);
+            Ok(part)
+        })
+    }
 }
 
 pub trait DataWriter: Send {

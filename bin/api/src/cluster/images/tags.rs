@@ -14,9 +14,10 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, StatusCode};
-use shoal_agent::image::{ImageArchive, ImageOffer, ImageStore as _, TransferLimits};
+use shoal_agent::image::{ImageOffer, ImageStore as _, TransferLimits};
 use shoal_model::{BoxFuture, Digest, NodeId, Reference, SHORT_ID_LEN};
 use shoal_runtime_docker::DockerController;
+use shoal_state::storage::{DataReader, StreamError};
 
 use super::catalog::{self, Catalog, Image};
 use super::{copies, inspect_path};
@@ -214,10 +215,10 @@ async fn transfer(context: &Context, own: NodeId, offer: ImageOffer) -> Result<S
 
 struct Archive(Body);
 
-impl ImageArchive for Archive {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+impl DataReader for Archive {
+    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
         Box::pin(async {
-            let frame = self.0.frame().await.transpose().map_err(|error| error.to_string())?;
+            let frame = self.0.frame().await.transpose().map_err(StreamError::broken)?;
             Ok(frame.map(|frame| frame.into_data().unwrap_or_default().into()))
         })
     }
