@@ -108,6 +108,11 @@ impl LoadedProject {
         in_service || self.files.iter().any(|file| is_default(file.as_path()))
     }
 
+    /// Returns the variables that were replaced by an empty string, because they are not set.
+    pub fn unset_variables(&self) -> &BTreeSet<String> {
+        &self.variables.unset
+    }
+
     /// Returns the warnings about the files' syntax and variables.
     pub fn warnings(&self) -> Vec<String> {
         let unset = |name| format!("the variable {name} is not set: defaulting to an empty string");

@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod bake;
 pub mod bases;
 pub mod copy;
+pub mod losses;
 pub mod paths;
 pub mod settings;
 mod spec;

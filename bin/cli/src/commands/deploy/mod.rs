@@ -10,14 +10,14 @@ mod import;
 mod report;
 mod upload;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_api_types::Node;
 use shoal_api_types::v1::operations::ListStacks;
 use shoal_api_types::v1::{Forecast, ProjectSettings};
 use shoal_stack::api::Transport;
-use shoal_stack::deploy::{addresses, copy, settings};
+use shoal_stack::deploy::{addresses, copy, losses, settings};
 use shoal_stack::objects::check_name;
 use shoal_stack::submission::{Options, Submission};
 
@@ -141,6 +141,7 @@ struct Deployment<'a> {
     project: Project,
     selection: Selection,
     reads_default_env_file: bool,
+    unset_variables: BTreeSet<String>,
     /// The settings in the project's `x-shoal` keys.
     declared: ProjectSettings,
     /// The settings that the release stores. They take precedence.
@@ -176,6 +177,7 @@ impl<'a> Deployment<'a> {
             project,
             selection: loaded.selection(&profiles),
             reads_default_env_file: loaded.reads_default_env_file(),
+            unset_variables: loaded.unset_variables().clone(),
             declared,
             remembered: ProjectSettings { is_copy, ..ProjectSettings::default() },
         })
@@ -239,13 +241,17 @@ impl<'a> Deployment<'a> {
         Ok(paths)
     }
 
-    /// Rejects the use of another stack's data, and returns the ports that are not open yet.
+    /// Rejects the use of another stack's data and the loss of variables. Returns the new ports.
     async fn compare_with_cluster(&mut self, client: &Client) -> Outcome<Vec<String>> {
         let services: Vec<Value> = get_list(client, "/services").await?;
         let specs: Vec<Value> = services.iter().map(|service| service["Spec"].clone()).collect();
 
         let is_original = self.flags.remembered.copy == Some(false);
         copy::check_takeover(&mut self.project, &self.stack, &specs, is_original).map_err(invalid)?;
+        losses::check_variables(&self.project, &specs, &self.unset_variables).map_err(invalid)?;
+
+        let replaced = losses::replaced_volumes(&self.project, &specs);
+        self.project.warnings.extend(replaced);
         print_warnings(&mut self.project);
         Ok(addresses::new_ports(&self.project, &specs))
     }

@@ -1,0 +1,116 @@
+//! Finds the variables and data that deployed services would lose by mistake.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use super::spec::{is_data_volume, mounts};
+use crate::compose::{ComposeErrors, Project, Service};
+use crate::json::{items, text};
+
+/// Rejects a deployment that erases values because variables are not set, as in a checkout without
+/// `.env`. `unset` has the variables that were replaced by an empty string.
+pub fn check_variables(
+    project: &Project,
+    deployed: &[Value],
+    unset: &BTreeSet<String>,
+) -> Result<(), ComposeErrors> {
+    let unset = Vec::from_iter(unset.iter().map(String::as_str)).join(", ");
+
+    let mut errors = Vec::new();
+    for (service, before) in redeployed(project, deployed) {
+        let before = environment(before);
+        for (key, value) in environment(&service.spec) {
+            let old = before.get(key).copied().flatten().unwrap_or_default();
+            let missing = match value {
+                None if !old.is_empty() => key,
+                Some(new) if !unset.is_empty() && is_remainder(new, old) => unset.as_str(),
+                _ => continue,
+            };
+            errors.push(service.location("environment").error(format!(
+                "{key} would lose its deployed value: set {missing} in .env or in the shell. An empty value \
+                 is accepted"
+            )));
+        }
+    }
+    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
+}
+
+/// Returns a warning for each mount whose volume is replaced by another one.
+pub fn replaced_volumes(project: &Project, deployed: &[Value]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (service, before) in redeployed(project, deployed) {
+        for old in mounts(before).iter().filter(|it| is_data_volume(it)) {
+            let (source, target) = (text(old, "/Source"), text(old, "/Target"));
+            let replaces = |new: &Value| new["Target"] == target && new["Source"] != source;
+
+            if !source.is_empty() && mounts(&service.spec).iter().any(replaces) {
+                warnings.push(format!(
+                    "{} will no longer see its data in {target}, which stays in the volume {source}: restore \
+                     the earlier mount to use it again",
+                    service.key
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+/// Pairs the project's services with their deployed specs.
+fn redeployed<'a>(project: &'a Project, deployed: &'a [Value]) -> Vec<(&'a Service, &'a Value)> {
+    let pair = |service: &'a Service| Some((service, deployed.iter().find(|it| it["Name"] == service.name)?));
+    project.services.iter().filter_map(pair).collect()
+}
+
+fn environment(spec: &Value) -> BTreeMap<&str, Option<&str>> {
+    items(&spec["TaskTemplate"]["ContainerSpec"]["Env"])
+        .iter()
+        .filter_map(Value::as_str)
+        .map(|line| line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value))))
+        .collect()
+}
+
+/// Returns whether `new` is `old` with parts left out, such as a URL without its password.
+fn is_remainder(new: &str, old: &str) -> bool {
+    let mut rest = old.chars();
+    new != old && new.chars().all(|wanted| rest.any(|it| it == wanted))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::testing::compose_project;
+
+    fn project(keys: &str, variables: &str) -> Project {
+        let file = format!("services: {{db: {{image: db, {keys}}}}}\nvolumes: {{a: {{}}, b: {{}}}}");
+        compose_project("shop", &[("compose.yaml", &file), (".env", variables)]).0
+    }
+
+    #[test]
+    fn unset_variable_is_rejected_only_if_it_erases_a_deployed_value() {
+        for entry in ["A=$KEY", "A=db://app:$KEY@db", "KEY"] {
+            let keys = format!("environment: ['{entry}']");
+            let check = |before: &str, now: &str, unset: &[&str]| {
+                let deployed = [project(&keys, before).services.remove(0).spec];
+                let unset = unset.iter().copied().map(str::to_owned).collect();
+                check_variables(&project(&keys, now), &deployed, &unset)
+            };
+
+            let error = check("KEY=hunter2", "", &["KEY"]).unwrap_err().to_string();
+            assert!(error.contains("set KEY") && !error.contains("hunter2"), "{error}");
+
+            assert_eq!(check("", "", &["KEY"]), Ok(()));
+            assert_eq!(check("KEY=hunter2", "KEY=", &[]), Ok(()));
+            assert_eq!(check("KEY=hunter2", "KEY=new", &["OTHER"]), Ok(()));
+        }
+    }
+
+    #[test]
+    fn replaced_volume_is_named_in_a_warning() {
+        let first = project("volumes: ['a:/data']", "");
+        let deployed = [first.services[0].spec.clone()];
+
+        assert!(replaced_volumes(&first, &deployed).is_empty());
+        assert!(replaced_volumes(&project("volumes: ['b:/data']", ""), &deployed)[0].contains("shop_a"));
+    }
+}
