@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use shoal_api_types::v1::ProjectSettings;
+use shoal_api_types::v1::{ProjectSettings, Release};
 use shoal_model::PublishedHost;
 use shoal_model::labels::{ROUTE, VOLUME_BACKUP};
 
@@ -16,6 +16,18 @@ use crate::placement::ports;
 const OFF: &str = "off";
 /// Stands for all services that have data.
 const ALL: &str = "*";
+
+/// Returns the settings that a stack remembers, given its releases from the latest to the oldest.
+/// Routes that were rolled back are left out, because a wrong one would fail each later release.
+pub fn recall(releases: &[Release]) -> ProjectSettings {
+    let mut settings = releases.first().and_then(|it| it.project.clone()).unwrap_or_default();
+
+    let in_effect = releases.iter().find(|it| it.phase != "rolled_back");
+    if let Some(earlier) = in_effect.and_then(|it| it.project.as_ref()) {
+        settings.routes.clone_from(&earlier.routes);
+    }
+    settings
+}
 
 /// Records the values of `--route`. They replace the remembered routes of their services.
 pub fn remember_routes(
@@ -185,8 +197,12 @@ fn front_service(project: &Project) -> Result<&Service, String> {
 fn route(service: &Service, text: &str) -> Result<String, String> {
     let parse =
         |text: &str| text.parse::<PublishedHost>().map(|it| it.to_string()).map_err(|it| it.to_string());
+    if let Some((_, address)) = text.split_once("://") {
+        return Err(format!("invalid route {text:?}: expected no scheme in front, as in {address}"));
+    }
     if text.contains(':') {
-        return parse(text);
+        let route = parse(text)?;
+        return check_container_port(service, &route).map(|()| route);
     }
 
     let published = ports(&service.spec);
@@ -204,6 +220,20 @@ fn route(service: &Service, text: &str) -> Result<String, String> {
             "invalid route {text:?}: expected HOST:PORT, with the port on which {} listens",
             service.key
         )),
+    }
+}
+
+/// Rejects a route to the host's side of a port mapping. `route` must have its canonical form.
+fn check_container_port(service: &Service, route: &str) -> Result<(), String> {
+    let published = ports(&service.spec);
+    let mapping = |side: &str| published.iter().find(|port| route.contains(&format!(":{}/", port[side])));
+
+    match (mapping("PublishedPort"), mapping("TargetPort")) {
+        (Some(port), None) => Err(format!(
+            "invalid route {route:?}: expected the container's port {}, not the published port {}",
+            port["TargetPort"], port["PublishedPort"]
+        )),
+        _ => Ok(()),
     }
 }
 
@@ -259,6 +289,33 @@ x-shoal: {backup: daily}
         assert_eq!(deploy(&[]), "c.test:8000/https");
         assert_eq!(deploy(&["web=d.test:81".into()]), "d.test:81/https");
         assert_eq!(deploy(&["off".into()]), "");
+    }
+
+    #[test]
+    fn route_with_a_published_port_or_a_scheme_is_rejected_with_the_correction() {
+        let project = project(FILE);
+        let web = find(&project, "web").unwrap();
+
+        assert!(route(web, "a.test:80").unwrap_err().contains("container's port 8000"));
+        assert!(route(web, "https://a.test").unwrap_err().ends_with("as in a.test"));
+        assert_eq!(route(web, "a.test:8000").unwrap(), "a.test:8000/https");
+    }
+
+    #[test]
+    fn release_that_was_rolled_back_leaves_its_backups_but_not_its_routes() {
+        let release = |phase: &str, value: &str| {
+            let values = BTreeMap::from([("web".to_owned(), value.to_owned())]);
+            let settings =
+                ProjectSettings { routes: values.clone(), backups: values, ..ProjectSettings::default() };
+            Release { phase: phase.into(), project: Some(settings), ..Release::default() }
+        };
+
+        for (phase, expected) in [("rolled_back", "old"), ("failed", "new"), ("succeeded", "new")] {
+            let settings = recall(&[release(phase, "new"), release("succeeded", "old")]);
+
+            assert_eq!(settings.routes["web"], expected);
+            assert_eq!(settings.backups["web"], "new");
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_api_types::Node;
-use shoal_api_types::v1::operations::ListStacks;
+use shoal_api_types::v1::operations::{ListReleases, ListStacks};
 use shoal_api_types::v1::{Forecast, ProjectSettings};
 use shoal_stack::api::Transport;
 use shoal_stack::deploy::{addresses, copy, losses, settings};
@@ -31,7 +31,7 @@ use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;
 use crate::output;
-use crate::project::{environment, latest_release};
+use crate::project::environment;
 use crate::transport::WithoutWarnings;
 
 pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
@@ -196,8 +196,8 @@ impl<'a> Deployment<'a> {
         };
 
         if stacks.iter().any(|stack| stack.name == self.stack) {
-            self.remembered =
-                latest_release(client, &self.stack).await?.and_then(|it| it.project).unwrap_or_default();
+            let releases = client.call(ListReleases { name: self.stack.clone() }).await?;
+            self.remembered = settings::recall(&releases);
         }
 
         let selection = self.selection.record(&self.remembered.selection);
