@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_api_types::Node;
-use shoal_api_types::v1::operations::{ListReleases, ListStacks};
+use shoal_api_types::v1::operations::{ListReleases, ListStacks, ListTenants, Whoami};
 use shoal_api_types::v1::{Forecast, ProjectSettings};
 use shoal_stack::api::Transport;
 use shoal_stack::deploy::{addresses, copy, losses, settings};
@@ -120,6 +120,27 @@ async fn check_compose_is_down(client: &Client, stack: &str) -> Outcome {
     Ok(())
 }
 
+/// Tells a deployer which stacks it has. A CI job's directory often gives the project another name.
+async fn check_may_create(client: &Client, stack: &str) -> Outcome {
+    let user = client.call(Whoami {}).await?;
+    if user.tenants.is_empty() {
+        return Ok(());
+    }
+
+    let tenants = client.call(ListTenants {}).await?;
+    let own: Vec<String> =
+        tenants.into_iter().filter(|it| user.tenants.contains(&it.name)).flat_map(|it| it.stacks).collect();
+    if own.iter().any(|it| it == stack) {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!(
+        "user {} may not deploy the stack {stack}: pass -p with one of its stacks ({}), or ask an \
+         administrator for access",
+        user.name,
+        own.join(", ")
+    )))
+}
+
 /// Asks the cluster whether it would accept the project, and what would change.
 async fn plan(
     api: &dyn Transport,
@@ -198,6 +219,8 @@ impl<'a> Deployment<'a> {
         if stacks.iter().any(|stack| stack.name == self.stack) {
             let releases = client.call(ListReleases { name: self.stack.clone() }).await?;
             self.remembered = settings::recall(&releases);
+        } else {
+            check_may_create(client, &self.stack).await?;
         }
 
         let selection = self.selection.record(&self.remembered.selection);
@@ -275,4 +298,31 @@ fn print_warnings(project: &mut Project) {
 
 fn invalid(error: impl Into<shoal_stack::Error>) -> CliError {
     error.into().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_api_types::v1::{Tenant, User};
+
+    use super::*;
+    use crate::command_tests::serve;
+
+    fn respond(path: &str, _: usize) -> Option<Value> {
+        let user = User { tenants: vec!["team".into()], ..User::default() };
+        let tenant = Tenant { name: "team".into(), stacks: vec!["shop".into()], ..Tenant::default() };
+
+        Some(if path.ends_with("/whoami") { json!(user) } else { json!([tenant]) })
+    }
+
+    #[tokio::test]
+    async fn deployer_with_another_project_name_is_told_its_stacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("node.sock");
+        serve(&socket, respond);
+        let client = Client::new(Host::Unix(socket));
+
+        check_may_create(&client, "shop").await.unwrap();
+        let result = check_may_create(&client, "workspace").await;
+        assert!(matches!(result, Err(CliError::Failed(message)) if message.contains("(shop)")));
+    }
 }
