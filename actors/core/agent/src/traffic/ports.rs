@@ -9,8 +9,8 @@ use shoal_model::TaskId;
 
 /// Maximum number of listeners that are reported for a task.
 const LISTENERS_MAX: usize = 6;
-/// The engine's DNS server listens here in each container.
-const ENGINE_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// The DNS servers of the engine and of Shoal listen here in each container.
+const RESOLVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 11), Ipv4Addr::new(127, 0, 0, 12)];
 
 /// Whether a task listens on the port of a route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ impl ClosedPort {
             return None;
         }
 
-        listeners.retain(|addr| addr.ip() != ENGINE_RESOLVER);
+        listeners.retain(|addr| RESOLVERS.iter().all(|resolver| addr.ip() != *resolver));
         listeners.sort_by_key(|addr| (addr.port() != port, is_loopback(addr), addr.port(), addr.ip()));
         listeners.dedup();
         Some(Self { duration, listeners })
@@ -105,7 +105,9 @@ mod tests {
         let mut watch = PortWatch::default();
         check(&mut watch, false, &[]);
 
-        let closed = check(&mut watch, false, &["127.0.0.11:4000", "[::ffff:127.0.0.1]:80"]).unwrap();
+        let closed =
+            check(&mut watch, false, &["127.0.0.11:4000", "127.0.0.12:4001", "[::ffff:127.0.0.1]:80"])
+                .unwrap();
 
         assert_eq!((closed.duration, closed.listeners.len()), (INTERVAL, 1));
         assert!(!closed.serves_other_port());
