@@ -51,6 +51,7 @@ fn row(release: &Release, now: OffsetDateTime) -> Vec<String> {
     let description = match (&release.failure, release.rollback_to) {
         (Some(failure), _) => failure.message.clone(),
         (None, Some(to)) => format!("rollback to release {to}"),
+        (None, None) if release.changes.is_empty() && release.number == 1 => "first release".to_owned(),
         (None, None) if release.changes.is_empty() => "redeployed without changes".to_owned(),
         (None, None) => summary(&release.changes),
     };
@@ -139,6 +140,9 @@ mod tests {
 
         release.changes.clear();
         assert_eq!(row(&release, now)[5], "redeployed without changes");
+
+        release.number = 1;
+        assert_eq!(row(&release, now)[5], "first release");
 
         release.rollback_to = Some(2);
         assert_eq!(row(&release, now)[5], "rollback to release 2");
