@@ -2,6 +2,7 @@
 
 mod backups;
 mod drills;
+mod images;
 mod mounts;
 mod replicas;
 mod store;
@@ -24,6 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("pause_ends_without_the_daemon_and_spares_health_checks", replicas::pauses).light().long(),
     ours("replica_survives_pruning_and_a_full_disk_and_speeds_up_a_drain", replicas::storage).light().long(),
     ours("backups_expire_are_verified_and_restore_over_sftp", backups::sftp).alone().long(),
+    ours("image_is_backed_up_after_its_release_and_expires", images::life_cycle).alone().long(),
 ];
 
 /// Requires that `shoal` on h1 fails with this text.
