@@ -81,7 +81,7 @@ impl Local for TcpStream {
         };
         let stream = match kept {
             Some(stream) => stream,
-            None => begin(targets.direct.socket(Type::STREAM)?, targets.direct.addr).await?,
+            None => connect_directly(&targets).await?,
         };
         prepare(&stream)?;
         if route.options.proxy_header {
@@ -103,6 +103,17 @@ impl Local for Box<Upstream> {
         let kept = targets.transparent.and_then(|target| shared.clients.flow(&target, request));
         Upstream::open(&shared.clients, request.task, targets.direct, kept).map(Self::new)
     }
+}
+
+/// Connects from the proxy's own address to the first target that does not refuse.
+async fn connect_directly(targets: &Targets) -> io::Result<TcpStream> {
+    let mut result = begin(targets.direct.socket(Type::STREAM)?, targets.direct.addr).await;
+    for target in &targets.fallbacks {
+        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            result = begin(target.socket(Type::STREAM)?, target.addr).await;
+        }
+    }
+    result
 }
 
 /// Creates a non-blocking socket for the address family of `addr`.
@@ -507,7 +518,11 @@ async fn targets(shared: &Shared, route: &Route, request: &ConnectRequest) -> Re
     let mut ports = route.ports.iter();
     let port = ports.find(|port| (port.protocol, port.target_port) == (request.protocol, request.port));
     let addr = (Ipv4Addr::LOCALHOST, port.ok_or("the container does not publish this port")?.published_port);
-    Ok(Targets { transparent: None, direct: Target { addr: addr.into(), namespace: None } })
+    Ok(Targets {
+        transparent: None,
+        direct: Target { addr: addr.into(), namespace: None },
+        fallbacks: Vec::new(),
+    })
 }
 
 /// Connects to a task on this node.

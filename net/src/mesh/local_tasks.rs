@@ -127,7 +127,7 @@ impl Target {
     }
 }
 
-/// The two ways to reach a task for one client.
+/// The ways to reach a task for one client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Targets {
     /// An address on the path of the task's replies to the client, which can therefore be the
@@ -136,6 +136,9 @@ pub(super) struct Targets {
     /// An address to connect to from the proxy's own. IPv4 is preferred, because many programs
     /// listen on nothing else.
     pub(super) direct: Target,
+    /// The overlay addresses to try if `direct` refuses a connection. Under Compose, a published port
+    /// reaches a server that listens only on the address of its own name.
+    pub(super) fallbacks: Vec<Target>,
 }
 
 impl Targets {
@@ -155,17 +158,21 @@ impl Targets {
         // Each target comes with whether the task routes external addresses through it. The gateway
         // bridge usually lacks IPv6, so the driver adds IPv6 routes through the overlay.
         let mut all: Vec<_> = on_host.iter().map(|ip| (target(*ip, None), true)).collect();
+        let mut fallbacks = Vec::new();
         for (id, ip) in
             route.task(request.task).filter(|_| overlay.is_some()).iter().flat_map(|it| it.endpoints())
         {
-            let is_routed = ip.is_ipv6() && networks().any(|network| network.id == id && !network.internal);
-            all.push((target(ip, overlay), is_routed));
+            let is_external = networks().any(|network| network.id == id && !network.internal);
+            all.push((target(ip, overlay), ip.is_ipv6() && is_external));
+            if is_external && route.options.resolves_own_address {
+                fallbacks.push(target(ip, overlay));
+            }
         }
         let direct = all.iter().find(|(it, _)| it.addr.is_ipv4()).or_else(|| all.first())?.0.clone();
         // The task would look for such a client in its overlay network.
         let is_shadowed = networks().any(|network| network.contains(client));
         all.retain(|(it, is_routed)| *is_routed && !is_shadowed && it.addr.is_ipv4() == client.is_ipv4());
-        Some(Self { transparent: all.into_iter().next().map(|(target, _)| target), direct })
+        Some(Self { transparent: all.into_iter().next().map(|(target, _)| target), direct, fallbacks })
     }
 }
 
@@ -234,8 +241,26 @@ mod tests {
             (&[], true, "2001:db8::7", None, "10.1.0.3"),
         ] {
             let targets = Targets::of(&ips(on_host), Some(&overlay), &route(is_internal), &request(client));
-            let expected = Targets { transparent: transparent.map(target), direct: target(direct) };
+            let expected = Targets {
+                transparent: transparent.map(target),
+                direct: target(direct),
+                fallbacks: Vec::new(),
+            };
             assert_eq!(targets, Some(expected), "{client} to {on_host:?}");
+        }
+    }
+
+    #[test]
+    fn own_addresses_are_fallbacks_unless_their_network_is_internal() {
+        let overlay = Namespace::current().unwrap();
+        for (is_internal, expected) in [(false, ips(&["fd00::3", "10.1.0.3"])), (true, Vec::new())] {
+            let mut route = route(is_internal);
+            route.options.resolves_own_address = true;
+
+            let targets =
+                Targets::of(&ips(&["172.18.0.2"]), Some(&overlay), &route, &request("192.0.2.7")).unwrap();
+
+            assert_eq!(Vec::from_iter(targets.fallbacks.iter().map(|it| it.addr.ip())), expected);
         }
     }
 
