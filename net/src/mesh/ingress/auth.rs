@@ -14,9 +14,9 @@ use shoal_model::ingress::{Backend, ForwardAuth, Scheme};
 use tokio::time::timeout;
 
 use super::body::{self, RequestBody, Response, ResponseBody, reject};
-use super::downstream::Downstream;
+use super::downstream::{Downstream, Peer};
 use super::exchange::Exchange;
-use super::forwarding::FORWARDED_HOST;
+use super::forwarding;
 use super::headers::{remove_headers, remove_hop_by_hop, set_header, value};
 use super::hop::{self, Tls};
 use super::tls;
@@ -60,7 +60,7 @@ pub(super) async fn basic<'a>(
         let (name, hash) = known.unwrap_or(first);
 
         let passwords = &downstream.shared.ingress.passwords;
-        let is_correct = passwords.verify(exchange.origin(), hash, credentials.password).await;
+        let is_correct = passwords.verify(exchange.caller.ip, hash, credentials.password).await;
         if is_correct && known.is_some() {
             return Ok(name);
         }
@@ -78,7 +78,7 @@ pub(super) async fn forward(
     exchange: &mut Exchange,
     server: &ForwardAuth,
 ) -> Result<Vec<HeaderValue>, Box<Response>> {
-    let request = request_for(server, exchange).map_err(reject)?;
+    let request = request_for(server, exchange, &downstream.peer).map_err(reject)?;
     let response = match timeout(FORWARD_TIMEOUT, send(downstream, server, request)).await {
         Ok(Ok(response)) if response.status().is_success() => response,
         Ok(Ok(denial)) => return Err(Box::new(denial)),
@@ -100,7 +100,11 @@ pub(super) async fn forward(
 }
 
 /// Returns the request that describes a client's to the server.
-fn request_for(server: &ForwardAuth, exchange: &Exchange) -> Result<Request<RequestBody>, StatusCode> {
+fn request_for(
+    server: &ForwardAuth,
+    exchange: &Exchange,
+    peer: &Peer,
+) -> Result<Request<RequestBody>, StatusCode> {
     let mut request = Request::new(RequestBody::default());
     *request.uri_mut() = server.target.parse().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
 
@@ -114,9 +118,8 @@ fn request_for(server: &ForwardAuth, exchange: &Exchange) -> Result<Request<Requ
     headers.remove(CONTENT_LENGTH);
     headers.remove(EXPECT);
 
-    // The server must check the request that the task will get, even if a trusted proxy describes
-    // another.
-    headers.insert(FORWARDED_HOST, value(exchange.authority()));
+    // With another host, the owner of a route could ask a shared server about any site.
+    forwarding::describe_strictly(headers, &exchange.caller, peer, exchange.requested_authority.clone());
     set_header(headers, "x-forwarded-method", exchange.head.method.as_str());
     set_header(headers, "x-forwarded-uri", exchange.target());
 
@@ -130,9 +133,7 @@ fn request_for(server: &ForwardAuth, exchange: &Exchange) -> Result<Request<Requ
 
 /// Returns whether the server gets this header of the client's request.
 fn is_sent(server: &ForwardAuth, name: &str) -> bool {
-    server.request_headers.is_empty()
-        || name.starts_with("x-forwarded-")
-        || server.request_headers.iter().any(|it| it == name)
+    server.request_headers.is_empty() || server.request_headers.iter().any(|it| it == name)
 }
 
 /// Returns whether the task gets this header from the server instead of from the client.

@@ -51,7 +51,7 @@ async fn serve_client(shared: Arc<Shared>, client: Client) -> io::Result<()> {
 
     let site = shared.ingress.site();
     let Some(listeners) = site.config.listeners.clone() else { return Ok(()) };
-    let may_have_header = listeners.accepts_proxy_protocol && site.trusts(from.ip());
+    let may_have_header = listeners.accepts_proxy_protocol && site.trust.is_proxy(from.ip());
     drop(site);
 
     // Without this, the kernel would hide a slow client's progress behind megabytes of unsent data.

@@ -63,7 +63,7 @@ pub(super) async fn forward(
         return body::status(StatusCode::NOT_FOUND);
     }
 
-    let client = exchange.origin();
+    let client = exchange.caller.ip;
     let Some(_permit) = downstream.shared.ingress.dashboard_limits.admit(RemoteHost::of(client)) else {
         return body::status(StatusCode::TOO_MANY_REQUESTS);
     };

@@ -16,6 +16,8 @@ pub(super) struct Peer {
     /// The local address of the connection.
     pub(super) server: SocketAddr,
     pub(super) is_tls: bool,
+    /// Whether the peer uses TLS, to this node or to the sender of a PROXY header.
+    pub(super) is_secure: bool,
     /// The IP address in `addr`, formatted once for all requests.
     pub(super) ip_header: HeaderValue,
     /// The port in `server`, formatted once for all requests.
@@ -28,6 +30,7 @@ impl Peer {
             addr,
             server,
             is_tls,
+            is_secure: is_tls,
             ip_header: value(&addr.ip().to_string()),
             port_header: server.port().into(),
         }

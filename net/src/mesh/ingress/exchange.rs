@@ -2,7 +2,7 @@
 //! trusted.
 
 use std::borrow::Cow;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::Ipv6Addr;
 
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
@@ -14,8 +14,9 @@ use percent_encoding::percent_decode_str;
 use shoal_model::ingress::{RequestView, Rule};
 use shoal_model::normalize_path;
 
+use super::caller::{Caller, Trust};
 use super::downstream::Peer;
-use super::forwarding::{self, FORWARDED_FOR};
+use super::forwarding;
 use super::headers::{has_item, items, remove_hop_by_hop, value};
 
 /// Maximum length of a path with its query.
@@ -27,16 +28,16 @@ pub(super) struct Exchange {
     pub(super) head: Parts,
     /// In lowercase, without a port.
     pub(super) host: String,
-    pub(super) client: IpAddr,
-    /// Whether the client uses HTTPS, to this node or to a trusted proxy.
-    pub(super) is_secure: bool,
+    /// The value of `Host` that has selected the route. Middlewares do not change it.
+    pub(super) requested_authority: HeaderValue,
+    pub(super) caller: Caller,
     /// The protocol to which the client wants to switch.
     pub(super) upgrade: Option<HeaderValue>,
 }
 
 impl Exchange {
     /// Returns the status with which a request is rejected if it is malformed or ambiguous.
-    pub(super) fn new(mut head: Parts, peer: &Peer, is_trusted: bool) -> Result<Self, StatusCode> {
+    pub(super) fn new(mut head: Parts, peer: &Peer, trust: &Trust) -> Result<Self, StatusCode> {
         if head.method == Method::CONNECT {
             return Err(StatusCode::METHOD_NOT_ALLOWED);
         }
@@ -47,6 +48,7 @@ impl Exchange {
         let authority = authority_of(&head).ok_or(StatusCode::BAD_REQUEST)?;
         let host = host_of(&authority).ok_or(StatusCode::BAD_REQUEST)?;
         let upgrade = requested_upgrade(&head);
+        let caller = Caller::of(peer, &head.headers, trust);
 
         let headers = &mut head.headers;
         check_framing(headers)?;
@@ -54,10 +56,9 @@ impl Exchange {
         join_cookies(headers)?;
         headers.insert(HOST, authority.clone());
 
-        forwarding::remove_untrusted(headers, is_trusted);
-        let is_secure = forwarding::describe_client(headers, peer, authority);
+        forwarding::describe(headers, &caller, peer, authority.clone());
 
-        let mut exchange = Self { head, host, client: peer.addr.ip(), is_secure, upgrade };
+        let mut exchange = Self { head, host, requested_authority: authority, caller, upgrade };
         exchange.normalize_target()?;
         Ok(exchange)
     }
@@ -101,19 +102,13 @@ impl Exchange {
         Ok(())
     }
 
-    /// Returns the address of the client, even if that is behind a trusted proxy.
-    pub(super) fn origin(&self) -> IpAddr {
-        let forwarded = items(&self.head.headers, FORWARDED_FOR).rev().nth(1);
-        forwarded.and_then(|text| text.parse().ok()).unwrap_or(self.client)
-    }
-
     /// Returns whether the request would match `rule` if it had this path.
     pub(super) fn matches(&self, rule: &Rule, path: &str) -> bool {
         rule.matches(&RequestView {
             host: &self.host,
             path,
             method: self.head.method.as_str(),
-            client: self.client,
+            client: self.caller.identity,
             has_header: &|name, test| self.has_header(name, test),
             has_parameter: &|name, test| self.has_parameter(name, test),
         })

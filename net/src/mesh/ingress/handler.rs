@@ -29,7 +29,7 @@ pub(super) async fn respond(downstream: &Downstream, request: Request<Incoming>)
 
     let (head, incoming) = request.into_parts();
     let body = RequestBody::new(incoming, &head);
-    let exchange = match Exchange::new(head, peer, site.trusts(peer.addr.ip())) {
+    let exchange = match Exchange::new(head, peer, &site.trust) {
         Ok(exchange) => exchange,
         Err(status) => return body::status(status),
     };
@@ -48,7 +48,7 @@ pub(super) async fn respond(downstream: &Downstream, request: Request<Incoming>)
     drop(site);
 
     let entry = listeners.has_access_log.then(|| AccessEntry::of(&exchange));
-    let mut visit = Visit::new(outcomes.as_deref(), exchange.client, started);
+    let mut visit = Visit::new(outcomes.as_deref(), exchange.caller.ip, started);
     let response = match &route {
         Ok(route) => {
             serve_route(downstream, &listeners, route, counters.as_ref(), &mut visit, exchange, body).await
@@ -78,7 +78,7 @@ async fn serve_route(
     mut exchange: Exchange,
     body: RequestBody,
 ) -> Response {
-    if route.plain == Plain::Redirect && !exchange.is_secure {
+    if route.plain == Plain::Redirect && !exchange.caller.is_secure {
         return middleware::redirect_to(&exchange, "https", Some(listeners.https_port), true);
     }
     let Ok(action) = &route.action else { return body::status(StatusCode::SERVICE_UNAVAILABLE) };
@@ -112,7 +112,7 @@ struct AccessEntry {
 impl AccessEntry {
     fn of(exchange: &Exchange) -> Self {
         Self {
-            client: exchange.client,
+            client: exchange.caller.ip,
             method: exchange.head.method.clone(),
             host: exchange.host.clone(),
             path: exchange.path().to_owned(),

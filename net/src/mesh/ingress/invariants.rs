@@ -6,6 +6,7 @@ use hyper::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TE, TRANSFER_ENCOD
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Version};
 
+use super::caller::Trust;
 use super::downstream::Peer;
 use super::exchange::Exchange;
 
@@ -21,7 +22,8 @@ pub(crate) fn check(flags: u8, bytes: &[u8]) -> bool {
     let Some(sent) = parse(bytes, version) else { return false };
     let server = SocketAddr::from(([198, 51, 100, 1], if is_tls { 443 } else { 80 }));
     let peer = Peer::new(SocketAddr::from(([192, 0, 2, 7], 40_000)), server, is_tls);
-    let Ok(exchange) = Exchange::new(sent.clone(), &peer, is_trusted) else { return false };
+    let trust = if is_trusted { Trust::new(&[peer.addr.ip().into()], &[]) } else { Trust::default() };
+    let Ok(exchange) = Exchange::new(sent.clone(), &peer, &trust) else { return false };
 
     check_target(&sent, &exchange);
     check_host(&sent, &exchange);
@@ -112,8 +114,8 @@ fn check_connection_headers(sent: &Parts, exchange: &Exchange) {
 
 /// All forwarding headers must come from the ingress.
 fn check_untrusted(peer: &Peer, exchange: &Exchange) {
-    assert_eq!(exchange.is_secure, peer.is_tls);
-    assert_eq!(exchange.origin(), peer.addr.ip());
+    assert_eq!(exchange.caller.is_secure, peer.is_tls);
+    assert_eq!(exchange.caller.ip, peer.addr.ip());
 
     for (name, value) in &exchange.head.headers {
         let expected = match merge_punctuation(name.as_str()).as_str() {

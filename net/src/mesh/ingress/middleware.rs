@@ -16,8 +16,7 @@ use shoal_model::ingress::{Cors, Headers, Middleware};
 use super::body::{self, Response, reject};
 use super::downstream::Downstream;
 use super::exchange::{Exchange, TARGET_BYTES_MAX};
-use super::forwarding::FORWARDED_FOR;
-use super::headers::{items, set_header, set_headers, value};
+use super::headers::{set_header, set_headers, value};
 use super::{auth, compress};
 
 /// Maximum size of the text that a regular expression inserts into a path or URL.
@@ -92,20 +91,20 @@ async fn run<'a>(
             steps.push(Step::Cookies(cookies));
         }
         Middleware::IpAllowList { ranges, depth, excluded } => {
-            if !client(exchange, *depth, excluded).is_some_and(|client| contains(ranges, client)) {
+            if !exchange.caller.select(*depth, excluded).is_some_and(|client| contains(ranges, client)) {
                 return Err(reject(StatusCode::FORBIDDEN));
             }
         }
         Middleware::Headers(headers) => steps.push(Step::Headers(on_headers(headers, exchange)?)),
         Middleware::RedirectScheme { scheme, port, is_permanent } => {
             let is_https = scheme == "https";
-            if is_https != exchange.is_secure {
+            if is_https != exchange.caller.is_secure {
                 let port = port.or_else(|| is_https.then_some(context.listeners.https_port));
                 return Err(Box::new(redirect_to(exchange, scheme, port, *is_permanent)));
             }
         }
         Middleware::RedirectRegex { regex, replacement, is_permanent } => {
-            let scheme = if exchange.is_secure { "https" } else { "http" };
+            let scheme = if exchange.caller.is_secure { "https" } else { "http" };
             let url = format!("{scheme}://{}{}", exchange.authority(), exchange.target());
             if let Some(location) = regex.replace(&url, replacement, REPLACEMENT_BYTES_MAX)
                 && location != url
@@ -152,22 +151,6 @@ pub(super) fn matching_prefix<'a>(prefixes: &'a [String], path: &str) -> Option<
 
 fn contains(ranges: &[IpNet], address: IpAddr) -> bool {
     ranges.iter().any(|range| range.contains(&address))
-}
-
-/// Returns the address that an allowlist applies to. Only a trusted proxy can supply another than
-/// its own.
-fn client(exchange: &Exchange, depth: usize, excluded: &[IpNet]) -> Option<IpAddr> {
-    if depth == 0 && excluded.is_empty() {
-        return Some(exchange.client);
-    }
-
-    // The last item is the peer.
-    let forwarded = items(&exchange.head.headers, FORWARDED_FOR).rev().skip(1);
-    let mut forwarded = forwarded.map(|text| text.parse().ok().map(|address: IpAddr| address.to_canonical()));
-    match depth {
-        0 => forwarded.find(|address| !address.is_some_and(|address| contains(excluded, address)))?,
-        _ => forwarded.nth(depth - 1)?,
-    }
 }
 
 fn redirect(exchange: &Exchange, location: &str, is_permanent: bool) -> Response {
@@ -220,7 +203,7 @@ fn on_headers<'a>(
     }
 
     set_headers(&mut exchange.head.headers, &headers.request);
-    Ok(ResponseHeaders { headers, allowed_origin, is_secure: exchange.is_secure })
+    Ok(ResponseHeaders { headers, allowed_origin, is_secure: exchange.caller.is_secure })
 }
 
 /// Returns the value of `Access-Control-Allow-Origin` for a request.

@@ -14,6 +14,7 @@
 
 mod auth;
 mod body;
+mod caller;
 mod compress;
 mod connection;
 mod dashboard;

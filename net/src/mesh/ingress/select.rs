@@ -36,7 +36,7 @@ fn find<'a>(site: &'a Site, exchange: &Exchange, is_tls: bool, path: &str) -> Op
         if is_tls {
             route.is_https
         } else {
-            route.plain != Plain::Skip || exchange.is_secure && route.is_https
+            route.plain != Plain::Skip || exchange.caller.is_secure && route.is_https
         }
     };
 

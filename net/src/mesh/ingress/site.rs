@@ -1,7 +1,6 @@
 //! One version of the ingress's configuration, indexed by host name.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::UNIX_EPOCH;
 
@@ -11,6 +10,7 @@ use shoal_agent::traffic::RouteResponses;
 use shoal_model::{ServiceId, Timestamp};
 use shoal_state::ingress::{HttpRoute, Issued, Source};
 
+use super::caller::Trust;
 use super::outcomes::Outcomes;
 use crate::mesh::stats::PortCounters;
 use crate::pki::web;
@@ -77,6 +77,7 @@ impl Certificate {
 #[derive(Debug, Default)]
 pub(super) struct Site {
     pub(super) config: IngressConfig,
+    pub(super) trust: Trust,
     /// In the order of their precedence. The following two fields have positions in this list.
     routes: Vec<Arc<HttpRoute>>,
     by_host: ByHost<usize>,
@@ -94,7 +95,10 @@ impl Site {
         let mut routes: Vec<_> = config.routes.values().cloned().collect();
         routes.sort_by_cached_key(|route| route.precedence());
 
-        let mut site = Self { config: config.clone(), ..Self::default() };
+        let proxies = config.listeners.as_ref().map_or(&[][..], |it| &it.trusted_proxies[..]);
+        let trust = Trust::new(proxies, &[]);
+
+        let mut site = Self { config: config.clone(), trust, ..Self::default() };
         for route in routes {
             site.add_counters(&route, previous);
             site.add_route(route);
@@ -168,10 +172,5 @@ impl Site {
         let now = Timestamp::default().plus(UNIX_EPOCH.elapsed().unwrap_or_default());
         let best = self.certificates.get(host).into_iter().flatten().max_by_key(|it| it.rank(now))?;
         best.key.get_or_init(|| web::certified_key(&best.issued).ok().map(Arc::new)).clone()
-    }
-
-    /// Returns whether the forwarding headers of a peer are trusted.
-    pub(super) fn trusts(&self, peer: IpAddr) -> bool {
-        self.config.listeners.iter().flat_map(|it| &it.trusted_proxies).any(|range| range.contains(&peer))
     }
 }
