@@ -13,7 +13,7 @@
 //!
 //! A module imports only from its own layer, without cycles, and from the layers before it:
 //!
-//! 1. `host`, `runtime`, `limits` and `handover` do not know about the cluster.
+//! 1. `host`, `runtime`, `limits`, `sandbox` and `handover` do not know about the cluster.
 //! 2. `pki` works on certificates and keys, without connections.
 //! 3. `transport` connects nodes.
 //! 4. `gossip`, `mesh`, `overlay` and `dns` are the services of a node.
@@ -60,6 +60,7 @@ pub mod proxy;
 #[path = "../../tests/releases/released.rs"]
 mod released;
 pub mod runtime;
+pub mod sandbox;
 pub mod transport;
 
 pub use host::addresses::{address_of_interface, own_addresses};
