@@ -2,54 +2,74 @@
 //! one, so that no source can starve the others.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use shoal_model::fair::Shares;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
-/// Concurrency limit with a total and a per-source maximum, and fair eviction when full.
+/// A budget with a total and a per-source maximum, and fair eviction when full. The caller chooses
+/// the unit, such as connections or bytes.
 #[derive(Debug)]
 pub struct FairLimit<S> {
     all: usize,
     each: usize,
-    shares: Mutex<Shares<S, oneshot::Sender<()>>>,
+    shares: Mutex<Shares<S, Arc<Eviction>>>,
     evicted: AtomicU64,
 }
 
-/// A permit from a `FairLimit`, held until it is dropped or evicted.
+/// A part of a `FairLimit`, held until it is dropped or evicted.
 #[derive(Debug)]
 pub struct FairPermit<S: Ord + Copy> {
     limit: Arc<FairLimit<S>>,
     source: S,
+    amount: usize,
     number: u64,
-    evicted: oneshot::Receiver<()>,
+    eviction: Arc<Eviction>,
+}
+
+#[derive(Debug, Default)]
+struct Eviction {
+    has_happened: AtomicBool,
+    alarm: Mutex<Arc<Notify>>,
 }
 
 impl<S: Ord + Copy> FairLimit<S> {
-    /// Creates a limit of `all` permits in total and `each` per source.
+    /// Creates a limit of `all` in total and `each` per source.
     #[must_use]
     pub fn new((all, each): (usize, usize)) -> Self {
         Self { all, each, shares: Mutex::default(), evicted: AtomicU64::default() }
     }
 
-    /// Acquires a permit for `source`. At the total limit, evicts a permit of a source that holds
-    /// at least two more permits than `source`. Returns `None` if no such source exists, or if
-    /// `source` has reached the per-source maximum.
+    /// Acquires a permit for the amount 1.
     pub fn take(self: &Arc<Self>, source: S) -> Option<FairPermit<S>> {
+        self.take_amount(source, 1)
+    }
+
+    /// Acquires a permit. At the total limit, evicts permits of sources that hold more than
+    /// `source` would. Returns `None` if there are none, or above the per-source maximum.
+    pub fn take_amount(self: &Arc<Self>, source: S, amount: usize) -> Option<FairPermit<S>> {
         let mut shares = self.shares.lock();
-        let its = shares.of(&source);
-        if its >= self.each {
-            return None;
+        self.make_room(&mut shares, source, amount)?;
+
+        let eviction = Arc::<Eviction>::default();
+        let number = shares.insert_amount(source, amount, Arc::clone(&eviction));
+        Some(FairPermit { limit: Arc::clone(self), source, amount, number, eviction })
+    }
+
+    fn make_room(&self, shares: &mut Shares<S, Arc<Eviction>>, source: S, amount: usize) -> Option<()> {
+        let wanted = shares.of(&source).checked_add(amount).filter(|wanted| *wanted <= self.each)?;
+        while amount > self.all - shares.total() {
+            let largest = shares.evict(wanted.saturating_add(1))?;
+            self.evict(&largest);
         }
-        if shares.total() >= self.all {
-            // The evicted holder may already have been dropped.
-            let _ = shares.evict(its + 2)?.send(());
-            self.evicted.fetch_add(1, Ordering::Relaxed);
-        }
-        let (evict, evicted) = oneshot::channel();
-        let number = shares.insert(source, evict);
-        Some(FairPermit { limit: Arc::clone(self), source, number, evicted })
+        Some(())
+    }
+
+    fn evict(&self, eviction: &Eviction) {
+        self.evicted.fetch_add(1, Ordering::Relaxed);
+        eviction.has_happened.store(true, Ordering::Release);
+        eviction.alarm.lock().notify_one();
     }
 
     /// Returns the total number of evictions.
@@ -57,16 +77,58 @@ impl<S: Ord + Copy> FairLimit<S> {
         self.evicted.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of permits in use.
+    /// Returns the amount in use.
     pub fn taken(&self) -> usize {
         self.shares.lock().total()
     }
 }
 
 impl<S: Ord + Copy> FairPermit<S> {
+    /// Changes the amount. The permit is evicted if a new one would be refused.
+    pub fn resize(&mut self, amount: usize) {
+        self.replace(self.source, amount);
+    }
+
+    /// Counts the permit for another source. It is evicted if a new one would be refused.
+    pub fn transfer(&mut self, source: S) {
+        self.replace(source, self.amount);
+    }
+
+    fn replace(&mut self, source: S, amount: usize) {
+        if source == self.source && amount == self.amount {
+            return;
+        }
+
+        let mut shares = self.limit.shares.lock();
+        let Some(eviction) = shares.remove(self.source, self.number) else { return };
+        if self.limit.make_room(&mut shares, source, amount).is_none() {
+            return self.limit.evict(&eviction);
+        }
+
+        self.number = shares.insert_amount(source, amount, eviction);
+        self.source = source;
+        self.amount = amount;
+    }
+
+    #[must_use]
+    pub fn is_evicted(&self) -> bool {
+        self.eviction.has_happened.load(Ordering::Acquire)
+    }
+
     /// Waits until this permit is evicted.
     pub async fn evicted(&mut self) {
-        wait_for_eviction(&mut self.evicted).await;
+        let alarm = self.eviction.alarm.lock().clone();
+        while !self.is_evicted() {
+            alarm.notified().await;
+        }
+    }
+
+    /// Notifies `alarm` of the eviction, so that one task can wait for many permits.
+    pub fn report_to(&self, alarm: &Arc<Notify>) {
+        *self.eviction.alarm.lock() = Arc::clone(alarm);
+        if self.is_evicted() {
+            alarm.notify_one();
+        }
     }
 }
 
@@ -112,5 +174,30 @@ mod tests {
         );
         drop((greedy, others, fourth));
         assert_eq!(limit.taken(), 0);
+    }
+
+    #[test]
+    fn growing_permit_evicts_a_larger_source_or_else_itself() {
+        let limit = Arc::new(FairLimit::new((100, 100)));
+        let large = [40, 40].map(|amount| limit.take_amount(1, amount).unwrap());
+        let mut small = limit.take_amount(2, 10).unwrap();
+
+        small.resize(30);
+        assert!(large[0].is_evicted() && !small.is_evicted());
+
+        small.resize(70);
+        assert!(small.is_evicted() && !large[1].is_evicted());
+        assert_eq!(limit.taken(), 40);
+    }
+
+    #[test]
+    fn transferred_permit_counts_for_its_new_source() {
+        let limit = Arc::new(FairLimit::new((9, 1)));
+        let mut first = limit.take(1).unwrap();
+        first.transfer(2);
+
+        let mut second = limit.take(1).unwrap();
+        second.transfer(2);
+        assert!(second.is_evicted() && !first.is_evicted());
     }
 }
