@@ -143,6 +143,12 @@ impl Shared {
         let _ = self.changed.subscribe().wait_for(|changes| *changes > 0).await;
     }
 
+    /// Connects to one of [`IngressConfig::external_servers`].
+    async fn connect_external(&self, host: &str, port: u16) -> io::Result<tokio::net::TcpStream> {
+        let stream = tokio::net::TcpStream::connect((host, port)).await?;
+        client::prepare(&stream).map(|()| stream)
+    }
+
     async fn retirement(&self) {
         let _ = self.retired.subscribe().wait_for(|is_retired| *is_retired).await;
     }

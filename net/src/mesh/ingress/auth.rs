@@ -160,7 +160,7 @@ async fn send(
     request: Request<RequestBody>,
 ) -> Result<Response, StatusCode> {
     let Some(service) = server.service else {
-        return send_outside(server, request).await.map_err(|error| {
+        return send_outside(downstream, server, request).await.map_err(|error| {
             tracing::debug!(host = server.host, %error, "failed to reach an authentication server");
             StatusCode::SERVICE_UNAVAILABLE
         });
@@ -175,13 +175,17 @@ async fn send(
 }
 
 /// Sends a request to a server outside the cluster.
-async fn send_outside(server: &ForwardAuth, request: Request<RequestBody>) -> io::Result<Response> {
+async fn send_outside(
+    downstream: &Downstream,
+    server: &ForwardAuth,
+    request: Request<RequestBody>,
+) -> io::Result<Response> {
     let mut tls = None;
     if server.is_https {
-        tls = Some(Tls { config: tls::public_client().await?, server_name: &server.host });
+        tls = Some(Tls { config: tls::public_client()?, server_name: &server.host });
     }
 
-    let mut sender = hop::connect_direct((server.host.as_str(), server.port), tls).await?;
+    let mut sender = hop::connect_direct(&downstream.shared, &server.host, server.port, tls).await?;
     let response = sender.send(request).await.map_err(|error| io::Error::other(error.into_error()))?;
     Ok(hop::relay_direct(response))
 }

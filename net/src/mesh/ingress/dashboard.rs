@@ -79,7 +79,11 @@ pub(super) async fn forward(
     };
     for addr in &dashboard.managers {
         let tls = Tls { config: Arc::clone(&config), server_name: "localhost" };
-        let Ok(mut sender) = hop::connect_direct(*addr, Some(tls)).await else { continue };
+        let Ok(mut sender) =
+            hop::connect_direct(&downstream.shared, &addr.ip().to_string(), addr.port(), Some(tls)).await
+        else {
+            continue;
+        };
 
         return match sender.send(request).await {
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {

@@ -10,14 +10,14 @@ use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::{Method, Request, StatusCode, Uri, Version};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::body::{RequestBody, Response};
 use super::headers::{items, remove_hop_by_hop, value};
 use super::pool::Sender;
-use crate::mesh::client;
+use crate::mesh::Shared;
 
 /// Timeout for a TLS handshake with a task, and for connecting to a server that is not a task.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,9 +41,13 @@ pub(super) async fn start(stream: TcpStream, tls: Option<Tls<'_>>, is_http2: boo
 }
 
 /// Opens an HTTP/1 connection to a server that is not a task.
-pub(super) async fn connect_direct(addr: impl ToSocketAddrs, tls: Option<Tls<'_>>) -> io::Result<Sender> {
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await??;
-    client::prepare(&stream)?;
+pub(super) async fn connect_direct(
+    shared: &Shared,
+    host: &str,
+    port: u16,
+    tls: Option<Tls<'_>>,
+) -> io::Result<Sender> {
+    let stream = timeout(CONNECT_TIMEOUT, shared.connect_external(host, port)).await??;
     start(stream, tls, false).await
 }
 

@@ -57,10 +57,11 @@ pub(super) fn client_trusting(root: &[u8]) -> io::Result<Arc<ClientConfig>> {
 }
 
 /// Returns the settings for a server outside the cluster, with the system's roots.
-pub(super) async fn public_client() -> io::Result<Arc<ClientConfig>> {
-    static CONFIG: tokio::sync::OnceCell<Arc<ClientConfig>> = tokio::sync::OnceCell::const_new();
-    let load = || Ok(Arc::new(client()?.with_native_roots()?.with_no_client_auth()));
-    CONFIG.get_or_try_init(|| async { tokio::task::spawn_blocking(load).await? }).await.cloned()
+/// The first call reads them, so it must precede the sandbox.
+pub(crate) fn public_client() -> io::Result<Arc<ClientConfig>> {
+    static CONFIG: OnceLock<io::Result<Arc<ClientConfig>>> = OnceLock::new();
+    let config = CONFIG.get_or_init(|| Ok(Arc::new(client()?.with_native_roots()?.with_no_client_auth())));
+    config.as_ref().map(Arc::clone).map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
 
 /// Returns the settings for a task. Its certificate is not verified, because the mesh has connected

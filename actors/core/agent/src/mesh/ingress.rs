@@ -1,5 +1,6 @@
 //! What an ingress node needs to serve HTTP routes, and the messages that keep its copy up to date.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -7,6 +8,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use shoal_model::ingress::Middleware;
 use shoal_model::{Secret, ServiceId};
 use shoal_state::ingress::{Challenge, HttpRoute, IngressSettings, Issued};
 use shoal_state::store::State;
@@ -149,6 +151,24 @@ impl IngressConfig {
             config.challenges.insert(PROBE_TOKEN.to_owned(), cluster.id.to_string());
         }
         config
+    }
+
+    /// Returns the host and port of each server that the ingress may connect to, other than tasks.
+    #[must_use]
+    pub fn external_servers(&self) -> BTreeSet<(String, u16)> {
+        let managers = self.listeners.iter().flat_map(|it| &it.dashboard).flat_map(|it| &it.managers);
+        let mut servers: BTreeSet<_> = managers.map(|addr| (addr.ip().to_string(), addr.port())).collect();
+
+        for action in self.routes.values().flat_map(|route| &route.action) {
+            for middleware in &action.middlewares {
+                if let Middleware::ForwardAuth(server) = middleware
+                    && server.service.is_none()
+                {
+                    servers.insert((server.host.clone(), server.port));
+                }
+            }
+        }
+        servers
     }
 
     /// Returns the changes for a receiver that has `known`, or an unknown configuration.
