@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use shoal_agent::mesh::{Perimeter, PerimeterHost};
-use shoal_model::{Outbound, Protocol};
+use shoal_model::{GATEWAY_BRIDGE, Outbound, Protocol};
 
 use crate::dns::host_resolvers;
-use crate::host::addresses::all_networks;
+use crate::host::addresses::{all_networks, networks_where};
+use crate::host::links;
 
 /// The device group of a task's overlay interfaces. Their subnets would not identify them: one can
 /// contain a host's address, and a task can bind a socket to any interface.
@@ -27,6 +28,8 @@ pub(super) struct Surroundings {
     perimeter: Arc<Perimeter>,
     /// This host's addresses with their prefixes.
     own: BTreeSet<IpNet>,
+    /// The subnets of the engine's bridges, whose settings may let containers reach each other.
+    bridges: BTreeSet<IpNet>,
     resolvers: BTreeSet<IpAddr>,
 }
 
@@ -36,7 +39,13 @@ impl Surroundings {
         // They are reserved anyway, and change whenever a container starts.
         let is_link_local = |net: &IpNet| matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
         let own = all_networks()?.into_iter().filter(|net| !is_link_local(net)).collect();
-        Ok(Self { perimeter, own, resolvers: host_resolvers().filter(|it| !it.is_loopback()).collect() })
+
+        let gateway = links::primary_name(GATEWAY_BRIDGE);
+        let bridges = networks_where(|name| gateway.as_deref() == Some(name) || is_engine_bridge(name))?;
+        let bridges = bridges.iter().map(IpNet::trunc).collect();
+
+        let resolvers = host_resolvers().filter(|it| !it.is_loopback()).collect();
+        Ok(Self { perimeter, own, bridges, resolvers })
     }
 
     /// Returns the addresses on which a host receives packets, including those for a whole subnet.
@@ -77,6 +86,9 @@ impl Surroundings {
             by_family(self.closed().into_iter().map(|it| (it, it.to_string())), "daddr", "goto hosts");
         let host_ports = by_family(self.host_ports(), "daddr . meta l4proto . th dport", "accept");
         let ingress = rule("meta l4proto . th dport", self.perimeter.ingress.iter().map(port_key), "accept");
+        // A set must not have overlapping ranges.
+        let bridges = IpNet::aggregate(&self.bridges.iter().copied().collect());
+        let bridges = by_family(bridges.iter().map(|it| (it.addr(), it.to_string())), "daddr", "goto closed");
         format!(
             "add table inet shoal_tenant
 delete table inet shoal_tenant
@@ -101,7 +113,7 @@ table inet shoal_tenant {{
     icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert, mld-listener-report, mld2-listener-report }} accept
 {exceptions}    ip daddr {{ {RESERVED_V4} }} goto closed
     ip6 daddr {{ {RESERVED_V6} }} goto closed
-{hosts}  }}
+{hosts}{bridges}  }}
   chain forward {{
     type filter hook forward priority 0; policy drop;
   }}
@@ -113,6 +125,12 @@ table inet shoal_tenant {{
 "
         )
     }
+}
+
+/// Recognizes the names that the engine gives to bridges. Another bridge can be the host's uplink.
+fn is_engine_bridge(name: &str) -> bool {
+    let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name == "docker0" || name.strip_prefix("br-").is_some_and(is_network_id)
 }
 
 fn port_key((protocol, number): &(Protocol, u16)) -> String {
@@ -151,7 +169,19 @@ mod tests {
         let own = ["192.0.2.1/24", "172.18.0.1/16", "2001:db8::1/128"].map(|it| it.parse().unwrap()).into();
         let resolvers = [IpAddr::from([169, 254, 169, 254])].into();
         perimeter.outbound.insert("shop".into(), outbound.iter().map(|it| it.parse().unwrap()).collect());
-        Surroundings { perimeter: Arc::new(perimeter), own, resolvers }.rules("shop")
+        let bridges = ["172.18.0.0/16", "172.18.1.0/24", "fd78::/64"].map(|it| it.parse().unwrap()).into();
+        Surroundings { perimeter: Arc::new(perimeter), own, bridges, resolvers }.rules("shop")
+    }
+
+    #[test]
+    fn bridges_of_the_engine_are_closed_after_the_published_ports() {
+        let text = rules(Perimeter::default(), &[]);
+        let positions =
+            ["goto hosts", "ip daddr { 172.18.0.0/16 } goto closed", "ip6 daddr { fd78::/64 } goto closed"];
+        assert!(positions.map(|rule| text.find(rule).expect(rule)).is_sorted(), "{text}");
+
+        let names = ["docker0", "br-0123456789ab", "br-lan", "vmbr0"];
+        assert_eq!(names.map(is_engine_bridge), [true, true, false, false]);
     }
 
     #[test]

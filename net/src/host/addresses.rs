@@ -50,7 +50,12 @@ pub(crate) fn networks_of(name: &str) -> io::Result<Vec<IpNet>> {
     // `name` may be an alternative name.
     let primary =
         nix::net::if_::if_nametoindex(name).and_then(nix::net::if_::if_indextoname).unwrap_or_default();
-    let found = getifaddrs()?.filter(|found| found.interface_name.as_bytes() == primary.as_bytes());
+    networks_where(|name| name.as_bytes() == primary.as_bytes())
+}
+
+/// Like [`networks_of`], for all interfaces whose primary name matches.
+pub(crate) fn networks_where(matches: impl Fn(&str) -> bool) -> io::Result<Vec<IpNet>> {
+    let found = getifaddrs()?.filter(|found| matches(&found.interface_name));
     let found = found.filter_map(|found| network(&found));
     Ok(found.filter(|net| !matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local())).collect())
 }

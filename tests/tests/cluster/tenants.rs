@@ -221,6 +221,17 @@ fn check_reach(cluster: &Cluster<'_>, tenant: &Task<'_>, admin: &Task<'_>) -> Re
     for to in [&others[0], &others[1], &address("blog_web")?, "10.77.0.1:8081", "10.77.0.1:9323"] {
         ensure!(!tenant.connects(to)?, "the tenant's task has reached {to}");
     }
+
+    // This gateway bridge lets its containers reach each other.
+    let gateway = tenant.host.engine().get("/networks/docker_gwbridge")?;
+    let endpoint = &gateway["Containers"][admin.container["Id"].as_str().context("no container ID")?];
+    for to in [
+        format!("{}:80", bare(&endpoint["IPv4Address"])?),
+        format!("[{}]:80", bare(&endpoint["IPv6Address"])?),
+    ] {
+        ensure!(admin.connects(&to)?, "nothing listens at {to}");
+        ensure!(!tenant.connects(&to)?, "the tenant's task has reached {to}");
+    }
     Ok(())
 }
 
