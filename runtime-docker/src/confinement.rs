@@ -14,6 +14,9 @@ use crate::{labels, log_limit, volume_data};
 /// With `NET_RAW`, a task could forge packets. With `MKNOD`, it could keep its volume from moving.
 const DROPPED: [&str; 2] = ["NET_RAW", "MKNOD"];
 
+/// Makes the kernel end a process before any that has the default score.
+const OOM_SCORE_MAX: i64 = 1000;
+
 /// Why a volume is not the tenant's. Each message follows the volume as its subject.
 #[derive(Debug, thiserror::Error)]
 enum ForeignVolume {
@@ -82,6 +85,12 @@ fn restrict(host: &mut HostConfig, task: &Task, confinement: &Confinement) {
     // The default bridge is shared with other containers, and has no rules that close the host.
     if task.networks.is_empty() {
         host.network_mode = Some("none".to_owned());
+    }
+
+    // The quota counts only reserved memory. If a host runs out, other owners must not pay for the rest.
+    let reserved = i64::try_from(task.spec.resources.reservations.memory_bytes).unwrap_or(i64::MAX);
+    if host.memory.is_none_or(|limit| limit > reserved) {
+        host.oom_score_adj = Some(OOM_SCORE_MAX);
     }
 }
 
@@ -162,9 +171,19 @@ mod tests {
         restrict(&mut host, &task(), &confinement());
         let expected = json!({
             "CapAdd": ["CAP_CHOWN"], "CapDrop": ["CAP_NET_RAW", "CAP_MKNOD"],
-            "Memory": 1 << 30, "PidsLimit": 5, "NetworkMode": "none",
+            "Memory": 1 << 30, "PidsLimit": 5, "NetworkMode": "none", "OomScoreAdj": 1000,
         });
         assert_eq!(json!(host), expected);
+    }
+
+    #[test]
+    fn only_a_task_that_reserves_its_whole_limit_keeps_its_oom_score() {
+        for (reserved, score) in [(1 << 29, Some(OOM_SCORE_MAX)), (1 << 30, None)] {
+            let (mut host, mut task) = (HostConfig::default(), task());
+            Arc::make_mut(&mut task.spec).resources.reservations.memory_bytes = reserved;
+            restrict(&mut host, &task, &confinement());
+            assert_eq!(host.oom_score_adj, score);
+        }
     }
 
     #[test]
