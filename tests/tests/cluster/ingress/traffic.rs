@@ -1,12 +1,13 @@
-//! Requests during rollouts, scaling, renewals and restarts.
+//! Requests during rollouts, scaling, renewals, restarts and upgrades.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::ingress::{self, Response, await_ok, create_python, curl, h2load, shoal};
-use shoal_tests::lab::{self, Lab};
+use shoal_tests::lab::{self, Host, Lab};
 use shoal_tests::{traffic, wait};
 
 use super::CLIENT;
@@ -68,6 +69,18 @@ pub(super) fn mesh_features(lab: &mut Lab, peer: Peer) -> Result<()> {
     })
 }
 
+/// Restarts the daemon from another file, and waits until a new proxy has started.
+fn upgrade(host: &mut Host, program: Option<PathBuf>) -> Result<()> {
+    let before = host.proxies()?;
+    host.use_node(program);
+    host.restart_node()?;
+
+    eventually("a new proxy", || {
+        let all = host.proxies()?;
+        wait::seen(all.iter().any(|pid| !before.contains(pid)), || format!("{all:?}"))
+    })
+}
+
 pub(super) fn million_requests(lab: &mut Lab, peer: Peer) -> Result<()> {
     const REQUESTS: u64 = 1_000_000;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
@@ -75,10 +88,16 @@ pub(super) fn million_requests(lab: &mut Lab, peer: Peer) -> Result<()> {
     let flags = [&PUBLISH[..], &["--replicas=4", "--update-parallelism=2"]].concat();
     ingress::create(&cluster, "app", &flags, &traffic::program()?, &["serve", "80"])?;
     await_ok(cluster.lab.host(CLIENT), 1, URL, &["--insecure"])?;
+
+    let (original, copy) = (lab::binary("node")?, cluster.lab.dir().join("upgraded-node"));
+    cluster.lab.host(1).inside().script(&format!("cp {} {}", original.display(), copy.display()))?;
+
     let (done, failed, mut rounds) = (&AtomicU64::new(0), &AtomicU64::new(0), 0);
     let client = cluster.lab.host(CLIENT).inside().pid();
+    // The load lasts until the end of a round, so that no upgrade happens without it.
+    let is_changing = &AtomicBool::new(true);
     let send = |flags: &'static str| {
-        while done.load(Ordering::Relaxed) < REQUESTS {
+        while is_changing.load(Ordering::Relaxed) {
             let load = h2load(client, &format!("{}:443", lab::address(1)), URL, flags);
             let load = load.inspect_err(|_| done.store(REQUESTS, Ordering::Relaxed))?;
             done.fetch_add(load.succeeded + load.failed, Ordering::Relaxed);
@@ -95,17 +114,23 @@ pub(super) fn million_requests(lab: &mut Lab, peer: Peer) -> Result<()> {
                 cluster.update(1, "app", &["--force"])?;
                 shoal(&cluster, "certificate renew app.localhost")?;
                 rounds += 1;
+                for host in [1, 2] {
+                    upgrade(cluster.lab.host_mut(host), (rounds % 2 == 1).then(|| copy.clone()))?;
+                    cluster.await_ready(1, 2)?;
+                }
                 cluster.lab.host_mut(rounds % 2 + 1).restart_node()?;
                 cluster.await_ready(1, 2)?;
             }
             anyhow::Ok(())
         };
-        change().inspect_err(|_| done.store(REQUESTS, Ordering::Relaxed))?;
+        let changed = change();
+        is_changing.store(false, Ordering::Relaxed);
+        changed?;
         clients
             .into_iter()
             .try_for_each(|client| client.join().map_err(|_| anyhow!("a client has panicked"))?)
     })?;
-    println!("{failed:?} of {done:?} requests failed in {rounds} updates, renewals and daemon restarts");
+    println!("{failed:?} of {done:?} requests failed in {rounds} updates, renewals, upgrades and restarts");
     ensure!(failed.load(Ordering::Relaxed) == 0, "{failed:?} requests failed");
     Ok(())
 }
