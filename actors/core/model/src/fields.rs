@@ -227,3 +227,32 @@ mark! {
     /// object without it, so no decision about safety may depend on its presence.
     InfoSince, Mark::Info
 }
+
+/// Marks the content of a new variant. Like [`Since`], but every value counts as set.
+pub struct VariantSince<const VERSION: u16>;
+
+impl<const VERSION: u16> VariantSince<VERSION> {
+    /// Serializes the content. serde calls this.
+    ///
+    /// # Errors
+    /// Fails outside of [`with_mode`], and in an older format.
+    pub fn serialize<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        let since = ShoalVersion::from_number(VERSION);
+        if serializer.is_human_readable()
+            || is_written(Mark::Nodes, since, true).map_err(ser::Error::custom)?
+        {
+            return value.serialize(serializer);
+        }
+        Err(ser::Error::custom(format!("a variant needs {since}")))
+    }
+
+    /// Deserializes the content. serde calls this.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        T::deserialize(deserializer)
+    }
+}

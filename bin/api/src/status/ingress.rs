@@ -83,6 +83,9 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
                 let running = state.service(*id).map_or(0, |service| task_counts(state, service).running);
                 (format!("{}:{}", name(*id), backend.port), Some(running))
             }
+            Ok(Upstream::External(external)) => {
+                (Vec::from_iter(external.servers.iter().map(ToString::to_string)).join(","), None)
+            }
             Ok(Upstream::Dashboard) => (ingress::DASHBOARD_ROUTE.to_owned(), None),
             Ok(Upstream::None) | Err(_) => (String::new(), None),
         };

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_model::labels::{
-    ROUTE, ROUTE_MIDDLEWARES, ROUTE_STICKY, STACK_LABEL, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_DRILL,
+    ROUTE, ROUTE_MAX_BODY, ROUTE_MIDDLEWARES, ROUTE_RATE_LIMIT, ROUTE_STICKY, STACK_LABEL, VOLUME_BACKUP,
+    VOLUME_DISPOSABLE, VOLUME_DRILL,
 };
 
 use super::spec::{MOUNTS, below, host_data, is_data_volume, mounts};
@@ -14,7 +15,8 @@ use crate::placement;
 
 /// Prefixes of the labels that claim a host name or write backups.
 const ORIGINAL_LABELS: [&str; 4] = [ROUTE.key, VOLUME_BACKUP.key, VOLUME_DRILL.key, "traefik."];
-const ROUTE_OPTIONS: [&str; 2] = [ROUTE_MIDDLEWARES.key, ROUTE_STICKY.key];
+const ROUTE_OPTIONS: [&str; 4] =
+    [ROUTE_MIDDLEWARES.key, ROUTE_MAX_BODY.key, ROUTE_RATE_LIMIT.key, ROUTE_STICKY.key];
 
 /// Replaces everything that the files name explicitly with the stack's own. Returns the differences
 /// from the files, as messages.

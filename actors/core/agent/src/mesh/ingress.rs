@@ -8,7 +8,6 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use shoal_model::ingress::Middleware;
 use shoal_model::{Secret, ServiceId};
 use shoal_state::ingress::{Challenge, HttpRoute, IngressSettings, Issued};
 use shoal_state::store::State;
@@ -158,16 +157,7 @@ impl IngressConfig {
     pub fn external_servers(&self) -> BTreeSet<(String, u16)> {
         let managers = self.listeners.iter().flat_map(|it| &it.dashboard).flat_map(|it| &it.managers);
         let mut servers: BTreeSet<_> = managers.map(|addr| (addr.ip().to_string(), addr.port())).collect();
-
-        for action in self.routes.values().flat_map(|route| &route.action) {
-            for middleware in &action.middlewares {
-                if let Middleware::ForwardAuth(server) = middleware
-                    && server.service.is_none()
-                {
-                    servers.insert((server.host.clone(), server.port));
-                }
-            }
-        }
+        servers.extend(self.routes.values().flat_map(|route| route.external_servers()));
         servers
     }
 

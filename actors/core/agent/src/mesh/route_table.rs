@@ -71,6 +71,8 @@ impl RouteTable {
     pub fn touch(&self, state: &State, object: ObjectId, kind: EventKind, dirty: &mut DirtyRoutes) {
         let affects_ingress = match object {
             ObjectId::Service(_) => kind != EventKind::StatusChanged && state.ingress().enabled().is_some(),
+            // It may be the users file of a middleware.
+            ObjectId::Content(_) => state.ingress().enabled().is_some(),
             ObjectId::Cluster => state.ingress().settings.is_some(),
             _ => false,
         };

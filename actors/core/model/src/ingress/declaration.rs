@@ -6,9 +6,12 @@ use super::fields::{Field, Fields, strip_prefix};
 use super::traefik::{self, MIDDLEWARES, ROUTERS, SERVICES, TraefikSettings};
 use super::traefik_router::{self, ParsedRouter};
 use super::{
-    Backend, BackendRef, Definition, Plain, Router, Rule, RuleError, StickyCookie, parse_middlewares,
+    Backend, BackendRef, Definition, External, Plain, Router, Rule, RuleError, StickyCookie, limit_labels,
+    parse_middlewares,
 };
-use crate::labels::{LabelError, Labels, ROUTE, ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_STICKY};
+use crate::labels::{
+    LabelError, Labels, ROUTE, ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_SERVERS, ROUTE_STICKY, ROUTE_VERIFY,
+};
 use crate::objects::PublishedHost;
 use crate::objects::limits::ROUTES_MAX;
 
@@ -22,7 +25,7 @@ pub struct Declaration {
     pub routers: Vec<Router>,
     pub middlewares: BTreeMap<String, Result<Definition, LabelError>>,
     /// The Traefik services, to which the routers of other services can refer.
-    pub backends: BTreeMap<String, Result<Backend, LabelError>>,
+    pub backends: BTreeMap<String, Result<BackendRef, LabelError>>,
     /// The labels for which a new spec is rejected.
     pub invalid: Vec<LabelError>,
     /// The labels that have no effect and belong to no route.
@@ -54,7 +57,21 @@ impl Declaration {
         for router in &mut declaration.routers {
             router.middlewares.splice(..0, ROUTE_MIDDLEWARES.items(labels).map(str::to_ascii_lowercase));
         }
+        declaration.add_native_limits(labels);
         declaration
+    }
+
+    /// Puts the limits before all other middlewares, under a name that no label can define.
+    fn add_native_limits(&mut self, labels: &Labels) {
+        let limits = limit_labels::native(labels);
+        if limits.is_empty() {
+            return;
+        }
+
+        self.middlewares.insert(ROUTE.key.to_owned(), Ok(Definition::Steps(limits)));
+        for router in &mut self.routers {
+            router.middlewares.insert(0, ROUTE.key.to_owned());
+        }
     }
 
     /// Returns the problems that do not depend on other services or on shared middlewares.
@@ -77,8 +94,15 @@ impl Declaration {
     fn add_native(&mut self, labels: &Labels) {
         let Some(routes) = ROUTE.stored(labels) else { return };
         let is_sticky = ROUTE_STICKY.stored_or_default(labels);
+        let verifies = ROUTE_VERIFY.stored_or_default(labels);
+        let external =
+            ROUTE_SERVERS.stored(labels).map(|servers| External { servers, replaces_host: false, verifies });
         for route in &routes {
-            self.routers.push(native_router(route, ROUTE.key, is_sticky));
+            let mut router = native_router(route, ROUTE.key, is_sticky);
+            if let Some(external) = &external {
+                router.backend = Ok(BackendRef::External(external.clone()));
+            }
+            self.routers.push(router);
         }
 
         let Some(preview_host) = ROUTE_PREVIEW.stored(labels) else { return };

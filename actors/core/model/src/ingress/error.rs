@@ -78,6 +78,12 @@ pub(super) enum ValueError {
     Url,
     #[error("invalid scheme {}: expected http, h2c or https", Quoted(.0))]
     Scheme(String),
+    #[error("invalid address: expected up to 32 URLs without paths, such as http://192.0.2.7:5000")]
+    Servers,
+    #[error("invalid period {}: expected a duration such as 1s or 5m", Quoted(.0))]
+    Period(String),
+    #[error("invalid status {}: expected codes from 400 to 599, such as 404,500-599", Quoted(.0))]
+    Status(String),
     #[error("unsupported label")]
     Unsupported,
 }

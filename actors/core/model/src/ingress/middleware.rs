@@ -1,10 +1,14 @@
 //! Middlewares, which check or change requests and responses. They have the names and options of
 //! Traefik's.
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::Regex;
+use super::{Backend, External, Regex};
+use crate::fields::VariantSince;
 use crate::objects::{Secret, ServiceId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +51,62 @@ pub enum Middleware {
         included_types: Vec<String>,
         excluded_types: Vec<String>,
     },
+    RateLimit(#[serde(with = "VariantSince::<4>")] RateLimit),
+    InFlight(#[serde(with = "VariantSince::<4>")] InFlight),
+    BodyLimit(#[serde(with = "VariantSince::<4>")] BodyLimit),
+    Errors(#[serde(with = "VariantSince::<4>")] Box<ErrorPages>),
+}
+
+/// What the requests that share a limit have in common.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Criterion {
+    /// The client, which `depth` and `excluded` select as for an allowlist.
+    Client {
+        depth: usize,
+        excluded: Vec<IpNet>,
+        ipv6_prefix: u8,
+    },
+    Header(String),
+    Host,
+}
+
+/// A token bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RateLimit {
+    /// The average time between two requests.
+    pub interval: Duration,
+    pub burst: u32,
+    pub criterion: Criterion,
+}
+
+/// A limit for the requests in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct InFlight {
+    pub amount: u32,
+    pub criterion: Criterion,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BodyLimit {
+    pub request_bytes: Option<u64>,
+    pub response_bytes: Option<u64>,
+}
+
+/// Replaces the bodies of error responses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorPages {
+    pub statuses: Vec<RangeInclusive<u16>>,
+    /// The page's path and query, in which `{status}` and `{url}` are replaced.
+    pub target: String,
+    pub server: PageServer,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PageServer {
+    /// A Traefik service. The state replaces it with one of the other variants if it exists.
+    Named(String),
+    Service(ServiceId, Backend),
+    External(External),
 }
 
 /// Asks another server whether a request is allowed.
@@ -94,4 +154,9 @@ pub enum Definition {
     Steps(Vec<Middleware>),
     /// The names of other middlewares.
     Chain(Vec<String>),
+    /// A [`Middleware::BasicAuth`] that also has the users in a secret or config.
+    UsersFile {
+        path: String,
+        auth: Box<Middleware>,
+    },
 }

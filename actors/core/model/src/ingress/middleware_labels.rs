@@ -1,12 +1,16 @@
 //! Reads the middlewares in Traefik's labels and in the settings of the ingress.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use super::error::ValueError;
 use super::fields::{Fields, header_value, token};
-use super::{Cors, Definition, ForwardAuth, Headers, Middleware, Regex, parse_range};
+use super::{
+    Cors, Definition, ErrorPages, External, ForwardAuth, Headers, Middleware, PageServer, Regex,
+    limit_labels, parse_range,
+};
 use crate::labels::{LabelError, Labels};
-use crate::objects::{Secret, is_host_name, normalize_path};
+use crate::objects::{HttpServer, Secret, normalize_path};
 
 /// The most expensive bcrypt hash, which takes about a second to verify.
 pub(super) const BCRYPT_COST_MAX: u8 = 14;
@@ -47,8 +51,10 @@ pub fn parse_middlewares(labels: &Labels, prefix: &str) -> BTreeMap<String, Resu
 fn parse(mut fields: Fields<'_>) -> Result<Definition, LabelError> {
     let kind = fields.kind();
     let definition = match kind.as_str() {
+        "basicauth" => basic_auth(&mut fields),
         "chain" => chain(&mut fields),
         "headers" => Definition::Steps(headers(&mut fields)),
+        "ratelimit" => Definition::Steps(Vec::from_iter(limit_labels::rate_limit(&mut fields))),
         // The ingress always retries the requests for which that is safe.
         "retry" => {
             fields.take_all("retry.");
@@ -69,9 +75,11 @@ fn parse(mut fields: Fields<'_>) -> Result<Definition, LabelError> {
 fn single(fields: &mut Fields<'_>, kind: &str) -> Option<Middleware> {
     match kind {
         "addprefix" => fields.parse("addprefix.prefix", path).map(Middleware::AddPrefix),
-        "basicauth" => basic_auth(fields),
+        "buffering" => Some(limit_labels::buffering(fields)),
         "compress" => Some(compress(fields)),
+        "errors" => errors(fields),
         "forwardauth" => forward_auth(fields),
+        "inflightreq" => limit_labels::in_flight(fields),
         "ipallowlist" | "ipwhitelist" => ip_allow_list(fields, kind),
         "redirectregex" => redirect_regex(fields),
         "redirectscheme" => redirect_scheme(fields),
@@ -85,8 +93,9 @@ fn single(fields: &mut Fields<'_>, kind: &str) -> Option<Middleware> {
 fn required_option(kind: &str) -> &'static str {
     match kind {
         "addprefix" => "prefix",
-        "basicauth" => "users",
+        "errors" => "status and service",
         "forwardauth" => "address",
+        "inflightreq" => "amount",
         "ipallowlist" | "ipwhitelist" => "sourcerange",
         "redirectscheme" => "scheme",
         "replacepath" => "path",
@@ -168,45 +177,72 @@ fn user(text: &str) -> Result<(String, Secret), ValueError> {
     Ok((header_value(name)?, Secret(hash.into())))
 }
 
-fn basic_auth(fields: &mut Fields<'_>) -> Option<Middleware> {
+fn basic_auth(fields: &mut Fields<'_>) -> Definition {
     let realm = fields.parse("basicauth.realm", header_value).unwrap_or_else(|| "shoal".to_owned());
     let removes_header = fields.is_on("basicauth.removeheader");
     let user_header = fields.parse("basicauth.headerfield", header_name);
     let users = fields.list("basicauth.users", user);
-    if users.is_empty() {
-        return None;
+    let file = fields.text("basicauth.usersfile");
+    if users.is_empty() && file.is_none() {
+        fields.fail("basicauth", "missing option: expected users or usersfile");
     }
 
-    Some(Middleware::BasicAuth { users, realm: realm.replace(['"', '\\'], ""), removes_header, user_header })
+    let auth =
+        Middleware::BasicAuth { users, realm: realm.replace(['"', '\\'], ""), removes_header, user_header };
+    match file {
+        Some(path) => Definition::UsersFile { path: path.to_owned(), auth: Box::new(auth) },
+        None => Definition::Steps(vec![auth]),
+    }
 }
 
-/// The address of an authentication server.
-struct Url {
-    is_https: bool,
-    host: String,
-    port: u16,
-    /// The path and query.
-    target: String,
+/// Parses a file from `htpasswd`.
+///
+/// # Errors
+/// Returns the number of the first invalid line, whose text may be a secret.
+pub fn parse_users(file: &str) -> Result<Vec<(String, Secret)>, usize> {
+    let lines = file.lines().map(str::trim).enumerate();
+    let entries = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    entries.map(|(index, line)| user(line).map_err(|_| index + 1)).collect()
 }
 
-fn url(text: &str) -> Result<Url, ValueError> {
-    let Some((scheme @ ("http" | "https"), rest)) = text.split_once("://") else {
-        return Err(ValueError::Url);
-    };
-    let is_https = scheme == "https";
+/// Parses a URL into its server, and its path and query.
+fn url(text: &str) -> Result<(HttpServer, String), ValueError> {
+    let (server, rest) = HttpServer::split_url(text).ok_or(ValueError::Url)?;
+    Ok((server, target(rest).map_err(|_| ValueError::Url)?))
+}
 
-    let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    let (host, port) = authority.split_once(':').unwrap_or((authority, if is_https { "443" } else { "80" }));
-    if !is_host_name(host) || !target.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
-        return Err(ValueError::Url);
+/// Parses a path with a query.
+fn target(text: &str) -> Result<String, ValueError> {
+    if !text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
+        return Err(ValueError::Path(text.to_owned()));
+    }
+    Ok(format!("/{}", text.strip_prefix('/').unwrap_or(text)))
+}
+
+fn errors(fields: &mut Fields<'_>) -> Option<Middleware> {
+    let statuses = fields.list("errors.status", status_range);
+    let target = fields.parse("errors.query", target).unwrap_or_else(|| "/".to_owned());
+    let server = fields.parse("errors.service", page_server)?;
+    (!statuses.is_empty()).then(|| Middleware::Errors(Box::new(ErrorPages { statuses, target, server })))
+}
+
+fn status_range(text: &str) -> Result<RangeInclusive<u16>, ValueError> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse::<u16>(), last.parse::<u16>()) {
+        (Ok(first @ 400..=599), Ok(last)) if first <= last => Ok(first..=last),
+        _ => Err(ValueError::Status(text.to_owned())),
+    }
+}
+
+/// Parses the name of a Traefik service, or URLs.
+fn page_server(text: &str) -> Result<PageServer, ValueError> {
+    if text.contains(':') {
+        let servers = HttpServer::parse_list(text).ok_or(ValueError::Servers)?;
+        return Ok(PageServer::External(External { servers, replaces_host: false, verifies: true }));
     }
 
-    Ok(Url {
-        is_https,
-        host: host.to_ascii_lowercase(),
-        port: port.parse().map_err(|_| ValueError::Url)?,
-        target: format!("/{}", target.strip_prefix('/').unwrap_or(target)),
-    })
+    let name = text.trim_end_matches("@swarm").trim_end_matches("@docker");
+    Ok(PageServer::Named(name.to_ascii_lowercase()))
 }
 
 fn forward_auth(fields: &mut Fields<'_>) -> Option<Middleware> {
@@ -219,7 +255,7 @@ fn forward_auth(fields: &mut Fields<'_>) -> Option<Middleware> {
     let response_headers_regex =
         fields.parse("forwardauth.authresponseheadersregex", |text| format!("(?i){text}").parse::<Regex>());
     let cookies = fields.list("forwardauth.addauthcookiestoresponse", token);
-    let Url { is_https, host, port, target } = fields.parse("forwardauth.address", url)?;
+    let (HttpServer { is_https, host, port }, target) = fields.parse("forwardauth.address", url)?;
 
     Some(Middleware::ForwardAuth(Box::new(ForwardAuth {
         is_https,

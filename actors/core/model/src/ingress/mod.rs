@@ -15,6 +15,7 @@
 mod declaration;
 mod error;
 mod fields;
+mod limit_labels;
 mod middleware;
 mod middleware_labels;
 mod regex;
@@ -28,10 +29,13 @@ mod traefik_router;
 
 pub use declaration::{Declaration, count_routes};
 pub use error::{InvalidRange, InvalidRegex, RuleError};
-pub use middleware::{Cors, Definition, ForwardAuth, Headers, Middleware};
-pub use middleware_labels::parse_middlewares;
+pub use middleware::{
+    BodyLimit, Cors, Criterion, Definition, ErrorPages, ForwardAuth, Headers, InFlight, Middleware,
+    PageServer, RateLimit,
+};
+pub use middleware_labels::{parse_middlewares, parse_users};
 pub use regex::Regex;
-pub use router::{Backend, BackendRef, Plain, Router, Scheme, StickyCookie};
+pub use router::{Backend, BackendRef, External, Plain, Router, Scheme, StickyCookie};
 pub use rule::{HostClaim, RequestView, Rule};
 pub use rule_parser::parse_range;
 pub use traefik::{TraefikSettings, traefik_hosts};

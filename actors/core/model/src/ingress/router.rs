@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rule;
 use crate::labels::LabelError;
+use crate::objects::HttpServer;
 
 /// How a route treats requests over plain HTTP. Among equal routes, the first variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,9 +50,20 @@ pub struct Backend {
     pub is_preview: bool,
 }
 
+/// Servers outside the cluster, which get requests in turn.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct External {
+    pub servers: Vec<HttpServer>,
+    /// Whether the `Host` header is replaced with the server's name.
+    pub replaces_host: bool,
+    /// Whether a server's certificate must be valid for its name.
+    pub verifies: bool,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackendRef {
     Own(Backend),
+    External(External),
     /// A Traefik service that another service defines.
     Named(String),
     /// The route's middlewares respond to every request.

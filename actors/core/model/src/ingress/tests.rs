@@ -92,7 +92,10 @@ fn unsupported_label_is_named_and_its_router_still_matches() {
 fn middleware_with_unknown_or_invalid_option_is_an_error() {
     for (key, value) in [
         ("plugin.geo.allow", "de"),
-        ("basicauth.usersfile", "/run/users"),
+        ("ratelimit.period", "0s"),
+        ("ratelimit.redis.endpoints", "redis:6379"),
+        ("inflightreq.amount", "0"),
+        ("errors.status", "200-599"),
         ("basicauth.users", "ann:secret"),
         ("ipallowlist.sourcerange", "office"),
         ("headers.customrequestheaders.Content-Length", "0"),

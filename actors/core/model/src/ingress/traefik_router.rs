@@ -5,26 +5,32 @@ use std::collections::BTreeMap;
 use super::error::ValueError;
 use super::fields::{Fields, header_value, token};
 use super::traefik::{SERVICES, TraefikSettings, hosts_in};
-use super::{Backend, BackendRef, Plain, Router, Rule, RuleError, Scheme, StickyCookie};
-use crate::labels::{LabelError, Labels};
-use crate::objects::{Quoted, parse_host};
+use super::{Backend, BackendRef, External, Plain, Router, Rule, RuleError, Scheme, StickyCookie};
+use crate::labels::{LabelError, Labels, ROUTE_VERIFY};
+use crate::objects::{HttpServer, Quoted, parse_host};
 
-pub(super) type Backends = BTreeMap<String, Result<Backend, LabelError>>;
+pub(super) type Backends = BTreeMap<String, Result<BackendRef, LabelError>>;
 
 pub(super) fn backends(labels: &Labels) -> Backends {
     let mut backends = Backends::new();
     for (name, fields) in Fields::group(labels, SERVICES) {
-        let backend = backend(&name, fields);
+        let backend = backend(&name, fields, ROUTE_VERIFY.stored_or_default(labels));
         backends.insert(name, backend);
     }
     backends
 }
 
-fn backend(service: &str, mut fields: Fields<'_>) -> Result<Backend, LabelError> {
+fn backend(service: &str, mut fields: Fields<'_>, verifies: bool) -> Result<BackendRef, LabelError> {
     // Tasks get traffic by their own health checks, responses are never buffered, and the ingress
     // does not need a certificate to identify a task.
     for ignored in ["healthcheck.", "responseforwarding.", "serverstransport"] {
         fields.take_all(&format!("loadbalancer.{ignored}"));
+    }
+
+    let replaces_host = fields.flag("loadbalancer.passhostheader") == Some(false);
+    let servers = servers(&mut fields);
+    if !servers.is_empty() {
+        return fields.finish(BackendRef::External(External { servers, replaces_host, verifies }));
     }
 
     let port = fields.number("loadbalancer.server.port").unwrap_or(0);
@@ -35,11 +41,23 @@ fn backend(service: &str, mut fields: Fields<'_>) -> Result<Backend, LabelError>
     let backend = Backend {
         port,
         scheme: fields.parse("loadbalancer.server.scheme", scheme).unwrap_or_default(),
-        replaces_host: fields.flag("loadbalancer.passhostheader") == Some(false),
+        replaces_host,
         sticky: sticky(service, &mut fields),
         is_preview: false,
     };
-    fields.finish(backend)
+    fields.finish(BackendRef::Own(backend))
+}
+
+/// Reads `server.url` as in labels, and `servers[N].url` as in Traefik's files.
+fn servers(fields: &mut Fields<'_>) -> Vec<HttpServer> {
+    let mut urls = Vec::from_iter(fields.text("loadbalancer.server.url"));
+    urls.extend((0..=u8::MAX).map_while(|index| fields.text(&format!("loadbalancer.servers[{index}].url"))));
+
+    let servers = HttpServer::parse_list(&urls.join(","));
+    if servers.is_none() && !urls.is_empty() {
+        fields.fail("loadbalancer.server.url", ValueError::Servers);
+    }
+    servers.unwrap_or_default()
 }
 
 fn scheme(text: &str) -> Result<Scheme, ValueError> {
@@ -204,11 +222,10 @@ fn entry_points(fields: &mut Fields<'_>, has_tls: bool, settings: &TraefikSettin
 
 fn backend_of(fields: &mut Fields<'_>, backends: &Backends) -> Result<BackendRef, LabelError> {
     let key = fields.key("service");
-    let own = |backend: &Result<Backend, LabelError>| backend.clone().map(BackendRef::Own);
 
     let Some(service) = fields.text("service").map(str::to_ascii_lowercase) else {
         return match Vec::from_iter(backends.values())[..] {
-            [backend] => own(backend),
+            [backend] => backend.clone(),
             [] => Err(LabelError::new(&format!("{SERVICES}NAME.loadbalancer.server.port"), "missing label")),
             _ => Err(LabelError::new(&key, "missing label: the service defines several Traefik services")),
         };
@@ -216,7 +233,7 @@ fn backend_of(fields: &mut Fields<'_>, backends: &Backends) -> Result<BackendRef
 
     match service.split_once('@').unwrap_or((&service, "swarm")) {
         (name, "swarm" | "docker") => match backends.get(name) {
-            Some(backend) => own(backend),
+            Some(backend) => backend.clone(),
             None => Ok(BackendRef::Named(name.into())),
         },
         ("noop", "internal") => Ok(BackendRef::None),

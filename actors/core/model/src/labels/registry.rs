@@ -10,7 +10,7 @@ use super::values::{self, text};
 use super::{Device, Entry, FailureDelay, Gpus, Label, Overlap, Retention, Scope, StepSize, StrategyKind};
 use crate::grants::Grants;
 use crate::objects::strategy::Strategy;
-use crate::objects::{Balance, Expression, Promote, PublishedHost, label_keys};
+use crate::objects::{Balance, Expression, HttpServer, Promote, PublishedHost, label_keys};
 use crate::version::ShoalVersion;
 
 /// Common prefix of all labels.
@@ -183,6 +183,19 @@ registry! {
         /// Keeps each client of the routes with one task, by a cookie.
         ROUTE_STICKY: bool = "shoal.route.sticky",
             Service, values::BOOLEAN, default "false";
+        /// The requests that one client may send to each route, through each ingress node.
+        ROUTE_RATE_LIMIT: (u32, Duration) = "shoal.route.rate-limit",
+            Service, values::REQUEST_RATE;
+        /// The largest request body that the routes accept.
+        ROUTE_MAX_BODY: u64 = "shoal.route.max-body",
+            Service, values::SIZE;
+        /// Servers outside the cluster that get the requests of `shoal.route` instead of the tasks.
+        /// Not for tenants.
+        ROUTE_SERVERS: Vec<HttpServer> = "shoal.route.servers",
+            Service, values::HTTP_SERVERS;
+        /// Whether the ingress verifies the certificates of servers outside the cluster.
+        ROUTE_VERIFY: bool = "shoal.route.verify",
+            Service, values::BOOLEAN, default "true";
         /// Another name for the first host in `shoal.route`. It reaches the new tasks of a
         /// blue-green update before they are promoted.
         ROUTE_PREVIEW: String = "shoal.route.preview",

@@ -7,7 +7,8 @@ use super::validate::validate;
 use super::{
     AT_MOST_ONE, FAILURE_DELAY, HEAL_WEBHOOK, JOB_RERUN, JobOptions, LabelError, PLACEMENT_AFFINITY,
     PLACEMENT_CONSTRAINT, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY, PRIORITY, PROGRESS_DEADLINE, REBALANCE,
-    ROUTE, ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_STICKY, RolloutSettings, ScaleOptions, Scope, heal,
+    ROUTE, ROUTE_MAX_BODY, ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_RATE_LIMIT, ROUTE_SERVERS, ROUTE_STICKY,
+    RolloutSettings, ScaleOptions, Scope, heal,
 };
 use crate::labels::starts_first;
 use crate::objects::strategy::Strategy;
@@ -149,7 +150,14 @@ impl<'a> ServiceSettings<'a> {
 
 fn check_routes(spec: &ServiceSpec) -> Result<(), LabelError> {
     let Some(routes) = ROUTE.get(&spec.labels)? else {
-        let options = [ROUTE_MIDDLEWARES.key, ROUTE_STICKY.key, ROUTE_PREVIEW.key];
+        let options = [
+            ROUTE_MIDDLEWARES.key,
+            ROUTE_MAX_BODY.key,
+            ROUTE_RATE_LIMIT.key,
+            ROUTE_SERVERS.key,
+            ROUTE_STICKY.key,
+            ROUTE_PREVIEW.key,
+        ];
         let unused = options.into_iter().find(|key| spec.labels.contains_key(*key));
         return unused
             .map_or(Ok(()), |key| Err(LabelError::new(key, format!("has no effect without {ROUTE}"))));

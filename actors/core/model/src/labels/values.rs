@@ -18,7 +18,7 @@ use crate::objects::limits::{
 };
 use crate::objects::strategy::Strategy;
 use crate::objects::{
-    AlertKind, Balance, Expression, ExpressionKind, Promote, PublishedHost, is_datacenter_name,
+    AlertKind, Balance, Expression, ExpressionKind, HttpServer, Promote, PublishedHost, is_datacenter_name,
 };
 use crate::units;
 use crate::version::ShoalVersion;
@@ -249,6 +249,14 @@ pub(super) const MIDDLEWARES: ValueType<Vec<String>> =
         let is_name = |name: &&str| name.split('@').all(crate::objects::is_word);
         text.split(',').map(|name| Some(name.trim()).filter(is_name).map(str::to_owned)).collect()
     });
+pub(super) const REQUEST_RATE: ValueType<(u32, Duration)> =
+    simple("rate", "a number of requests and a period up to 24h, such as 100/1m", |text| {
+        let (count, period) = text.split_once('/')?;
+        let count = count.parse::<u32>().ok().filter(|count| *count > 0)?;
+        Some((count, duration_in(period, NANOSECOND..=HOUR * 24)?))
+    });
+pub(super) const HTTP_SERVERS: ValueType<Vec<HttpServer>> =
+    simple("value", "up to 32 URLs without paths, such as `http://192.0.2.7:5000`", HttpServer::parse_list);
 pub(super) const DATACENTER: ValueType<String> = simple(
     "datacenter",
     "up to 63 lowercase letters, digits, - and _, other than addr, node, query and service",

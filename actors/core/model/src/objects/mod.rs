@@ -14,6 +14,7 @@ mod expression;
 mod future;
 mod http_path;
 mod http_route;
+mod http_server;
 mod ids;
 mod image;
 mod implicit_mount;
@@ -75,6 +76,7 @@ pub use http_path::{normalize_path, other_path_readings};
 pub use http_route::{
     InvalidHost, PublishedHost, PublishedHostError, covers_host, is_in_zone, parse_host, wildcard_of,
 };
+pub use http_server::HttpServer;
 pub use ids::{
     AttachmentId, ClusterId, ContainerId, ContentId, DrillId, ID_LEN, MoveId, NetworkId, NodeId,
     ParseIdError, ReleaseId, ServiceId, TaskId, VolumeId,

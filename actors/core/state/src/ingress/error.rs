@@ -44,6 +44,10 @@ pub(super) enum RouteError {
     MiddlewaresTooLarge,
     #[error("middleware {name}: {cause}")]
     Middleware { name: String, cause: MiddlewareError },
+    #[error("a tenant cannot use servers outside the cluster: name one of its services")]
+    ExternalServer,
+    #[error("{0} is a service, and cannot be one of several servers: use its replicas instead")]
+    ServiceAmongServers(String),
 }
 
 /// Why a route cannot use a middleware that is valid by itself.
@@ -55,6 +59,12 @@ pub(super) enum MiddlewareError {
     ForeignServer(String),
     #[error("service {0} not found")]
     UnknownServer(String),
+    #[error("secret or config {0:.100} not found: create it from the users file with `shoal secret create`")]
+    UnknownUsersFile(String),
+    #[error("invalid line {0} in the users file: expected NAME:HASH from `htpasswd -nB` or `htpasswd -nm`")]
+    InvalidUser(usize),
+    #[error("the users file is too large: expected at most {max} bytes", max = MIDDLEWARE_BYTES_MAX)]
+    UsersFileTooLarge,
     #[error(transparent)]
     Ambiguous(#[from] AmbiguousName),
 }

@@ -10,6 +10,7 @@ mod routes;
 mod scope;
 #[cfg(test)]
 mod tests;
+mod users_file;
 
 pub use certificates::{
     Method, SECRET_PREFIX, admin_secret, certificate_problems, needs, serving, user_of_secret,

@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use shoal_model::ingress::{Backend, HostClaim, Middleware, Plain, Rule};
-use shoal_model::{ObjectId, Service, ServiceId, wildcard_of};
+use shoal_model::fields::VariantSince;
+use shoal_model::ingress::{Backend, External, HostClaim, Middleware, PageServer, Plain, Rule};
+use shoal_model::{HttpServer, ObjectId, Service, ServiceId, wildcard_of};
 
 use super::error::RouteError;
 use super::scope::{Scope, siblings};
@@ -21,6 +22,7 @@ pub enum Upstream {
     Dashboard,
     /// The middlewares respond to every request.
     None,
+    External(#[serde(with = "VariantSince::<4>")] External),
 }
 
 /// What a route does with its requests.
@@ -98,14 +100,43 @@ impl HttpRoute {
         self.action.iter().flat_map(|action| {
             let servers = action.middlewares.iter().filter_map(|middleware| match middleware {
                 Middleware::ForwardAuth(auth) => Some((auth.service?, auth.port)),
+                Middleware::Errors(pages) => match &pages.server {
+                    PageServer::Service(id, backend) => Some((*id, backend.port)),
+                    PageServer::Named(_) | PageServer::External(_) => None,
+                },
                 _ => None,
             });
             let upstream = match &action.upstream {
                 Upstream::Service(id, backend) => Some((*id, backend.port)),
-                Upstream::Dashboard | Upstream::None => None,
+                Upstream::Dashboard | Upstream::None | Upstream::External(_) => None,
             };
             servers.chain(upstream)
         })
+    }
+
+    /// Returns the hosts and ports outside the cluster to which the route sends requests.
+    #[must_use]
+    pub fn external_servers(&self) -> Vec<(String, u16)> {
+        let Ok(action) = &self.action else { return Vec::new() };
+        let address = |server: &HttpServer| (server.host.clone(), server.port);
+
+        let mut servers = Vec::new();
+        if let Upstream::External(external) = &action.upstream {
+            servers.extend(external.servers.iter().map(address));
+        }
+        for middleware in &action.middlewares {
+            if let Middleware::ForwardAuth(auth) = middleware
+                && auth.service.is_none()
+            {
+                servers.push((auth.host.clone(), auth.port));
+            }
+            if let Middleware::Errors(pages) = middleware
+                && let PageServer::External(external) = &pages.server
+            {
+                servers.extend(external.servers.iter().map(address));
+            }
+        }
+        servers
     }
 
     /// Makes the route match no request.

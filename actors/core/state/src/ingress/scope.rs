@@ -1,15 +1,17 @@
 //! Resolves the references in the routes of one owner's services.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use shoal_model::ingress::{
-    BackendRef, Declaration, Definition, ForwardAuth, Middleware, Plain, Router, parse_middlewares,
+    Backend, BackendRef, Declaration, Definition, External, ForwardAuth, Middleware, PageServer, Plain,
+    Router, Scheme, parse_middlewares, parse_users,
 };
 use shoal_model::labels::{LabelError, stack_of};
 use shoal_model::{ObjectId, Service, ServiceId, covers_host};
 
 use super::error::{AmbiguousName, MiddlewareError, RouteError};
-use super::{Action, HttpRoute, Upstream};
+use super::{Action, HttpRoute, Upstream, users_file};
 use crate::store::State;
 use crate::store::weight::weigh;
 use crate::tables::tenancy::Tenant;
@@ -25,6 +27,8 @@ pub(super) struct Scope<'a> {
     owner: Option<&'a Tenant>,
     members: Vec<Member<'a>>,
     shared: BTreeMap<String, Result<Definition, LabelError>>,
+    /// For a tenant, the services to which shared middlewares refer.
+    administrators: OnceCell<Box<Self>>,
 }
 
 struct Member<'a> {
@@ -62,7 +66,7 @@ impl<'a> Scope<'a> {
         let members = services.into_iter().map(member).collect();
         let shared = state.ingress.settings.as_ref().map(|it| parse_middlewares(&it.middlewares, ""));
 
-        Self { state, owner, members, shared: shared.unwrap_or_default() }
+        Self { state, owner, members, shared: shared.unwrap_or_default(), administrators: OnceCell::new() }
     }
 
     /// Returns the routes of the services that `is_wanted` selects.
@@ -106,11 +110,7 @@ impl<'a> Scope<'a> {
     }
 
     fn action(&self, service: &Service, router: &Router) -> Result<Action, RouteError> {
-        let upstream = match router.backend.clone()? {
-            BackendRef::Own(backend) => Upstream::Service(service.id, backend),
-            BackendRef::Named(name) => self.named_upstream(service, name)?,
-            BackendRef::None => Upstream::None,
-        };
+        let upstream = self.upstream(service, router.backend.clone()?)?;
 
         let mut expansion = Expansion::default();
         self.expand(Some(service), &router.middlewares, &mut expansion)?;
@@ -118,8 +118,40 @@ impl<'a> Scope<'a> {
         Ok(Action { middlewares: expansion.middlewares, upstream })
     }
 
-    /// Returns the Traefik service to which a router of `from` refers.
-    fn named_upstream(&self, from: &Service, name: String) -> Result<Upstream, RouteError> {
+    fn upstream(&self, service: &Service, backend: BackendRef) -> Result<Upstream, RouteError> {
+        match backend {
+            BackendRef::Own(backend) => Ok(Upstream::Service(service.id, backend)),
+            BackendRef::External(external) => self.external_upstream(Some(service), external),
+            BackendRef::Named(name) => self.named_upstream(Some(service), name),
+            BackendRef::None => Ok(Upstream::None),
+        }
+    }
+
+    /// Resolves the URLs in the labels of `from`, or else in the settings. A URL can name a service.
+    fn external_upstream(&self, from: Option<&Service>, external: External) -> Result<Upstream, RouteError> {
+        for server in &external.servers {
+            let Some(id) = self.service_named(from, &server.host)? else { continue };
+            if external.servers.len() > 1 {
+                return Err(RouteError::ServiceAmongServers(server.host.clone()));
+            }
+
+            let scheme = if server.is_https { Scheme::Https } else { Scheme::Http };
+            let replaces_host = external.replaces_host;
+            return Ok(Upstream::Service(
+                id,
+                Backend { port: server.port, scheme, replaces_host, ..Backend::default() },
+            ));
+        }
+
+        // The requests would come from the host's network, which is closed to tenants.
+        if self.owner.is_some() && from.is_some() {
+            return Err(RouteError::ExternalServer);
+        }
+        Ok(Upstream::External(external))
+    }
+
+    /// Returns the Traefik service to which `from`, or else a shared middleware, refers.
+    fn named_upstream(&self, from: Option<&Service>, name: String) -> Result<Upstream, RouteError> {
         let mut candidates = Vec::new();
         for Member { service, declaration } in &self.members {
             if let Some(backend) = declaration.backends.get(&name) {
@@ -128,9 +160,9 @@ impl<'a> Scope<'a> {
             }
         }
 
-        let found = nearest(Some(from), &format!("the Traefik service {name}"), candidates)?;
-        let (id, backend) = found.ok_or(RouteError::UnknownBackend { name })?.value;
-        Ok(Upstream::Service(id, backend.clone()?))
+        let found = nearest(from, &format!("the Traefik service {name}"), candidates)?;
+        let Candidate { service, value: (_, backend) } = found.ok_or(RouteError::UnknownBackend { name })?;
+        self.upstream(service, backend.clone()?)
     }
 
     /// Looks up a middleware to which `from`, or else a shared chain, refers.
@@ -169,24 +201,87 @@ impl<'a> Scope<'a> {
             }
 
             let Found { source, definition } = self.definition(from, name)?;
+            let invalid = |cause| RouteError::Middleware { name: name.clone(), cause };
             let steps = match definition {
-                Definition::Steps(steps) => steps,
+                Definition::Steps(steps) => steps.clone(),
+                Definition::UsersFile { path, auth } => {
+                    vec![self.with_users(source, path, auth).map_err(invalid)?]
+                }
                 Definition::Chain(names) => {
                     self.expand(source, names, all)?;
                     continue;
                 }
             };
-            if weigh(&all.middlewares) + weigh(steps) > MIDDLEWARE_BYTES_MAX {
+            if weigh(&all.middlewares) + weigh(&steps) > MIDDLEWARE_BYTES_MAX {
                 return Err(RouteError::MiddlewaresTooLarge);
             }
 
-            for step in steps {
-                let resolved = self.resolve(source, step.clone());
-                all.middlewares
-                    .push(resolved.map_err(|cause| RouteError::Middleware { name: name.clone(), cause })?);
+            for mut step in steps {
+                if let Middleware::Errors(pages) = &mut step {
+                    pages.server = self.page_server(source, &pages.server)?;
+                }
+
+                // Equal limits of a route share their state, and would count each request twice.
+                let is_limit = matches!(step, Middleware::RateLimit(_) | Middleware::InFlight(_));
+                if !is_limit || !all.middlewares.contains(&step) {
+                    all.middlewares.push(self.resolve(source, step).map_err(invalid)?);
+                }
             }
         }
         Ok(())
+    }
+
+    /// Adds the users in a file to a `basicauth` middleware of `source`, or else a shared one.
+    fn with_users(
+        &self,
+        source: Option<&Service>,
+        path: &str,
+        auth: &Middleware,
+    ) -> Result<Middleware, MiddlewareError> {
+        let owner = self.owner.filter(|_| source.is_some());
+        let file: &[u8] = match users_file::find(self.state, owner, source, path) {
+            Some(content) => &content.spec.data.0,
+            // A tenant cannot see the secrets that a shared middleware refers to.
+            None if source.is_none() && self.owner.is_some() => &[],
+            None => return Err(MiddlewareError::UnknownUsersFile(users_file::name_of(path).into())),
+        };
+        if file.len() as u64 > MIDDLEWARE_BYTES_MAX {
+            return Err(MiddlewareError::UsersFileTooLarge);
+        }
+
+        let mut auth = auth.clone();
+        if let Middleware::BasicAuth { users, .. } = &mut auth {
+            users.extend(parse_users(&String::from_utf8_lossy(file)).map_err(MiddlewareError::InvalidUser)?);
+        }
+        Ok(auth)
+    }
+
+    /// Resolves the server of an `errors` middleware of `source`, or else of a shared one.
+    fn page_server(&self, source: Option<&Service>, server: &PageServer) -> Result<PageServer, RouteError> {
+        let upstream = match server.clone() {
+            PageServer::Named(name) if source.is_some() => self.named_upstream(source, name)?,
+            // Without their shared error pages, routes still serve their applications.
+            PageServer::Named(name) => {
+                self.administrators().named_upstream(None, name).unwrap_or(Upstream::None)
+            }
+            PageServer::External(external) => self.external_upstream(source, external)?,
+            PageServer::Service(id, backend) => Upstream::Service(id, backend),
+        };
+
+        Ok(match upstream {
+            Upstream::Service(id, backend) => PageServer::Service(id, backend),
+            Upstream::External(external) => PageServer::External(external),
+            _ => server.clone(),
+        })
+    }
+
+    fn administrators(&self) -> &Self {
+        if self.owner.is_none() {
+            return self;
+        }
+
+        let services = || siblings(self.state, None, ServiceId::default()).collect();
+        self.administrators.get_or_init(|| Box::new(Self::new(self.state, None, services()))).as_ref()
     }
 
     /// Prepares a middleware of `source`, or else a shared one, for a route of this scope.
@@ -200,6 +295,18 @@ impl<'a> Scope<'a> {
         Ok(step)
     }
 
+    /// Returns the service that a host name means for `from`, or else for a shared middleware.
+    fn service_named(&self, from: Option<&Service>, host: &str) -> Result<Option<ServiceId>, AmbiguousName> {
+        let owner = self.owner.filter(|_| from.is_some());
+        let name = host.strip_prefix("tasks.").unwrap_or(host);
+
+        let others = siblings(self.state, owner, from.map_or_else(ServiceId::default, |it| it.id));
+        let named = others.chain(from).filter(|service| has_name(service, name));
+        let candidates = named.map(|service| Candidate { service, value: service.id }).collect();
+
+        Ok(nearest(from, &format!("the name {name}"), candidates)?.map(|found| found.value))
+    }
+
     /// Returns the service that an authentication address names, or `None` if it is outside the
     /// cluster.
     fn server(
@@ -210,12 +317,8 @@ impl<'a> Scope<'a> {
         let owner = self.owner.filter(|_| from.is_some());
         let name = auth.host.strip_prefix("tasks.").unwrap_or(&auth.host);
 
-        let others = siblings(self.state, owner, from.map_or_else(ServiceId::default, |it| it.id));
-        let named = others.chain(from).filter(|service| has_name(service, name));
-        let candidates = named.map(|service| Candidate { service, value: service.id }).collect();
-
-        match nearest(from, &format!("the name {name}"), candidates)? {
-            Some(found) => Ok(Some(found.value)),
+        match self.service_named(from, &auth.host)? {
+            Some(id) => Ok(Some(id)),
             // The request would come from the host's network, which is closed to tenants.
             None if owner.is_some() => Err(MiddlewareError::ForeignServer(name.into())),
             // A tenant cannot see the services that a shared middleware refers to.

@@ -3,7 +3,10 @@
 //! those nodes. See `docs/internals/formats.md`.
 
 use shoal_model::fields::{Needs, SetField};
-use shoal_model::labels::{DNS_OWN_ADDRESS, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, VOLUME_SINGLE_HOST};
+use shoal_model::labels::{
+    DNS_OWN_ADDRESS, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE_MAX_BODY, ROUTE_RATE_LIMIT,
+    ROUTE_SERVERS, VOLUME_SINGLE_HOST,
+};
 use shoal_model::version::{ShoalVersion, TooOld};
 use shoal_model::{Node, NodeId, Role};
 
@@ -70,7 +73,14 @@ impl Requirement {
 
 /// A manager of 0.3 rejects these labels in a tenant's service, so its state would diverge.
 fn label_requirement(labels: &Labels) -> Option<Requirement> {
-    let keys = [VOLUME_SINGLE_HOST.key, PLACEMENT_CONSTRAINT.key, DNS_OWN_ADDRESS.key];
+    let keys = [
+        VOLUME_SINGLE_HOST.key,
+        PLACEMENT_CONSTRAINT.key,
+        DNS_OWN_ADDRESS.key,
+        ROUTE_MAX_BODY.key,
+        ROUTE_RATE_LIMIT.key,
+        ROUTE_SERVERS.key,
+    ];
     let subject = keys.into_iter().find(|key| labels.contains_key(*key))?;
     Some(Requirement { subject, since: ShoalVersion::new(0, 4), readers: Readers::Managers })
 }

@@ -22,7 +22,7 @@ use crate::tables::tenancy::{Tenant, TenantGrant};
 /// The service labels that affect only the service itself. The others send requests from managers,
 /// preempt other tasks, or select host addresses and other nodes' images.
 #[rustfmt::skip]
-const SERVICE_LABELS: [&str; 51] = [
+const SERVICE_LABELS: [&str; 53] = [
     STACK_LABEL, "com.docker.stack.image", keys::AT_MOST_ONE.key, keys::BALANCE.key, keys::DRAIN.key,
     keys::DRAIN_DELAY.key, keys::FAILOVER.key, keys::FAILURE_DELAY.key, keys::HEAL_ERRORS.key,
     keys::HEAL_MEMORY.key, keys::JOB_DEADLINE.key, keys::JOB_RERUN.key, keys::MIGRATE_CONSTRAINT.key,
@@ -33,6 +33,7 @@ const SERVICE_LABELS: [&str; 51] = [
     keys::SCHEDULE_ZONE.key, keys::SILENCE.key, keys::UPDATE_CANARY.key, keys::UPDATE_KEEP.key,
     keys::UPDATE_PROMOTION.key, keys::UPDATE_STRATEGY.key, keys::UPDATE_WATCH.key, keys::VOLUME_DISPOSABLE.key,
     keys::ROUTE.key, keys::ROUTE_MIDDLEWARES.key, keys::ROUTE_PREVIEW.key, keys::ROUTE_STICKY.key,
+    keys::ROUTE_MAX_BODY.key, keys::ROUTE_RATE_LIMIT.key,
     keys::VOLUME_AFTER.key, keys::VOLUME_BACKUP.key, keys::VOLUME_BEFORE.key, keys::VOLUME_COMMAND_TIMEOUT.key,
     keys::VOLUME_PAUSE.key, keys::VOLUME_PROMOTE_MAX_AGE.key, keys::VOLUME_REPLICAS.key,
     keys::VOLUME_REPLICAS_INTERVAL.key, keys::VOLUME_SINGLE_HOST.key, keys::PLACEMENT_CONSTRAINT.key,
