@@ -38,6 +38,8 @@ const LISTEN: &str = "listen.bin";
 pub(crate) const CHECKPOINT: &str = "checkpoint.bin";
 /// The encrypted routes and certificates of an ingress node.
 pub(crate) const INGRESS: &str = "ingress.bin";
+/// The ingress nodes, and the addresses that tenants share with hosts.
+pub(crate) const ORIGINS: &str = "origins.bin";
 /// The first index of the restored cluster that the node follows.
 pub(crate) const EPOCH: &str = "epoch.bin";
 /// The highest epoch of a restored cluster that has run next to the node's own.
@@ -314,6 +316,7 @@ impl Files {
         self.disk.remove(CATALOG_FILE).await?;
         self.disk.remove(CHECKPOINT).await?;
         self.disk.remove(INGRESS).await?;
+        self.disk.remove(ORIGINS).await?;
         for name in [KEY_FILE, CERT_FILE, CA_FILE] {
             self.disk.remove(&in_identity(name)).await?;
         }

@@ -11,14 +11,14 @@ use std::time::Duration;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
-use shoal_agent::mesh::{IngressChange, IngressConfig};
+use shoal_agent::mesh::{IngressChange, IngressConfig, IngressRoster, Origins, Perimeter};
 use shoal_model::{Backoff, Secret};
 use shoal_raft::disk::Disk;
 use shoal_wire::tagged;
 use tokio::sync::watch;
 
 use crate::cache_file::{self, SAVE_BYTES_PER_SECOND};
-use crate::files::INGRESS;
+use crate::files::{INGRESS, ORIGINS};
 use crate::identity::StoredMember;
 use crate::mesh::Mesh;
 
@@ -30,6 +30,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Serialize, Deserialize)]
 enum Stored {
     V1 { nonce: [u8; NONCE_LEN], sealed: Secret },
+}
+
+#[derive(Serialize, Deserialize)]
+enum StoredOrigins {
+    V1(Origins),
 }
 
 /// The content of the file.
@@ -46,6 +51,8 @@ pub struct LocalIngress {
     member: Arc<StoredMember>,
     config: watch::Sender<IngressConfig>,
     saved: tokio::sync::Mutex<Saved>,
+    origins: watch::Sender<Origins>,
+    saved_origins: tokio::sync::Mutex<Origins>,
 }
 
 impl LocalIngress {
@@ -55,8 +62,23 @@ impl LocalIngress {
         disk: Arc<dyn Disk>,
         member: Arc<StoredMember>,
     ) -> Arc<Self> {
-        let ingress =
-            Self { mesh, disk, member, config: watch::Sender::default(), saved: Default::default() };
+        let origins = match cache_file::load(&*disk, ORIGINS).await {
+            Some(StoredOrigins::V1(cached)) => {
+                mesh.set_origins(&cached);
+                cached
+            }
+            None => Origins::default(),
+        };
+
+        let ingress = Self {
+            mesh,
+            disk,
+            member,
+            config: watch::Sender::default(),
+            saved: Default::default(),
+            saved_origins: origins.clone().into(),
+            origins: watch::Sender::new(origins),
+        };
 
         if let Some(cached) = ingress.load().await {
             tracing::info!(routes = cached.routes.len(), "serving cached HTTP routes");
@@ -68,11 +90,25 @@ impl LocalIngress {
     }
 
     /// Applies an update from the leader. Returns whether this node serves the ingress.
-    pub(crate) fn update(&self, changes: Vec<IngressChange>) -> bool {
+    pub(crate) fn update(&self, changes: Vec<IngressChange>, roster: Option<IngressRoster>) -> bool {
+        // A leader of version 0.3 sends no roster, and would not keep an earlier one up to date.
+        if roster.is_some() || matches!(changes.first(), Some(IngressChange::Clear)) {
+            self.change_origins(|origins| origins.set_roster(roster));
+        }
+
         self.config.send_modify(|config| config.apply(changes));
         let config = self.config.borrow();
         self.mesh.set_ingress(&config);
         config.listeners.is_some()
+    }
+
+    pub(crate) fn set_perimeter(&self, perimeter: &Perimeter) {
+        self.change_origins(|origins| origins.set_perimeter(perimeter));
+    }
+
+    fn change_origins(&self, change: impl FnOnce(&mut Origins)) {
+        self.origins.send_modify(change);
+        self.mesh.set_origins(&self.origins.borrow());
     }
 
     fn key(&self) -> io::Result<LessSafeKey> {
@@ -111,9 +147,27 @@ impl LocalIngress {
         Ok(Stored::V1 { nonce, sealed: Secret(sealed) })
     }
 
+    /// Writes the caches that have changed, and returns the number of bytes.
+    async fn save(&self) -> io::Result<usize> {
+        let origins = self.save_origins().await;
+        Ok(self.save_config().await? + origins?)
+    }
+
+    async fn save_origins(&self) -> io::Result<usize> {
+        let mut saved = self.saved_origins.lock().await;
+        let origins = self.origins.borrow().clone();
+        if origins == *saved {
+            return Ok(0);
+        }
+
+        let bytes = cache_file::save(&*self.disk, ORIGINS, StoredOrigins::V1(origins.clone())).await?;
+        *saved = origins;
+        Ok(bytes)
+    }
+
     /// Writes the cache if the configuration or the node's key has changed. Returns the number of
     /// bytes.
-    async fn save(&self) -> io::Result<usize> {
+    async fn save_config(&self) -> io::Result<usize> {
         let mut saved = self.saved.lock().await;
         let config = self.config.borrow().clone();
         let key_tag = self.key_tag();
@@ -133,6 +187,7 @@ impl LocalIngress {
     /// Keeps the cache up to date. Runs until it is cancelled.
     pub(crate) async fn run_cache_writer(self: Arc<Self>) {
         let mut config = self.config.subscribe();
+        let mut origins = self.origins.subscribe();
         let mut renewals = self.member.trust.subscribe();
         config.mark_changed();
 
@@ -140,6 +195,7 @@ impl LocalIngress {
             tokio::select! {
                 biased;
                 _ = config.changed() => {}
+                _ = origins.changed() => {}
                 _ = renewals.changed() => {}
             }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use shoal_agent::dns::{ContainerResolver, NameTable};
 use shoal_agent::feed::View;
 use shoal_agent::image::{ImageSource, ImageStore};
-use shoal_agent::mesh::{Exclusions, IngressConfig, Options, Perimeter, Route, RouteOwner, Routes};
+use shoal_agent::mesh::{Exclusions, IngressConfig, Options, Origins, Perimeter, Route, RouteOwner, Routes};
 use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers,
@@ -63,6 +63,8 @@ pub trait Mesh: Send + Sync + 'static {
     fn set_perimeter(&self, _perimeter: Perimeter) {}
     /// Sets the HTTP routes and certificates that this node serves.
     fn set_ingress(&self, _config: &IngressConfig) {}
+    /// Sets what the proxy knows about clients inside the cluster.
+    fn set_origins(&self, _origins: &Origins) {}
     /// Returns this host's addresses for the perimeter.
     fn host_addresses(&self) -> Option<Vec<IpAddr>> {
         None
@@ -314,6 +316,10 @@ impl Mesh for RealMesh {
 
     fn set_perimeter(&self, perimeter: Perimeter) {
         self.proxy.set_perimeter(perimeter);
+    }
+
+    fn set_origins(&self, origins: &Origins) {
+        self.proxy.set_origins(origins);
     }
 
     fn set_ingress(&self, config: &IngressConfig) {

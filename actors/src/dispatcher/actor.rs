@@ -105,6 +105,9 @@ impl Leading {
     /// changes.
     fn send_perimeter(&mut self, state: &State) {
         if state.tenants().iter().next().is_none() {
+            // Nodes forget the hosts' addresses now, so the next tenant needs them again.
+            self.perimeter = Perimeter::default();
+            self.is_perimeter_stale = true;
             return;
         }
         let current =

@@ -304,10 +304,10 @@ impl Agent {
                             }
                             Ok(())
                         }
-                        Some(Incoming::Message(ToNode::Ingress(IngressUpdate { changes, completes }))) => {
+                        Some(Incoming::Message(ToNode::Ingress(IngressUpdate { changes, completes, roster }))) => {
                             ingress_changes.extend(changes);
                             let changes = completes.map(|index| (index, std::mem::take(&mut ingress_changes)));
-                            match changes.and_then(|(index, it)| self.ingress.as_ref()?.update(it).then_some(index)) {
+                            match changes.and_then(|(index, it)| self.ingress.as_ref()?.update(it, roster).then_some(index)) {
                                 Some(index) => send(&mut tx, &FromNode::IngressApplied(index)).await,
                                 None => Ok(()),
                             }
@@ -453,6 +453,9 @@ impl Agent {
                 Ok(())
             }
             ToNode::Perimeter(perimeter) => {
+                if let Some(ingress) = &self.ingress {
+                    ingress.set_perimeter(&perimeter);
+                }
                 if let Some(routing) = &self.routing {
                     routing.mesh().set_perimeter(perimeter);
                 }

@@ -1,9 +1,10 @@
-//! Sends the ingress's routes and certificates to the nodes that serve it, and to no others.
+//! Sends the ingress's routes and certificates to the nodes that serve it, and to no others. All
+//! nodes learn which ones those are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_agent::mesh::{IngressChange, IngressConfig, IngressUpdate, Listeners};
+use shoal_agent::mesh::{IngressChange, IngressConfig, IngressRoster, IngressUpdate, Listeners};
 use shoal_model::NodeId;
 use shoal_state::ingress::HttpRoute;
 use shoal_state::store::State;
@@ -25,6 +26,7 @@ struct Sent {
 pub(super) struct IngressFeed {
     routes: Arc<[Arc<HttpRoute>]>,
     config: IngressConfig,
+    roster: IngressRoster,
     /// The log index of the state from which `config` was computed.
     index: u64,
     /// The log index at which the nodes were last compared with `sent`.
@@ -38,13 +40,13 @@ fn split(changes: Vec<IngressChange>, index: u64) -> Vec<IngressUpdate> {
     let mut bytes = 0;
     for change in changes {
         if bytes >= PART_BYTES {
-            parts.push(IngressUpdate { changes: std::mem::take(&mut open), completes: None });
+            parts.push(IngressUpdate { changes: std::mem::take(&mut open), completes: None, roster: None });
             bytes = 0;
         }
         bytes += codec::size(&change).unwrap_or_default();
         open.push(change);
     }
-    parts.push(IngressUpdate { changes: open, completes: Some(index) });
+    parts.push(IngressUpdate { changes: open, completes: Some(index), roster: None });
     parts
 }
 
@@ -85,18 +87,24 @@ impl IngressFeed {
         }
         let changes = if changes.is_empty() { Vec::new() } else { split(changes, self.index) };
 
+        let roster = IngressRoster::of(state);
+        let is_new_roster = roster != self.roster;
+        self.roster = roster;
+
         let mut updates = Vec::new();
         let mut before = std::mem::take(&mut self.sent);
         for node in sessions {
-            let is_ingress =
-                state.ingress().enabled().zip(state.node(node)).is_some_and(|(it, node)| it.runs_on(node));
+            let is_ingress = self.roster.nodes.contains(&node);
             let sent = before.remove(&node).filter(|sent| sent.is_ingress == is_ingress);
-            let parts = match (&sent, is_ingress) {
+            let mut parts = match (&sent, is_ingress) {
                 (Some(_), true) => changes.clone(),
                 (Some(_), false) => Vec::new(),
                 (None, true) => split(self.config.changes_since(None), self.index),
                 (None, false) => split(vec![IngressChange::Clear], self.index),
             };
+            if is_new_roster || sent.is_none() {
+                self.add_roster(&mut parts);
+            }
 
             let mut sent = sent.unwrap_or(Sent { is_ingress, index: 0, confirmed: 0 });
             if !parts.is_empty() {
@@ -106,6 +114,11 @@ impl IngressFeed {
             updates.extend(parts.into_iter().map(|part| (node, part)));
         }
         updates
+    }
+
+    fn add_roster(&self, parts: &mut Vec<IngressUpdate>) {
+        let changes = parts.pop().map(|last| last.changes).unwrap_or_default();
+        parts.push(IngressUpdate { changes, completes: Some(self.index), roster: Some(self.roster.clone()) });
     }
 
     /// Returns the log index as of which all ingress nodes that are not down serve it.

@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use shoal_agent::mesh::{Backend, IngressConfig, OpenConnections, RouteChange, RouteOwner};
+use shoal_agent::mesh::{Backend, IngressConfig, OpenConnections, Origins, RouteChange, RouteOwner};
 use shoal_model::{NodeId, TaskId};
 use tokio::sync::watch;
 
@@ -110,6 +110,7 @@ pub(crate) struct Shared {
     /// Set when a newer proxy has taken over the listeners.
     retired: watch::Sender<bool>,
     presence: Mutex<Presence>,
+    origins: watch::Sender<Origins>,
     flows: Flows,
     /// Cloned for each plain HTTP connection that depends on the tunnel.
     tunneled: Arc<()>,
@@ -176,6 +177,7 @@ impl LoadBalancer {
             ports_changed: watch::Sender::default(),
             retired: watch::Sender::default(),
             presence: Mutex::new(Presence::Connected),
+            origins: watch::Sender::default(),
             flows: Flows::default(),
             tunneled: Arc::default(),
             local_tasks: Arc::new(LocalTasks::new(config.addresses)),
@@ -219,7 +221,7 @@ impl LoadBalancer {
     /// Serves these HTTP routes and certificates. Open connections and requests are not affected.
     pub fn set_ingress(&self, config: &IngressConfig) {
         let (shared, mut listeners) = (&self.shared, self.listeners.lock());
-        shared.ingress.configure(config);
+        shared.ingress.configure(config, &shared.origins.borrow());
         let table = shared.table();
         let change =
             RouteChange { before: table.route(RouteOwner::Ingress).cloned(), after: ingress::ports(config) };
@@ -227,6 +229,14 @@ impl LoadBalancer {
             *shared.table.write() = Arc::new(table.with(&[change], shared.node).0);
             listeners.follow(shared);
         }
+    }
+
+    /// Sets the nodes that may reach the ports of HTTP routes, and the addresses that prove nothing.
+    pub fn set_origins(&self, origins: &Origins) {
+        // The lock orders this with `set_ingress`.
+        let _listeners = self.listeners.lock();
+        self.shared.origins.send_replace(origins.clone());
+        self.shared.ingress.set_origins(origins);
     }
 
     /// Makes the idle connections to these tasks move to others.

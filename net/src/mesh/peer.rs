@@ -120,7 +120,7 @@ async fn serve(shared: Arc<Shared>, mut stream: TcpStream, from: IpAddr) {
         return reject(&shared, &stream, connect_status::FAILED).await;
     };
     let relay = async {
-        let (task, counted) = match accept(&shared, &request).await {
+        let (task, counted) = match accept(&shared, &request, from).await {
             Ok(connected) => connected,
             Err(ConnectFailure::Draining) => return reject(&shared, &stream, connect_status::DRAINING).await,
             Err(ConnectFailure::Failed(why) | ConnectFailure::Silent(why)) => {
@@ -198,14 +198,16 @@ async fn admit(
 async fn accept(
     shared: &Shared,
     request: &ConnectRequest,
+    from: IpAddr,
 ) -> Result<(Task, ConnectionGuard), ConnectFailure> {
     if shared.flows.draining_for(request.task).is_some() || shared.presence() == Presence::Stopped {
         return Err(ConnectFailure::Draining);
     }
-    let route = timeout(ROUTE_TIMEOUT, route(shared, request)).await.ok().flatten().ok_or_else(|| {
-        let ConnectRequest { task, port, .. } = request;
-        ConnectFailure::Failed(format!("task {task} does not accept traffic on port {port} on this node"))
-    })?;
+    let route =
+        timeout(ROUTE_TIMEOUT, route(shared, request, from)).await.ok().flatten().ok_or_else(|| {
+            let ConnectRequest { task, port, .. } = request;
+            ConnectFailure::Failed(format!("task {task} does not accept traffic on port {port} on this node"))
+        })?;
     let counted = shared.flows.enter(request.task).map_err(|_| ConnectFailure::Draining)?;
     let task = match request.protocol {
         Protocol::Tcp => Task::Tcp(connect_local(shared, &route, request, LAST_CONNECT_TIMEOUT).await?),
@@ -215,13 +217,32 @@ async fn accept(
     Ok((task, counted))
 }
 
-/// Waits for a route that publishes the requested task and port. Other destinations are never served.
-async fn route(shared: &Shared, request: &ConnectRequest) -> Option<Arc<Route>> {
-    let mut changed = shared.changed.subscribe();
+/// Waits for a route that opens the requested task and port to the node at `from`. That node may
+/// have learned before this one that it serves the ingress.
+pub(super) async fn route(shared: &Shared, request: &ConnectRequest, from: IpAddr) -> Option<Arc<Route>> {
+    let mut routes = shared.changed.subscribe();
+    let mut origins = shared.origins.subscribe();
     loop {
-        if let Some(route) = shared.table().serving(request.task, request.protocol, request.port) {
-            return Some(Arc::clone(route));
+        if let Some(route) = permitted_route(shared, request, from) {
+            return Some(route);
         }
-        changed.changed().await.ok()?;
+
+        tokio::select! {
+            biased;
+            changed = routes.changed() => changed.ok()?,
+            changed = origins.changed() => changed.ok()?,
+        }
     }
+}
+
+/// A port that only HTTP routes use is reserved for ingress nodes, which apply their middlewares.
+fn permitted_route(shared: &Shared, request: &ConnectRequest, from: IpAddr) -> Option<Arc<Route>> {
+    let table = shared.table();
+    let route = table.serving(request.task, request.protocol, request.port)?;
+
+    // Nodes that share a host have no tunnel, and can reach each other's tasks anyway.
+    let is_permitted = table.is_published(request.task, request.protocol, request.port)
+        || from.is_loopback() && shared.addr.ip().is_loopback()
+        || shared.origins.borrow().is_ingress(from);
+    is_permitted.then(|| Arc::clone(route))
 }

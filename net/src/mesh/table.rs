@@ -191,6 +191,14 @@ impl Table {
         })
     }
 
+    /// Returns whether the clients of a published port can reach this port of a local task.
+    pub(super) fn is_published(&self, task: TaskId, protocol: Protocol, port: u16) -> bool {
+        let route = self.here.get(&task).and_then(|owner| self.routes.get(owner));
+        route.is_some_and(|route| {
+            route.ports.iter().any(|it| it.protocol == protocol && it.target_port == port)
+        })
+    }
+
     /// Returns the route of a local task, if the route targets the given container port.
     pub(super) fn serving(&self, task: TaskId, protocol: Protocol, port: u16) -> Option<&Arc<Route>> {
         let is_preview =

@@ -19,10 +19,10 @@ use parking_lot::Mutex;
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::{Subscriber, View};
 use shoal_agent::mesh::{
-    Exclusions, IngressConfig, OpenConnections, Perimeter, Route, RouteChange, RouteOwner, Routes,
+    Exclusions, IngressConfig, OpenConnections, Origins, Perimeter, Route, RouteChange, RouteOwner, Routes,
 };
 use shoal_model::version::ShoalVersion;
-use shoal_model::{AttachmentId, Backoff, NodeId, TaskId};
+use shoal_model::{AttachmentId, Backoff, GATEWAY_BRIDGE, NodeId, TaskId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
@@ -36,6 +36,7 @@ use super::messages::{
 };
 use crate::dns::DnsStats;
 use crate::handover;
+use crate::host::addresses::networks_of;
 use crate::host::namespace::Namespace;
 use crate::limits::LogLimit;
 use crate::mesh::{Addresses, Leader, MeshStats};
@@ -79,6 +80,7 @@ struct Desired {
     exclusions: Option<Exclusions>,
     perimeter: Option<Arc<Perimeter>>,
     ingress: Option<IngressConfig>,
+    origins: Option<Arc<Origins>>,
     resolvers: OrdMap<AttachmentId, ContainerResolver>,
     /// The number of restarts that each peer has announced.
     restarts: OrdMap<NodeId, u64>,
@@ -92,6 +94,8 @@ impl Desired {
         // A new proxy starts to serve with its first routes, so they come after the rest.
         let updates = self.catalog.as_ref().map(|view| catalog.updates(view, 0)).filter(|it| !it.is_empty());
         messages.extend(updates.map(ToProxy::Catalog));
+        let origins = self.origins.as_deref().filter(|_| self.origins != sent.origins);
+        messages.extend(origins.cloned().map(ToProxy::Origins));
         messages.extend(
             self.exclusions.clone().filter(|_| self.exclusions != sent.exclusions).map(ToProxy::Exclusions),
         );
@@ -213,6 +217,13 @@ impl ProxyClient {
 
     pub fn set_perimeter(&self, perimeter: Perimeter) {
         self.shared.desired.send_modify(|desired| desired.perimeter = Some(Arc::new(perimeter)));
+    }
+
+    /// Sends `origins` together with the subnets of this host's gateway bridge.
+    pub fn set_origins(&self, origins: &Origins) {
+        let bridges = networks_of(GATEWAY_BRIDGE).unwrap_or_default();
+        let origins = Arc::new(Origins { bridges, ..origins.clone() });
+        self.shared.desired.send_modify(|desired| desired.origins = Some(origins));
     }
 
     pub fn set_ingress(&self, config: &IngressConfig) {

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::Update;
-use shoal_agent::mesh::{Exclusions, IngressChange, OpenConnections, Perimeter, Routes};
+use shoal_agent::mesh::{Exclusions, IngressChange, OpenConnections, Origins, Perimeter, Routes};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{AttachmentId, NodeId, ServiceId, TaskId};
 use shoal_state::store::is_readable;
@@ -70,6 +70,8 @@ pub(super) enum ToProxy {
     Perimeter(Perimeter),
     /// Changes to the HTTP ingress, which are applied together.
     Ingress(Vec<IngressChange>),
+    /// A proxy of version 0.3 ignores it.
+    Origins(Origins),
 }
 
 impl Withhold for ToProxy {

@@ -175,6 +175,7 @@ impl Session<'_> {
                 config.apply(changes);
                 self.balancer.iter().for_each(|balancer| balancer.set_ingress(config));
             }
+            ToProxy::Origins(origins) => self.balancer.iter().for_each(|it| it.set_origins(&origins)),
             ToProxy::PeerRestarting(node) => self.balancer.iter().for_each(|it| it.peer_restarting(node)),
             ToProxy::Response(number, response) => {
                 if let Some(caller) = self.calls.0.lock().waiting.remove(&number) {

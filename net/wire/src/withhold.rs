@@ -112,9 +112,11 @@ impl Withhold for ToNode {
     fn for_reader(&self, version: ShoalVersion) -> Self {
         match self {
             Self::Perimeter(perimeter) => Self::Perimeter(perimeter.for_reader(version)),
-            Self::Ingress(IngressUpdate { changes, completes }) => {
-                Self::Ingress(IngressUpdate { changes: changes.for_reader(version), completes: *completes })
-            }
+            Self::Ingress(IngressUpdate { changes, completes, roster }) => Self::Ingress(IngressUpdate {
+                changes: changes.for_reader(version),
+                completes: *completes,
+                roster: roster.clone(),
+            }),
             // The dispatcher withholds tasks itself, because it also rejects them.
             other => other.clone(),
         }

@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const POLL: Duration = Duration::from_millis(100);
-const CACHES: [&str; 3] = ["tasks.redb", "routes.bin", "metrics"];
+const CACHES: [&str; 4] = ["tasks.redb", "routes.bin", "origins.bin", "metrics"];
 /// Files that may be corrupt without preventing the node from starting. The caches are not listed.
 const OPTIONAL: [&str; 7] = [
     "address.bin",
@@ -74,8 +74,8 @@ fn corrupt_caches(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::until("the task to be adopted", START_MAX, POLL, || {
             let page = Page::parse(&host.metrics()?.text());
             let seen = ["shoal_tasks_local", "shoal_node_corrupt_files"].map(|name| page.sum(name));
-            wait::seen(seen == [Some(1.0), Some(3.0)], || {
-                format!("[local tasks, corrupt files] is {seen:?}, expected [1, 3]")
+            wait::seen(seen == [Some(1.0), Some(4.0)], || {
+                format!("[local tasks, corrupt files] is {seen:?}, expected [1, 4]")
             })
         })?;
         client.await_backends(cluster.lab, 1)?;

@@ -45,7 +45,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::RwLock;
 use rustls::ServerConfig;
-use shoal_agent::mesh::{Backends, HttpTargets, IngressConfig, Options, Route, RouteOwner};
+use shoal_agent::mesh::{Backends, HttpTargets, IngressConfig, Options, Origins, Route, RouteOwner};
 use shoal_agent::port_errors::INGRESS_NAME;
 use shoal_agent::traffic::RouteResponses;
 use shoal_model::{PortConfig, TaskId};
@@ -91,8 +91,12 @@ impl Ingress {
         self.tls.get_or_init(create).clone()
     }
 
-    pub(super) fn configure(&self, config: &IngressConfig) {
-        let site = Arc::new(Site::new(config, &self.site()));
+    pub(super) fn set_origins(&self, origins: &Origins) {
+        self.configure(&self.site().config, origins);
+    }
+
+    pub(super) fn configure(&self, config: &IngressConfig, origins: &Origins) {
+        let site = Arc::new(Site::new(config, origins, &self.site()));
         *self.site.write() = site;
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::UNIX_EPOCH;
 
 use rustls::sign::CertifiedKey;
-use shoal_agent::mesh::IngressConfig;
+use shoal_agent::mesh::{IngressConfig, Origins};
 use shoal_agent::traffic::RouteResponses;
 use shoal_model::{ServiceId, Timestamp};
 use shoal_state::ingress::{HttpRoute, Issued, Source};
@@ -91,12 +91,12 @@ pub(super) struct Site {
 
 impl Site {
     /// Builds the indexes, and takes over the counters of `previous`.
-    pub(super) fn new(config: &IngressConfig, previous: &Self) -> Self {
+    pub(super) fn new(config: &IngressConfig, origins: &Origins, previous: &Self) -> Self {
         let mut routes: Vec<_> = config.routes.values().cloned().collect();
         routes.sort_by_cached_key(|route| route.precedence());
 
         let proxies = config.listeners.as_ref().map_or(&[][..], |it| &it.trusted_proxies[..]);
-        let trust = Trust::new(proxies, &[]);
+        let trust = Trust::new(proxies, &origins.shared_with_tenants());
 
         let mut site = Self { config: config.clone(), trust, ..Self::default() };
         for route in routes {

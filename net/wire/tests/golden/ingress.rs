@@ -71,7 +71,11 @@ pub(crate) fn ingress() -> Vec<u8> {
     assert!(
         config.routes.values().any(|route| route.action.as_ref().is_ok_and(|it| it.middlewares.len() == 10))
     );
-    let update = ToNode::Ingress(IngressUpdate { changes: config.changes_since(None), completes: Some(8) });
+    let update = ToNode::Ingress(IngressUpdate {
+        changes: config.changes_since(None),
+        completes: Some(8),
+        roster: None,
+    });
     let rest = (
         IngressWrite::RemoveCertificate("a".into(), 9),
         ApplyError::InvalidRoute("k".into()),

@@ -8,9 +8,12 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 use shoal_model::{Secret, ServiceId};
 use shoal_state::ingress::{Challenge, HttpRoute, IngressSettings, Issued};
 use shoal_state::store::State;
+
+use super::origins::IngressRoster;
 
 /// The challenge token to which ingress nodes respond with the cluster's ID, for `shoal doctor`.
 pub const PROBE_TOKEN: &str = "shoal-cluster";
@@ -68,6 +71,9 @@ pub struct IngressUpdate {
     /// In the last part of an update, the log index that the result matches. Earlier parts are not
     /// served.
     pub completes: Option<u64>,
+    /// In the last part of an update that starts with `Clear`, and after a change. All nodes get it.
+    #[serde(with = "InfoSince::<4>")]
+    pub roster: Option<IngressRoster>,
 }
 
 fn differences<'a, K: Ord + Clone, V: PartialEq + Clone>(

@@ -9,6 +9,7 @@ mod ingress;
 mod local_routes;
 #[cfg(test)]
 mod options_tests;
+mod origins;
 mod peer_monitor;
 mod perimeter;
 mod route_changes;
@@ -23,6 +24,7 @@ pub(crate) use container_routes::publishes_domains;
 pub use drain::OpenConnections;
 pub use ingress::{Dashboard, IngressChange, IngressConfig, IngressUpdate, Listeners, PROBE_TOKEN};
 pub use local_routes::{Exclusions, LocalRoutes};
+pub use origins::{IngressRoster, Origins};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};
 pub use perimeter::{Perimeter, PerimeterHost};
 pub use route_changes::{RouteChange, RoutePatch, Routes};
