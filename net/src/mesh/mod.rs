@@ -34,6 +34,7 @@ mod upstream;
 mod wake;
 
 use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -111,6 +112,7 @@ pub(crate) struct Shared {
     retired: watch::Sender<bool>,
     presence: Mutex<Presence>,
     origins: watch::Sender<Origins>,
+    silent_nodes: RwLock<BTreeSet<NodeId>>,
     flows: Flows,
     /// Cloned for each plain HTTP connection that depends on the tunnel.
     tunneled: Arc<()>,
@@ -178,6 +180,7 @@ impl LoadBalancer {
             retired: watch::Sender::default(),
             presence: Mutex::new(Presence::Connected),
             origins: watch::Sender::default(),
+            silent_nodes: RwLock::default(),
             flows: Flows::default(),
             tunneled: Arc::default(),
             local_tasks: Arc::new(LocalTasks::new(config.addresses)),
@@ -262,6 +265,11 @@ impl LoadBalancer {
         if listeners.has_address_filters() || self.shared.presence() == Presence::Gone {
             listeners.follow(&self.shared);
         }
+    }
+
+    /// Sets the nodes that do not respond to this one while it has no leader.
+    pub fn set_silent_nodes(&self, nodes: BTreeSet<NodeId>) {
+        *self.shared.silent_nodes.write() = nodes;
     }
 
     pub fn set_presence(&self, presence: Presence) {

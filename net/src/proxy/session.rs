@@ -157,7 +157,10 @@ impl Session<'_> {
                 updates.into_iter().for_each(|update| view.apply(update));
                 self.names.update_consul(|zone| zone.view = view.clone());
             }
-            ToProxy::Exclusions(exclusions) => self.names.update_consul(|zone| zone.exclusions = exclusions),
+            ToProxy::Exclusions(exclusions) => {
+                self.balancer.iter().for_each(|it| it.set_silent_nodes(exclusions.nodes.clone()));
+                self.names.update_consul(|zone| zone.exclusions = exclusions);
+            }
             ToProxy::Resolver(id, resolver) => {
                 let mut tables = self.tables.borrow_mut();
                 tables.names.set_resolver(id, resolver);

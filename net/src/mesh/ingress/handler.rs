@@ -17,7 +17,7 @@ use super::exchange::Exchange;
 use super::middleware::{self, Context, Finish};
 use super::outcomes::Visit;
 use super::select::select;
-use super::{dashboard, upstream};
+use super::{dashboard, health, upstream};
 use crate::mesh::stats::{PortCounters, add};
 
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
@@ -26,6 +26,11 @@ pub(super) async fn respond(downstream: &Downstream, request: Request<Incoming>)
     let started = Instant::now();
     let peer = &downstream.peer;
     let site = downstream.shared.ingress.site();
+
+    // Many load balancers send no valid `Host`.
+    if request.uri().path() == health::PATH {
+        return health::respond(&downstream.shared, &site);
+    }
 
     let (head, incoming) = request.into_parts();
     let body = RequestBody::new(incoming, &head);

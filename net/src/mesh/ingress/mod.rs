@@ -23,6 +23,7 @@ mod exchange;
 mod forwarding;
 mod handler;
 mod headers;
+mod health;
 mod hop;
 #[cfg(any(test, fuzzing))]
 pub(super) mod invariants;
