@@ -118,8 +118,15 @@ fn request_for(
     headers.remove(CONTENT_LENGTH);
     headers.remove(EXPECT);
 
-    // With another host, the owner of a route could ask a shared server about any site.
-    forwarding::describe_strictly(headers, &exchange.caller, peer, exchange.requested_authority.clone());
+    // The server must decide about the site that has selected the route. Some servers prefer
+    // `X-Original-URL` to the forwarding headers.
+    remove_headers(headers, |name| name.starts_with("x-original-"));
+    let requested = exchange.requested_authority.clone();
+    if server.trusts_forwarding && !exchange.caller.identity.is_unspecified() {
+        headers.insert(forwarding::FORWARDED_HOST, requested);
+    } else {
+        forwarding::describe_strictly(headers, &exchange.caller, peer, requested);
+    }
     set_header(headers, "x-forwarded-method", exchange.head.method.as_str());
     set_header(headers, "x-forwarded-uri", exchange.target());
 
@@ -133,7 +140,9 @@ fn request_for(
 
 /// Returns whether the server gets this header of the client's request.
 fn is_sent(server: &ForwardAuth, name: &str) -> bool {
-    server.request_headers.is_empty() || server.request_headers.iter().any(|it| it == name)
+    server.request_headers.is_empty()
+        || name.starts_with("x-forwarded-")
+        || server.request_headers.iter().any(|it| it == name)
 }
 
 /// Returns whether the task gets this header from the server instead of from the client.

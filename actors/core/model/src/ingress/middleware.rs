@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Backend, External, Regex};
-use crate::fields::VariantSince;
+use crate::fields::{InfoSince, VariantSince};
 use crate::objects::{Secret, ServiceId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +126,9 @@ pub struct ForwardAuth {
     pub response_headers_regex: Option<Regex>,
     /// The server's cookies that are added to the response.
     pub cookies: Vec<String>,
+    /// Whether the server gets the forwarding headers of trusted proxies and earlier middlewares.
+    #[serde(with = "InfoSince::<4>")]
+    pub trusts_forwarding: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

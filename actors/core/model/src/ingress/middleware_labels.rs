@@ -246,8 +246,8 @@ fn page_server(text: &str) -> Result<PageServer, ValueError> {
 }
 
 fn forward_auth(fields: &mut Fields<'_>) -> Option<Middleware> {
-    // Forwarding headers are trusted by the sender's address, and the response has a fixed limit.
-    fields.flag("forwardauth.trustforwardheader");
+    let trusts_forwarding = fields.is_on("forwardauth.trustforwardheader");
+    // The response has a fixed limit.
     fields.number::<i64>("forwardauth.maxresponsebodysize");
 
     let request_headers = fields.list("forwardauth.authrequestheaders", header_name);
@@ -267,6 +267,7 @@ fn forward_auth(fields: &mut Fields<'_>) -> Option<Middleware> {
         response_headers,
         response_headers_regex,
         cookies,
+        trusts_forwarding,
     })))
 }
 

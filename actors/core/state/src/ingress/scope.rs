@@ -389,6 +389,8 @@ fn hide_credentials(middleware: &mut Middleware) -> Result<(), MiddlewareError> 
             return Err(MiddlewareError::SetsRequestHeaders);
         }
         Middleware::BasicAuth { removes_header, .. } => *removes_header = true,
+        // The tenant's own middlewares could describe another client or site.
+        Middleware::ForwardAuth(auth) => auth.trusts_forwarding = false,
         _ => {}
     }
     Ok(())

@@ -280,3 +280,20 @@ fn duplicate_from_before_the_switch_is_reported() {
             && action(&cluster, 2).unwrap_err().starts_with("service blog has the same")
     );
 }
+
+#[test]
+fn shared_authentication_server_trusts_no_forwarding_header_on_a_tenants_route() {
+    let mut cluster = cluster();
+    let options = [("address", "https://sso.example.com"), ("trustforwardheader", "true")];
+    let shared = options.map(|(key, value)| (format!("sso.forwardauth.{key}"), value.to_owned()));
+    configure(&mut cluster, |it| it.middlewares.extend(shared)).unwrap();
+
+    for (id, name, host, is_trusted) in [(1, "blog", "blog", true), (2, "shop_web", "shop", false)] {
+        let route = format!("shoal.route={host}.example.com:80");
+        deploy(&mut cluster, name, &[&route, "shoal.route.middlewares=sso"]).unwrap();
+
+        let middlewares = action(&cluster, id).unwrap().middlewares;
+        let [Middleware::ForwardAuth(server)] = &middlewares[..] else { panic!("{middlewares:?}") };
+        assert_eq!(server.trusts_forwarding, is_trusted, "{name}");
+    }
+}
