@@ -267,7 +267,7 @@ impl LoadBalancer {
         }
     }
 
-    /// Sets the nodes that do not respond to this one while it has no leader.
+    /// Sets the nodes that do not respond to this one.
     pub fn set_silent_nodes(&self, nodes: BTreeSet<NodeId>) {
         *self.shared.silent_nodes.write() = nodes;
     }

@@ -43,6 +43,8 @@ responses! {
         pub middlewares: Vec<String>,
         /// The dashboard's host name, or empty.
         pub dashboard_host: String,
+        /// The shared middlewares on the dashboard's route.
+        pub dashboard_middlewares: Vec<String>,
         /// The directory URL of the ACME CA. Empty if the local CA issues all certificates.
         #[serde(rename = "ACMEDirectory")]
         pub acme_directory: String,
@@ -178,6 +180,8 @@ object! {
         middlewares_remove: Vec<String>,
         /// The dashboard's host name, or empty for none.
         dashboard_host: String,
+        /// The shared middlewares on the dashboard's route.
+        dashboard_middlewares: Vec<String>,
         /// The directory URL of the ACME CA, or empty to use only the local CA.
         #[serde(rename = "ACMEDirectory")]
         acme_directory: String,

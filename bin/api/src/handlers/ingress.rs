@@ -132,6 +132,7 @@ fn ingress_json(context: &Context, state: &State) -> v1::Ingress {
         traefik_https_entry_points: traefik.https_entry_points.clone(),
         traefik_redirect: traefik.redirects,
         middlewares: names.into_iter().collect(),
+        dashboard_middlewares: settings.dashboard_middlewares.clone(),
         dashboard_host: settings.dashboard_host.clone().unwrap_or_default(),
         acme_directory: acme.directory.clone().unwrap_or_default(),
         acme_email: acme.email.clone(),

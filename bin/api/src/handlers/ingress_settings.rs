@@ -65,7 +65,19 @@ pub(super) fn edit(
 
     let added = request.middlewares_add.unwrap_or_default();
     let removed = request.middlewares_remove.unwrap_or_default();
-    edit_middlewares(&mut settings.middlewares, added, &removed)
+    edit_middlewares(&mut settings.middlewares, added, &removed)?;
+    check_dashboard_middlewares(settings)
+}
+
+/// An unknown middleware would make the dashboard reject all requests.
+fn check_dashboard_middlewares(settings: &IngressSettings) -> Result<(), HttpError> {
+    for name in &settings.dashboard_middlewares {
+        if !settings.middlewares.keys().any(|key| middleware_name(key) == name) {
+            let problem = format!("invalid name {name:?}: expected that of a shared middleware");
+            return Err(HttpError::field("DashboardMiddlewares", problem));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the name of the shared middleware that has the option `key`.
@@ -77,6 +89,10 @@ fn edit_general(settings: &mut IngressSettings, request: &IngressRequest) -> Res
     let includes_workers = parsed("Placement", request.placement.as_ref(), parse_placement)?;
     let trusted_proxies = parsed_list("TrustedProxies", request.trusted_proxies.as_ref(), parse_range)?;
     let dashboard_host = parsed_or_empty("DashboardHost", request.dashboard_host.as_ref(), exact_host)?;
+    let dashboard_middlewares =
+        parsed_list("DashboardMiddlewares", request.dashboard_middlewares.as_ref(), |name: &str| {
+            Ok::<_, Infallible>(name.to_ascii_lowercase())
+        })?;
 
     set(&mut settings.is_enabled, request.enabled);
     set(&mut settings.includes_workers, includes_workers);
@@ -87,6 +103,7 @@ fn edit_general(settings: &mut IngressSettings, request: &IngressRequest) -> Res
     set(&mut settings.has_access_log, request.access_log);
     set(&mut settings.reads_traefik_labels, request.traefik_labels);
     set(&mut settings.dashboard_host, dashboard_host);
+    set(&mut settings.dashboard_middlewares, dashboard_middlewares);
 
     for (field, port) in [("HTTPPort", settings.http_port), ("HTTPSPort", settings.https_port)] {
         if port == 0 || settings.http_port == settings.https_port {

@@ -57,6 +57,10 @@ pub struct IngressSettings {
     /// Serve the dashboard on this host name. An empty value turns that off.
     #[arg(long, value_name = "HOST")]
     pub dashboard_host: Option<String>,
+    /// Shared middleware for the dashboard, such as an allowlist (repeatable). Replaces the earlier
+    /// ones, and an empty value removes them.
+    #[arg(long, value_name = "NAME")]
+    pub dashboard_middleware: Vec<String>,
     /// Define a shared middleware with Traefik's options, such as
     /// office.ipallowlist.sourcerange=10.0.0.0/8 (repeatable). Replaces all earlier options of that
     /// name.

@@ -65,6 +65,7 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
         middlewares_add: (!flags.middleware.is_empty()).then(|| flags.middleware.into_iter().collect()),
         middlewares_remove: list(flags.middleware_rm),
         dashboard_host: flags.dashboard_host,
+        dashboard_middlewares: list(flags.dashboard_middleware),
         acme_directory: flags.acme_directory,
         acme_email: flags.acme_email,
         acme_roots: flags
@@ -142,6 +143,7 @@ fn describe(ingress: &Ingress) -> String {
         ("DNS secret", ingress.dns_secret.clone()),
         ("DNS delay", ingress.dns_delay.clone()),
         ("Dashboard", ingress.dashboard_host.clone()),
+        ("Dashboard middlewares", ingress.dashboard_middlewares.join(", ")),
         ("Middlewares", ingress.middlewares.join(", ")),
         ("Trusted proxies", ingress.trusted_proxies.join(", ")),
         ("PROXY protocol", on(ingress.proxy_protocol)),

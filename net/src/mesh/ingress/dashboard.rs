@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::header::{HeaderValue, STRICT_TRANSPORT_SECURITY};
 use hyper::{Request, StatusCode};
 use parking_lot::Mutex;
 use shoal_agent::mesh::Listeners;
@@ -89,9 +90,16 @@ pub(super) async fn forward(
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 switch_protocols(downstream, upgrade, response, None)
             }
-            Ok(response) => hop::relay_direct(response),
+            Ok(response) => require_https(hop::relay_direct(response)),
             Err(_) => body::status(StatusCode::BAD_GATEWAY),
         };
     }
     body::status(StatusCode::SERVICE_UNAVAILABLE)
+}
+
+/// Tells browsers to use only HTTPS for a year. Subdomains are exempt, because they can be other
+/// sites.
+fn require_https(mut response: Response) -> Response {
+    response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));
+    response
 }

@@ -191,9 +191,12 @@ pub fn routes_of(state: &State, owner: Option<&Tenant>, service: &Service) -> Ve
 }
 
 fn dashboard(state: &State) -> Option<HttpRoute> {
-    let host = state.ingress.settings.as_ref()?.dashboard_host.clone()?;
+    let settings = state.ingress.settings.as_ref()?;
+    let host = settings.dashboard_host.clone()?;
     let action = match state.remote_api().filter(|api| api.is_enabled) {
-        Some(_) => Ok(Action { middlewares: Vec::new(), upstream: Upstream::Dashboard }),
+        Some(_) => Scope::new(state, None, Vec::new())
+            .dashboard_action(&settings.dashboard_middlewares)
+            .map_err(|error| error.to_string()),
         None => Err(RouteError::RemoteAccessOff.to_string()),
     };
 

@@ -118,6 +118,13 @@ impl<'a> Scope<'a> {
         Ok(Action { middlewares: expansion.middlewares, upstream })
     }
 
+    /// Returns the action of the dashboard's route, which has these shared middlewares.
+    pub(super) fn dashboard_action(&self, names: &[String]) -> Result<Action, RouteError> {
+        let mut expansion = Expansion::default();
+        self.expand(None, names, &mut expansion)?;
+        Ok(Action { middlewares: expansion.middlewares, upstream: Upstream::Dashboard })
+    }
+
     fn upstream(&self, service: &Service, backend: BackendRef) -> Result<Upstream, RouteError> {
         match backend {
             BackendRef::Own(backend) => Ok(Upstream::Service(service.id, backend)),

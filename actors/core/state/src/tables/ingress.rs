@@ -6,6 +6,7 @@ use std::time::Duration;
 use imbl::OrdMap;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::ManagersSince;
 use shoal_model::ingress::TraefikSettings;
 use shoal_model::labels::{INGRESS, Labels};
 use shoal_model::{ContentId, Node, Role, RootCa, Secret, Timestamp};
@@ -35,6 +36,9 @@ pub struct IngressSettings {
     /// The shared middlewares, as `NAME.KIND.OPTION` in lowercase.
     pub middlewares: Labels,
     pub dashboard_host: Option<String>,
+    /// The names of the shared middlewares on the dashboard's route.
+    #[serde(with = "ManagersSince::<4>")]
+    pub dashboard_middlewares: Vec<String>,
     /// The random text with which ingress nodes pass the addresses of the dashboard's clients.
     pub dashboard_key: Secret,
     pub acme: AcmeSettings,
@@ -90,6 +94,7 @@ impl Default for IngressSettings {
             traefik: TraefikSettings::default(),
             middlewares: Labels::new(),
             dashboard_host: None,
+            dashboard_middlewares: Vec::new(),
             dashboard_key: Secret::default(),
             acme: AcmeSettings {
                 directory: Some(LETS_ENCRYPT.into()),
