@@ -57,11 +57,14 @@ async fn serve_client(shared: Arc<Shared>, client: Client) -> io::Result<()> {
     // Without this, the kernel would hide a slow client's progress behind megabytes of unsent data.
     let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(2 * BUFFER_BYTES as u32);
 
+    let mut is_secure = false;
     if may_have_header && let Some(client) = timeout(START_TIMEOUT, proxy_header::read(&mut stream)).await?? {
-        from = canonical(client);
+        from = canonical(client.addr);
+        is_secure = client.is_secure;
     }
 
-    let peer = Peer::new(from, server, server.port() == listeners.https_port);
+    let mut peer = Peer::new(from, server, server.port() == listeners.https_port);
+    peer.is_secure |= is_secure;
     let downstream = Arc::new(Downstream { shared, peer, tunnel: Mutex::default() });
     if !downstream.peer.is_tls {
         return Box::pin(serve_http(downstream, stream)).await;

@@ -1,6 +1,6 @@
 //! The records and messages of the HTTP ingress.
 
-use shoal_agent::mesh::{IngressConfig, IngressUpdate};
+use shoal_agent::mesh::{IngressConfig, IngressRoster, IngressUpdate, Origins};
 use shoal_state::ingress::*;
 
 use super::*;
@@ -82,4 +82,16 @@ pub(crate) fn ingress() -> Vec<u8> {
         FromNode::IngressApplied(8),
     );
     bytes(&(writes, records(&state), update, rest))
+}
+
+pub(crate) fn callers() -> Vec<u8> {
+    let roster = IngressRoster { nodes: [node(1)].into(), has_tenants: true };
+    let origins = Origins {
+        ingress_nodes: Some(roster.nodes.clone()),
+        hosts: [(node(1), ["10.0.0.1".parse().unwrap()].into())].into(),
+        bridges: vec!["172.18.0.1/16".parse().unwrap()],
+    };
+    let update = IngressUpdate { changes: Vec::new(), completes: Some(2), roster: Some(roster) };
+    let settings = IngressSettings { dashboard_middlewares: vec!["a".into()], ..IngressSettings::default() };
+    codec::encode(&(update, origins, settings), ShoalVersion::new(0, 4)).unwrap()
 }

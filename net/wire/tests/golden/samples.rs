@@ -220,6 +220,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("user with several tenants", user_with_several_tenants()),
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
+        ("ingress callers of 0.4", ingress::callers()),
         ("route report", route_report()),
         ("waits and retention", protection::waits_and_retention()),
         ("oom kills", oom_kills()),

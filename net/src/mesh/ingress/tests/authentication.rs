@@ -187,3 +187,26 @@ async fn forwardauth_rejects_requests_while_its_server_is_absent_or_silent() {
     assert_eq!(client.read_status().await, 504);
     assert!(fixture.received().is_empty());
 }
+
+#[tokio::test]
+async fn forwardauth_gets_other_forwarding_headers_only_if_it_trusts_them_and_never_another_host() {
+    let mut fixture = with_forward_auth("");
+
+    for (is_trusted, prefix) in [(false, ""), (true, "/claimed")] {
+        let labels = format!(
+            "routers.app.rule=Host(`a.test`)
+            routers.app.middlewares=pose,m
+            middlewares.pose.headers.customrequestheaders.Host=b.test
+            middlewares.pose.headers.customrequestheaders.X-Original-URL=https://b.test/
+            middlewares.m.{ADDRESS}
+            middlewares.m.forwardauth.trustforwardheader={is_trusted}"
+        );
+        fixture.deploy("app", &labels);
+        fixture.send(get("http://a.test/").sent_by(PROXY).header("x-forwarded-prefix", "/claimed")).await;
+
+        let [check] = fixture.received_exactly();
+        assert_eq!(check.header("x-forwarded-prefix"), prefix);
+        assert_eq!(check.header("x-forwarded-host"), "a.test");
+        assert_eq!(check.header("x-original-url"), "");
+    }
+}

@@ -111,3 +111,9 @@ async fn client_with_too_many_waiting_requests_gets_429() {
         assert_eq!(client.read_status().await, 503);
     }
 }
+
+#[tokio::test]
+async fn browsers_are_told_to_keep_to_https() {
+    let reply = with_dashboard().send(get("https://shoal.test/ui/login")).await;
+    assert_eq!(reply.header("strict-transport-security"), "max-age=31536000");
+}

@@ -2,6 +2,7 @@
 //! [`fixture`].
 
 mod authentication;
+mod caller;
 mod dashboard;
 mod exchange;
 mod fixture;
