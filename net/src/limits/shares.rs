@@ -110,6 +110,13 @@ impl<S: Ord + Copy> FairPermit<S> {
         self.amount = amount;
     }
 
+    /// Evicts this permit, because its source has exceeded another limit.
+    pub fn evict(&self) {
+        if let Some(eviction) = self.limit.shares.lock().remove(self.source, self.number) {
+            self.limit.evict(&eviction);
+        }
+    }
+
     #[must_use]
     pub fn is_evicted(&self) -> bool {
         self.eviction.has_happened.load(Ordering::Acquire)

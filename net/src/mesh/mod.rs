@@ -299,6 +299,7 @@ impl LoadBalancer {
     pub fn stats(&self) -> MeshStats {
         let (ports, warning) = self.listeners.lock().stats();
         let (kept, evicted) = (self.shared.clients.kept.load(Relaxed), self.shared.permits.evicted());
+        let evicted = evicted + self.shared.ingress.evicted();
         let routes = self.shared.ingress.stats(&self.shared.table());
         let responses = self.shared.ingress.responses();
         MeshStats { kept, evicted, warning, routes, responses, ..self.shared.stats.read(ports) }

@@ -71,7 +71,7 @@ pub(super) struct Permits {
 /// A permit for one connection, released on drop.
 #[derive(Debug)]
 pub(super) struct ConnectionPermit {
-    fair: FairPermit<Source>,
+    pub(super) fair: FairPermit<Source>,
     _open: OwnedSemaphorePermit,
 }
 

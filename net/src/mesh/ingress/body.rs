@@ -16,8 +16,10 @@ use hyper::{Request, StatusCode, Version};
 use shoal_model::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::task::AbortHandle;
 use tokio::time::{Sleep, sleep, timeout};
 
+use super::account::{Account, Chunk, Holds, size_of_headers};
 use super::exchange::is_grpc;
 use crate::mesh::stats::{PortCounters, add};
 
@@ -50,6 +52,44 @@ pub(super) fn reject(code: StatusCode) -> Box<Response> {
     Box::new(status(code))
 }
 
+/// The body of a response, whose parts are charged to its request until they have been sent.
+pub(super) struct ChargedBody {
+    body: ResponseBody,
+    account: Arc<Account>,
+    /// Stands for the head until the server has room for more.
+    head: Option<Chunk>,
+}
+
+impl ChargedBody {
+    pub(super) fn wrap(response: Response, account: Arc<Account>) -> hyper::Response<Self> {
+        let held = response.extensions().get::<Holds>().map_or(0, |holds| holds.0);
+        // If this evicts the request, its connection ends it.
+        account.reserve(held + size_of_headers(response.headers()));
+
+        let head = Some(Chunk::new(Bytes::new(), &account));
+        response.map(|body| Self { body, account, head })
+    }
+}
+
+impl Body for ChargedBody {
+    type Data = Chunk;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Chunk>>>> {
+        self.head.take();
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        frame.map_ok(|frame| frame.map_data(|data| Chunk::new(data, &self.account)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
 /// The counters of a request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Meters {
@@ -69,6 +109,7 @@ impl Meters {
 #[derive(Default)]
 pub(super) struct RequestBody {
     incoming: Option<Incoming>,
+    account: Option<Arc<Account>>,
     /// Whether the client may pause without a limit, as in a gRPC stream.
     may_pause: bool,
     /// Whether the client waits for `100 Continue`, which the first read sends.
@@ -80,14 +121,23 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    pub(super) fn new(incoming: Incoming, head: &Parts) -> Self {
+    pub(super) fn new(incoming: Incoming, head: &Parts, account: &Arc<Account>) -> Self {
         let mut body = Self::default();
         if !incoming.is_end_stream() {
+            account.upload(0);
+            body.account = Some(Arc::clone(account));
             body.incoming = Some(incoming);
             body.may_pause = is_grpc(head);
             body.awaits_continue = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
         }
         body
+    }
+
+    /// Lets an eviction end the connection that gets this body.
+    pub(super) fn hand_to(&self, connection: &AbortHandle) {
+        if let Some(account) = &self.account {
+            account.set_upstream(Some(connection.clone()));
+        }
     }
 
     /// Lets a client that waits for `100 Continue` start its upload only once the task has sent
@@ -113,6 +163,11 @@ impl Drop for RequestBody {
     /// Reads the rest of a rejected upload. Otherwise the connection would be reset, and many
     /// clients would report that instead of the response.
     fn drop(&mut self) {
+        if let Some(account) = &self.account {
+            account.pause_upload();
+            account.set_upstream(None);
+        }
+
         let Some(mut incoming) = self.incoming.take() else { return };
         if incoming.is_end_stream() || self.may_pause || self.awaits_continue {
             return;
@@ -138,6 +193,9 @@ impl Body for RequestBody {
 
         let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
         let Poll::Ready(frame) = Pin::new(incoming).poll_frame(cx) else {
+            if let Some(account) = &self.account {
+                account.pause_upload();
+            }
             if self.may_pause {
                 return Poll::Pending;
             }
@@ -153,6 +211,9 @@ impl Body for RequestBody {
             return Poll::Ready(None);
         };
 
+        if let Some(account) = &self.account {
+            account.upload(data.len());
+        }
         for counters in self.meters.iter() {
             add(&counters.bytes_in, data.len() as u64);
         }

@@ -13,11 +13,14 @@ use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use tokio_util::io::{ReaderStream, StreamReader};
 
+use super::account::Holds;
 use super::body::Response;
 use super::headers::{items, value};
 
 /// Higher levels take several times as long on the traffic threads, and save little.
 const LEVEL: Level = Level::Precise(3);
+/// The window, the hash tables and the output buffer of an encoder.
+const ENCODER_BYTES: usize = 352 << 10;
 /// The starts of the content types that are streams, or already compressed.
 const SKIPPED_TYPES: [&str; 10] = [
     "application/grpc",
@@ -85,6 +88,7 @@ impl Policy<'_> {
             *tag = value(&format!("W/{}", tag.to_str().unwrap_or_default()));
         }
 
+        response.extensions_mut().insert(Holds(ENCODER_BYTES));
         response.map(|body| {
             let encoder = GzipEncoder::with_quality(StreamReader::new(body.into_data_stream()), LEVEL);
             StreamBody::new(ReaderStream::new(encoder).map_ok(Frame::data)).boxed_unsync()

@@ -1,12 +1,14 @@
 //! Serves one client connection: its PROXY header, TLS, HTTP and an upgraded protocol.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Version};
@@ -17,27 +19,38 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use super::body::{Response, ResponseBody};
+use super::account::Account;
+use super::body::{ChargedBody, Response, ResponseBody};
 use super::downstream::{Downstream, Peer};
-use super::watchdog::{Activity, TICK, Tracked, Verdict, Watchdog};
+use super::ledger::{Ledger, UPLOAD_WINDOW_BYTES};
+use super::socket::Socket;
+use super::watchdog::{TICK, Verdict, Watchdog};
 use super::{handler, proxy_header};
 use crate::host::addresses::canonical;
 use crate::mesh::Shared;
 use crate::mesh::client::{Client, Open};
 use crate::mesh::permits::ConnectionPermit;
+use crate::mesh::stats::add;
 
 /// The limit for the PROXY header, and again for the TLS handshake.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a request's head, and of the unsent data of a stream or socket.
+/// Maximum size of a request's head, and of the unsent data of an HTTP/1 connection.
 const BUFFER_BYTES: usize = 64 << 10;
+/// The unsent data above which an HTTP/2 stream waits.
+const STREAM_BUFFER_BYTES: usize = 12 << 10;
 const STREAMS_MAX: u32 = 128;
 
 /// Serves a client until its connection ends or is evicted.
-pub(in crate::mesh) async fn serve(shared: Arc<Shared>, client: Client, mut permit: ConnectionPermit) {
+pub(in crate::mesh) async fn serve(shared: Arc<Shared>, client: Client, permit: ConnectionPermit) {
+    let budget = &shared.ingress.budget;
+    let Some(ledger) = Ledger::open(budget, client.from.ip(), permit) else {
+        return add(&client.counters.refused, 1);
+    };
+
     let served = tokio::select! {
         biased;
-        served = serve_client(shared, client) => served,
-        () = permit.evicted() => Ok(()),
+        () = ledger.enforce(budget) => Ok(()),
+        served = serve_client(Arc::clone(&shared), client, Arc::clone(&ledger)) => served,
     };
 
     if let Err(error) = served {
@@ -45,7 +58,7 @@ pub(in crate::mesh) async fn serve(shared: Arc<Shared>, client: Client, mut perm
     }
 }
 
-async fn serve_client(shared: Arc<Shared>, client: Client) -> io::Result<()> {
+async fn serve_client(shared: Arc<Shared>, client: Client, ledger: Arc<Ledger>) -> io::Result<()> {
     let Client { mut stream, mut from, server, counters } = client;
     let _open = Open::new(&counters);
 
@@ -65,7 +78,8 @@ async fn serve_client(shared: Arc<Shared>, client: Client) -> io::Result<()> {
 
     let mut peer = Peer::new(from, server, server.port() == listeners.https_port);
     peer.is_secure |= is_secure;
-    let downstream = Arc::new(Downstream { shared, peer, tunnel: Mutex::default() });
+    ledger.transfer(peer.addr.ip());
+    let downstream = Arc::new(Downstream { shared, peer, ledger, tunnel: Mutex::default() });
     if !downstream.peer.is_tls {
         return Box::pin(serve_http(downstream, stream)).await;
     }
@@ -75,76 +89,89 @@ async fn serve_client(shared: Arc<Shared>, client: Client) -> io::Result<()> {
     Box::pin(serve_http(downstream, Box::new(stream))).await
 }
 
-/// Runs the streams of an HTTP/2 connection. Each can open a connection to a task, so it counts as
-/// one of its client's connections.
+/// Runs the streams of an HTTP/2 connection. hyper calls it right after the service.
 #[derive(Clone)]
-struct Streams(Arc<Downstream>);
+struct Streams(Arc<Ledger>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
     fn execute(&self, stream: F) {
-        let Downstream { shared, peer, .. } = &*self.0;
-        // Dropping the future resets the stream.
-        let Some(mut permit) = shared.permits.connection(peer.addr.ip().into()) else { return };
-
-        let stream = Box::pin(stream);
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                () = stream => {}
-                () = permit.evicted() => {}
-            }
-        });
+        self.0.start_stream(tokio::spawn(stream).abort_handle());
     }
+}
+
+fn builder(ledger: &Arc<Ledger>) -> Builder<Streams> {
+    let mut builder = Builder::new(Streams(Arc::clone(ledger)));
+    builder.http1().max_buf_size(BUFFER_BYTES).title_case_headers(true).header_read_timeout(None);
+    builder
+        .http2()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(BUFFER_BYTES as u32)
+        .initial_connection_window_size(UPLOAD_WINDOW_BYTES as u32)
+        .max_send_buf_size(STREAM_BUFFER_BYTES);
+    builder
+}
+
+/// Polls `work`, sends what it has written, and updates the connection's charge.
+fn take_turn<F: Future + ?Sized>(
+    work: Pin<&mut F>,
+    socket: &Socket<impl AsyncWrite + Unpin>,
+    ledger: &Ledger,
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<F::Output>> {
+    let output = work.poll(cx);
+    ledger.record(socket.end_turn(cx)?);
+    output.map(Ok)
 }
 
 async fn serve_http(
     downstream: Arc<Downstream>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> io::Result<()> {
-    let activity = Arc::<Activity>::default();
+    let ledger = &downstream.ledger;
+    let socket = Socket::new(stream);
     let service = service_fn(|request: Request<Incoming>| {
+        if request.version() == Version::HTTP_2 {
+            socket.start_batching();
+        }
+
         let downstream = Arc::clone(&downstream);
-        let tracked = Tracked::start(&activity);
+        let account = ledger.start_request(!request.body().is_end_stream());
         Box::pin(async move {
-            let response = respond(&downstream, request).await;
-            Ok::<_, Infallible>(response.map(|body| tracked.with(body)))
+            let response = respond(&downstream, &account, request).await;
+            Ok::<_, Infallible>(ChargedBody::wrap(response, account))
         })
     });
 
-    let mut builder = Builder::new(Streams(Arc::clone(&downstream)));
-    builder.http1().max_buf_size(BUFFER_BYTES).title_case_headers(true).header_read_timeout(None);
-    builder
-        .http2()
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(BUFFER_BYTES as u32)
-        .max_send_buf_size(BUFFER_BYTES);
-
-    let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let builder = builder(ledger);
+    let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket.clone()), service));
     let mut watchdog = Watchdog::default();
     loop {
         tokio::select! {
             biased;
-            served = connection.as_mut() => break served.map_err(io::Error::other)?,
-            () = sleep(TICK) => match watchdog.tick(&activity, *downstream.shared.retired.borrow()) {
+            () = sleep(TICK) => match watchdog.tick(ledger.activity(), *downstream.shared.retired.borrow()) {
                 Verdict::Continue => {}
                 Verdict::Finish => connection.as_mut().graceful_shutdown(),
                 Verdict::Close => return Err(io::ErrorKind::TimedOut.into()),
             },
+            served = poll_fn(|cx| take_turn(connection.as_mut(), &socket, ledger, cx)) => {
+                break served?.map_err(io::Error::other)?;
+            }
         }
     }
 
     let tunnel = downstream.tunnel.lock().take();
-    if let Some(tunnel) = tunnel {
-        tunnel.await;
+    if let Some(mut tunnel) = tunnel {
+        ledger.start_tunnel();
+        poll_fn(|cx| take_turn(tunnel.as_mut(), &socket, ledger, cx)).await?;
     }
     Ok(())
 }
 
 /// Returns the response to a request, adapted to its connection.
-async fn respond(downstream: &Downstream, request: Request<Incoming>) -> Response {
+async fn respond(downstream: &Downstream, account: &Arc<Account>, request: Request<Incoming>) -> Response {
     let version = request.version();
     let is_head = request.method() == Method::HEAD;
-    let mut response = handler::respond(downstream, request).await;
+    let mut response = handler::respond(downstream, account, request).await;
 
     // hyper omits the body only for HTTP/1.
     if is_head && version == Version::HTTP_2 {

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use shoal_model::BoxFuture;
 
 use super::headers::value;
+use super::ledger::Ledger;
 use crate::mesh::Shared;
 
 /// The addresses and transport of a client's connection.
@@ -41,6 +42,7 @@ impl Peer {
 pub(super) struct Downstream {
     pub(super) shared: Arc<Shared>,
     pub(super) peer: Peer,
+    pub(super) ledger: Arc<Ledger>,
     /// Relays the protocol to which the connection was upgraded.
     pub(super) tunnel: Mutex<Option<BoxFuture<'static, ()>>>,
 }

@@ -11,6 +11,7 @@ use shoal_model::ingress::Plain;
 use shoal_state::ingress::{HttpRoute, Upstream};
 use tokio::time::Instant;
 
+use super::account::Account;
 use super::body::{self, RequestBody, Response};
 use super::downstream::Downstream;
 use super::exchange::Exchange;
@@ -22,7 +23,11 @@ use crate::mesh::stats::{PortCounters, add};
 
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 
-pub(super) async fn respond(downstream: &Downstream, request: Request<Incoming>) -> Response {
+pub(super) async fn respond(
+    downstream: &Downstream,
+    account: &Arc<Account>,
+    request: Request<Incoming>,
+) -> Response {
     let started = Instant::now();
     let peer = &downstream.peer;
     let site = downstream.shared.ingress.site();
@@ -33,11 +38,22 @@ pub(super) async fn respond(downstream: &Downstream, request: Request<Incoming>)
     }
 
     let (head, incoming) = request.into_parts();
-    let body = RequestBody::new(incoming, &head);
+    let body = RequestBody::new(incoming, &head, account);
     let exchange = match Exchange::new(head, peer, &site.trust) {
         Ok(exchange) => exchange,
         Err(status) => return body::status(status),
     };
+
+    let (shared, caller) = (&downstream.shared, &exchange.caller);
+    if !account.admit(
+        &shared.ingress.budget,
+        &shared.permits,
+        caller.ip.into(),
+        caller.is_proxied,
+        &exchange.head,
+    ) {
+        return body::status(StatusCode::TOO_MANY_REQUESTS);
+    }
 
     if let Some(token) = exchange.path().strip_prefix(CHALLENGE_PREFIX)
         && let Some(response) = site.config.challenges.get(token)

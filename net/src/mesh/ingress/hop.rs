@@ -10,6 +10,7 @@ use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::{Method, Request, StatusCode, Uri, Version};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -22,6 +23,16 @@ use crate::mesh::Shared;
 /// Timeout for a TLS handshake with a task, and for connecting to a server that is not a task.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The most that the kernel holds of an upload that a server does not read.
+const UNSENT_BYTES: u32 = 64 << 10;
+/// The receive buffer for a task on this host. The kernel doubles the value.
+const LOCAL_WINDOW_BYTES: usize = 64 << 10;
+
+/// Keeps the kernel from growing a receive buffer to megabytes, which only a distant server needs.
+pub(super) fn limit_window(stream: &TcpStream) {
+    let _ = SockRef::from(stream).set_recv_buffer_size(LOCAL_WINDOW_BYTES);
+}
+
 /// How to start TLS with a server.
 pub(super) struct Tls<'a> {
     pub(super) config: Arc<ClientConfig>,
@@ -30,6 +41,7 @@ pub(super) struct Tls<'a> {
 
 /// Starts HTTP on a stream, after a TLS handshake if there are settings for one.
 pub(super) async fn start(stream: TcpStream, tls: Option<Tls<'_>>, is_http2: bool) -> io::Result<Sender> {
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
     let Some(Tls { config, server_name }) = tls else { return Sender::start(stream, is_http2).await };
 
     let address = ServerName::IpAddress(stream.peer_addr()?.ip().into());

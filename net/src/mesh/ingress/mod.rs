@@ -6,14 +6,16 @@
 //!
 //! A request passes these modules in order:
 //!
-//! 1. `connection` reads the PROXY header and terminates TLS, within the limits of `watchdog`.
+//! 1. `connection` reads the PROXY header and terminates TLS, within the limits of `budget`.
 //! 2. `exchange` rejects an ambiguous request, and normalizes the others.
 //! 3. `select` finds the route, and `handler` applies it.
 //! 4. `middleware` changes or rejects the request.
 //! 5. `upstream` sends it to a task, or `dashboard` to a manager.
 
+mod account;
 mod auth;
 mod body;
+mod budget;
 mod caller;
 mod compress;
 mod connection;
@@ -28,6 +30,7 @@ mod hop;
 #[cfg(any(test, fuzzing))]
 pub(super) mod invariants;
 mod lease;
+mod ledger;
 mod middleware;
 mod outcomes;
 mod passwords;
@@ -35,6 +38,7 @@ mod pool;
 mod proxy_header;
 mod select;
 mod site;
+mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -51,6 +55,7 @@ use shoal_agent::port_errors::INGRESS_NAME;
 use shoal_agent::traffic::RouteResponses;
 use shoal_model::{PortConfig, TaskId};
 
+use self::budget::Budget;
 pub(super) use self::connection::serve;
 pub use self::dashboard::DASHBOARD_CLIENT_HEADER;
 use self::passwords::Passwords;
@@ -63,6 +68,7 @@ pub(super) struct Ingress {
     site: Arc<RwLock<Arc<Site>>>,
     /// Created for the first client. `None` if that has failed.
     tls: OnceLock<Option<Arc<ServerConfig>>>,
+    budget: Budget,
     pool: Pool,
     passwords: Passwords,
     dashboard_limits: dashboard::Limits,
@@ -74,6 +80,7 @@ impl Ingress {
         Self {
             site: Arc::default(),
             tls: OnceLock::new(),
+            budget: Budget::within(crate::sandbox::memory_limit()),
             pool: Pool::default(),
             passwords: Passwords::new(threads),
             dashboard_limits: dashboard::Limits::new(),
@@ -105,6 +112,11 @@ impl Ingress {
     /// selects.
     pub(super) fn close_idle(&self, is_closed: impl Fn(TaskId) -> bool) {
         self.pool.close(is_closed);
+    }
+
+    /// Returns the number of connections and requests that were ended to free their memory.
+    pub(super) fn evicted(&self) -> u64 {
+        self.budget.bytes.evicted()
     }
 
     pub(super) fn responses(&self) -> Vec<RouteResponses> {

@@ -16,7 +16,8 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use shoal_model::TaskId;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::body::RequestBody;
@@ -26,12 +27,22 @@ use super::body::RequestBody;
 const IDLE_MAX: Duration = Duration::from_millis(1_500);
 /// Maximum size of a response's head, and of the data that is buffered for a client.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
+/// The size of a read grows between these limits, as this fraction of the response so far. A client
+/// that reads nothing thus gets only small buffers. The limits are just below hyper's buffer sizes,
+/// because hyper doubles a buffer that a read has filled.
+const READ_BYTES_MIN: usize = 8_000;
+const READ_BYTES_MAX: usize = 65_000;
+const READ_DIVISOR: usize = 8;
 /// Maximum number of headers in a response.
 const HEADERS_MAX: usize = 512;
 
 /// A stream that discards what is written after its peer has closed it. A server can reject an
 /// upload and close the connection, and its response must still be read.
-struct ReadAfterClose<S>(S);
+struct ServerStream<S> {
+    stream: S,
+    /// The number of bytes read since the latest write.
+    received: usize,
+}
 
 fn unless_closed<T>(result: io::Result<T>, otherwise: impl FnOnce() -> T) -> io::Result<T> {
     match result {
@@ -42,19 +53,25 @@ fn unless_closed<T>(result: io::Result<T>, otherwise: impl FnOnce() -> T) -> io:
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for ReadAfterClose<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ServerStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        let limit = (self.received / READ_DIVISOR).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut (&mut self.stream).take(limit as u64)).poll_read(cx, buffer);
+
+        self.received = self.received.saturating_add(buffer.filled().len() - before);
+        read
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAfterClose<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ServerStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, data).map(|result| unless_closed(result, || data.len()))
+        self.received = 0;
+        Pin::new(&mut self.stream).poll_write(cx, data).map(|result| unless_closed(result, || data.len()))
     }
 
     fn poll_write_vectored(
@@ -62,25 +79,38 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadAfterClose<S> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.0).poll_write_vectored(cx, parts);
+        self.received = 0;
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         written.map(|result| unless_closed(result, || parts.iter().map(|part| part.len()).sum()))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx).map(|result| unless_closed(result, || ()))
+        Pin::new(&mut self.stream).poll_flush(cx).map(|result| unless_closed(result, || ()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+/// Ends the connection of an abandoned request. hyper would keep its unsent data for as long as the
+/// server does not read.
+struct CloseOnDrop<'a>(Option<&'a AbortHandle>);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(connection) = self.0 {
+            connection.abort();
+        }
     }
 }
 
 pub(super) enum Sender {
-    Http1(http1::SendRequest<RequestBody>),
+    Http1(http1::SendRequest<RequestBody>, AbortHandle),
     Http2(http2::SendRequest<RequestBody>),
 }
 
@@ -103,16 +133,16 @@ impl Sender {
             .allow_spaces_after_header_name_in_responses(true)
             .ignore_invalid_headers_in_responses(true);
 
-        let stream = TokioIo::new(ReadAfterClose(stream));
+        let stream = TokioIo::new(ServerStream { stream, received: 0 });
         let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
-        tokio::spawn(connection.with_upgrades());
-        Ok(Self::Http1(sender))
+        Ok(Self::Http1(sender, tokio::spawn(connection.with_upgrades()).abort_handle()))
     }
 
     async fn start_http2(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Self> {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .initial_stream_window_size(2 * BUFFER_BYTES_MAX as u32)
+            .max_send_buf_size(BUFFER_BYTES_MAX)
             .max_header_list_size(BUFFER_BYTES_MAX as u32);
 
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
@@ -122,7 +152,7 @@ impl Sender {
 
     fn is_ready(&self) -> bool {
         match self {
-            Self::Http1(sender) => sender.is_ready(),
+            Self::Http1(sender, _) => sender.is_ready(),
             Self::Http2(sender) => sender.is_ready(),
         }
     }
@@ -133,7 +163,13 @@ impl Sender {
         request: Request<RequestBody>,
     ) -> Result<hyper::Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
-            Self::Http1(sender) => sender.try_send_request(request).await,
+            Self::Http1(sender, connection) => {
+                request.body().hand_to(connection);
+                let mut guard = CloseOnDrop(Some(connection));
+                let sent = sender.try_send_request(request).await;
+                guard.0.take();
+                sent
+            }
             Self::Http2(sender) => sender.try_send_request(request).await,
         }
     }

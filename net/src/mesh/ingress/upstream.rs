@@ -132,6 +132,9 @@ impl Target<'_> {
         let failed = |error: io::Error| ConnectFailure::Failed(error.to_string());
         let (Destination::Local(stream) | Destination::Remote(stream)) =
             attempt.open::<TcpStream>(shared, (client, server)).await?;
+        if attempt.backend.node == shared.node {
+            hop::limit_window(&stream);
+        }
 
         let mut tls = None;
         if self.is_tls() {
