@@ -29,8 +29,10 @@ use crate::mesh::client::{self, Attempt, ConnectFailure, Connector, Destination}
 use crate::mesh::stats::{PortCounters, add};
 use crate::mesh::table::Table;
 
-/// Maximum number of times that a request is sent.
-const SENDS_MAX: usize = 4;
+/// Maximum number of connections that a request tries.
+const ATTEMPTS_MAX: usize = 4;
+/// Maximum number of times that a request reaches a task. It may be what makes them fail.
+const DELIVERIES_MAX: usize = 2;
 
 /// Connects a request to a task of a service.
 pub(super) struct Target<'a> {
@@ -159,7 +161,8 @@ impl Target<'_> {
             hop::prepare_http1(&mut request);
         }
 
-        for _ in 0..SENDS_MAX {
+        let mut deliveries = 0;
+        for _ in 0..ATTEMPTS_MAX {
             let turn = counters.rotation.next_turn_preferring(session);
             let Some((connection, counted)) = client::find(shared, self, counters, turn).await else {
                 add(&counters.refused, 1);
@@ -168,6 +171,7 @@ impl Target<'_> {
             if let Some(visit) = &mut visit {
                 visit.send_to(counted.task());
             }
+            let task = counted.task();
             let lease = Lease::new(shared, counted, counters, connection.is_local);
             let is_new_connection = connection.is_new;
 
@@ -195,6 +199,14 @@ impl Target<'_> {
             // cause.
             if is_new_connection {
                 session = None;
+            } else {
+                // Its other idle connections may be dead too, and would use up the only repetition.
+                shared.ingress.close_idle(|other| other == task);
+            }
+
+            deliveries += usize::from(unsent.is_none());
+            if deliveries == DELIVERIES_MAX {
+                break;
             }
             add(&counters.retries, 1);
             request = unsent.or(copy).ok_or(StatusCode::BAD_GATEWAY)?;

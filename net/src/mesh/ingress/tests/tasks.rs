@@ -136,6 +136,17 @@ async fn idempotent_request_is_repeated_after_its_task_closes_the_connection() {
 }
 
 #[tokio::test]
+async fn request_is_delivered_at_most_twice() {
+    let mut fixture = Fixture::without_task();
+    let task = fixture.start_manual_task("app");
+    let mut client = fixture.connect(REQUEST).await;
+
+    task.respond("").await;
+    task.respond("").await;
+    assert_eq!(client.read_status().await, 502);
+}
+
+#[tokio::test]
 async fn request_that_may_have_had_an_effect_is_not_repeated() {
     let mut fixture = Fixture::without_task();
     let task = fixture.start_manual_task("app");
