@@ -10,6 +10,7 @@ use tokio_rustls::TlsConnector;
 
 use super::fixture::{APP, CLIENT, Fixture, REQUEST, Stub, Wire, bounded, get, handshake};
 use crate::mesh::ingress::tls::client_trusting;
+use crate::pki::web;
 
 /// Stores a certificate, and returns it in DER format.
 fn store(fixture: &mut Fixture, key: &str, issued: Issued) -> Vec<u8> {
@@ -110,8 +111,11 @@ async fn plain_request_on_the_https_port_is_not_served() {
 async fn task_gets_the_protocol_of_its_scheme() {
     let mut fixture = Fixture::new();
     let for_other_name = fixture.issue("device.test");
+    let mut unreadable = web::certified_key(&for_other_name).unwrap();
+    unreadable.cert = vec![b"not X.509 version 3".to_vec().into()];
 
     for (scheme, stub, version) in [
+        ("https", Stub::ok().with_key(unreadable), Version::HTTP_11),
         ("http", Stub::ok(), Version::HTTP_11),
         ("h2c", Stub::ok(), Version::HTTP_2),
         ("https", Stub::ok().with_tls(&for_other_name), Version::HTTP_11),
