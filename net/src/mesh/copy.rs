@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::client::reset;
 use super::flows::{ConnectionGuard, DrainSignal};
@@ -28,6 +28,9 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// Interval at which an active keep-alive connection checks whether it should move to a new task.
 const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a task's last data gets to reach the client before a reset discards it. A server that
+/// rejects an upload responds, and then resets the connection.
+const LINGER: Duration = Duration::from_secs(1);
 /// Maximum number of buffers in each thread's pool.
 const POOL_SIZE_MAX: usize = 64;
 
@@ -105,6 +108,10 @@ async fn read(from: &mut ReadHalf<'_>) -> io::Result<Option<(Buffer, usize)>> {
     }
 }
 
+async fn discard(from: &mut ReadHalf<'_>) {
+    while let Ok(Some(_)) = read(from).await {}
+}
+
 /// Propagates a half-close to `stream`. Does nothing if the other direction has already finished,
 /// because the whole socket is about to be closed anyway.
 fn finish(stream: &WriteHalf<'_>, over: &AtomicBool) {
@@ -146,6 +153,8 @@ struct Followed {
     exchanges: Exchanges,
     /// Start time of the request that is waiting for its first response byte.
     requested_at: Option<Instant>,
+    /// When the task's latest data was passed on.
+    responded_at: Option<Instant>,
     /// Time of the last check for a move to another task. `None` until the first response has
     /// ended.
     rebalance_checked_at: Option<Instant>,
@@ -166,7 +175,10 @@ impl Followed {
         self.exchanges.is_opaque()
     }
 
-    fn count(&self, from: Side, bytes: u64) {
+    fn count(&mut self, from: Side, bytes: u64) {
+        if from == Side::Task {
+            self.responded_at = Some(Instant::now());
+        }
         if let Some(task) = &self.task {
             add(if from == Side::Client { &task.bytes_in } else { &task.bytes_out }, bytes);
         }
@@ -223,6 +235,12 @@ impl Watch {
         self.idle.notify_one();
     }
 
+    /// Returns until when a reset could destroy the response to an unfinished request.
+    fn linger_until(&self) -> Option<Instant> {
+        let followed = self.lock();
+        followed.responded_at.filter(|_| !followed.exchanges.is_idle()).map(|at| at + LINGER)
+    }
+
     fn unseen(&self, side: Side) -> u64 {
         self.lock().exchanges.unseen(side)
     }
@@ -267,34 +285,34 @@ impl Watch {
 /// Awaits a write of data read from `from`. Fails early if the client resets its connection,
 /// because the write could otherwise block indefinitely on a receiver that does not read. In
 /// contrast, data that a task sent before resetting is still delivered.
-async fn pass<T, E>(
+async fn pass<T>(
     from: &ReadHalf<'_>,
     side: Side,
-    transfer: impl Future<Output = Result<T, E>>,
-) -> Result<T, ()> {
+    transfer: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     tokio::select! {
         biased;
-        passed = transfer => passed.map_err(|_| ()),
-        _ = from.ready(Interest::ERROR), if side == Side::Client => Err(()),
+        passed = transfer => passed,
+        _ = from.ready(Interest::ERROR), if side == Side::Client => Err(io::ErrorKind::ConnectionReset.into()),
     }
 }
 
 /// Copies one direction between two sockets. Bulk data is spliced in the kernel, except for bytes
 /// that the HTTP parser must see.
 async fn between(
-    mut from: ReadHalf<'_>,
+    from: &mut ReadHalf<'_>,
     to: WriteHalf<'_>,
     side: Side,
     watch: &Watch,
     counter: &AtomicU64,
     over: &AtomicBool,
-) -> Result<(), ()> {
+) -> io::Result<()> {
     let mut bulk = false;
     loop {
         if bulk && let unseen @ 1.. = watch.unseen(side) {
-            from.readable().await.map_err(|_| ())?;
+            from.readable().await?;
             tokio::task::consume_budget().await;
-            match pass(&from, side, splice::pass(from.as_ref(), to.as_ref(), unseen)).await? {
+            match pass(from, side, splice::pass(from.as_ref(), to.as_ref(), unseen)).await? {
                 None => {}
                 Some(0) => break,
                 Some(count) => {
@@ -305,7 +323,7 @@ async fn between(
             }
             continue;
         }
-        let Some((buffer, count)) = read(&mut from).await.map_err(|_| ())? else { break };
+        let Some((buffer, count)) = read(from).await? else { break };
         let bytes = &buffer.0[..count];
         // Parse a request before sending it, because the request starts an exchange. Parse a
         // response only after sending it, because the response may end the exchange and so allow
@@ -313,7 +331,7 @@ async fn between(
         if side == Side::Client {
             watch.on_request_bytes(bytes);
         }
-        pass(&from, side, write_all(to.as_ref(), bytes)).await?;
+        pass(from, side, write_all(to.as_ref(), bytes)).await?;
         add(counter, count as u64);
         if side == Side::Task {
             watch.on_response(bytes);
@@ -370,13 +388,28 @@ pub(super) async fn relay(
     bytes: ByteCounts<'_>,
     should_move: impl Fn(&ConnectionGuard) -> bool,
 ) -> Ended {
-    let ((from_client, to_client), (from_task, to_task)) = (client.split(), task.split());
+    let ((mut from_client, to_client), (mut from_task, to_task)) = (client.split(), task.split());
     let over = AtomicBool::new(false);
     let both = async {
-        tokio::try_join!(
-            between(from_client, to_task, Side::Client, watch, bytes.there, &over),
-            between(from_task, to_client, Side::Task, watch, bytes.back, &over)
-        )
+        let upload = async {
+            let result = between(&mut from_client, to_task, Side::Client, watch, bytes.there, &over).await;
+            if let Err(error) = &result {
+                // Once a write has reported a reset, a read sees a regular end, which the client must not.
+                over.fetch_or(error.kind() != io::ErrorKind::BrokenPipe, Ordering::Relaxed);
+                let _ = Box::pin(timeout(LINGER, discard(&mut from_client))).await;
+            }
+            result
+        };
+        let download = async {
+            let result = between(&mut from_task, to_client, Side::Task, watch, bytes.back, &over).await;
+            if result.is_err()
+                && let Some(deadline) = watch.linger_until()
+            {
+                Box::pin(sleep_until(deadline)).await;
+            }
+            result
+        };
+        tokio::try_join!(upload, download)
     };
     let ended = tokio::select! {
         biased;

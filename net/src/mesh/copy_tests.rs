@@ -4,7 +4,6 @@ use shoal_model::TaskId;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 
 use super::super::flows::Flows;
 use super::super::table::BackendChanges;
@@ -85,6 +84,23 @@ async fn reset_propagates_in_both_directions() {
     let (client, task, passes) = with_sockets().await;
     reset_connection(task);
     assert!(is_reset(client).await, "the client should see a reset");
+    assert_eq!(passes.await.unwrap(), Ended::Broken);
+}
+
+#[tokio::test]
+async fn response_to_an_unfinished_upload_arrives_before_the_reset() {
+    let (mut client, mut task, passes) = with_sockets().await;
+    client.write_all(b"PUT / HTTP/1.1\r\nContent-Length: 999999999\r\n\r\n").await.unwrap();
+    fill(&mut client).await;
+
+    let response = b"HTTP/1.1 413 Too Large\r\n\r\n";
+    task.write_all(response).await.unwrap();
+    drop(task);
+
+    let mut received = vec![0; response.len()];
+    client.read_exact(&mut received).await.unwrap();
+    assert_eq!(received, response);
+    assert!(is_reset(client).await);
     assert_eq!(passes.await.unwrap(), Ended::Broken);
 }
 
