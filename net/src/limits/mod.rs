@@ -4,6 +4,7 @@ pub mod admission;
 pub mod open_files;
 pub mod rate;
 pub mod shares;
+pub(crate) mod turns;
 
 use parking_lot::Mutex;
 use shoal_model::fair::Shares;

@@ -1,4 +1,4 @@
-//! Fuzzes the ingress's checks of a request's host, path, framing and forwarding headers.
+//! Fuzzes the ingress's checks of a request's host, path, route, framing and caller.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -7,7 +7,7 @@ use shoal_net::pki::ca::JoinToken;
 use shoal_model::NodeId;
 use shoal_model::constraint::Constraint;
 use shoal_model::ingress::{Declaration, TraefikSettings};
-use shoal_model::{PublishedHost, normalize_path, other_path_readings};
+use shoal_model::{PublishedHost, normalize_path, path_readings};
 
 fuzz_target!(|text: &str| {
     if let Ok(id) = text.parse::<NodeId>() {
@@ -25,7 +25,7 @@ fuzz_target!(|text: &str| {
     if let Some(path) = normalize_path(text) {
         assert_eq!(normalize_path(&path).as_deref(), Some(&*path));
         assert!(!path.contains("//") && !path.split('/').any(|segment| matches!(segment, "." | "..")));
-        drop(other_path_readings(&path));
+        drop(path_readings(&path, |_| true));
     }
     // Lines with a key define other labels, such as middlewares.
     let labels = text.lines().filter_map(|line| line.split_once('=')).chain([("routers.a.rule", text)]);

@@ -1,6 +1,7 @@
 //! A type that a release has serialized must keep its layout, apart from the fields that are marked
 //! with a later version. See `docs/internals/formats.md`.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -242,13 +243,23 @@ fn render(mut tokens: &[Token]) -> String {
     }
 }
 
+/// Omits the fields of a struct that is encoded as its text.
+fn encoded_part(line: &str) -> Cow<'_, str> {
+    const AS_TEXT: &str = r#" #[serde(try_from="String", into="String")]"#;
+    match line.strip_suffix(AS_TEXT).and_then(|layout| layout.split_once(['(', '{'])) {
+        Some((name, _)) => format!("{}{AS_TEXT}", name.trim_end()).into(),
+        None => line.into(),
+    }
+}
+
 /// Returns the lines of `recorded` that `current` lacks. Types in different modules can have equal
 /// lines, so each line counts once.
 fn missing<'a>(recorded: &'a str, current: &str) -> Vec<&'a str> {
-    let mut unused: Vec<_> = current.lines().collect();
+    let mut unused: Vec<_> = current.lines().map(encoded_part).collect();
     let mut lost = Vec::new();
     for line in recorded.lines() {
-        if let Some(index) = unused.iter().position(|other| *other == line) {
+        let wanted = encoded_part(line);
+        if let Some(index) = unused.iter().position(|other| *other == wanted) {
             unused.remove(index);
         } else {
             lost.push(line);

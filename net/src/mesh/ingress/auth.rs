@@ -1,5 +1,6 @@
 //! The `basicauth` and `forwardauth` middlewares.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use hyper::body::Body as _;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, EXPECT, HOST, HeaderValue, SET_COOKIE, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, Request, StatusCode};
 use shoal_model::Secret;
-use shoal_model::ingress::{Backend, ForwardAuth, Scheme};
+use shoal_model::ingress::{Backend, ForwardAuth, Scheme, Work};
 use tokio::time::timeout;
 
 use super::body::{self, RequestBody, Response, ResponseBody, reject};
@@ -86,9 +87,11 @@ pub(super) async fn forward(
         Err(_) => return Err(reject(StatusCode::GATEWAY_TIMEOUT)),
     };
 
-    remove_headers(&mut exchange.head.headers, |name| is_copied(server, name));
+    let names = response.headers().keys().map(|name| name.as_str().to_owned()).collect();
+    let matched = matched_names(downstream, exchange, server, names).await.map_err(reject)?;
+    remove_headers(&mut exchange.head.headers, |name| is_copied(server, &matched, name));
     for (name, value) in response.headers() {
-        if is_copied(server, name.as_str()) {
+        if is_copied(server, &matched, name.as_str()) {
             exchange.head.headers.append(name, value.clone());
         }
     }
@@ -128,7 +131,8 @@ fn request_for(
         forwarding::describe_strictly(headers, &exchange.caller, peer, requested);
     }
     set_header(headers, "x-forwarded-method", exchange.head.method.as_str());
-    set_header(headers, "x-forwarded-uri", exchange.target());
+    // The server has rules for paths too, which another spelling must not avoid.
+    set_header(headers, "x-forwarded-uri", &exchange.normal_target());
 
     let ForwardAuth { host, port, .. } = server;
     let default_port = if server.is_https { 443 } else { 80 };
@@ -145,14 +149,32 @@ fn is_sent(server: &ForwardAuth, name: &str) -> bool {
         || server.request_headers.iter().any(|it| it == name)
 }
 
+/// Returns the names that the server's expression selects, among `names` and those of the request.
+async fn matched_names(
+    downstream: &Downstream,
+    exchange: &mut Exchange,
+    server: &ForwardAuth,
+    mut names: BTreeSet<String>,
+) -> Result<BTreeSet<String>, StatusCode> {
+    let Some(regex) = server.response_headers_regex.clone() else { return Ok(BTreeSet::new()) };
+    for name in exchange.head.headers.keys() {
+        names.insert(name.as_str().to_owned());
+        names.insert(name.as_str().replace(|it: char| !it.is_ascii_alphanumeric(), "-"));
+    }
+
+    let job = move |_: &Exchange, work: &Work| {
+        BTreeSet::from_iter(names.iter().filter(|name| regex.matches(name, work)).cloned())
+    };
+    downstream.shared.ingress.matching.run(exchange, job).await
+}
+
 /// Returns whether the task gets this header from the server instead of from the client.
-fn is_copied(server: &ForwardAuth, name: &str) -> bool {
+fn is_copied(server: &ForwardAuth, matched: &BTreeSet<String>, name: &str) -> bool {
     if server.response_headers.iter().any(|it| it == name || it.replace(['_', '.'], "-") == name) {
         return true;
     }
 
-    let is_matched = server.response_headers_regex.as_ref().is_some_and(|regex| regex.is_match(name));
-    is_matched && name != CONTENT_LENGTH && name != HOST
+    matched.contains(name) && name != CONTENT_LENGTH && name != HOST
 }
 
 /// Returns whether the client gets this cookie of the server.

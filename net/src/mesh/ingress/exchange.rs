@@ -11,8 +11,8 @@ use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
 use percent_encoding::percent_decode_str;
-use shoal_model::ingress::{RequestView, Rule};
-use shoal_model::normalize_path;
+use shoal_model::ingress::{RequestView, Rule, Work};
+use shoal_model::{has_dot_segment, normalize_path};
 
 use super::caller::{Caller, Trust};
 use super::downstream::Peer;
@@ -21,11 +21,18 @@ use super::headers::{has_item, items, remove_hop_by_hop, value};
 
 /// Maximum length of a path with its query.
 pub(super) const TARGET_BYTES_MAX: usize = 16 << 10;
+/// The work of decoding an empty query parameter.
+const PARAMETER_STEPS: usize = 8;
 
 /// A request on its way to a task.
+#[derive(Clone)]
 pub(super) struct Exchange {
-    /// Has a normalized path and one `Host` header.
+    /// Has a path without dot segments, and one `Host` header.
     pub(super) head: Parts,
+    /// `None` if the path is known to be in its normal form.
+    normal_path: Option<String>,
+    /// The work that rules and expressions have taken so far.
+    pub(super) matching_steps: usize,
     /// In lowercase, without a port.
     pub(super) host: String,
     /// The value of `Host` that has selected the route. Middlewares do not change it.
@@ -58,21 +65,38 @@ impl Exchange {
 
         forwarding::describe(headers, &caller, peer, authority.clone());
 
-        let mut exchange = Self { head, host, requested_authority: authority, caller, upgrade };
-        exchange.normalize_target()?;
-        Ok(exchange)
+        let normal_path = check_path(head.uri.path())?;
+        head.uri = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+
+        Ok(Self {
+            head,
+            normal_path,
+            matching_steps: 0,
+            host,
+            requested_authority: authority,
+            caller,
+            upgrade,
+        })
     }
 
-    /// Reduces the target to its normalized path and its query.
-    fn normalize_target(&mut self) -> Result<(), StatusCode> {
-        if let Cow::Owned(path) = normalize_path(self.path()).ok_or(StatusCode::BAD_REQUEST)? {
-            return self.set_path(&path);
+    /// Returns the path to compare with the configuration.
+    pub(super) fn normal_path(&self) -> &str {
+        self.normal_path.as_deref().unwrap_or_else(|| self.path())
+    }
+
+    /// Returns the normal path and the query.
+    pub(super) fn normal_target(&self) -> String {
+        self.with_query(self.normal_path())
+    }
+
+    fn with_query(&self, path: &str) -> String {
+        match self.head.uri.query() {
+            Some(query) => format!("{path}?{query}"),
+            None => path.to_owned(),
         }
-
-        self.head.uri = self.head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        Ok(())
     }
 
+    /// Returns the path as the task gets it.
     pub(super) fn path(&self) -> &str {
         self.head.uri.path()
     }
@@ -87,45 +111,50 @@ impl Exchange {
         self.head.headers.get(HOST).and_then(|value| value.to_str().ok()).unwrap_or(&self.host)
     }
 
-    /// Replaces the path with the normal form of `path`, and keeps the query.
+    /// Replaces the path, and keeps the query.
     pub(super) fn set_path(&mut self, path: &str) -> Result<(), StatusCode> {
-        let absolute = format!("/{path}");
-        let normal = normalize_path(&absolute).ok_or(StatusCode::BAD_REQUEST)?;
-
-        let mut target = normal.replace('?', "%3F").replace('#', "%23");
-        if let Some(query) = self.head.uri.query() {
-            target.push('?');
-            target.push_str(query);
-        }
-
-        self.head.uri = target.try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
+        let path = path.replace('?', "%3F").replace('#', "%23");
+        self.normal_path = check_path(&path)?;
+        self.head.uri = self.with_query(&path).try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
         Ok(())
     }
 
     /// Returns whether the request would match `rule` if it had this path.
-    pub(super) fn matches(&self, rule: &Rule, path: &str) -> bool {
-        rule.matches(&RequestView {
+    pub(super) fn matches(&self, rule: &Rule, path: &str, work: &Work) -> bool {
+        let request = RequestView {
             host: &self.host,
             path,
             method: self.head.method.as_str(),
             client: self.caller.identity,
-            has_header: &|name, test| self.has_header(name, test),
-            has_parameter: &|name, test| self.has_parameter(name, test),
-        })
+            has_header: &|name, test| self.has_header(name, test, work),
+            has_parameter: &|name, test| self.has_parameter(name, test, work),
+        };
+        rule.matches(&request, work)
     }
 
-    fn has_header(&self, name: &str, test: &dyn Fn(&str) -> bool) -> bool {
-        self.head.headers.get_all(name).into_iter().any(|value| value.to_str().is_ok_and(test))
+    fn has_header(&self, name: &str, test: &dyn Fn(&str) -> bool, work: &Work) -> bool {
+        let values = self.head.headers.get_all(name).into_iter();
+        values.take_while(|value| work.spend(value.len() + 1)).any(|value| value.to_str().is_ok_and(test))
     }
 
-    fn has_parameter(&self, name: &str, test: &dyn Fn(&str) -> bool) -> bool {
+    fn has_parameter(&self, name: &str, test: &dyn Fn(&str) -> bool, work: &Work) -> bool {
         let decode =
             |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
 
-        self.head.uri.query().unwrap_or_default().split('&').any(|parameter| {
+        let parameters = self.head.uri.query().unwrap_or_default().split('&');
+        parameters.take_while(|parameter| work.spend(parameter.len() + PARAMETER_STEPS)).any(|parameter| {
             let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             decode(key) == name && test(&decode(value))
         })
+    }
+}
+
+/// Rejects a path that is malformed or has a dot segment. Returns its normal form, if that may differ.
+fn check_path(path: &str) -> Result<Option<String>, StatusCode> {
+    match normalize_path(path) {
+        Some(Cow::Borrowed(_)) => Ok(None),
+        Some(Cow::Owned(normal)) if !has_dot_segment(path) => Ok(Some(normal)),
+        _ => Err(StatusCode::BAD_REQUEST),
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn respond(
 
     let (head, incoming) = request.into_parts();
     let body = RequestBody::new(incoming, &head, account);
-    let exchange = match Exchange::new(head, peer, &site.trust) {
+    let mut exchange = match Exchange::new(head, peer, &site.trust) {
         Ok(exchange) => exchange,
         Err(status) => return body::status(status),
     };
@@ -62,7 +62,7 @@ pub(super) async fn respond(
     }
 
     let Some(listeners) = site.config.listeners.clone() else { return body::status(StatusCode::NOT_FOUND) };
-    let route = select(&site, &exchange, peer.is_tls).cloned();
+    let route = select(&downstream.shared.ingress.matching, &site, &mut exchange, peer.is_tls).await;
     let counters = route.as_ref().ok().and_then(|route| site.counters_of(route));
     let outcomes = route.as_ref().ok().and_then(|route| site.outcomes_of(route));
     // A long request must not keep an old configuration in memory.

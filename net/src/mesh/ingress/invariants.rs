@@ -1,14 +1,22 @@
-//! The guarantees of [`Exchange::new`], which the property test and the fuzzer check.
+//! The guarantees of [`Exchange::new`] and of route selection, which the property tests and the
+//! fuzzer check.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
-use hyper::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Version};
+use percent_encoding::percent_decode_str;
+use shoal_model::ingress::{Middleware, Plain, Rule, Work};
+use shoal_state::ingress::{Action, HttpRoute, Upstream};
 
-use super::caller::Trust;
+use super::caller::{Caller, Trust};
 use super::downstream::Peer;
 use super::exchange::Exchange;
+use super::rewrite::strip_prefix;
+use super::select::{Selection, decide};
+use super::site::Site;
 
 const CLIENT: &str = "192.0.2.7";
 
@@ -34,6 +42,8 @@ pub(crate) fn check(flags: u8, bytes: &[u8]) -> bool {
     if !is_trusted {
         check_untrusted(&peer, &exchange);
     }
+    check_caller(&sent, &peer, &trust, &exchange);
+    check_selection(exchange, is_tls);
     true
 }
 
@@ -66,9 +76,105 @@ fn check_target(sent: &Parts, exchange: &Exchange) {
     assert_ne!(exchange.head.method, Method::CONNECT);
     assert!(uri.authority().is_none() && uri.path().starts_with('/'), "{uri} should be in origin form");
     assert_eq!(uri.query(), sent.uri.query());
+    assert_eq!(uri.path(), sent.uri.path());
+    check_segments(uri.path());
+}
 
-    let decoded = uri.path().replace("%2e", ".").replace("%2E", ".");
-    assert!(!decoded.split('/').any(|segment| matches!(segment, "." | "..")), "{uri} has a dot segment");
+fn check_segments(path: &str) {
+    for seen in server_views(path) {
+        assert!(!seen.split('/').any(|segment| matches!(segment, "." | "..")), "{path} is read as {seen}");
+    }
+}
+
+/// Returns what various servers make of a path. This shares no code with the ingress.
+fn server_views(path: &str) -> Vec<String> {
+    fn decode(path: &str) -> String {
+        percent_decode_str(path).decode_utf8_lossy().into_owned()
+    }
+    fn servlet(path: &str) -> String {
+        Vec::from_iter(path.split('/').filter_map(|it| it.split(';').next())).join("/")
+    }
+    fn windows(path: &str) -> String {
+        path.replace('\\', "/")
+    }
+
+    let mut views = vec![path.to_owned()];
+    for step in [servlet, decode, servlet, decode, windows, servlet] {
+        let further = Vec::from_iter(views.iter().map(|view| step(view)));
+        views.extend(further);
+        views.sort_unstable();
+        views.dedup();
+    }
+    views
+}
+
+/// Returns a site with one application at `/` and at `/api`, whose `/admin` is closed.
+fn site(prefixes: &[String]) -> Site {
+    let open = |middlewares| Ok(Action { middlewares, upstream: Upstream::None });
+    let admin = Rule::Any(vec![Rule::Subtree("/admin".into()), Rule::Subtree("/api/admin".into())]);
+
+    let mut site = Site::default();
+    for (name, rule, action) in [
+        ("admin", admin, Err(String::new())),
+        ("api", Rule::PathPrefix("/api".into()), open(vec![Middleware::StripPrefix(prefixes.to_vec())])),
+        ("rest", Rule::PathPrefix("/".into()), open(Vec::new())),
+    ] {
+        site.add_route(Arc::new(HttpRoute {
+            service: None,
+            name: name.into(),
+            rule,
+            priority: 0,
+            is_tenants: false,
+            is_https: true,
+            plain: Plain::Redirect,
+            wildcards: Vec::new(),
+            action,
+        }));
+    }
+    site
+}
+
+/// No server may find a closed path in a request that an open route forwards.
+fn check_selection(mut exchange: Exchange, is_tls: bool) {
+    let prefixes = ["/api".to_owned()];
+    let site = site(&prefixes);
+    let outcome = Work::run(1_000_000, |work| decide(&site, &exchange, is_tls, work));
+    let Some((Ok(Selection { route, path }), _)) = outcome else { return };
+
+    if route.action.is_err() || path.is_some_and(|path| exchange.set_path(&path).is_err()) {
+        return;
+    }
+    if strip_prefix(&mut exchange, &prefixes).is_err() {
+        return;
+    }
+
+    let path = exchange.path();
+    check_segments(path);
+    for seen in server_views(path) {
+        // A URL parser skips the host in `//host/admin`.
+        let candidates = if seen.starts_with("//") { 2 } else { 1 };
+        let mut first = seen.split('/').filter(|segment| !segment.is_empty()).take(candidates);
+        assert!(first.all(|segment| segment != "admin"), "{} forwards {path}", route.name);
+    }
+}
+
+/// The headers must describe the caller, and nothing that a client sends may override what a
+/// trusted proxy appends.
+fn check_caller(sent: &Parts, peer: &Peer, trust: &Trust, exchange: &Exchange) {
+    let caller = &exchange.caller;
+    let headers = &exchange.head.headers;
+    assert_eq!(values(headers, "x-real-ip"), [caller.ip.to_string()]);
+    assert_eq!(values(headers, "x-forwarded-proto"), [if caller.is_secure { "https" } else { "http" }]);
+    assert!(caller.identity == caller.ip || caller.identity.is_unspecified(), "{caller:?}");
+
+    let mut appended = sent.headers.clone();
+    appended.append("x-forwarded-for", HeaderValue::from_static("203.0.113.9"));
+    appended.append("x-forwarded-proto", HeaderValue::from_static("http"));
+    let behind = Caller::of(peer, &appended, trust);
+
+    let expected = if caller.is_proxied { IpAddr::from([203, 0, 113, 9]) } else { peer.addr.ip() };
+    assert_eq!([behind.ip, behind.identity], [expected; 2]);
+    assert_eq!(behind.is_secure, peer.is_tls && !caller.is_proxied);
 }
 
 /// The task must see the host that has selected the route, however it splits the value.

@@ -9,18 +9,15 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use ipnet::IpNet;
-use percent_encoding::percent_decode_str;
 use shoal_agent::mesh::Listeners;
-use shoal_model::ingress::{Cors, Headers, Middleware};
+use shoal_model::ingress::{Cors, Headers, Middleware, Work};
 
 use super::body::{self, Response, reject};
 use super::downstream::Downstream;
-use super::exchange::{Exchange, TARGET_BYTES_MAX};
+use super::exchange::Exchange;
 use super::headers::{set_header, set_headers, value};
-use super::{auth, compress};
-
-/// Maximum size of the text that a regular expression inserts into a path or URL.
-const REPLACEMENT_BYTES_MAX: usize = 4 * TARGET_BYTES_MAX;
+use super::matching::Matching;
+use super::{auth, compress, rewrite};
 
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
@@ -76,6 +73,7 @@ async fn run<'a>(
     context: Context<'_>,
     steps: &mut Vec<Step<'a>>,
 ) -> Result<(), Box<Response>> {
+    let matching = &context.downstream.shared.ingress.matching;
     match middleware {
         Middleware::BasicAuth { users, realm, removes_header, user_header } => {
             let user = auth::basic(context.downstream, exchange, users, realm).await?;
@@ -95,7 +93,9 @@ async fn run<'a>(
                 return Err(reject(StatusCode::FORBIDDEN));
             }
         }
-        Middleware::Headers(headers) => steps.push(Step::Headers(on_headers(headers, exchange)?)),
+        Middleware::Headers(headers) => {
+            steps.push(Step::Headers(on_headers(matching, headers, exchange).await?))
+        }
         Middleware::RedirectScheme { scheme, port, is_permanent } => {
             let is_https = scheme == "https";
             if is_https != exchange.caller.is_secure {
@@ -104,28 +104,15 @@ async fn run<'a>(
             }
         }
         Middleware::RedirectRegex { regex, replacement, is_permanent } => {
-            let scheme = if exchange.caller.is_secure { "https" } else { "http" };
-            let url = format!("{scheme}://{}{}", exchange.authority(), exchange.target());
-            if let Some(location) = regex.replace(&url, replacement, REPLACEMENT_BYTES_MAX)
-                && location != url
-            {
+            let location = rewrite::location(matching, exchange, regex, replacement).await.map_err(reject)?;
+            if let Some(location) = location {
                 return Err(Box::new(redirect(exchange, &location, *is_permanent)));
             }
         }
-        Middleware::StripPrefix(prefixes) => {
-            if let Some(prefix) = matching_prefix(prefixes, exchange.path()) {
-                let rest = exchange.path()[prefix.len()..].to_owned();
-                exchange.head.headers.append("x-forwarded-prefix", value(prefix));
-                exchange.set_path(&rest).map_err(reject)?;
-            }
-        }
-        Middleware::AddPrefix(prefix) => rewrite(exchange, &format!("{prefix}{}", exchange.path()))?,
+        Middleware::StripPrefix(prefixes) => rewrite::strip_prefix(exchange, prefixes).map_err(reject)?,
+        Middleware::AddPrefix(prefix) => rewrite::add_prefix(exchange, prefix).map_err(reject)?,
         Middleware::ReplacePath { regex, replacement } => {
-            if let Some(path) = regex.replace(exchange.path(), replacement, REPLACEMENT_BYTES_MAX) {
-                let original = value(exchange.path());
-                exchange.head.headers.append("x-replaced-path", original);
-                rewrite(exchange, &path)?;
-            }
+            rewrite::replace_path(matching, exchange, regex, replacement).await.map_err(reject)?;
         }
         Middleware::Compress { bytes_min, included_types, excluded_types } => {
             let policy = compress::Policy { bytes_min: *bytes_min, included_types, excluded_types };
@@ -133,20 +120,6 @@ async fn run<'a>(
         }
     }
     Ok(())
-}
-
-/// Replaces the path, unless a server could read the new one as leaving the prefix that it was
-/// given.
-fn rewrite(exchange: &mut Exchange, path: &str) -> Result<(), Box<Response>> {
-    if percent_decode_str(path).decode_utf8_lossy().split(['/', '\\', ';']).any(|segment| segment == "..") {
-        return Err(reject(StatusCode::BAD_REQUEST));
-    }
-    exchange.set_path(path).map_err(reject)
-}
-
-/// Returns the first of `prefixes` that a path has.
-pub(super) fn matching_prefix<'a>(prefixes: &'a [String], path: &str) -> Option<&'a str> {
-    prefixes.iter().map(String::as_str).find(|prefix| path.starts_with(prefix))
 }
 
 fn contains(ranges: &[IpNet], address: IpAddr) -> bool {
@@ -185,11 +158,15 @@ pub(super) fn redirect_to(
 }
 
 /// Changes the request's headers, or responds to a CORS preflight request.
-fn on_headers<'a>(
+async fn on_headers<'a>(
+    matching: &Matching,
     headers: &'a Headers,
     exchange: &mut Exchange,
 ) -> Result<ResponseHeaders<'a>, Box<Response>> {
-    let allowed_origin = headers.cors.as_ref().and_then(|cors| allowed_origin(cors, &exchange.head.headers));
+    let allowed_origin = match &headers.cors {
+        Some(cors) => allowed_origin(matching, cors, exchange).await.map_err(reject)?,
+        None => None,
+    };
 
     if let Some(cors) = &headers.cors
         && is_preflight(&exchange.head)
@@ -207,15 +184,23 @@ fn on_headers<'a>(
 }
 
 /// Returns the value of `Access-Control-Allow-Origin` for a request.
-fn allowed_origin(cors: &Cors, request: &HeaderMap) -> Option<HeaderValue> {
-    let origin = request.get(ORIGIN).and_then(|origin| origin.to_str().ok());
+async fn allowed_origin(
+    matching: &Matching,
+    cors: &Cors,
+    exchange: &mut Exchange,
+) -> Result<Option<HeaderValue>, StatusCode> {
+    let origin = exchange.head.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
     if let Some(listed) = cors.origins.iter().map(String::as_str).find(|it| *it == "*" || Some(*it) == origin)
     {
-        return Some(value(listed));
+        return Ok(Some(value(listed)));
     }
 
-    let origin = origin?;
-    cors.origin_patterns.iter().any(|pattern| pattern.is_match(origin)).then(|| value(origin))
+    let Some(origin) = origin.map(str::to_owned) else { return Ok(None) };
+    let patterns = cors.origin_patterns.clone();
+    let job = move |_: &Exchange, work: &Work| {
+        patterns.iter().any(|pattern| pattern.matches(&origin, work)).then(|| value(&origin))
+    };
+    matching.run(exchange, job).await
 }
 
 fn is_preflight(request: &Parts) -> bool {

@@ -8,7 +8,7 @@
 //!
 //! 1. `connection` reads the PROXY header and terminates TLS, within the limits of `budget`.
 //! 2. `exchange` rejects an ambiguous request, and normalizes the others.
-//! 3. `select` finds the route, and `handler` applies it.
+//! 3. `select` finds the route within the limits of `matching`, and `handler` applies it.
 //! 4. `middleware` changes or rejects the request.
 //! 5. `upstream` sends it to a task, or `dashboard` to a manager.
 
@@ -31,11 +31,13 @@ mod hop;
 pub(super) mod invariants;
 mod lease;
 mod ledger;
+mod matching;
 mod middleware;
 mod outcomes;
 mod passwords;
 mod pool;
 mod proxy_header;
+mod rewrite;
 mod select;
 mod site;
 mod socket;
@@ -58,6 +60,7 @@ use shoal_model::{PortConfig, TaskId};
 use self::budget::Budget;
 pub(super) use self::connection::serve;
 pub use self::dashboard::DASHBOARD_CLIENT_HEADER;
+use self::matching::Matching;
 use self::passwords::Passwords;
 use self::pool::Pool;
 use self::site::Site;
@@ -71,14 +74,17 @@ pub(super) struct Ingress {
     budget: Budget,
     pool: Pool,
     passwords: Passwords,
+    matching: Matching,
     dashboard_limits: dashboard::Limits,
 }
 
 impl Ingress {
     /// `threads` is the number of traffic threads.
     pub(super) fn new(threads: usize) -> Self {
+        let site = Arc::default();
         Self {
-            site: Arc::default(),
+            matching: Matching::new(Arc::clone(&site), threads),
+            site,
             tls: OnceLock::new(),
             budget: Budget::within(crate::sandbox::memory_limit()),
             pool: Pool::default(),

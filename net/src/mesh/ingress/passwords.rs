@@ -1,9 +1,9 @@
 //! Verifies the password hashes of htpasswd files, without letting clients occupy the traffic
 //! threads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -14,6 +14,7 @@ use shoal_model::Secret;
 use tokio::sync::Semaphore;
 
 use crate::limits::admission::RemoteHost;
+use crate::limits::turns::Turns;
 use crate::pki::sha256;
 
 const PASSWORD_BYTES_MAX: usize = 256;
@@ -25,29 +26,13 @@ pub(super) struct Passwords {
     correct: Mutex<BTreeSet<[u8; 32]>>,
     threads: Arc<Semaphore>,
     /// Gives each host one place in the queue for the threads.
-    turns: Mutex<BTreeMap<RemoteHost, Weak<tokio::sync::Mutex<()>>>>,
+    turns: Turns<RemoteHost>,
 }
 
 impl Passwords {
     pub(super) fn new(traffic_threads: usize) -> Self {
         let threads = Arc::new(Semaphore::new((traffic_threads / 4).max(1)));
-        Self { correct: Mutex::default(), threads, turns: Mutex::default() }
-    }
-
-    fn turn_of(&self, client: IpAddr) -> Arc<tokio::sync::Mutex<()>> {
-        let host = RemoteHost::of(client);
-        let mut turns = self.turns.lock();
-        if let Some(turn) = turns.get(&host).and_then(Weak::upgrade) {
-            return turn;
-        }
-
-        if turns.len().is_multiple_of(1_024) {
-            turns.retain(|_, turn| turn.strong_count() > 0);
-        }
-
-        let turn = Arc::default();
-        turns.insert(host, Arc::downgrade(&turn));
-        turn
+        Self { correct: Mutex::default(), threads, turns: Turns::default() }
     }
 
     pub(super) async fn verify(&self, client: IpAddr, hash: &Secret, password: Vec<u8>) -> bool {
@@ -60,7 +45,7 @@ impl Passwords {
             return false;
         }
 
-        let _turn = self.turn_of(client).lock_owned().await;
+        let _turn = self.turns.take(RemoteHost::of(client)).await;
         // A browser sends many requests with one password at once.
         if is_known() {
             return true;

@@ -83,6 +83,8 @@ pub(super) struct Site {
     by_host: ByHost<usize>,
     /// The routes that are not limited to named hosts.
     general: Vec<usize>,
+    /// Whether each route has a condition on the path.
+    reads_path: Vec<bool>,
     certificates: ByHost<Arc<Certificate>>,
     pub(super) counters: BTreeMap<ServiceId, Arc<PortCounters>>,
     /// By the service that declares a route, and its name.
@@ -126,7 +128,7 @@ impl Site {
     }
 
     /// Adds a route that has a lower precedence than all others.
-    fn add_route(&mut self, route: Arc<HttpRoute>) {
+    pub(super) fn add_route(&mut self, route: Arc<HttpRoute>) {
         let position = self.routes.len();
         match route.rule.claims() {
             Some(claims) => {
@@ -136,6 +138,7 @@ impl Site {
             }
             None => self.general.push(position),
         }
+        self.reads_path.push(route.rule.reads_path());
         self.routes.push(route);
     }
 
@@ -155,6 +158,16 @@ impl Site {
             responses.extend(routes.iter().filter_map(|(name, outcomes)| outcomes.report(*service, name)));
         }
         responses
+    }
+
+    /// Returns whether the path of a request for `host` can affect its route.
+    pub(super) fn depends_on_path(&self, host: &str) -> bool {
+        self.by_host
+            .get(host)
+            .into_iter()
+            .flatten()
+            .chain(&self.general)
+            .any(|position| self.reads_path[*position])
     }
 
     /// Returns the route with the highest precedence among those that may serve `host` and that

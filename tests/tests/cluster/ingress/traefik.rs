@@ -59,7 +59,7 @@ const SERVICES: [(&str, &str); 2] = [
 /// Requests, each as a host, a path and curl's flags.
 const REQUESTS: &str = "
     a.test / | A.TEST /x?y=%20 | w.a.test / | other.test / | a.test /api | a.test /api/ | a.test /api/v1?a=b
-    a.test /apiary | a.test /x/../api/v1 | a.test /x/%2e%2e/admin | a.test //admin | a.test /a%2Fb | a.test /%61dmin
+    a.test /apiary | a.test //api/v1 | a.test //admin | a.test /a%2Fb | a.test /%61dmin
     a.test /admin -utest:test | a.test /admin -unew:test | a.test /admin -utest:wrong | a.test /office
     a.test /office/ | a.test /office -HX-Forwarded-For:192.0.2.1 | a.test / -HX-Beta:1 | a.test /?beta=1
     a.test / -dabc | old.test /page?a=b | secure.test /page?a=b | secure.test /page -dabc | x.any.test /

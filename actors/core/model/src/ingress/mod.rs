@@ -26,6 +26,7 @@ mod rule_parser;
 mod tests;
 mod traefik;
 mod traefik_router;
+mod work;
 
 pub use declaration::{Declaration, count_routes};
 pub use error::{InvalidRange, InvalidRegex, RuleError};
@@ -39,3 +40,4 @@ pub use router::{Backend, BackendRef, External, Plain, Router, Scheme, StickyCoo
 pub use rule::{HostClaim, RequestView, Rule};
 pub use rule_parser::parse_range;
 pub use traefik::{TraefikSettings, traefik_hosts};
+pub use work::Work;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::Regex;
+use super::{Regex, Work};
 use crate::objects::covers_host;
 
 /// A condition on a request. `Display` formats it in Traefik's syntax.
@@ -48,7 +48,7 @@ type Test<'a> = &'a dyn Fn(&str) -> bool;
 pub struct RequestView<'a> {
     /// In lowercase, without a port.
     pub host: &'a str,
-    /// The normalized path.
+    /// One reading of the path.
     pub path: &'a str,
     pub method: &'a str,
     pub client: IpAddr,
@@ -60,25 +60,40 @@ pub struct RequestView<'a> {
 
 impl Rule {
     #[must_use]
-    pub fn matches(&self, request: &RequestView<'_>) -> bool {
+    pub fn matches(&self, request: &RequestView<'_>, work: &Work) -> bool {
+        if !work.spend(1) {
+            return false;
+        }
+
         match self {
             Self::Host(pattern) => covers_host(pattern, request.host),
-            Self::HostRegexp(regex) => regex.is_match(request.host),
+            Self::HostRegexp(regex) => regex.matches(request.host, work),
             Self::Path(path) => request.path == path,
             Self::PathPrefix(prefix) => request.path.starts_with(prefix),
             Self::Subtree(prefix) => {
                 request.path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
             }
-            Self::PathRegexp(regex) => regex.is_match(request.path),
+            Self::PathRegexp(regex) => regex.matches(request.path, work),
             Self::Method(method) => request.method == method,
             Self::Header(name, value) => (request.has_header)(name, &|it| it == value),
-            Self::HeaderRegexp(name, regex) => (request.has_header)(name, &|it| regex.is_match(it)),
+            Self::HeaderRegexp(name, regex) => (request.has_header)(name, &|it| regex.matches(it, work)),
             Self::Query(name, value) => (request.has_parameter)(name, &|it| it == value),
-            Self::QueryRegexp(name, regex) => (request.has_parameter)(name, &|it| regex.is_match(it)),
+            Self::QueryRegexp(name, regex) => (request.has_parameter)(name, &|it| regex.matches(it, work)),
             Self::ClientIp(range) => range.contains(&request.client),
-            Self::Not(rule) => !rule.matches(request),
-            Self::All(rules) => rules.iter().all(|rule| rule.matches(request)),
-            Self::Any(rules) => rules.iter().any(|rule| rule.matches(request)),
+            Self::Not(rule) => !rule.matches(request, work),
+            Self::All(rules) => rules.iter().all(|rule| rule.matches(request, work)),
+            Self::Any(rules) => rules.iter().any(|rule| rule.matches(request, work)),
+        }
+    }
+
+    /// Returns whether the rule has a condition on the path.
+    #[must_use]
+    pub fn reads_path(&self) -> bool {
+        match self {
+            Self::Path(_) | Self::PathPrefix(_) | Self::Subtree(_) | Self::PathRegexp(_) => true,
+            Self::Not(rule) => rule.reads_path(),
+            Self::All(rules) | Self::Any(rules) => rules.iter().any(Self::reads_path),
+            _ => false,
         }
     }
 

@@ -5,14 +5,15 @@ use crate::PublishedHost;
 use crate::labels::Labels;
 
 fn matches(rule: &Rule, host: &str, path: &str) -> bool {
-    rule.matches(&RequestView {
+    let request = RequestView {
         host,
         path,
         method: "GET",
         client: [10, 0, 0, 7].into(),
         has_header: &|name, test| name == "x-team" && test("blue"),
         has_parameter: &|name, test| name == "page" && test("2"),
-    })
+    };
+    Work::run(usize::MAX, |work| rule.matches(&request, work)).unwrap().0
 }
 
 fn declare(labels: &[(&str, &str)]) -> Declaration {

@@ -1,7 +1,12 @@
-//! Normalizes the paths of requests. The ingress matches and forwards the same path.
+//! The ways in which servers read the path of a request.
+//!
+//! Routes are matched against a path's normal form, but the task gets the client's spelling.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
+
+/// Maximum number of readings of one path.
+const READINGS_MAX: usize = 64;
 
 const fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
@@ -10,6 +15,19 @@ const fn is_unreserved(byte: u8) -> bool {
 fn escaped_byte(digits: &[u8]) -> Option<u8> {
     let digit = |at: usize| char::from(*digits.get(at)?).to_digit(16);
     u8::try_from(digit(0)? * 16 + digit(1)?).ok()
+}
+
+/// Returns whether a path has none of the spellings about which servers disagree.
+#[must_use]
+pub fn is_plain_path(path: &str) -> bool {
+    let mut previous = 0;
+    for &byte in path.as_bytes() {
+        if matches!((previous, byte), (b'/', b'/' | b'.') | (_, ..=b' ' | b'%' | b';' | b'\\' | 0x7F..)) {
+            return false;
+        }
+        previous = byte;
+    }
+    true
 }
 
 /// Returns the normal form of a path (RFC 3986, section 6.2.2), with repeated slashes merged.
@@ -21,30 +39,104 @@ pub fn normalize_path(path: &str) -> Option<Cow<'_, str>> {
     if !path.starts_with('/') {
         return None;
     }
-
-    let bytes = path.as_bytes();
-    let is_plain = bytes.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'%');
-    if is_plain && !bytes.windows(2).any(|pair| matches!(pair, b"//" | b"/.")) {
+    if is_plain_path(path) {
         return Some(Cow::Borrowed(path));
     }
 
-    let mut text = String::with_capacity(path.len());
-    let mut at = 0;
-    while let Some(&first) = bytes.get(at) {
-        let is_escaped = first == b'%';
-        let byte = if is_escaped { escaped_byte(&bytes[at + 1..])? } else { first };
-        at += if is_escaped { 3 } else { 1 };
-
-        match byte {
-            0 => return None,
-            _ if is_unreserved(byte) || !is_escaped && byte.is_ascii_graphic() => text.push(byte.into()),
-            _ => write!(text, "%{byte:02X}").ok()?,
-        }
+    let is_valid = |rest: &str| escaped_byte(rest.as_bytes()).is_some_and(|byte| byte != 0);
+    if path.contains('\0') || !path.split('%').skip(1).all(is_valid) {
+        return None;
     }
-
-    Some(Cow::Owned(remove_dot_segments(&text)))
+    Some(Cow::Owned(remove_dot_segments(&decode_unreserved(path))))
 }
 
+/// Returns the first byte that a text stands for, and the length of its spelling.
+fn first_byte(text: &[u8]) -> Option<(u8, usize)> {
+    match text {
+        [] => None,
+        [b'%', digits @ ..] => Some(escaped_byte(digits).map_or((b'%', 1), |byte| (byte, 3))),
+        [byte, ..] => Some((*byte, 1)),
+    }
+}
+
+/// Decodes the escapes that `is_decoded` selects, given the text after them. The others, and all
+/// bytes that are not visible ASCII, become escapes in uppercase.
+fn decode(path: &str, is_decoded: impl Fn(u8, &[u8]) -> bool) -> String {
+    let mut text = String::with_capacity(path.len());
+    let mut rest = path.as_bytes();
+    while let Some((byte, length)) = first_byte(rest) {
+        rest = &rest[length..];
+        if byte.is_ascii_graphic() && (length == 1 || is_decoded(byte, rest)) {
+            text.push(byte.into());
+        } else {
+            let _ = write!(text, "%{byte:02X}");
+        }
+    }
+    text
+}
+
+fn decode_unreserved(path: &str) -> String {
+    decode(path, |byte, _| is_unreserved(byte))
+}
+
+/// Removes one layer of escapes. A `%25` that starts no further escape stays, as it does in rules.
+fn decode_layer(path: &str) -> String {
+    decode(path, |byte, rest| byte != b'%' || escaped_byte(rest).is_some())
+}
+
+/// Removes all layers of escapes, in linear time.
+fn decode_fully(path: &str) -> Vec<u8> {
+    let mut decoded = Vec::with_capacity(path.len());
+    for &byte in path.as_bytes() {
+        decoded.push(byte);
+        while let &[.., b'%', high, low] = decoded.as_slice()
+            && let Some(byte) = escaped_byte(&[high, low])
+        {
+            decoded.truncate(decoded.len() - 3);
+            decoded.push(byte);
+        }
+    }
+    decoded
+}
+
+/// Returns whether any server could find the segment `.` or `..` in a path, however often it
+/// decodes the path, and wherever it ends a segment's name.
+#[must_use]
+pub fn has_dot_segment(path: &str) -> bool {
+    if is_plain_path(path) {
+        return false;
+    }
+
+    decode_fully(path).split(|byte| matches!(byte, b'/' | b'\\')).any(|segment| {
+        let name = segment.split(|byte| matches!(byte, b';' | b'?' | b'#' | 0)).next();
+        matches!(name.unwrap_or_default().trim_ascii(), b"." | b"..")
+    })
+}
+
+/// Returns the rest of `path` in its own spelling, if its normal form starts with `prefix`. The
+/// prefix must be normalized.
+#[must_use]
+pub fn strip_path_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+    let mut wanted = prefix.as_bytes();
+    let mut rest = path.as_bytes();
+
+    while let Some((expected, expected_length)) = first_byte(wanted) {
+        let (byte, length) = first_byte(rest)?;
+        let is_delimiter = byte.is_ascii_graphic() && !is_unreserved(byte);
+        if byte != expected || is_delimiter && length != expected_length {
+            return None;
+        }
+
+        wanted = &wanted[expected_length..];
+        while !wanted.is_empty() && rest.starts_with(b"//") {
+            rest = &rest[1..];
+        }
+        rest = &rest[length..];
+    }
+    path.get(path.len() - rest.len()..)
+}
+
+/// Also merges repeated slashes.
 fn remove_dot_segments(path: &str) -> String {
     let mut kept = Vec::new();
     let mut is_directory = false;
@@ -68,36 +160,49 @@ fn remove_parameters(path: &str) -> String {
     names.collect::<Vec<_>>().join("/")
 }
 
-fn decode_delimiters(path: &str) -> String {
-    let mut decoded = path.to_owned();
-    for byte in *b"/\\;:@!$&'()*+,=" {
-        decoded = decoded.replace(&format!("%{byte:02X}"), &char::from(byte).to_string());
+/// A URL parser takes the first segment of `//a/b` for a host.
+fn remove_authority(path: &str) -> String {
+    if !path.starts_with("//") {
+        return path.to_owned();
     }
-    decoded
+    format!("/{}", path.trim_start_matches('/').split_once('/').unwrap_or_default().1)
 }
 
 fn replace_backslashes(path: &str) -> String {
     path.replace('\\', "/")
 }
 
-/// Returns the other paths for which a server may take a normalized one. Some servers decode
-/// delimiters before they split a path, treat `\` as `/`, or drop the `;` parameters of a segment.
-#[must_use]
-pub fn other_path_readings(path: &str) -> Vec<String> {
-    if !path.contains(['%', '\\', ';']) {
-        return Vec::new();
-    }
+/// Returns the paths for which servers may take one that has no dot segment, including itself. A
+/// chain of servers can decode it, merge slashes, treat `\` as `/` and drop `;` parameters, in any
+/// order and repeatedly.
+///
+/// Returns `None` if there are too many, or if `may_read` refuses a pass over that many bytes.
+pub fn path_readings(path: &str, may_read: impl Fn(usize) -> bool) -> Option<Vec<String>> {
+    let steps = [
+        decode_unreserved,
+        decode_layer,
+        remove_dot_segments,
+        remove_authority,
+        remove_parameters,
+        replace_backslashes,
+    ];
 
-    // A server may take any subset of these steps.
-    let steps = [remove_parameters, decode_delimiters, replace_backslashes, remove_parameters];
     let mut readings = vec![path.to_owned()];
-    for step in steps {
-        let changed = readings.iter().map(|reading| step(reading));
-        let new: Vec<_> = changed.filter(|reading| !readings.contains(reading)).collect();
-        readings.extend(new);
-    }
+    let mut next = 0;
+    while next < readings.len() {
+        for step in steps {
+            if readings.len() > READINGS_MAX || !may_read(readings[next].len()) {
+                return None;
+            }
 
-    readings[1..].iter().map(|reading| remove_dot_segments(reading)).collect()
+            let reading = step(&readings[next]);
+            if !readings.contains(&reading) {
+                readings.push(reading);
+            }
+        }
+        next += 1;
+    }
+    Some(readings)
 }
 
 #[cfg(test)]
@@ -125,16 +230,6 @@ mod tests {
         ] {
             assert_eq!(normalize_path(path).as_deref(), expected, "{path}");
         }
-    }
-
-    #[test]
-    fn lenient_servers_read_other_paths() {
-        for path in
-            ["/public/..%2Fadmin", "/public/..;/admin", "/public\\..%5Cadmin", "/admin;x", "/admin%3Bx"]
-        {
-            assert!(other_path_readings(path).contains(&"/admin".to_owned()), "{path}");
-        }
-        assert!(other_path_readings("/a%20b").is_empty());
     }
 
     proptest! {

@@ -72,7 +72,7 @@ pub use content::{Content, ContentKind, ContentSpec, version_number};
 pub use endpoint_option::{EndpointOption, OVERLAY_MTU};
 pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use future::BoxFuture;
-pub use http_path::{normalize_path, other_path_readings};
+pub use http_path::{has_dot_segment, is_plain_path, normalize_path, path_readings, strip_path_prefix};
 pub use http_route::{
     InvalidHost, PublishedHost, PublishedHostError, covers_host, is_in_zone, parse_host, wildcard_of,
 };

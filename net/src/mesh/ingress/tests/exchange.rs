@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use proptest::sample::select;
+use shoal_model::{normalize_path, strip_path_prefix};
 
 use crate::mesh::ingress::invariants::check;
 
@@ -63,6 +64,33 @@ fn request() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
+    fn no_spelling_reaches_a_closed_path(
+        paths in prop::collection::vec(
+            r"/(api|%61pi)?(/|%2f|%252F|\\|%5C|;|%3B|x|\.){0,3}(a|%61|%2561)dmin(/|%2F|;|%3b|\.\.|x){0,3}",
+            2,
+        ),
+    ) {
+        for path in paths {
+            check(0, format!("GET {path} HTTP/1.1\r\nHost: a.test\r\n\r\n").as_bytes());
+        }
+    }
+
+    #[test]
+    fn prefix_is_stripped_from_exactly_the_spellings_that_have_it(
+        path in "/(/|a|%61|%2f|é|%c3%A9){0,6}",
+        prefix in "/(a|%2F|%C3%A9)(/|/a)?",
+    ) {
+        let normal = normalize_path(&path).unwrap();
+        let rest = strip_path_prefix(&path, &prefix);
+        prop_assert_eq!(rest.is_some(), normal.starts_with(&prefix));
+
+        if let Some(rest) = rest {
+            let joined = prefix + rest;
+            prop_assert_eq!(normalize_path(&joined).unwrap(), normal);
+        }
+    }
+
+    #[test]
     fn accepted_request_is_unambiguous_and_describes_its_real_client(flags in 0..8u8, request in request()) {
         check(flags, request.as_bytes());
     }
@@ -70,7 +98,7 @@ proptest! {
     #[test]
     fn ordinary_request_is_accepted(
         flags in 0..8u8,
-        target in "(/[a-z]{1,4}){1,3}",
+        target in r"(/{1,2}[a-z]{1,4}(%2f|%41|;|%25|\.\.)?){1,3}",
         host in r"[a-z]{1,8}\.test(:8080)?",
     ) {
         let request = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nAccept: */*\r\n\r\n");

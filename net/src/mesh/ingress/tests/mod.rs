@@ -11,6 +11,7 @@ mod framing;
 mod limits;
 mod middlewares;
 mod outcomes;
+mod paths;
 mod routing;
 mod streaming;
 mod tasks;
