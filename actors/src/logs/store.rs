@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use shoal_agent::logs::{LogLine, LogPosition, LogQuery, LogSink, LogSource, LogStream};
 use shoal_model::TaskId;
+use shoal_model::fair::Shares;
 use tokio::sync::Notify;
 
 use super::block::{self, BLOCK_BYTES, Block};
@@ -63,8 +64,10 @@ pub struct LogChunk {
     pub blocks: Vec<(LogSource, Vec<LogLine>)>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Segment {
+    /// Empty for the administrators.
+    tenant: String,
     service: String,
     pub(super) first: u64,
     pub(super) last: u64,
@@ -236,10 +239,11 @@ impl LogStore {
     fn append_block(&self, files: &mut Files, block: &Block) -> io::Result<()> {
         let (bytes, header) = (block.encode()?, &block.header);
         let service = &header.source.service_name;
+        let tenant = &header.source.tenant;
         let bytes_max = SEGMENT_BYTES_MAX.min(self.retention.bytes / u64::from(SEGMENT_DIVISOR));
         let has_room = |it: &Segment| {
             let span = Duration::from_nanos(header.last.saturating_sub(it.first));
-            it.bytes < bytes_max && span < self.retention.age / SEGMENT_DIVISOR
+            it.tenant == *tenant && it.bytes < bytes_max && span < self.retention.age / SEGMENT_DIVISOR
         };
         // After a failed write, the segment stays closed.
         let open = files.open.remove(service).filter(|id| files.segments.get(id).is_some_and(has_room));
@@ -252,7 +256,13 @@ impl LogStore {
         }
         let file =
             OpenOptions::new().write(true).create_new(open.is_none()).mode(0o600).open(self.path(id))?;
-        let new = || Segment { service: service.clone(), first: header.first, last: header.last, bytes: 0 };
+        let new = || Segment {
+            tenant: tenant.clone(),
+            service: service.clone(),
+            first: header.first,
+            last: header.last,
+            bytes: 0,
+        };
         let segment = files.segments.entry(id).or_insert_with(new);
         file.write_all_at(&bytes, segment.bytes)?;
         segment.bytes += bytes.len() as u64;
@@ -279,31 +289,38 @@ impl LogStore {
 /// Indexes a segment file. One without a readable block is empty, and is deleted by the next eviction.
 fn load(path: &Path) -> Option<(u64, Segment)> {
     let id = path.file_name()?.to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?.parse().ok()?;
-    let mut segment = Segment { service: String::new(), first: u64::MAX, last: 0, bytes: 0 };
+    let mut segment = Segment { first: u64::MAX, ..Segment::default() };
     for (header, range) in block::headers(path, 0..fs::metadata(path).ok()?.len()) {
         (segment.first, segment.last) = (segment.first.min(header.first), segment.last.max(header.last));
         (segment.service, segment.bytes) = (header.source.service_name, range.end);
+        segment.tenant = header.source.tenant;
     }
     Some((id, segment))
 }
 
-/// Returns the segments that have expired, and the oldest ones of the largest services until the rest
-/// fits into `bytes_max`. One noisy service thus cannot displace the logs of the others.
+/// Returns the segments that have expired, and others until the rest fits into `bytes_max`: the
+/// oldest of the largest service of the largest owner.
 fn obsolete(segments: &BTreeMap<u64, Segment>, oldest_time: u64, bytes_max: u64) -> BTreeSet<u64> {
-    let (mut found, mut sizes) = (BTreeSet::new(), BTreeMap::<&str, u64>::new());
-    for (id, segment) in segments {
-        if segment.last < oldest_time || segment.bytes == 0 {
-            found.insert(*id);
-        } else {
-            *sizes.entry(&segment.service).or_default() += segment.weight();
-        }
+    let (expired, kept): (Vec<_>, Vec<_>) =
+        segments.iter().partition(|(_, it)| it.last < oldest_time || it.bytes == 0);
+    let mut found = BTreeSet::from_iter(expired.into_iter().map(|(id, _)| *id));
+    let mut bytes: u64 = kept.iter().map(|(_, it)| it.weight()).sum();
+    if bytes <= bytes_max {
+        return found;
     }
-    while sizes.values().sum::<u64>() > bytes_max {
-        let left = segments.iter().filter(|(id, _)| !found.contains(*id));
-        let largest = left.min_by_key(|(_, it)| std::cmp::Reverse(sizes.get(it.service.as_str())));
-        let Some((id, segment)) = largest else { break };
-        sizes.entry(&segment.service).and_modify(|size| *size -= segment.weight());
-        found.insert(*id);
+
+    let mut owners = BTreeMap::<&str, Shares<&str, u64>>::new();
+    for (id, segment) in kept {
+        let services = owners.entry(&segment.tenant).or_default();
+        services.insert_amount(&segment.service, segment.weight() as usize, *id);
+    }
+
+    while bytes > bytes_max
+        && let Some(largest) = owners.values_mut().max_by_key(|services| services.total())
+        && let Some(id) = largest.evict(1)
+    {
+        bytes -= segments[&id].weight();
+        found.insert(id);
     }
     found
 }

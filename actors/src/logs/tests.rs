@@ -99,6 +99,30 @@ fn noisy_service_displaces_only_its_own_lines_and_all_lines_expire() {
 }
 
 #[test]
+fn tenant_does_not_interfere_with_retained_logs() {
+    let dir = tempfile::tempdir().unwrap();
+    // Each line has its own segment, and the owners of earlier ones are read from their files.
+    let write = |tenant: &str, service: &str, at: u64| {
+        let store = open(dir.path(), 1 << 20, DAY);
+        store_line(&store, &LogSource { tenant: tenant.into(), ..source(at.into(), service) }, at, service);
+        store.flush_all();
+        found(&store, LogQuery::default())
+    };
+
+    let mut before = Vec::new();
+    for at in 1..=4 {
+        write("", "blog", 2 * at);
+        before = write("wiki", "wiki_web", 2 * at + 1);
+    }
+    assert_eq!(before.len(), 8);
+
+    for at in 10..50 {
+        let texts = write("shop", &format!("shop_{at}"), at);
+        assert!(texts.starts_with(&before) && texts.len() <= 16, "{texts:?}");
+    }
+}
+
+#[test]
 fn lines_that_cannot_be_written_are_counted_and_marked() {
     let (dir, web) = (tempfile::tempdir().unwrap(), source(1, "web"));
     let store = open(dir.path(), 1 << 30, DAY);
