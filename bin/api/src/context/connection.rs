@@ -11,7 +11,7 @@ use hyper::HeaderMap;
 use parking_lot::Mutex;
 use shoal_actors::api::NodeApi;
 use shoal_net::limits::Permit;
-use shoal_net::limits::admission::RemoteHost;
+use shoal_net::limits::admission::{AdmissionPermit, RemoteHost};
 use shoal_net::mesh::DASHBOARD_CLIENT_HEADER;
 use shoal_net::pki::sha256;
 use shoal_state::auth::User;
@@ -41,6 +41,8 @@ pub(crate) struct Connection {
     bound: Mutex<Option<Binding>>,
     /// Signals the first authenticated request.
     authenticated: Notify,
+    /// Signals that an ingress node has named its client.
+    forwarded: Notify,
     is_revoked: watch::Sender<bool>,
 }
 
@@ -61,6 +63,7 @@ impl Connection {
         });
         if client.is_some() {
             *self.peer.lock() = client;
+            self.forwarded.notify_one();
         }
     }
 
@@ -80,6 +83,21 @@ impl Connection {
     /// Resolves once a user has authenticated. Only one task may wait.
     pub(crate) async fn authenticated(&self) {
         self.authenticated.notified().await;
+    }
+
+    /// Resolves when `ticket` is evicted. Meanwhile, counts it for the client that an ingress node
+    /// names, so that the node's other clients are not affected.
+    pub(crate) async fn evicted(&self, ticket: &mut AdmissionPermit) {
+        loop {
+            tokio::select! {
+                biased;
+                () = ticket.evicted() => return,
+                () = self.forwarded.notified() => {}
+            }
+            if let Some(client) = self.host() {
+                ticket.transfer(client);
+            }
+        }
     }
 
     /// Resolves once the connection must close.

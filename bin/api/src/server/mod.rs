@@ -248,7 +248,7 @@ impl Clients {
             tokio::select! {
                 biased;
                 () = context.identity.connection.authenticated() => {}
-                () = ticket.evicted() => return,
+                () = context.identity.connection.evicted(&mut ticket) => return,
                 () = tokio::time::sleep(AUTHENTICATION_TIMEOUT) => return,
                 () = &mut serving => return,
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::header::{HeaderValue, STRICT_TRANSPORT_SECURITY};
 use hyper::{Request, StatusCode};
 use parking_lot::Mutex;
-use shoal_agent::mesh::Listeners;
+use shoal_agent::mesh::{Dashboard, Listeners};
 use tokio::time::Instant;
 
 use super::body::{self, RequestBody, Response};
@@ -16,34 +16,38 @@ use super::headers::set_header;
 use super::hop::{self, Tls};
 use super::tls;
 use super::upgrade::{Upgrade, switch_protocols};
+use crate::limits::RateLimiter;
 use crate::limits::admission::RemoteHost;
-use crate::limits::{ConcurrencyLimit, Permit, RateLimiter};
+use crate::limits::shares::{FairLimit, FairPermit};
 
 /// The header in which the ingress sends `KEY ADDRESS` to the dashboard: its key and the client's
 /// address.
 pub const DASHBOARD_CLIENT_HEADER: &str = "x-shoal-client";
 /// Maximum number of one client's requests that wait for the dashboard's response.
 const CLIENT_REQUESTS_MAX: usize = 32;
+/// The same for all clients. It is below what a manager allows one node.
+const REQUESTS_MAX: usize = 192;
 /// Maximum number of one client's requests in a second.
 const CLIENT_RATE_MAX: usize = 50;
 /// Maximum number of all clients' requests in a second.
 const RATE_MAX: usize = 500;
 
-/// The limits for each client. A manager limits this node's connections as those of one client.
+/// The limits for each client. A manager counts a connection for this node until it has read the
+/// request's head.
 pub(super) struct Limits {
-    requests: Arc<ConcurrencyLimit<RemoteHost>>,
+    requests: Arc<FairLimit<RemoteHost>>,
     rate: Mutex<RateLimiter<RemoteHost>>,
 }
 
 impl Limits {
     pub(super) fn new() -> Self {
         Self {
-            requests: Arc::new(ConcurrencyLimit::new((usize::MAX, CLIENT_REQUESTS_MAX))),
+            requests: Arc::new(FairLimit::new((REQUESTS_MAX, CLIENT_REQUESTS_MAX))),
             rate: Mutex::new(RateLimiter::new(Duration::from_secs(1), (RATE_MAX, CLIENT_RATE_MAX))),
         }
     }
 
-    fn admit(&self, client: RemoteHost) -> Option<Permit<RemoteHost>> {
+    fn admit(&self, client: RemoteHost) -> Option<FairPermit<RemoteHost>> {
         if !self.rate.lock().allows(client, Instant::now()) {
             return None;
         }
@@ -65,7 +69,7 @@ pub(super) async fn forward(
     }
 
     let client = exchange.caller.ip;
-    let Some(_permit) = downstream.shared.ingress.dashboard_limits.admit(RemoteHost::of(client)) else {
+    let Some(mut permit) = downstream.shared.ingress.dashboard_limits.admit(RemoteHost::of(client)) else {
         return body::status(StatusCode::TOO_MANY_REQUESTS);
     };
 
@@ -75,6 +79,19 @@ pub(super) async fn forward(
     let mut request = Request::from_parts(exchange.head, body);
     hop::prepare_http1(&mut request);
 
+    tokio::select! {
+        biased;
+        response = send(downstream, dashboard, request, upgrade) => response,
+        () = permit.evicted() => body::status(StatusCode::TOO_MANY_REQUESTS),
+    }
+}
+
+async fn send(
+    downstream: &Downstream,
+    dashboard: &Dashboard,
+    request: Request<RequestBody>,
+    upgrade: Option<Upgrade>,
+) -> Response {
     let Ok(config) = tls::client_trusting(&dashboard.root) else {
         return body::status(StatusCode::INTERNAL_SERVER_ERROR);
     };

@@ -117,3 +117,22 @@ async fn browsers_are_told_to_keep_to_https() {
     let reply = with_dashboard().send(get("https://shoal.test/ui/login")).await;
     assert_eq!(reply.header("strict-transport-security"), "max-age=31536000");
 }
+
+#[tokio::test]
+async fn unfinished_logins_of_many_clients_yield_to_another_client() {
+    crate::limits::open_files::raise_limit();
+    let mut fixture = with_dashboard();
+    fixture.permits = crate::mesh::permits::Permits::new(1_024);
+
+    let mut waiting = Vec::new();
+    for number in 0..192 {
+        let stream = fixture.open(&format!("203.0.113.{}", number / 32), true).await;
+        let mut client = Wire::new(handshake(stream, "shoal.test", &[]).await);
+        client.write("POST /ui/login HTTP/1.1\r\nHost: shoal.test\r\nContent-Length: 9\r\n\r\n").await;
+        waiting.push(client);
+    }
+    settle().await;
+
+    fixture.forward(get("https://shoal.test/ui/")).await;
+    assert_eq!(waiting[0].read_status().await, 429);
+}
