@@ -368,8 +368,7 @@ fn mesh(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
     )?;
     out.counter(
         "shoal_mesh_evicted_connections",
-        "Number of connections and flows evicted at the connection limit in favor of clients with \
-         fewer connections",
+        "Number of connections, flows and requests closed because their client was above its share",
         stats.evicted,
     )?;
     out.counter(

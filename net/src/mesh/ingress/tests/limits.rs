@@ -2,19 +2,19 @@
 
 use super::fixture::{CLIENT, Fixture, REQUEST, Wire, advance, get};
 
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// `GET http://a.test/`, encoded with HPACK.
 const HTTP2_REQUEST: &[u8] = b"\x82\x86\x84\x01\x06a.test";
 
 /// The types and flags of HTTP/2 frames (RFC 9113, section 6).
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const RST_STREAM: u8 = 3;
+pub(super) const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
-const END_STREAM_AND_HEADERS: u8 = 5;
+pub(super) const END_STREAM_AND_HEADERS: u8 = 5;
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
@@ -24,7 +24,7 @@ async fn connect_http2(fixture: &Fixture) -> Wire {
 }
 
 /// Reads up to the first frame of this type, and returns its stream.
-async fn await_frame(client: &mut Wire, kind: u8) -> u32 {
+pub(super) async fn await_frame(client: &mut Wire, kind: u8) -> u32 {
     loop {
         let head = client.read_exact(9).await;
         client.read_exact(u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize).await;

@@ -10,6 +10,7 @@ mod forwarding;
 mod framing;
 mod limits;
 mod middlewares;
+mod non_interference;
 mod outcomes;
 mod paths;
 mod routing;

@@ -3,6 +3,9 @@
 //! Each trace runs on two clusters, one of which skips the operations of `shop`. The requests of an
 //! administrator for objects of `shop` count as its operations. Both clusters must give the others
 //! the same responses, and their tasks the same names, routes, mounts and secrets.
+//!
+//! Budgets outside the cluster's state have tests of the same property: `non_interference` in the
+//! ingress for memory and matching time, and `tenant_does_not_interfere_with_retained_logs`.
 
 mod cluster;
 mod observe;
