@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -105,6 +106,34 @@ impl Meters {
     }
 }
 
+/// What is left of the size limit of a request's body.
+struct Allowance {
+    bytes: u64,
+    excess: Excess,
+}
+
+/// Tells whether a request's body has failed because of its size.
+#[derive(Clone, Default)]
+pub(super) struct Excess(Arc<AtomicBool>);
+
+impl Excess {
+    pub(super) fn has_happened(&self) -> bool {
+        self.0.load(Ordering::Acquire)
+    }
+}
+
+impl Allowance {
+    fn spend(&mut self, bytes: u64) -> io::Result<()> {
+        if bytes > self.bytes {
+            self.excess.0.store(true, Ordering::Release);
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+
+        self.bytes -= bytes;
+        Ok(())
+    }
+}
+
 /// The body of a client's request. The default is empty.
 #[derive(Default)]
 pub(super) struct RequestBody {
@@ -117,6 +146,7 @@ pub(super) struct RequestBody {
     /// Delays the first read.
     approval: Option<BoxFuture<'static, ()>>,
     idle: Option<Pin<Box<Sleep>>>,
+    allowance: Option<Allowance>,
     pub(super) meters: Meters,
 }
 
@@ -138,6 +168,13 @@ impl RequestBody {
         if let Some(account) = &self.account {
             account.set_upstream(Some(connection.clone()));
         }
+    }
+
+    /// Makes the body fail instead of exceeding a size.
+    pub(super) fn limit(&mut self, bytes: u64) -> Excess {
+        let allowance = self.allowance.get_or_insert_with(|| Allowance { bytes, excess: Excess::default() });
+        allowance.bytes = allowance.bytes.min(bytes);
+        allowance.excess.clone()
     }
 
     /// Lets a client that waits for `100 Continue` start its upload only once the task has sent
@@ -213,6 +250,9 @@ impl Body for RequestBody {
 
         if let Some(account) = &self.account {
             account.upload(data.len());
+        }
+        if let Some(allowance) = &mut self.allowance {
+            allowance.spend(data.len() as u64)?;
         }
         for counters in self.meters.iter() {
             add(&counters.bytes_in, data.len() as u64);

@@ -12,7 +12,7 @@ use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
 use percent_encoding::percent_decode_str;
 use shoal_model::ingress::{RequestView, Rule, Work};
-use shoal_model::{has_dot_segment, normalize_path};
+use shoal_model::{ServiceId, has_dot_segment, normalize_path};
 
 use super::caller::{Caller, Trust};
 use super::downstream::Peer;
@@ -40,6 +40,8 @@ pub(super) struct Exchange {
     pub(super) caller: Caller,
     /// The protocol to which the client wants to switch.
     pub(super) upgrade: Option<HeaderValue>,
+    /// The stopped services whose routes the request for a maintenance page does not match.
+    pub(super) skipped: Vec<ServiceId>,
 }
 
 impl Exchange {
@@ -76,6 +78,7 @@ impl Exchange {
             requested_authority: authority,
             caller,
             upgrade,
+            skipped: Vec::new(),
         })
     }
 

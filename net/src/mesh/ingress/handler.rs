@@ -9,7 +9,7 @@ use hyper::{Method, Request, StatusCode};
 use shoal_agent::mesh::Listeners;
 use shoal_model::ingress::Plain;
 use shoal_state::ingress::{HttpRoute, Upstream};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::account::Account;
 use super::body::{self, RequestBody, Response};
@@ -17,8 +17,9 @@ use super::downstream::Downstream;
 use super::exchange::Exchange;
 use super::middleware::{self, Context, Finish};
 use super::outcomes::Visit;
+use super::pages::{self, Maintenance, NoTask, PAGE_TIMEOUT};
 use super::select::select;
-use super::{dashboard, health, upstream};
+use super::{dashboard, external, health, upstream};
 use crate::mesh::stats::{PortCounters, add};
 
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
@@ -65,12 +66,16 @@ pub(super) async fn respond(
     let route = select(&downstream.shared.ingress.matching, &site, &mut exchange, peer.is_tls).await;
     let counters = route.as_ref().ok().and_then(|route| site.counters_of(route));
     let outcomes = route.as_ref().ok().and_then(|route| site.outcomes_of(route));
+    let maintenance = route
+        .as_ref()
+        .ok()
+        .and_then(|route| Maintenance::prepare(&downstream.shared, &site, route, &exchange));
     // A long request must not keep an old configuration in memory.
     drop(site);
 
     let entry = listeners.has_access_log.then(|| AccessEntry::of(&exchange));
     let mut visit = Visit::new(outcomes.as_deref(), exchange.caller.ip, started);
-    let response = match &route {
+    let mut response = match &route {
         Ok(route) => {
             serve_route(downstream, &listeners, route, counters.as_ref(), &mut visit, exchange, body).await
         }
@@ -83,6 +88,11 @@ pub(super) async fn respond(
         add(&counters.responses, 1);
         add(&counters.errors, response.status().is_server_error().into());
         counters.first_byte.record(started.elapsed());
+    }
+
+    if let Some(maintenance) = maintenance.filter(|_| response.extensions().get::<NoTask>().is_some()) {
+        let page = Box::pin(timeout(PAGE_TIMEOUT, maintenance_page(downstream, &listeners, *maintenance)));
+        response = page.await.ok().flatten().unwrap_or(response);
     }
     if let Some(entry) = entry {
         entry.log(route.as_ref().map_or("", |route| &route.name), response.status(), started.elapsed());
@@ -97,29 +107,58 @@ async fn serve_route(
     counters: Option<&Arc<PortCounters>>,
     visit: &mut Visit<'_>,
     mut exchange: Exchange,
-    body: RequestBody,
+    mut body: RequestBody,
 ) -> Response {
     if route.plain == Plain::Redirect && !exchange.caller.is_secure {
         return middleware::redirect_to(&exchange, "https", Some(listeners.https_port), true);
     }
     let Ok(action) = &route.action else { return body::status(StatusCode::SERVICE_UNAVAILABLE) };
 
-    let context = Context { downstream, listeners };
+    let context = Context { downstream, listeners, route };
     let mut finish = Finish::default();
     if let Err(response) =
-        middleware::on_request(&action.middlewares, &mut exchange, context, &mut finish).await
+        middleware::on_request(&action.middlewares, &mut exchange, &mut body, context, &mut finish).await
     {
-        return finish.apply(*response);
+        return finish.apply(downstream, *response).await;
     }
 
     let response = match (&action.upstream, counters) {
         (Upstream::Service(service, backend), Some(counters)) => {
-            upstream::forward(downstream, *service, backend, counters, visit, exchange, body).await
+            let mut response =
+                upstream::forward(downstream, *service, backend, counters, visit, exchange, body).await;
+            if response.status() == StatusCode::SERVICE_UNAVAILABLE && !visit.has_task() {
+                response.extensions_mut().insert(NoTask);
+            }
+            response
+        }
+        (Upstream::External(servers), _) => {
+            Box::pin(external::forward(downstream, servers, exchange, body)).await
         }
         (Upstream::Dashboard, _) => Box::pin(dashboard::forward(downstream, listeners, exchange, body)).await,
         _ => body::status(StatusCode::IM_A_TEAPOT),
     };
-    finish.apply(response)
+    finish.apply(downstream, response).await
+}
+
+/// Returns the page of a catch-all route, if its middlewares admit the request too.
+async fn maintenance_page(
+    downstream: &Downstream,
+    listeners: &Listeners,
+    mut maintenance: Maintenance,
+) -> Option<Response> {
+    let route = maintenance.route(downstream).await?;
+    let Maintenance { request, is_asset, .. } = maintenance;
+
+    let counters = downstream.shared.ingress.site().counters_of(&route);
+    let mut visit = Visit::new(None, request.caller.ip, Instant::now());
+    let body = RequestBody::default();
+    let page = serve_route(downstream, listeners, &route, counters.as_ref(), &mut visit, request, body).await;
+
+    match page.status().as_u16() {
+        200 if is_asset => Some(pages::with_status(page, StatusCode::OK)),
+        200 | 404 | 503 => Some(pages::with_status(page, StatusCode::SERVICE_UNAVAILABLE)),
+        _ => None,
+    }
 }
 
 /// A request as the access log shows it. The query is omitted, because it often has credentials.

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use hyper::body::Body as _;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_REQUEST_METHOD, HeaderValue, LOCATION, ORIGIN, SET_COOKIE,
     STRICT_TRANSPORT_SECURITY, VARY,
@@ -10,19 +11,22 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use ipnet::IpNet;
 use shoal_agent::mesh::Listeners;
-use shoal_model::ingress::{Cors, Headers, Middleware, Work};
+use shoal_model::ingress::{Cors, ErrorPages, Headers, Middleware, Work};
+use shoal_state::ingress::HttpRoute;
 
-use super::body::{self, Response, reject};
+use super::body::{self, Excess, RequestBody, Response, reject};
 use super::downstream::Downstream;
 use super::exchange::Exchange;
 use super::headers::{set_header, set_headers, value};
 use super::matching::Matching;
-use super::{auth, compress, rewrite};
+use super::request_limits::{Slot, limit_response};
+use super::{auth, compress, pages, rewrite};
 
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) downstream: &'a Downstream,
     pub(super) listeners: &'a Listeners,
+    pub(super) route: &'a HttpRoute,
 }
 
 /// A middleware's pending change to the response.
@@ -30,6 +34,10 @@ enum Step<'a> {
     Headers(ResponseHeaders<'a>),
     Compress { policy: compress::Policy<'a>, is_accepted: bool },
     Cookies(Vec<HeaderValue>),
+    InFlight(Slot),
+    RequestLimit(Excess),
+    ResponseLimit(u64),
+    Errors { errors: &'a ErrorPages, request: Box<Exchange> },
 }
 
 /// The steps of the middlewares that a request has passed.
@@ -37,11 +45,21 @@ enum Step<'a> {
 pub(super) struct Finish<'a>(Vec<Step<'a>>);
 
 impl Finish<'_> {
-    pub(super) fn apply(self, mut response: Response) -> Response {
+    pub(super) async fn apply(self, downstream: &Downstream, mut response: Response) -> Response {
         for step in self.0.into_iter().rev() {
             match step {
                 Step::Headers(headers) => headers.apply(response.headers_mut()),
                 Step::Compress { policy, is_accepted } => response = policy.apply(response, is_accepted),
+                Step::InFlight(slot) => response = slot.hold(downstream, response),
+                Step::RequestLimit(excess) => {
+                    if excess.has_happened() {
+                        response = body::status(StatusCode::PAYLOAD_TOO_LARGE);
+                    }
+                }
+                Step::ResponseLimit(bytes) => response = limit_response(response, bytes),
+                Step::Errors { errors, request } => {
+                    response = Box::pin(pages::replace_error(downstream, errors, *request, response)).await;
+                }
                 Step::Cookies(cookies) => {
                     for cookie in cookies {
                         response.headers_mut().append(SET_COOKIE, cookie);
@@ -58,11 +76,12 @@ impl Finish<'_> {
 pub(super) async fn on_request<'a>(
     middlewares: &'a [Middleware],
     exchange: &mut Exchange,
+    body: &mut RequestBody,
     context: Context<'_>,
     finish: &mut Finish<'a>,
 ) -> Result<(), Box<Response>> {
     for middleware in middlewares {
-        Box::pin(run(middleware, exchange, context, &mut finish.0)).await?;
+        Box::pin(run(middleware, exchange, body, context, &mut finish.0)).await?;
     }
     Ok(())
 }
@@ -70,10 +89,12 @@ pub(super) async fn on_request<'a>(
 async fn run<'a>(
     middleware: &'a Middleware,
     exchange: &mut Exchange,
+    body: &mut RequestBody,
     context: Context<'_>,
     steps: &mut Vec<Step<'a>>,
 ) -> Result<(), Box<Response>> {
     let matching = &context.downstream.shared.ingress.matching;
+    let limits = &context.downstream.shared.ingress.request_limits;
     match middleware {
         Middleware::BasicAuth { users, realm, removes_header, user_header } => {
             let user = auth::basic(context.downstream, exchange, users, realm).await?;
@@ -113,6 +134,20 @@ async fn run<'a>(
         Middleware::AddPrefix(prefix) => rewrite::add_prefix(exchange, prefix).map_err(reject)?,
         Middleware::ReplacePath { regex, replacement } => {
             rewrite::replace_path(matching, exchange, regex, replacement).await.map_err(reject)?;
+        }
+        Middleware::RateLimit(limit) => limits.spend(context.route, limit, exchange)?,
+        Middleware::InFlight(limit) => {
+            steps.push(Step::InFlight(limits.enter(context.route, limit, exchange)?))
+        }
+        Middleware::BodyLimit(limit) => {
+            if limit.request_bytes.is_some_and(|bytes| body.size_hint().lower() > bytes) {
+                return Err(reject(StatusCode::PAYLOAD_TOO_LARGE));
+            }
+            steps.extend(limit.request_bytes.map(|bytes| Step::RequestLimit(body.limit(bytes))));
+            steps.extend(limit.response_bytes.map(Step::ResponseLimit));
+        }
+        Middleware::Errors(errors) => {
+            steps.push(Step::Errors { errors, request: Box::new(pages::request_for(exchange)) })
         }
         Middleware::Compress { bytes_min, included_types, excluded_types } => {
             let policy = compress::Policy { bytes_min: *bytes_min, included_types, excluded_types };

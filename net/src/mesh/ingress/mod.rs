@@ -10,7 +10,8 @@
 //! 2. `exchange` rejects an ambiguous request, and normalizes the others.
 //! 3. `select` finds the route within the limits of `matching`, and `handler` applies it.
 //! 4. `middleware` changes or rejects the request.
-//! 5. `upstream` sends it to a task, or `dashboard` to a manager.
+//! 5. `upstream` sends it to a task, `external` to another server, or `dashboard` to a manager.
+//! 6. `pages` may replace an error.
 
 mod account;
 mod auth;
@@ -22,6 +23,7 @@ mod connection;
 mod dashboard;
 mod downstream;
 mod exchange;
+mod external;
 mod forwarding;
 mod handler;
 mod headers;
@@ -34,9 +36,11 @@ mod ledger;
 mod matching;
 mod middleware;
 mod outcomes;
+mod pages;
 mod passwords;
 mod pool;
 mod proxy_header;
+mod request_limits;
 mod rewrite;
 mod select;
 mod site;
@@ -47,6 +51,7 @@ mod tls;
 mod upgrade;
 mod upstream;
 mod watchdog;
+mod watched_body;
 
 use std::sync::{Arc, OnceLock};
 
@@ -63,6 +68,7 @@ pub use self::dashboard::DASHBOARD_CLIENT_HEADER;
 use self::matching::Matching;
 use self::passwords::Passwords;
 use self::pool::Pool;
+use self::request_limits::RequestLimits;
 use self::site::Site;
 use super::stats::PortStats;
 use super::table::Table;
@@ -73,6 +79,8 @@ pub(super) struct Ingress {
     tls: OnceLock<Option<Arc<ServerConfig>>>,
     budget: Budget,
     pool: Pool,
+    external: external::Servers,
+    request_limits: RequestLimits,
     passwords: Passwords,
     matching: Matching,
     dashboard_limits: dashboard::Limits,
@@ -88,6 +96,8 @@ impl Ingress {
             tls: OnceLock::new(),
             budget: Budget::within(crate::sandbox::memory_limit()),
             pool: Pool::default(),
+            external: external::Servers::default(),
+            request_limits: RequestLimits::default(),
             passwords: Passwords::new(threads),
             dashboard_limits: dashboard::Limits::new(),
         }
@@ -112,12 +122,14 @@ impl Ingress {
     pub(super) fn configure(&self, config: &IngressConfig, origins: &Origins) {
         let site = Arc::new(Site::new(config, origins, &self.site()));
         *self.site.write() = site;
+        self.external.keep(&config.external_servers());
     }
 
     /// Closes the idle connections that have expired, and those to the tasks that `is_closed`
     /// selects.
     pub(super) fn close_idle(&self, is_closed: impl Fn(TaskId) -> bool) {
-        self.pool.close(is_closed);
+        self.pool.close(|key| is_closed(key.task));
+        self.external.close_expired();
     }
 
     /// Returns the number of connections and requests that were ended to free their memory.

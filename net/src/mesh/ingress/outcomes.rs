@@ -54,6 +54,10 @@ impl<'a> Visit<'a> {
         self.task = Some(task);
     }
 
+    pub(super) const fn has_task(&self) -> bool {
+        self.task.is_some()
+    }
+
     /// Ends an attempt that has got no response.
     pub(super) fn fail_attempt(&mut self, is_tasks_fault: bool) {
         if let Some((task, outcomes)) = self.task.take().zip(self.outcomes)

@@ -191,17 +191,22 @@ struct Idle {
     thread: ThreadId,
 }
 
-#[derive(Default)]
-pub(super) struct Pool(Mutex<BTreeMap<Key, Vec<Idle>>>);
+pub(super) struct Pool<K = Key>(Mutex<BTreeMap<K, Vec<Idle>>>);
 
-impl Pool {
+impl<K> Default for Pool<K> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Ord> Pool<K> {
     /// Takes the most recently used connection, so that the others expire when the load falls.
-    pub(super) fn take(&self, key: Key) -> Option<Sender> {
+    pub(super) fn take(&self, key: &K) -> Option<Sender> {
         let now = Instant::now();
         let thread = std::thread::current().id();
 
         let mut pool = self.0.lock();
-        let idle = pool.get_mut(&key)?;
+        let idle = pool.get_mut(key)?;
         let mut fresh = idle.iter().enumerate().rev().take_while(|(_, it)| now - it.since < IDLE_MAX);
         let (position, _) = fresh.find(|(_, it)| it.thread == thread && it.sender.is_ready())?;
         Some(idle.remove(position).sender)
@@ -209,7 +214,7 @@ impl Pool {
 
     /// Keeps a connection if `is_wanted` agrees. It is called under the lock, so that a concurrent
     /// [`Self::close`] cannot miss the connection.
-    pub(super) fn put(&self, key: Key, sender: Sender, is_wanted: impl FnOnce() -> bool) {
+    pub(super) fn put(&self, key: K, sender: Sender, is_wanted: impl FnOnce() -> bool) {
         let idle = Idle { sender, since: Instant::now(), thread: std::thread::current().id() };
         let mut pool = self.0.lock();
         if is_wanted() {
@@ -217,11 +222,11 @@ impl Pool {
         }
     }
 
-    pub(super) fn close(&self, is_closed: impl Fn(TaskId) -> bool) {
+    pub(super) fn close(&self, is_closed: impl Fn(&K) -> bool) {
         let now = Instant::now();
         self.0.lock().retain(|key, idle| {
             idle.retain(|it| now - it.since < IDLE_MAX);
-            !idle.is_empty() && !is_closed(key.task)
+            !idle.is_empty() && !is_closed(key)
         });
     }
 }

@@ -85,7 +85,8 @@ fn find<'a>(
     path: &str,
     work: &Work,
 ) -> Option<&'a Arc<HttpRoute>> {
-    let matches = |route: &HttpRoute| exchange.matches(&route.rule, path, work);
+    let is_skipped = |route: &HttpRoute| exchange.skipped.iter().any(|it| route.target() == Some(*it));
+    let matches = |route: &HttpRoute| !is_skipped(route) && exchange.matches(&route.rule, path, work);
     let is_on_port = |route: &HttpRoute| {
         if is_tls {
             route.is_https

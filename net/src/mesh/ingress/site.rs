@@ -15,6 +15,14 @@ use super::outcomes::Outcomes;
 use crate::mesh::stats::PortCounters;
 use crate::pki::web;
 
+/// The highest priority of a catch-all route that names a host. Default priorities are higher.
+const CATCH_ALL_PRIORITY_MAX: i64 = 10;
+
+/// Returns whether a route may show a maintenance page in place of stopped services.
+pub(super) fn is_catch_all(route: &HttpRoute) -> bool {
+    route.priority <= CATCH_ALL_PRIORITY_MAX || route.rule.claims().is_none()
+}
+
 /// Values by host name or wildcard.
 #[derive(Debug)]
 struct ByHost<T> {
@@ -83,6 +91,7 @@ pub(super) struct Site {
     by_host: ByHost<usize>,
     /// The routes that are not limited to named hosts.
     general: Vec<usize>,
+    pub(super) has_catch_all: bool,
     /// Whether each route has a condition on the path.
     reads_path: Vec<bool>,
     certificates: ByHost<Arc<Certificate>>,
@@ -129,6 +138,8 @@ impl Site {
 
     /// Adds a route that has a lower precedence than all others.
     pub(super) fn add_route(&mut self, route: Arc<HttpRoute>) {
+        self.has_catch_all |= is_catch_all(&route);
+
         let position = self.routes.len();
         match route.rule.claims() {
             Some(claims) => {

@@ -108,7 +108,7 @@ impl Connector for Target<'_> {
             is_http2: self.is_http2,
             is_tls: self.is_tls(),
         };
-        if let Some(sender) = shared.ingress.pool.take(key) {
+        if let Some(sender) = shared.ingress.pool.take(&key) {
             return Ok(Connection { sender, key: Some(key), is_local, is_new: false });
         }
 
@@ -247,7 +247,7 @@ async fn send_once(
 }
 
 /// Returns a copy of a request that a task may get twice: an idempotent one without a body.
-fn copy_for_retry(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
+pub(super) fn copy_for_retry(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
     if !request.method().is_idempotent() || !request.body().is_end_stream() {
         return None;
     }

@@ -29,7 +29,7 @@ async fn invalid_setting_is_named_and_changes_nothing() {
         ("ACMERoots", json!({"ACMERoots": "root"})),
         ("DNSProvider", json!({"DNSZones": ["example.com"]})),
         ("DNSSecret", json!({"DNSProvider": "cloudflare", "DNSZones": ["example.com"], "DNSSecret": "none"})),
-        ("MiddlewaresAdd", json!({"MiddlewaresAdd": {"a.ratelimit.average": "1"}})),
+        ("MiddlewaresAdd", json!({"MiddlewaresAdd": {"a.ratelimit.average": "many"}})),
         ("MiddlewaresRemove", json!({"MiddlewaresRemove": ["a"]})),
     ] {
         assert_rejected(&team.call(ROOT, "POST", INGRESS, &request).await, 400, &[&format!("{field}: ")]);

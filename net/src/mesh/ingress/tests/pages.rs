@@ -1,0 +1,76 @@
+//! Error pages and maintenance pages.
+
+use super::fixture::{Fixture, REQUEST, Stub, get, post, response, settle};
+
+const CATCH_ALL: &str = "routers.page.rule=HostRegexp(`.+`)\nrouters.page.priority=1";
+const ALLOWLIST: &str = "ipallowlist.sourcerange=203.0.113.9";
+
+/// Returns an ingress on which `app` is stopped and `page` runs.
+fn with_page(labels: &str) -> Fixture {
+    let mut fixture = Fixture::without_task();
+    fixture.deploy("page", labels);
+    fixture.start_task("page", Stub::responding(|_| response(200, &[], "sorry")));
+    fixture
+}
+
+#[tokio::test]
+async fn error_gets_its_page_and_keeps_its_status() {
+    let mut fixture = with_page("");
+    fixture.start_task("app", Stub::responding(|_| response(500, &[("retry-after", "7")], "trace")));
+    fixture
+        .set_middleware("errors.status=404,500-599\nerrors.service=page@swarm\nerrors.query=/{status}.html");
+
+    let reply = fixture.send(post("http://a.test/pay", "card").header("cookie", "a=b")).await;
+    assert_eq!((reply.status, &*reply.header("retry-after")), (500, "7"));
+    assert_eq!(reply.body, "sorry");
+    let [_, page] = fixture.received_exactly();
+    assert_eq!(
+        (page.head.method.as_str(), &*page.target(), &*page.header("cookie")),
+        ("GET", "/500.html", "")
+    );
+
+    fixture.set_middleware("errors.status=404\nerrors.service=page");
+    assert_eq!(fixture.send(get("http://a.test/")).await.body, "trace");
+}
+
+#[tokio::test]
+async fn stopped_service_gets_the_catch_all_page_without_private_data() {
+    let fixture = with_page(CATCH_ALL);
+
+    let reply = fixture.send(post("http://a.test/pay?token=1", "card").header("authorization", "key")).await;
+    assert_eq!((reply.status, &*reply.header("cache-control")), (503, "no-store"));
+    assert_eq!(reply.body, "sorry");
+    let [page] = fixture.received_exactly();
+    assert!(page.target() == "/pay" && page.body.is_empty() && page.header("authorization").is_empty());
+
+    fixture.forward(get("http://a.test/page.css").header("sec-fetch-dest", "style")).await;
+}
+
+#[tokio::test]
+async fn maintenance_page_avoids_no_middleware() {
+    let mut fixture = with_page(CATCH_ALL);
+    let guard = format!("middlewares.guard.{ALLOWLIST}");
+    let between = "routers.b.rule=Host(`a.test`)\nrouters.b.priority=11\nrouters.b.middlewares=guard";
+
+    for labels in ["routers.page.middlewares=guard", between] {
+        fixture.deploy("page", &format!("{CATCH_ALL}\n{guard}\n{labels}"));
+        assert_eq!(fixture.reject(get("http://a.test/")).await.status, 503, "{labels}");
+    }
+
+    fixture.deploy("page", CATCH_ALL);
+    fixture.set_middleware(ALLOWLIST);
+    assert_eq!(fixture.reject(get("http://a.test/")).await.status, 403);
+}
+
+#[tokio::test]
+async fn service_that_is_scaled_to_zero_wakes_despite_a_catch_all() {
+    let mut fixture = with_page(CATCH_ALL);
+    fixture.scale_from_zero();
+
+    let mut client = fixture.connect(REQUEST).await;
+    settle().await;
+    fixture.start_task("app", Stub::ok());
+
+    assert_eq!(client.read_status().await, 200);
+    assert_eq!(fixture.received_exactly::<1>()[0].service, "app");
+}

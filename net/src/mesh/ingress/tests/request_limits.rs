@@ -1,0 +1,92 @@
+//! The limits for the rate, number and size of a route's requests.
+
+use super::fixture::{Fixture, PROXY, REQUEST, Stub, advance, get, post, settle};
+
+const URL: &str = "http://a.test/";
+
+#[tokio::test]
+async fn rate_limit_refills_and_survives_other_changes() {
+    let mut fixture = Fixture::with_app();
+    fixture.set_middleware("ratelimit.average=6\nratelimit.period=1m\nratelimit.burst=2");
+    fixture.forward(get(URL)).await;
+    fixture.forward(get(URL)).await;
+
+    fixture.deploy("other", "routers.other.rule=Host(`b.test`)");
+    let reply = fixture.reject(get(URL)).await;
+    assert_eq!((reply.status, &*reply.header("retry-after")), (429, "10"));
+
+    advance(10).await;
+    fixture.forward(get(URL)).await;
+    assert_eq!(fixture.reject(get(URL)).await.status, 429);
+}
+
+#[tokio::test]
+async fn rate_limit_counts_callers_and_ignores_their_claims() {
+    let mut fixture = Fixture::new();
+    fixture.deploy("app", "shoal.route=a.test:PORT/http\nshoal.route.rate-limit=1/1h");
+    fixture.start_task("app", Stub::ok());
+
+    for (peer, claimed, status) in [
+        ("192.0.2.1", "192.0.2.2", 200),
+        ("192.0.2.1", "192.0.2.3", 429),
+        (PROXY, "192.0.2.1", 429),
+        (PROXY, "192.0.2.2", 200),
+        (PROXY, "2001:db8::1", 200),
+        (PROXY, "2001:db8::2", 429),
+    ] {
+        let reply = fixture.send(get(URL).sent_by(peer).header("x-forwarded-for", claimed)).await;
+        assert_eq!(reply.status, status, "{peer} for {claimed}");
+    }
+}
+
+#[tokio::test]
+async fn rate_limit_by_header_counts_each_value() {
+    let mut fixture = Fixture::with_app();
+    fixture.set_middleware("ratelimit.average=1\nratelimit.sourcecriterion.requestheadername=X-Key");
+
+    for (key, status) in [("a", 200), ("b", 200), ("a", 429)] {
+        assert_eq!(fixture.send(get(URL).header("x-key", key)).await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn request_is_in_flight_until_its_response_has_ended() {
+    let mut fixture = Fixture::without_task();
+    fixture.set_middleware("inflightreq.amount=1");
+    let task = fixture.start_manual_task("app");
+
+    let mut client = fixture.connect(REQUEST).await;
+    let mut server = task.accept_request().await;
+    server.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\na").await;
+    client.read_head().await;
+    assert_eq!(fixture.reject(get(URL)).await.status, 429);
+
+    server.write("b").await;
+    settle().await;
+    let _next = fixture.connect(REQUEST).await;
+    task.accept_request().await;
+}
+
+#[tokio::test]
+async fn oversized_request_never_arrives_completely() {
+    let mut fixture = Fixture::with_app();
+    fixture.set_middleware("buffering.maxrequestbodybytes=4");
+    for is_http2 in [false, true] {
+        assert_eq!(fixture.forward(post("https://a.test/", "1234").http2(is_http2)).await.body, "1234");
+        assert_eq!(fixture.reject(post("https://a.test/", "12345").http2(is_http2)).await.status, 413);
+    }
+
+    let head = "POST / HTTP/1.1\r\nHost: a.test\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let mut client = fixture.connect(format!("{head}3\r\n123\r\n2\r\n45\r\n0\r\n\r\n")).await;
+    assert_eq!(client.read_status().await, 413);
+    assert!(fixture.received().is_empty());
+}
+
+#[tokio::test]
+async fn oversized_response_becomes_an_error() {
+    let mut fixture = Fixture::with_app();
+    for (bytes, status) in [(5, 200), (4, 500)] {
+        fixture.set_middleware(&format!("buffering.maxresponsebodybytes={bytes}"));
+        assert_eq!(fixture.send(get(URL)).await.status, status);
+    }
+}
