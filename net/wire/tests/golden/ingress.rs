@@ -1,7 +1,8 @@
 //! The records and messages of the HTTP ingress.
 
-use shoal_agent::mesh::{IngressConfig, IngressRoster, IngressUpdate, Origins};
+use shoal_agent::mesh::{IngressChange, IngressConfig, IngressRoster, IngressUpdate, Origins};
 use shoal_state::ingress::*;
+use shoal_wire::withhold::Withhold as _;
 
 use super::*;
 
@@ -94,4 +95,35 @@ pub(crate) fn callers() -> Vec<u8> {
     let update = IngressUpdate { changes: Vec::new(), completes: Some(2), roster: Some(roster) };
     let settings = IngressSettings { dashboard_middlewares: vec!["a".into()], ..IngressSettings::default() };
     codec::encode(&(update, origins, settings), ShoalVersion::new(0, 4)).unwrap()
+}
+
+/// Also checks that a node of 0.3 gets each of the routes as one that rejects its requests.
+pub(crate) fn limits_and_servers() -> Vec<u8> {
+    let mut settings = IngressSettings::default();
+    let shared = [("a.inflightreq.amount", "1"), ("b.errors.status", "404"), ("b.errors.service", "c")];
+    settings.middlewares.extend(shared.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let state = State::default().with_ingress(settings);
+
+    let mut actions = Vec::new();
+    for (key, value) in [
+        ("middlewares", "a"),
+        ("middlewares", "b"),
+        ("rate-limit", "2/1s"),
+        ("max-body", "3"),
+        ("servers", "https://d"),
+    ] {
+        let mut service = shoal_state::testkit::service(1, "web");
+        service.spec.labels.insert("shoal.route".into(), "e:80".into());
+        service.spec.labels.insert(format!("shoal.route.{key}"), value.into());
+        let route = Arc::new(routes_of(&state, None, &service).remove(0));
+
+        let change = IngressChange::Route((None, String::new()), Some(Arc::clone(&route)));
+        assert!(matches!(codec::encode(&change, ShoalVersion::BASE), Err(codec::CodecError::TooNew { .. })));
+        let sent = change.for_reader(ShoalVersion::BASE);
+        assert!(
+            matches!(sent, IngressChange::Route(_, Some(it)) if it.rule == route.rule && it.action.is_err())
+        );
+        actions.push(route.action.clone().unwrap());
+    }
+    codec::encode(&actions, ShoalVersion::new(0, 4)).unwrap()
 }

@@ -221,6 +221,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
         ("ingress callers of 0.4", ingress::callers()),
+        ("ingress limits and servers of 0.4", ingress::limits_and_servers()),
         ("route report", route_report()),
         ("waits and retention", protection::waits_and_retention()),
         ("oom kills", oom_kills()),

@@ -1,9 +1,11 @@
 use std::time::Duration;
 
 use shoal_model::ingress::Middleware;
-use shoal_model::labels::STACK_LABEL;
+use shoal_model::labels::{ROTATED_BY, STACK_LABEL};
 use shoal_model::problems::{Object, Severity};
-use shoal_model::{Secret, Service, ServiceId, Timestamp};
+use shoal_model::{
+    Content, ContentId, ContentKind, ContentSpec, Meta, Secret, Service, ServiceId, Timestamp,
+};
 
 use super::*;
 use crate::auth::tests::create_tenant;
@@ -296,4 +298,81 @@ fn shared_authentication_server_trusts_no_forwarding_header_on_a_tenants_route()
         let [Middleware::ForwardAuth(server)] = &middlewares[..] else { panic!("{middlewares:?}") };
         assert_eq!(server.trusts_forwarding, is_trusted, "{name}");
     }
+}
+
+#[test]
+fn only_administrators_reach_servers_outside_the_cluster() {
+    let mut cluster = cluster();
+    let outside = [".routers.a.service=nas", ".services.nas.loadbalancer.server.url=http://192.0.2.7:5000"];
+    let pages = [
+        ".routers.a.middlewares=m",
+        ".middlewares.m.errors.status=404",
+        ".middlewares.m.errors.service=http://192.0.2.7:5000",
+    ];
+    for (at, labels) in [&outside[..], &pages[..]].into_iter().enumerate() {
+        for stack in ["shop", "admin"] {
+            let rule = format!(".routers.a.rule=Host(`{stack}.example.com`) && Path(`/{at}`)");
+            deploy(&mut cluster, &format!("{stack}_{at}"), &[labels, &[rule.as_str()][..]].concat()).unwrap();
+        }
+    }
+
+    for route in routes(&cluster.state) {
+        assert_eq!(route.action.is_err(), route.is_tenants);
+        assert_eq!(route.external_servers().len(), usize::from(!route.is_tenants));
+    }
+}
+
+#[test]
+fn shared_error_pages_never_come_from_a_tenants_service() {
+    let mut cluster = cluster();
+    let shared = [("m.errors.status".into(), "404".into()), ("m.errors.service".into(), "own".into())];
+    configure(&mut cluster, |it| it.middlewares = shared.into()).unwrap();
+    let targets =
+        |cluster: &Cluster| Vec::from_iter(routes(&cluster.state)[0].targets().map(|it| it.0.as_u128()));
+
+    deploy(
+        &mut cluster,
+        "shop_web",
+        &[".routers.a.rule=Host(`shop.example.com`)", ".routers.a.middlewares=m"],
+    )
+    .unwrap();
+    assert_eq!(targets(&cluster), [1]);
+
+    deploy(&mut cluster, "pages", &[".routers.a.rule=Host(`pages.test`)"]).unwrap();
+    assert_eq!(targets(&cluster), [2, 1]);
+}
+
+#[test]
+fn users_file_is_the_newest_secret_of_the_same_owner() {
+    let mut cluster = cluster();
+    for stack in ["admin", "shop"] {
+        let rule = format!(".routers.a.rule=Host(`{stack}.example.com`)");
+        let labels =
+            [rule.as_str(), ".routers.a.middlewares=m", ".middlewares.m.basicauth.usersfile=/etc/users"];
+        deploy(&mut cluster, &format!("{stack}_web"), &labels).unwrap();
+    }
+
+    let mut rotate = |name: &str, line: &str| {
+        let spec = ContentSpec {
+            kind: ContentKind::Secret,
+            name: name.into(),
+            labels: [(ROTATED_BY.key.into(), "update".into())].into(),
+            is_template: false,
+            data: Secret(format!("# users\n{line}\r\n").into_bytes()),
+        };
+        let id = ContentId::from_u128(cluster.next_id());
+        cluster.write(Write::ContentCreate(Box::new(Content { meta: Meta::default(), id, spec })));
+
+        assert!(action(&cluster, 2).unwrap_err().contains("secret or config users not found"));
+        action(&cluster, 1)
+    };
+
+    for (name, user) in [("users", "ann"), ("users.2", "bob")] {
+        let steps = rotate(name, &format!("{user}:{{SHA}}qUqP5cyxm6YcTAhz05Hph5gvu9M=")).unwrap().middlewares;
+        assert!(
+            matches!(&steps[..], [Middleware::BasicAuth { users, .. }] if users.len() == 1 && users[0].0 == user)
+        );
+    }
+    let error = rotate("users.3", "hunter2:hunter2").unwrap_err();
+    assert!(error.contains("line 2") && !error.contains("hunter2"), "{error}");
 }
