@@ -70,6 +70,10 @@ impl Withhold for IngressChange {
     fn for_reader(&self, version: ShoalVersion) -> Self {
         match self {
             Self::Listeners(listeners) => Self::Listeners(readable(listeners.as_ref(), version)),
+            // The reader passes no connection through, so no broader route gets them.
+            Self::Route(key, Some(route)) if route.is_passthrough && !is_readable(route, version) => {
+                Self::Route(key.clone(), None)
+            }
             Self::Route(key, Some(route)) if !is_readable(route, version) => {
                 Self::Route(key.clone(), rejecting(route, version).map(Arc::new))
             }

@@ -43,7 +43,7 @@ pub fn nodes(state: &State, cache: &MetricsCache) -> Vec<v1::IngressNode> {
 }
 
 fn urls(settings: &IngressSettings, route: &HttpRoute) -> Vec<String> {
-    let url = |host| settings.url(route.is_https, host, route.rule.path());
+    let url = |host| settings.url(route.uses_tls(), host, route.rule.path());
     route.rule.hosts().into_iter().map(url).collect()
 }
 
@@ -58,8 +58,8 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
     let mut routes = ingress::routes_of(state, owner, service);
     routes.retain(|route| matches!(&route.action, Ok(it) if it.upstream != Upstream::None));
 
-    let has_https = routes.iter().any(|route| route.is_https);
-    let shown = routes.iter().filter(|route| route.is_https == has_https);
+    let has_https = routes.iter().any(HttpRoute::uses_tls);
+    let shown = routes.iter().filter(|route| route.uses_tls() == has_https);
     Vec::from_iter(shown.flat_map(|route| urls(settings, route)).collect::<BTreeSet<_>>())
 }
 

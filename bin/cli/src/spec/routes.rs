@@ -1,5 +1,7 @@
 //! Keeps the routes that `--publish` names in a service's label.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 use shoal_model::PublishedHost;
 use shoal_model::labels::ROUTE;
@@ -25,7 +27,8 @@ pub(super) fn edit(spec: &mut Value, add: &[Value], remove: &[Unpublished]) -> O
         }
         routes.retain(|route| address(route) != *removed);
     }
-    routes.retain(|route| !added.iter().any(|new| address(new) == address(route)));
+    let replaced: BTreeSet<_> = added.iter().copied().map(address).collect();
+    routes.retain(|route| !replaced.contains(&address(route)));
     routes.extend(added);
     let (key, text) = (ROUTE.key.to_owned(), routes.join(","));
     if routes == before {

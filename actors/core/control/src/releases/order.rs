@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use shoal_faults::{Bug, is_injected};
-use shoal_model::ingress::{Declaration, Router};
+use shoal_model::ingress::{Declaration, Router, RouterIndex};
 use shoal_model::release::{Condition, Release, ReleaseService, StepKind, StepPhase};
 use shoal_model::{Protocol, ServiceSpec};
 use shoal_state::store::State;
@@ -55,18 +55,17 @@ impl Endpoints {
         }
     }
 
-    fn has_route(&self, router: &Router) -> bool {
-        self.routers.iter().any(|own| own.conflict_with(router).is_some())
-    }
-
     pub(super) fn overlaps(&self, other: &Self) -> bool {
-        !self.ports.is_disjoint(&other.ports) || other.routers.iter().any(|router| self.has_route(router))
+        let own = RouterIndex::new(&self.routers);
+        !self.ports.is_disjoint(&other.ports)
+            || other.routers.iter().any(|router| own.conflict_with(router).is_some())
     }
 
     /// Returns those that `other` lacks, if there are any.
     fn without(mut self, other: &Self) -> Option<Self> {
         self.ports.retain(|port| !other.ports.contains(port));
-        self.routers.retain(|router| !other.has_route(router));
+        let others = RouterIndex::new(&other.routers);
+        self.routers.retain(|router| others.conflict_with(router).is_none());
         (!self.ports.is_empty() || !self.routers.is_empty()).then_some(self)
     }
 }

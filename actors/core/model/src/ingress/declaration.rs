@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::fields::{Field, Fields, strip_prefix};
 use super::traefik::{self, MIDDLEWARES, ROUTERS, SERVICES, TraefikSettings};
 use super::traefik_router::{self, ParsedRouter};
+use super::traefik_tcp::{self, Passthrough};
 use super::{
     Backend, BackendRef, Definition, External, Plain, Router, Rule, RuleError, StickyCookie, limit_labels,
     parse_middlewares,
@@ -12,8 +13,8 @@ use super::{
 use crate::labels::{
     LabelError, Labels, ROUTE, ROUTE_MIDDLEWARES, ROUTE_PREVIEW, ROUTE_SERVERS, ROUTE_STICKY, ROUTE_VERIFY,
 };
-use crate::objects::PublishedHost;
 use crate::objects::limits::ROUTES_MAX;
+use crate::objects::{PublishedHost, RouteScheme};
 
 /// The priority of a wildcard in Shoal's notation: below every route that names a host, and above
 /// Traefik's usual catch-all routers.
@@ -137,6 +138,11 @@ impl Declaration {
             self.invalid.extend(rule_error);
         }
 
+        let Passthrough { routers, middlewares, ignored } = traefik_tcp::read(labels, settings, is_bounded);
+        self.routers.extend(routers);
+        self.middlewares.extend(middlewares);
+        self.ignored.extend(ignored);
+
         for key in labels.keys() {
             if is_unsupported(key, !self.routers.is_empty()) {
                 self.ignored.push(LabelError::new(key, "unsupported label"));
@@ -152,7 +158,7 @@ fn native_router(route: &PublishedHost, label: &str, is_sticky: bool) -> Router 
         rule = Rule::All(vec![rule, Rule::Subtree(route.path.clone())]);
     }
 
-    let scheme = if route.is_https { "https" } else { "http" };
+    let scheme = route.scheme.name();
     let priority =
         if route.host.starts_with('*') { WILDCARD_PRIORITY } else { rule.to_string().len() as i64 };
     let backend = Backend {
@@ -168,8 +174,13 @@ fn native_router(route: &PublishedHost, label: &str, is_sticky: bool) -> Router 
         rule,
         priority,
         has_own_priority: false,
-        is_https: route.is_https,
-        plain: if route.is_https { Plain::Redirect } else { Plain::Serve },
+        is_https: route.scheme == RouteScheme::Https,
+        plain: match route.scheme {
+            RouteScheme::Http => Plain::Serve,
+            RouteScheme::Https => Plain::Redirect,
+            RouteScheme::Tls => Plain::Skip,
+        },
+        is_passthrough: route.scheme == RouteScheme::Tls,
         wildcards: Vec::new(),
         middlewares: Vec::new(),
         backend: Ok(BackendRef::Own(backend)),
@@ -178,7 +189,7 @@ fn native_router(route: &PublishedHost, label: &str, is_sticky: bool) -> Router 
 
 fn native_cookie(route: &PublishedHost) -> StickyCookie {
     let path = if route.path.is_empty() { "/" } else { &route.path };
-    let secure = if route.is_https { "; Secure" } else { "" };
+    let secure = if route.scheme == RouteScheme::Https { "; Secure" } else { "" };
     StickyCookie {
         name: "shoal_task".into(),
         attributes: format!("; Path={path}; HttpOnly; SameSite=Lax{secure}"),
@@ -188,7 +199,11 @@ fn native_cookie(route: &PublishedHost) -> StickyCookie {
 /// Returns whether a label configures a part of Traefik that the ingress lacks.
 fn is_unsupported(key: &str, has_routers: bool) -> bool {
     let Some(rest) = strip_prefix(key, "traefik.") else { return false };
-    if [ROUTERS, SERVICES, MIDDLEWARES].iter().any(|prefix| strip_prefix(key, prefix).is_some()) {
+    if [ROUTERS, SERVICES, MIDDLEWARES]
+        .iter()
+        .chain(&traefik_tcp::GROUPS)
+        .any(|prefix| strip_prefix(key, prefix).is_some())
+    {
         return false;
     }
 

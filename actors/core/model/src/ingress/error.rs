@@ -39,6 +39,10 @@ pub enum RuleError {
         Quoted(.0)
     )]
     UnknownMatcher(String),
+    #[error("invalid matcher {}: expected HostSNI, HostSNIRegexp or ClientIP", Quoted(.0))]
+    UnknownTcpMatcher(String),
+    #[error("invalid rule: expected HostSNIRegexp only as an alternative to HostSNI")]
+    NarrowedServerName,
     #[error("invalid path {}: expected one that starts with /", Quoted(.0))]
     Path(String),
     #[error(transparent)]

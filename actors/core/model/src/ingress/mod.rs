@@ -26,6 +26,7 @@ mod rule_parser;
 mod tests;
 mod traefik;
 mod traefik_router;
+mod traefik_tcp;
 mod work;
 
 pub use declaration::{Declaration, count_routes};
@@ -36,7 +37,7 @@ pub use middleware::{
 };
 pub use middleware_labels::{parse_middlewares, parse_users};
 pub use regex::Regex;
-pub use router::{Backend, BackendRef, External, Plain, Router, Scheme, StickyCookie};
+pub use router::{Backend, BackendRef, External, Plain, Router, RouterIndex, Scheme, StickyCookie};
 pub use rule::{HostClaim, RequestView, Rule};
 pub use rule_parser::parse_range;
 pub use traefik::{TraefikSettings, traefik_hosts};

@@ -1,5 +1,7 @@
 //! A route as one service declares it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use super::Rule;
@@ -83,6 +85,8 @@ pub struct Router {
     pub has_own_priority: bool,
     pub is_https: bool,
     pub plain: Plain,
+    /// Whether the route gets whole TLS connections by their server name, instead of requests.
+    pub is_passthrough: bool,
     /// Wildcard names whose certificates the route should use.
     pub wildcards: Vec<String>,
     pub middlewares: Vec<String>,
@@ -93,9 +97,16 @@ pub struct Router {
 impl Router {
     /// Returns a host on which both routes match the same requests with the same priority, so that
     /// one of them would never get any.
-    #[must_use]
-    pub fn conflict_with(&self, other: &Self) -> Option<&str> {
-        let shares_scheme = self.is_https && other.is_https || self.serves_plain() && other.serves_plain();
+    fn conflict_with(&self, other: &Self) -> Option<&str> {
+        // The ingress decrypts either all connections for a name or none.
+        if self.is_passthrough && other.is_https || self.is_https && other.is_passthrough {
+            let others = other.rule.hosts();
+            return self.rule.hosts().into_iter().find(|host| others.contains(host));
+        }
+
+        let shares_scheme = self.is_passthrough && other.is_passthrough
+            || self.is_https && other.is_https
+            || self.serves_plain() && other.serves_plain();
         let is_tie = self.priority == other.priority || !self.has_own_priority && !other.has_own_priority;
         if !shares_scheme || !is_tie {
             return None;
@@ -108,5 +119,39 @@ impl Router {
 
     const fn serves_plain(&self) -> bool {
         matches!(self.plain, Plain::Serve | Plain::Fallback)
+    }
+}
+
+/// Finds conflicts between routers without comparing all pairs.
+#[derive(Debug)]
+pub struct RouterIndex<'a> {
+    routers: &'a [Router],
+    positions: BTreeMap<&'a str, Vec<usize>>,
+}
+
+impl<'a> RouterIndex<'a> {
+    #[must_use]
+    pub fn new(routers: &'a [Router]) -> Self {
+        let mut positions = BTreeMap::<_, Vec<_>>::new();
+        for (position, router) in routers.iter().enumerate() {
+            for host in router.rule.hosts() {
+                positions.entry(host).or_default().push(position);
+            }
+        }
+        Self { routers, positions }
+    }
+
+    /// Returns the routers that name one of the hosts of `router`.
+    #[must_use]
+    pub fn sharing_host(&self, router: &Router) -> Vec<&'a Router> {
+        let lists = router.rule.hosts().into_iter().filter_map(|host| self.positions.get(host));
+        let positions: BTreeSet<usize> = lists.flatten().copied().collect();
+        positions.into_iter().map(|position| &self.routers[position]).collect()
+    }
+
+    /// Returns a host on which `router` or one of these routers would never get a request.
+    #[must_use]
+    pub fn conflict_with<'b>(&self, router: &'b Router) -> Option<&'b str> {
+        self.sharing_host(router).into_iter().find_map(|other| router.conflict_with(other))
     }
 }

@@ -97,6 +97,32 @@ impl Rule {
         }
     }
 
+    /// Returns whether the rule matches a TLS connection, or `None` if that depends on its requests.
+    #[must_use]
+    pub fn matches_connection(&self, server_name: &str, client: IpAddr) -> Option<bool> {
+        let combine = |rules: &[Self], decisive: bool| {
+            let mut result = Some(!decisive);
+            for rule in rules {
+                match rule.matches_connection(server_name, client) {
+                    Some(value) if value == decisive => return Some(decisive),
+                    Some(_) => {}
+                    None => result = None,
+                }
+            }
+            result
+        };
+
+        match self {
+            Self::Host(pattern) => Some(covers_host(pattern, server_name)),
+            Self::HostRegexp(regex) => Some(regex.is_match(server_name)),
+            Self::ClientIp(range) => Some(range.contains(&client)),
+            Self::Not(rule) => rule.matches_connection(server_name, client).map(|value| !value),
+            Self::All(rules) => combine(rules, false),
+            Self::Any(rules) => combine(rules, true),
+            _ => None,
+        }
+    }
+
     /// Returns the hosts outside of which the rule never matches, or `None` if it is not limited to
     /// named hosts.
     #[must_use]
@@ -168,6 +194,7 @@ impl fmt::Display for Rule {
             Self::QueryRegexp(name, regex) => write!(f, "QueryRegexp(`{name}`, `{}`)", regex.as_str()),
             Self::ClientIp(range) => write!(f, "ClientIP(`{range}`)"),
             Self::Not(rule) => write!(f, "!{}", nested(rule)),
+            Self::All(rules) if rules.is_empty() => f.write_str("HostSNI(`*`)"),
             Self::All(rules) => f.write_str(&list(rules, " && ")),
             Self::Any(rules) => f.write_str(&list(rules, " || ")),
         }

@@ -24,21 +24,40 @@ impl FromStr for Rule {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, RuleError> {
-        if text.len() > RULE_BYTES_MAX {
-            return Err(RuleError::TooLong);
-        }
-
-        let mut parser = Parser { rest: text };
-        let rule = parser.alternatives(0)?;
-        if !parser.rest.trim().is_empty() {
-            return Err(parser.expected("&& or ||"));
-        }
-        Ok(rule)
+        parse(text, matcher)
     }
+}
+
+/// Parses the rule of a TCP router. Its hosts are the server names of TLS clients.
+pub(super) fn parse_tcp_rule(text: &str) -> Result<Rule, RuleError> {
+    let rule = parse(text, tcp_matcher)?;
+
+    // A tenant's rules must name their hosts, so it cannot make a handshake expensive.
+    if rule.claims().is_some() && rule.to_string().contains("HostRegexp(") {
+        return Err(RuleError::NarrowedServerName);
+    }
+    Ok(rule)
+}
+
+/// Converts the name and the arguments of a matcher.
+type Matcher = fn(&str, &[String]) -> Result<Rule, RuleError>;
+
+fn parse(text: &str, matcher: Matcher) -> Result<Rule, RuleError> {
+    if text.len() > RULE_BYTES_MAX {
+        return Err(RuleError::TooLong);
+    }
+
+    let mut parser = Parser { rest: text, matcher };
+    let rule = parser.alternatives(0)?;
+    if !parser.rest.trim().is_empty() {
+        return Err(parser.expected("&& or ||"));
+    }
+    Ok(rule)
 }
 
 struct Parser<'a> {
     rest: &'a str,
+    matcher: Matcher,
 }
 
 impl<'a> Parser<'a> {
@@ -92,7 +111,7 @@ impl<'a> Parser<'a> {
 
         let name = self.name()?;
         let arguments = self.arguments()?;
-        matcher(name, &arguments)
+        (self.matcher)(name, &arguments)
     }
 
     fn name(&mut self) -> Result<&'a str, RuleError> {
@@ -164,6 +183,16 @@ fn matcher(name: &str, arguments: &[String]) -> Result<Rule, RuleError> {
             Err(RuleError::Arguments { matcher: name.to_owned() })
         }
         _ => Err(RuleError::UnknownMatcher(name.to_owned())),
+    }
+}
+
+fn tcp_matcher(name: &str, arguments: &[String]) -> Result<Rule, RuleError> {
+    match name.to_ascii_lowercase().as_str() {
+        "hostsni" if arguments == ["*"] => Ok(Rule::All(Vec::new())),
+        "hostsni" => matcher("host", arguments),
+        "hostsniregexp" => matcher("hostregexp", arguments),
+        "clientip" => matcher(name, arguments),
+        _ => Err(RuleError::UnknownTcpMatcher(name.to_owned())),
     }
 }
 

@@ -143,6 +143,7 @@ pub(super) fn router(
         has_own_priority: priority.is_some(),
         is_https: ports.is_https,
         plain: ports.plain,
+        is_passthrough: false,
         wildcards: tls.wildcards,
         middlewares,
         backend: fields.finish(()).and(backend),

@@ -138,8 +138,12 @@ pub fn is_published(spec: &ServiceSpec) -> bool {
     spec.endpoint.ports_in(PortMode::Ingress).next().is_some() || has_routes(&spec.labels)
 }
 
-/// Returns whether the labels have an HTTP route, in Shoal's or Traefik's notation.
+/// Returns whether the labels have a route for the ingress, in Shoal's or Traefik's notation.
 pub fn has_routes(labels: &Labels) -> bool {
-    let is_rule = |key: &String| key.to_ascii_lowercase().starts_with("traefik.http.routers.");
+    let is_rule = |key: &String| {
+        let key = key.to_ascii_lowercase();
+        key.starts_with("traefik.http.routers.")
+            || key.starts_with("traefik.tcp.routers.") && key.ends_with(".tls.passthrough")
+    };
     super::ROUTE.is_set(labels) || labels.keys().any(is_rule)
 }

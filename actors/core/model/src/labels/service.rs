@@ -1,5 +1,6 @@
 //! Service settings parsed from `shoal.*` labels.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::registry::UPDATE_PREFIX;
@@ -11,8 +12,9 @@ use super::{
     RolloutSettings, ScaleOptions, Scope, heal,
 };
 use crate::labels::starts_first;
+use crate::objects::limits::ROUTES_MAX;
 use crate::objects::strategy::Strategy;
-use crate::objects::{Expression, ServiceSpec};
+use crate::objects::{Expression, PublishedHost, RouteScheme, ServiceSpec};
 
 /// Typed access to the `shoal.*` labels of a service.
 ///
@@ -162,17 +164,29 @@ fn check_routes(spec: &ServiceSpec) -> Result<(), LabelError> {
         return unused
             .map_or(Ok(()), |key| Err(LabelError::new(key, format!("has no effect without {ROUTE}"))));
     };
-    for (at, route) in routes.iter().enumerate() {
-        if routes[..at].iter().any(|it| (it.address(), it.is_https) == (route.address(), route.is_https)) {
+
+    let mut by_host = BTreeMap::<&str, Vec<&PublishedHost>>::new();
+    for route in &routes {
+        let earlier = by_host.entry(&route.host).or_default();
+        if earlier.iter().any(|other| overlap(route, other)) {
             return Err(ROUTE.error(format!("{} is listed twice: remove one route", route.address())));
         }
-        if ROUTE_PREVIEW.stored(&spec.labels).is_some_and(|host| host == route.host) {
-            return Err(
-                ROUTE_PREVIEW.error(format!("{} is also in {ROUTE}: choose another name", route.host))
-            );
+        if earlier.len() == ROUTES_MAX {
+            let problem = format!("too many routes for {}: expected at most {ROUTES_MAX}", route.host);
+            return Err(ROUTE.error(problem));
         }
+        earlier.push(route);
     }
-    Ok(())
+
+    match ROUTE_PREVIEW.stored(&spec.labels).filter(|host| by_host.contains_key(host.as_str())) {
+        Some(host) => Err(ROUTE_PREVIEW.error(format!("{host} is also in {ROUTE}: choose another name"))),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether two routes of one host compete for the same clients.
+fn overlap(a: &PublishedHost, b: &PublishedHost) -> bool {
+    if a.scheme == b.scheme { a.path == b.path } else { ![a.scheme, b.scheme].contains(&RouteScheme::Http) }
 }
 
 fn check_failure_policy(spec: &ServiceSpec) -> Result<(), LabelError> {

@@ -14,7 +14,7 @@ use super::rollout::{self, StepSize, StrategyKind};
 use crate::grants::Grants;
 use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
 use crate::objects::limits::{
-    DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, REPLICAS_MAX, ROUTES_MAX,
+    DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, PUBLISHED_HOSTS_MAX, REPLICAS_MAX,
 };
 use crate::objects::strategy::Strategy;
 use crate::objects::{
@@ -239,8 +239,8 @@ pub(super) const HOST_NAME: ValueType<String> = simple("host name", "a host name
     crate::objects::is_host_name(text).then(|| text.to_ascii_lowercase())
 });
 pub(super) const ROUTES: ValueType<Vec<PublishedHost>> =
-    detailed("up to 64 routes, such as app.example.com:8000/https,example.com/api:9000/https", |text| {
-        list(text, "routes", ROUTES_MAX, |route| {
+    detailed("up to 2000 routes, such as app.example.com:8000/https,example.com/api:9000/https", |text| {
+        list(text, "routes", PUBLISHED_HOSTS_MAX, |route| {
             route.parse::<PublishedHost>().map_err(|error| error.to_string())
         })
     });

@@ -9,7 +9,7 @@ use super::{Quoted, is_host_name, normalize_path};
 /// Maximum length of a path prefix, in bytes.
 const PATH_BYTES_MAX: usize = 1_024;
 
-/// A route in Shoal's notation: `HOST[/PATH]:PORT[/https|/http]`.
+/// A route in Shoal's notation: `HOST[/PATH]:PORT[/https|/http|/tls]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublishedHost {
     /// A lowercase name, which can start with `*.`.
@@ -18,7 +18,31 @@ pub struct PublishedHost {
     pub path: String,
     /// The port in the service's containers.
     pub port: u16,
-    pub is_https: bool,
+    pub scheme: RouteScheme,
+}
+
+/// How the ingress serves a [`PublishedHost`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RouteScheme {
+    Http,
+    Https,
+    /// Passes TLS connections to the tasks without decrypting them.
+    Tls,
+}
+
+impl RouteScheme {
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Https => "https",
+            Self::Tls => "tls",
+        }
+    }
+
+    fn named(name: &str) -> Option<Self> {
+        [Self::Http, Self::Https, Self::Tls].into_iter().find(|scheme| scheme.name() == name)
+    }
 }
 
 /// A text that is neither a host name nor a wildcard.
@@ -34,12 +58,14 @@ pub struct InvalidHost(String);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishedHostError {
     #[error(
-        "invalid route {}: expected HOST[/PATH]:PORT[/https|/http], such as app.example.com:8000/https",
+        "invalid route {}: expected HOST[/PATH]:PORT[/https|/http|/tls], such as app.example.com:8000/https",
         Quoted(.0)
     )]
     Syntax(String),
     #[error("invalid route {}: expected a path prefix without a pattern, such as /api", Quoted(.0))]
     Path(String),
+    #[error("invalid route {}: expected no path, because /tls does not decrypt requests", Quoted(.0))]
+    EncryptedPath(String),
     #[error("invalid route {}: expected a port from 1 to 65535", Quoted(.0))]
     Port(String),
     #[error(transparent)]
@@ -98,17 +124,19 @@ impl FromStr for PublishedHost {
         let (port, scheme) = target.split_once('/').unwrap_or((target, "https"));
         let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
         let is_port_mapping = host.contains(':') || host.bytes().all(|byte| byte.is_ascii_digit());
-        if is_port_mapping || !matches!(scheme, "http" | "https") {
-            return Err(syntax_error());
-        }
+        let scheme = RouteScheme::named(scheme).filter(|_| !is_port_mapping).ok_or_else(syntax_error)?;
 
         let path = parse_prefix(path).ok_or_else(|| PublishedHostError::Path(text.to_owned()))?;
+        if scheme == RouteScheme::Tls && !path.is_empty() {
+            return Err(PublishedHostError::EncryptedPath(text.to_owned()));
+        }
+
         let host = parse_host(host)?;
         let Ok(port @ 1..) = port.parse::<u16>() else {
             return Err(PublishedHostError::Port(text.to_owned()));
         };
 
-        Ok(Self { host, path, port, is_https: scheme == "https" })
+        Ok(Self { host, path, port, scheme })
     }
 }
 
@@ -124,6 +152,6 @@ fn parse_prefix(path: &str) -> Option<String> {
 
 impl fmt::Display for PublishedHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}/{}", self.address(), self.port, if self.is_https { "https" } else { "http" })
+        write!(f, "{}:{}/{}", self.address(), self.port, self.scheme.name())
     }
 }

@@ -36,7 +36,9 @@ pub const HOST_NAME_BYTES_MAX: usize = 253;
 pub const PORT_NAME_BYTES_MAX: usize = 63;
 /// Maximum published ports per service. Every node listens on each of them.
 pub const PORTS_MAX: usize = 1_024;
-/// Maximum HTTP routes per service, in each of Shoal's and Traefik's notations.
+/// Maximum routes per service in Shoal's notation.
+pub const PUBLISHED_HOSTS_MAX: usize = 2_000;
+/// Maximum Traefik routers per service, and routes in Shoal's notation for one of its hosts.
 pub const ROUTES_MAX: usize = 64;
 /// Maximum length of each of these lists in a service: constraints, preferences, platforms, mounts,
 /// networks, devices and generic resources. They are evaluated for every node or container.

@@ -74,7 +74,8 @@ pub use expression::{Expression, ExpressionError, ExpressionKind, Pattern};
 pub use future::BoxFuture;
 pub use http_path::{has_dot_segment, is_plain_path, normalize_path, path_readings, strip_path_prefix};
 pub use http_route::{
-    InvalidHost, PublishedHost, PublishedHostError, covers_host, is_in_zone, parse_host, wildcard_of,
+    InvalidHost, PublishedHost, PublishedHostError, RouteScheme, covers_host, is_in_zone, parse_host,
+    wildcard_of,
 };
 pub use http_server::HttpServer;
 pub use ids::{

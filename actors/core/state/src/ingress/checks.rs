@@ -1,7 +1,8 @@
 //! Checks new settings, and the routes of a new or changed service.
 
-use shoal_model::ingress::{Declaration, Router, traefik_hosts};
+use shoal_model::ingress::{Declaration, Router, RouterIndex, traefik_hosts};
 use shoal_model::labels::{LabelError, Labels, ROUTE, has_routes};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{PortConfig, Protocol, Service, ServiceId, ServiceSpec};
 
 use super::routes::routes_of;
@@ -12,6 +13,8 @@ use crate::tables::tenancy::Tenant;
 
 /// Maximum number of warnings about one service's routes.
 const WARNINGS_MAX: usize = 16;
+/// The number of hosts above which parsing a service's labels is faster than searching them.
+const SEARCHED_HOSTS_MAX: usize = 64;
 
 /// Requires that no service or container publishes a port of the ingress, and that no service uses
 /// a new host name of the dashboard.
@@ -60,7 +63,11 @@ fn check_dashboard_host(state: &State, settings: &IngressSettings) -> Result<(),
 
     for service in state.services() {
         let declaration = Declaration::of(&service.spec.labels, settings.traefik());
-        if declaration.routers.iter().any(|router| router.rule.hosts().contains(&host)) {
+        if declaration
+            .routers
+            .iter()
+            .any(|router| is_checked(state, router) && router.rule.hosts().contains(&host))
+        {
             return Err(ApplyError::InvalidRoute(format!(
                 "{host} is already routed to service {}: choose another host name for the dashboard",
                 service.spec.name
@@ -86,14 +93,15 @@ pub fn check_service(
         return Ok(());
     }
 
-    let old = old_labels.map(|labels| declare(state, labels)).unwrap_or_default();
-    let new = declare(state, &spec.labels);
+    let old = old_labels.map(|labels| declare_checked(state, labels)).unwrap_or_default();
+    let new = declare_checked(state, &spec.labels);
     if let Some(error) = new.invalid.iter().find(|error| !old.invalid.contains(error)) {
         return Err(rejection(error));
     }
 
     let mut added = new.routers;
-    added.retain(|router| !old.routers.iter().any(|old| match_equally(old, router)));
+    let old = RouterIndex::new(&old.routers);
+    added.retain(|router| !old.sharing_host(router).into_iter().any(|old| match_equally(old, router)));
 
     if let Some(host) = stored_dashboard_host(state)
         && let Some(router) = added.iter().find(|router| router.rule.hosts().contains(&host))
@@ -108,7 +116,7 @@ pub fn check_service(
     }
 
     // Most services do not mention the hosts, and need not be parsed.
-    for other in siblings(state, owner, id).filter(|other| mentions_any(&other.spec.labels, &hosts)) {
+    for other in siblings(state, owner, id).filter(|other| may_mention(&other.spec.labels, &hosts)) {
         check_conflicts(state, &added, other)?;
     }
     Ok(())
@@ -118,24 +126,44 @@ fn declare(state: &State, labels: &Labels) -> Declaration {
     Declaration::of(labels, state.ingress.traefik())
 }
 
+/// Returns the routes for which a write can be rejected.
+pub(crate) fn declare_checked(state: &State, labels: &Labels) -> Declaration {
+    let mut declaration = declare(state, labels);
+    declaration.routers.retain(|router| is_checked(state, router));
+    declaration
+}
+
+/// A manager of 0.3 ignores TCP routers, and must accept the same writes. Resolving the routes
+/// enforces the ownership of hosts in any case.
+fn is_checked(state: &State, router: &Router) -> bool {
+    !router.is_passthrough || router.label == ROUTE.key || state.needs() >= ShoalVersion::new(0, 4)
+}
+
 fn rejection(error: &LabelError) -> ApplyError {
     ApplyError::InvalidRoute(format!("Spec.Labels.{error}"))
 }
 
 /// Returns whether two routers match the same requests with the same priority.
 fn match_equally(a: &Router, b: &Router) -> bool {
-    a.rule == b.rule && a.priority == b.priority && a.is_https == b.is_https && a.plain == b.plain
+    a.rule == b.rule
+        && a.priority == b.priority
+        && a.is_https == b.is_https
+        && a.plain == b.plain
+        && a.is_passthrough == b.is_passthrough
 }
 
-fn mentions_any(labels: &Labels, hosts: &[&str]) -> bool {
+fn may_mention(labels: &Labels, hosts: &[&str]) -> bool {
     let mut values = labels.values().map(|value| value.to_ascii_lowercase());
-    has_routes(labels) && values.any(|value| hosts.iter().any(|host| value.contains(host)))
+    has_routes(labels)
+        && (hosts.len() > SEARCHED_HOSTS_MAX
+            || values.any(|value| hosts.iter().any(|host| value.contains(host))))
 }
 
 fn check_conflicts(state: &State, routers: &[Router], other: &Service) -> Result<(), ApplyError> {
-    let theirs = declare(state, &other.spec.labels).routers;
+    let theirs = declare_checked(state, &other.spec.labels).routers;
+    let theirs = RouterIndex::new(&theirs);
     for router in routers {
-        if let Some(host) = theirs.iter().find_map(|their| router.conflict_with(their)) {
+        if let Some(host) = theirs.conflict_with(router) {
             let problem = format!(
                 "{host}{} is already routed to service {}: remove that route, or choose another host or path",
                 router.rule.path(),

@@ -24,6 +24,10 @@ pub(super) enum RouteError {
     Duplicate { winner: String },
     #[error("an administrator's route also uses {host}")]
     HostTaken { host: String },
+    #[error("an HTTPS route also uses {host}, so its connections are not passed through")]
+    HostDecrypted { host: String },
+    #[error("a middleware needs to read requests: TLS passthrough supports only ipallowlist.sourcerange")]
+    MiddlewareNeedsRequests,
     #[error("{label}: the rule matches hosts that are not granted")]
     HostNotGranted { label: String },
     #[error("the Traefik service {name} is not defined")]

@@ -6,6 +6,7 @@
 mod certificates;
 mod checks;
 mod error;
+mod passthrough;
 mod routes;
 mod scope;
 #[cfg(test)]
@@ -15,6 +16,7 @@ mod users_file;
 pub use certificates::{
     Method, SECRET_PREFIX, admin_secret, certificate_problems, needs, serving, user_of_secret,
 };
+pub(crate) use checks::declare_checked;
 pub use checks::{check_service, check_settings, warnings};
 pub use error::SecretError;
 pub use routes::{Action, DASHBOARD_ROUTE, HttpRoute, Upstream, routes, routes_of};

@@ -4,11 +4,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::Since;
 use shoal_model::fields::VariantSince;
 use shoal_model::ingress::{Backend, External, HostClaim, Middleware, PageServer, Plain, Rule};
 use shoal_model::{HttpServer, ObjectId, Service, ServiceId, wildcard_of};
 
 use super::error::RouteError;
+use super::passthrough::report_decrypted;
 use super::scope::{Scope, siblings};
 use crate::store::State;
 use crate::tables::tenancy::Tenant;
@@ -44,6 +46,9 @@ pub struct HttpRoute {
     pub is_tenants: bool,
     pub is_https: bool,
     pub plain: Plain,
+    /// Whether the route gets whole TLS connections by their server name. It then matches no request.
+    #[serde(with = "Since::<4>")]
+    pub is_passthrough: bool,
     /// Wildcard names whose certificates the route should use.
     pub wildcards: Vec<String>,
     /// A route with an error still matches, and rejects its requests. Otherwise a broader route
@@ -84,6 +89,12 @@ impl HttpRoute {
             service: self.service,
             name: self.name.clone(),
         }
+    }
+
+    /// Returns whether the route is served on the HTTPS port.
+    #[must_use]
+    pub const fn uses_tls(&self) -> bool {
+        self.is_https || self.is_passthrough
     }
 
     /// Returns the service that gets the route's requests.
@@ -143,6 +154,7 @@ impl HttpRoute {
     pub(super) fn disable(&mut self, error: &RouteError) {
         self.is_https = false;
         self.plain = Plain::Skip;
+        self.is_passthrough = false;
         self.action = Err(error.to_string());
     }
 
@@ -175,6 +187,7 @@ pub fn routes(state: &State) -> Vec<HttpRoute> {
     yield_to_administrators(&mut routes);
     routes.sort_by_cached_key(HttpRoute::precedence);
     report_duplicates(state, &mut routes);
+    report_decrypted(&mut routes);
     routes
 }
 
@@ -208,6 +221,7 @@ fn dashboard(state: &State) -> Option<HttpRoute> {
         is_tenants: false,
         is_https: true,
         plain: Plain::Redirect,
+        is_passthrough: false,
         wildcards: Vec::new(),
         action,
     })
@@ -240,7 +254,7 @@ fn yield_to_administrators(routes: &mut [HttpRoute]) {
 /// have such routes if they were deployed before the ingress has read their labels.
 fn report_duplicates(state: &State, routes: &mut [HttpRoute]) {
     let mut first_services = BTreeMap::new();
-    for route in routes.iter_mut().filter(|route| route.is_https || route.plain != Plain::Skip) {
+    for route in routes.iter_mut().filter(|route| route.uses_tls() || route.plain != Plain::Skip) {
         let mut winners = Vec::new();
         for claim in route.rule.claims().unwrap_or_default() {
             winners.push(*first_services.entry(route.coverage(claim)).or_insert(route.service));

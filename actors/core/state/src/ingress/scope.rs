@@ -11,6 +11,7 @@ use shoal_model::labels::{LabelError, stack_of};
 use shoal_model::{ObjectId, Service, ServiceId, covers_host};
 
 use super::error::{AmbiguousName, MiddlewareError, RouteError};
+use super::passthrough::restrict_middlewares;
 use super::{Action, HttpRoute, Upstream, users_file};
 use crate::store::State;
 use crate::store::weight::weigh;
@@ -74,7 +75,11 @@ impl<'a> Scope<'a> {
         let mut routes = Vec::new();
         for member in self.members.iter().filter(|member| is_wanted(member.service.id)) {
             for router in &member.declaration.routers {
-                if router.is_https || router.plain != Plain::Skip || router.backend.is_err() {
+                if router.is_https
+                    || router.is_passthrough
+                    || router.plain != Plain::Skip
+                    || router.backend.is_err()
+                {
                     routes.push(self.route(member.service, router));
                 }
             }
@@ -97,10 +102,14 @@ impl<'a> Scope<'a> {
             is_tenants: self.owner.is_some(),
             is_https: router.is_https,
             plain: router.plain,
+            is_passthrough: router.is_passthrough,
             wildcards: router.wildcards.iter().filter(is_used).cloned().collect(),
             action: self.action(service, router).map_err(|error| error.to_string()),
         };
 
+        if route.is_passthrough {
+            restrict_middlewares(&mut route);
+        }
         if let Some(tenant) = self.owner
             && (router.rule.claims().is_none() || !hosts.iter().all(|host| tenant.has_host(host)))
         {

@@ -4,7 +4,7 @@
 
 use shoal_model::fields::{Needs, SetField};
 use shoal_model::labels::{
-    DNS_OWN_ADDRESS, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE_MAX_BODY, ROUTE_RATE_LIMIT,
+    DNS_OWN_ADDRESS, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE, ROUTE_MAX_BODY, ROUTE_RATE_LIMIT,
     ROUTE_SERVERS, VOLUME_SINGLE_HOST,
 };
 use shoal_model::version::{ShoalVersion, TooOld};
@@ -81,8 +81,16 @@ fn label_requirement(labels: &Labels) -> Option<Requirement> {
         ROUTE_RATE_LIMIT.key,
         ROUTE_SERVERS.key,
     ];
-    let subject = keys.into_iter().find(|key| labels.contains_key(*key))?;
+    let subject = keys.into_iter().find(|key| labels.contains_key(*key)).or_else(|| newer_routes(labels))?;
     Some(Requirement { subject, since: ShoalVersion::new(0, 4), readers: Readers::Managers })
+}
+
+/// Describes the routes with which a manager of 0.3 would ignore all of a service's routes.
+fn newer_routes(labels: &Labels) -> Option<&'static str> {
+    if ROUTE.items(labels).any(|route| route.ends_with("/tls")) {
+        return Some("TLS passthrough");
+    }
+    (ROUTE.items(labels).count() > 64).then_some("a service with more than 64 routes")
 }
 
 impl Write {

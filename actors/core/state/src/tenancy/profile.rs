@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use shoal_model::ingress::{Declaration, traefik_hosts};
+use shoal_model::ingress::traefik_hosts;
 use shoal_model::labels::{self as keys, LABEL_PREFIX, Labels, STACK_LABEL};
 use shoal_model::{
     Attachment, ClusterContainer, ContainerSpec, ContentKind, ContentSpec, EngineNetwork, Grant, LogDriver,
@@ -190,7 +190,7 @@ impl Check<'_> {
             return;
         }
 
-        for router in Declaration::of(labels, self.state.ingress.traefik()).routers {
+        for router in crate::ingress::declare_checked(self.state, labels).routers {
             let field = format!("Spec.Labels.{:.100}", router.label);
             let undo = format!("--label-rm {}", router.label);
 

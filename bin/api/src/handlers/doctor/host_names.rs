@@ -45,7 +45,7 @@ pub(super) async fn check(context: &Context, state: &State) -> Vec<Finding> {
             .hosts()
             .into_iter()
             .filter(is_public)
-            .for_each(|host| *hosts.entry(host).or_default() |= route.is_https);
+            .for_each(|host| *hosts.entry(host).or_default() |= route.uses_tls());
     }
     let (id, addresses) =
         (cluster.id.to_string(), Vec::from_iter(nodes.iter().map(|node| node.address.as_str())).join(", "));
