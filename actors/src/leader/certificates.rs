@@ -7,7 +7,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use shoal_control::certificates::{self, PlannedStep, RenewalWindow, Step, StepError};
+use shoal_control::certificates::{
+    self, ChallengeKind, PlannedStep, ProbeTarget, Probes, Reach, RenewalWindow, Step, StepError,
+};
 use shoal_model::{ObjectId, Secret};
 use shoal_net::pki::web::{self, CertificateError};
 use shoal_raft::RaftHandle;
@@ -23,12 +25,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::term::while_leading;
 use crate::clock::Clock;
 
-/// Maximum number of steps in progress.
-const STEPS_MAX: usize = 128;
-/// Maximum number of steps in progress that call the CA.
-const CA_STEPS_MAX: usize = 8;
 /// The delay that batches changes into one plan, which looks at all routes.
 const PLAN_DELAY: Duration = Duration::from_millis(50);
+/// The delay grows with the routes, so that planning takes a constant share of the time.
+const PLAN_DELAY_PER_ROUTE: Duration = Duration::from_micros(200);
 /// The longest time without a plan. Certificates expire, and the clock can jump.
 const PLAN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a validation waits for the ingress nodes. One that does not respond must not prevent
@@ -60,6 +60,8 @@ pub struct ChallengeRecord<'a> {
 /// An ACME client. Each operation can be cancelled, and repeated by another leader.
 #[async_trait]
 pub trait Acme: Send + Sync + 'static {
+    /// Tests where a name leads, within a few seconds and without the CA.
+    async fn probe(&self, target: &ProbeTarget) -> Reach;
     /// Creates an account, and returns its credentials.
     async fn register(&self, directory: &str, settings: &AcmeSettings) -> Result<Secret, StepError>;
     /// Creates an order and a key for one name. It does not request the validation.
@@ -67,7 +69,7 @@ pub trait Acme: Send + Sync + 'static {
         &self,
         access: Access<'_>,
         name: &str,
-        uses_dns: bool,
+        kind: ChallengeKind,
         replaces: Option<&Issued>,
     ) -> Result<Order, StepError>;
     /// Requests the validation, finalizes the order and fetches the certificate, as far as is still
@@ -88,27 +90,66 @@ pub enum LoadError {
     Certificate(#[from] CertificateError),
 }
 
+/// Steps wait only for others in their own lane.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Local,
+    Ca { is_doubtful: bool },
+    Probe { is_doubtful: bool },
+}
+
+impl Lane {
+    const fn of(planned: &PlannedStep) -> Self {
+        let is_doubtful = planned.is_doubtful;
+        match planned.step {
+            Step::Load | Step::IssueLocally | Step::Remove => Self::Local,
+            Step::Order(_) | Step::Complete | Step::Check => Self::Ca { is_doubtful },
+            Step::Probe => Self::Probe { is_doubtful },
+        }
+    }
+
+    /// Returns the maximum number of steps in progress.
+    const fn width(self) -> usize {
+        match self {
+            Self::Local | Self::Probe { .. } => 128,
+            Self::Ca { is_doubtful: false } => 8,
+            Self::Ca { is_doubtful: true } => 4,
+        }
+    }
+}
+
 /// The steps in progress, by certificate.
 #[derive(Default)]
-struct InProgress(BTreeMap<String, Step>);
+struct InProgress(BTreeMap<String, Lane>);
 
 impl InProgress {
-    /// Registers a step, unless its certificate has one or a limit is reached.
-    fn try_add(&mut self, name: &str, step: Step) -> bool {
-        if self.0.len() >= STEPS_MAX || self.0.contains_key(name) {
-            return false;
-        }
-        if calls_ca(step) && self.0.values().filter(|other| calls_ca(**other)).count() >= CA_STEPS_MAX {
-            return false;
+    /// Registers and returns the steps whose certificate is idle and whose lane has room.
+    fn admit(&mut self, mut steps: Vec<PlannedStep>) -> Vec<PlannedStep> {
+        let mut used = BTreeMap::<Lane, usize>::new();
+        for lane in self.0.values() {
+            *used.entry(*lane).or_default() += 1;
         }
 
-        self.0.insert(name.to_owned(), step);
-        true
+        steps.retain(|planned| {
+            let lane = Lane::of(planned);
+            let used = used.entry(lane).or_default();
+            let is_admitted = *used < lane.width() && !self.0.contains_key(&planned.name);
+            if is_admitted {
+                *used += 1;
+                self.0.insert(planned.name.clone(), lane);
+            }
+            is_admitted
+        });
+        steps
     }
+}
 
-    fn remove(&mut self, name: String) {
-        self.0.remove(&name);
-    }
+/// A step that has ended.
+struct Finished {
+    name: String,
+    step: Step,
+    /// The result of a probe, if its effect is committed.
+    reach: Option<Reach>,
 }
 
 pub(crate) struct CertificateLoop {
@@ -121,8 +162,8 @@ pub(crate) struct CertificateLoop {
     pub(crate) registering: Mutex<()>,
 }
 
-const fn calls_ca(step: Step) -> bool {
-    matches!(step, Step::Order { .. } | Step::Complete | Step::Check)
+fn stored(state: &State, name: &str) -> Certificate {
+    state.ingress().certificates.get(name).map(|it| Certificate::clone(it)).unwrap_or_default()
 }
 
 fn is_relevant(event: &Event) -> bool {
@@ -162,29 +203,37 @@ impl CertificateLoop {
         let mut events = self.raft.events();
         let mut running = FuturesUnordered::new();
         let mut in_progress = InProgress::default();
+        let mut probes = Probes::default();
+        let mut plan_delay = PLAN_DELAY;
         let mut plan_at = Some(Instant::now());
 
         loop {
             let is_changed = tokio::select! {
                 biased;
-                Some(name) = running.next() => {
-                    in_progress.remove(name);
+                Some(Finished { name, step, reach }) = running.next() => {
+                    in_progress.0.remove(&name);
+                    match reach {
+                        Some(reach) => probes.insert(name, reach, (self.clock)()),
+                        None if step == Step::Complete => probes.expire(&name),
+                        None => {}
+                    }
                     true
                 }
                 () = sleep_until(plan_at.unwrap_or_else(Instant::now)), if plan_at.is_some() => {
                     let state = self.raft.state();
                     let now = (self.clock)();
                     let routes = state.ingress().enabled().map(|_| ingress::routes(&state));
-                    let plan = certificates::plan(&state, routes.as_deref().unwrap_or_default(), now);
+                    let served = routes.as_deref().unwrap_or_default();
+                    let plan = certificates::plan(&state, served, &mut probes, now);
+                    plan_delay = PLAN_DELAY + PLAN_DELAY_PER_ROUTE * served.len() as u32;
 
-                    for PlannedStep { name, step, .. } in plan.steps {
-                        if in_progress.try_add(&name, step) {
-                            running.push(Box::pin(self.perform(term, state.clone(), name, step)));
-                        }
+                    for planned in in_progress.admit(plan.steps) {
+                        let last = probes.last(&planned.name).cloned();
+                        running.push(Box::pin(self.perform(term, state.clone(), planned, last)));
                     }
 
                     let delay = plan.next_at.map_or(PLAN_INTERVAL, |at| at.since(now).min(PLAN_INTERVAL));
-                    plan_at = routes.map(|_| Instant::now() + delay.max(PLAN_DELAY));
+                    plan_at = routes.map(|_| Instant::now() + delay.max(plan_delay));
                     false
                 }
                 received = events.recv() => match received {
@@ -195,7 +244,7 @@ impl CertificateLoop {
             };
 
             if is_changed && self.raft.state().ingress().enabled().is_some() {
-                let soon = Instant::now() + PLAN_DELAY;
+                let soon = Instant::now() + plan_delay;
                 plan_at = Some(plan_at.map_or(soon, |at| at.min(soon)));
             }
         }
@@ -211,21 +260,55 @@ impl CertificateLoop {
         self.raft.propose(command).await.map_err(StepError::unavailable)
     }
 
-    /// Performs a step that was planned on `state`, and commits its result. Returns `name`.
-    async fn perform(&self, term: u64, state: State, name: String, step: Step) -> String {
-        let Some(settings) = state.ingress().enabled() else { return name };
-        let mut certificate =
-            state.ingress().certificates.get(&name).map(|it| Certificate::clone(it)).unwrap_or_default();
+    /// Commits the result of a step, and returns whether that has succeeded.
+    async fn store(&self, term: u64, name: &str, write: IngressWrite) -> bool {
+        let Err(error) = self.commit(term, write).await else { return true };
+        tracing::debug!(name, ?error, "failed to commit a certificate; retrying");
+        sleep(COMMIT_RETRY_DELAY).await;
+        false
+    }
+
+    /// Performs a step that was planned on `state`. `last` is the result of the name's last probe.
+    async fn perform(&self, term: u64, state: State, planned: PlannedStep, last: Option<Reach>) -> Finished {
+        let PlannedStep { name, step, .. } = planned;
+        let mut reach = None;
+        if step == Step::Probe {
+            reach = self.probe(term, &state, &name, last.as_ref()).await;
+        } else {
+            self.advance(term, &state, &name, step, last.as_ref()).await;
+        }
+        Finished { name, step, reach }
+    }
+
+    async fn probe(&self, term: u64, state: &State, name: &str, last: Option<&Reach>) -> Option<Reach> {
+        let settings = state.ingress().enabled()?;
+        if last.is_none() {
+            // The ingress may have been enabled a moment ago. Any configuration responds to probes.
+            self.await_distribution(1).await;
+        }
+        let reach = self.acme.probe(&ProbeTarget::of(state, settings, name)).await;
+
+        let before = stored(state, name);
+        let mut after = before.clone();
+        certificates::record_probe(&mut after, last, &reach, settings, state.needs(), (self.clock)());
+
+        let is_stored = after == before
+            || self.store(term, name, IngressWrite::Certificate(name.to_owned(), after)).await;
+        is_stored.then_some(reach)
+    }
+
+    /// Performs a step other than a probe, and commits its result.
+    async fn advance(&self, term: u64, state: &State, name: &str, step: Step, last: Option<&Reach>) {
+        let Some(settings) = state.ingress().enabled() else { return };
+        let mut certificate = stored(state, name);
 
         let obtained = match step {
             Step::Remove => Ok(None),
-            Step::Load => {
-                load_secrets(&state, &certificate.secrets).map(Some).map_err(StepError::unavailable)
-            }
+            Step::Load => load_secrets(state, &certificate.secrets).map(Some).map_err(StepError::unavailable),
             Step::IssueLocally => {
-                web::issue_locally(&settings.local_ca, &name).map(Some).map_err(StepError::unavailable)
+                web::issue_locally(&settings.local_ca, name).map(Some).map_err(StepError::unavailable)
             }
-            _ => Box::pin(self.call_ca(term, settings, &name, step, &mut certificate)).await,
+            _ => Box::pin(self.call_ca(term, settings, name, step, &mut certificate)).await,
         };
 
         match obtained {
@@ -241,21 +324,24 @@ impl CertificateLoop {
                     let _ = self.commit(term, IngressWrite::Account(None)).await;
                 }
 
-                certificates::record_failure(&mut certificate, error, settings, (self.clock)());
+                let now = (self.clock)();
+                let is_rejected = matches!(error, StepError::Rejected(_));
+                let challenge = certificate.order.as_ref().and_then(|order| order.challenge.clone());
+                certificates::record_failure(&mut certificate, error, settings, now);
+                if is_rejected && let Some(challenge) = challenge {
+                    certificates::switch_challenge(&mut certificate, &challenge, last, state.needs(), now);
+                }
+
                 let cause = certificate.failure.as_ref().map(|failure| &failure.cause);
                 tracing::warn!(name, cause, "failed to obtain a certificate");
             }
         }
 
         let write = match step {
-            Step::Remove => IngressWrite::RemoveCertificate(name.clone(), certificate.version),
-            _ => IngressWrite::Certificate(name.clone(), certificate),
+            Step::Remove => IngressWrite::RemoveCertificate(name.to_owned(), certificate.version),
+            _ => IngressWrite::Certificate(name.to_owned(), certificate),
         };
-        if let Err(error) = self.commit(term, write).await {
-            tracing::debug!(name, ?error, "failed to commit a certificate; retrying");
-            sleep(COMMIT_RETRY_DELAY).await;
-        }
-        name
+        self.store(term, name, write).await;
     }
 
     /// Returns the account at the configured CA, and creates it if there is none.
@@ -289,8 +375,8 @@ impl CertificateLoop {
             Err(error) => Err(error.clone()),
         };
 
-        if let Step::Order { uses_dns } = step {
-            self.order(access?, name, uses_dns, certificate).await?;
+        if let Step::Order(kind) = step {
+            self.order(access?, name, kind, certificate).await?;
         } else if step == Step::Complete
             && let Some(order) = &certificate.order
         {
@@ -309,12 +395,12 @@ impl CertificateLoop {
         &self,
         access: Access<'_>,
         name: &str,
-        uses_dns: bool,
+        kind: ChallengeKind,
         certificate: &mut Certificate,
     ) -> Result<(), StepError> {
         let source = Source::Acme(access.account.directory.clone());
         let replaces = certificate.issued.as_deref().filter(|issued| issued.source == source);
-        let order = call(self.acme.order(access, name, uses_dns, replaces)).await?;
+        let order = call(self.acme.order(access, name, kind, replaces)).await?;
 
         let now = (self.clock)();
         certificate.order = Some(order);
@@ -339,7 +425,7 @@ impl CertificateLoop {
             Some(Challenge::Dns(value)) => {
                 return self.complete_with_record(access, name, order, value).await;
             }
-            Some(Challenge::Http { .. }) => self.await_distribution(index).await,
+            Some(Challenge::Http { .. } | Challenge::TlsAlpn(_)) => self.await_distribution(index).await,
             None => {}
         }
         call(self.acme.complete(access, name, order)).await
@@ -388,5 +474,24 @@ impl CertificateLoop {
             tracing::warn!(name, ?error, "failed to remove the record of a DNS-01 challenge");
         }
         completed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn failing_names_leave_room_for_others() {
+        for step in [Step::Probe, Step::Complete] {
+            let planned = |name, is_doubtful| PlannedStep { name, step, due_at: Timestamp(0), is_doubtful };
+            let mut in_progress = InProgress::default();
+
+            let failing = (0..1_000).map(|number| planned(number.to_string(), true)).collect();
+            assert!(in_progress.admit(failing).len() < 1_000);
+            assert_eq!(in_progress.admit(vec![planned("new".to_owned(), false)]).len(), 1);
+        }
     }
 }

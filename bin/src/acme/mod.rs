@@ -2,6 +2,7 @@
 
 mod cloudflare;
 mod dns;
+mod probe;
 mod rfc2136;
 
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 use shoal_actors::leader::autoscaler::Destinations;
 use shoal_actors::leader::certificates::{Access, Acme, ChallengeRecord};
-use shoal_control::certificates::{RenewalWindow, StepError};
+use shoal_control::certificates::{ChallengeKind, ProbeTarget, Reach, RenewalWindow, StepError};
 use shoal_model::{Backoff, BoxFuture, Secret, Timestamp, is_in_zone};
 use shoal_net::pki::web;
 use shoal_state::ingress::{AcmeAccount, AcmeSettings, Challenge, DnsProvider, Issued, Order, Source};
@@ -153,8 +154,12 @@ impl Transport {
     }
 }
 
-const fn challenge_type(uses_dns: bool) -> ChallengeType {
-    if uses_dns { ChallengeType::Dns01 } else { ChallengeType::Http01 }
+const fn challenge_type(kind: ChallengeKind) -> ChallengeType {
+    match kind {
+        ChallengeKind::Http => ChallengeType::Http01,
+        ChallengeKind::TlsAlpn => ChallengeType::TlsAlpn01,
+        ChallengeKind::Dns => ChallengeType::Dns01,
+    }
 }
 
 fn identifier(issued: &Issued) -> Option<CertificateIdentifier<'static>> {
@@ -168,8 +173,12 @@ fn signing_request(name: &str, key: &Secret) -> Result<Vec<u8>, rcgen::Error> {
     Ok(params.serialize_request(&KeyPair::try_from(&key.0[..])?)?.der().to_vec())
 }
 
-const fn uses_dns(order: &Order) -> bool {
-    matches!(order.challenge, Some(Challenge::Dns(_)))
+const fn challenge_kind(order: &Order) -> ChallengeKind {
+    match order.challenge {
+        Some(Challenge::Http { .. }) | None => ChallengeKind::Http,
+        Some(Challenge::TlsAlpn(_)) => ChallengeKind::TlsAlpn,
+        Some(Challenge::Dns(_)) => ChallengeKind::Dns,
+    }
 }
 
 /// Creates an order, as a renewal if it `replaces` a certificate and the CA accepts that.
@@ -190,7 +199,7 @@ async fn new_order(account: &Account, name: &str, replaces: Option<&Issued>) -> 
 async fn challenge_of(
     transport: &Transport,
     order: &mut RemoteOrder,
-    uses_dns: bool,
+    kind: ChallengeKind,
 ) -> Result<Option<Challenge>, StepError> {
     let mut authorizations = order.authorizations();
     let Some(authorization) = authorizations.next().await else { return Ok(None) };
@@ -199,15 +208,19 @@ async fn challenge_of(
         return Ok(None);
     }
 
-    let Some(offered) = authorization.challenge(challenge_type(uses_dns)) else {
+    let offers_tls = authorization.challenges.iter().any(|it| it.r#type == ChallengeType::TlsAlpn01);
+    let kind = if kind == ChallengeKind::TlsAlpn && !offers_tls { ChallengeKind::Http } else { kind };
+    let Some(offered) = authorization.challenge(challenge_type(kind)) else {
         return Err(StepError::rejected("the CA does not offer the required challenge"));
     };
 
     let key = offered.key_authorization();
-    if uses_dns {
-        return Ok(Some(Challenge::Dns(key.dns_value())));
-    }
-    Ok(Some(Challenge::Http { token: offered.token.clone(), response: key.as_str().to_owned() }))
+    let response = key.as_str().to_owned();
+    Ok(Some(match kind {
+        ChallengeKind::Http => Challenge::Http { token: offered.token.clone(), response },
+        ChallengeKind::TlsAlpn => Challenge::TlsAlpn(response),
+        ChallengeKind::Dns => Challenge::Dns(key.dns_value()),
+    }))
 }
 
 /// Advances an order by one step.
@@ -216,7 +229,7 @@ async fn advance(account: &Account, name: &str, order: &Order) -> Result<Progres
     let status = remote.state().status;
 
     match status {
-        OrderStatus::Pending => request_validation(&mut remote, uses_dns(order)).await?,
+        OrderStatus::Pending => request_validation(&mut remote, challenge_kind(order)).await?,
         OrderStatus::Ready => {
             let request = signing_request(name, &order.key).map_err(|error| Error::Other(error.into()))?;
             remote.finalize_csr(&request).await?;
@@ -231,12 +244,12 @@ async fn advance(account: &Account, name: &str, order: &Order) -> Result<Progres
 }
 
 /// Asks the CA to validate the challenge of an order, unless it has been asked.
-async fn request_validation(order: &mut RemoteOrder, uses_dns: bool) -> Result<(), Error> {
+async fn request_validation(order: &mut RemoteOrder, kind: ChallengeKind) -> Result<(), Error> {
     let mut authorizations = order.authorizations();
     let mut authorization = authorizations.next().await.ok_or("authorization")??;
 
     if authorization.status == AuthorizationStatus::Pending
-        && let Some(mut challenge) = authorization.challenge(challenge_type(uses_dns))
+        && let Some(mut challenge) = authorization.challenge(challenge_type(kind))
         && challenge.status == ChallengeStatus::Pending
     {
         challenge.set_ready().await?;
@@ -257,10 +270,10 @@ async fn cause_of_failure(order: &mut RemoteOrder) -> Result<Option<String>, Err
 
 fn rejection(order: &Order, cause: Option<String>) -> StepError {
     let cause = cause.as_deref().unwrap_or("the order has expired");
-    let remedy = if uses_dns(order) {
+    let remedy = if challenge_kind(order) == ChallengeKind::Dns {
         "check the DNS zone, or raise --dns-delay"
     } else {
-        "the name must resolve to the ingress nodes, with port 80 open"
+        "the name must resolve to the ingress nodes, with port 80 or 443 open"
     };
     StepError::Rejected(format!("{cause}: {remedy}"))
 }
@@ -281,6 +294,10 @@ fn accept(pem: &str, name: &str, order: &Order) -> Result<Issued, StepError> {
 
 #[async_trait]
 impl Acme for Client {
+    async fn probe(&self, target: &ProbeTarget) -> Reach {
+        probe::probe(target).await
+    }
+
     async fn register(&self, directory: &str, settings: &AcmeSettings) -> Result<Secret, StepError> {
         let transport = Transport::new(settings)?;
         let address = format!("mailto:{}", settings.email);
@@ -297,7 +314,7 @@ impl Acme for Client {
         &self,
         access: Access<'_>,
         name: &str,
-        uses_dns: bool,
+        kind: ChallengeKind,
         replaces: Option<&Issued>,
     ) -> Result<Order, StepError> {
         let transport = Transport::new(access.settings)?;
@@ -305,7 +322,7 @@ impl Acme for Client {
 
         let mut order =
             new_order(&account, name, replaces).await.map_err(|error| transport.classify(error))?;
-        let challenge = challenge_of(&transport, &mut order, uses_dns).await?;
+        let challenge = challenge_of(&transport, &mut order, kind).await?;
         let key = KeyPair::generate().map_err(StepError::unavailable)?;
 
         Ok(Order {

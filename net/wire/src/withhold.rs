@@ -80,7 +80,9 @@ impl Withhold for IngressChange {
             Self::Certificate(name, issued) => {
                 Self::Certificate(name.clone(), readable(issued.as_ref(), version))
             }
-            Self::Clear | Self::Route(..) | Self::Challenge(..) => self.clone(),
+            // No token is empty, so this has no effect.
+            Self::TlsChallenge(..) if !is_readable(self, version) => Self::Challenge(String::new(), None),
+            Self::Clear | Self::Route(..) | Self::Challenge(..) | Self::TlsChallenge(..) => self.clone(),
         }
     }
 }

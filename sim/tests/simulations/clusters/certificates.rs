@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::leader::certificates::{Access, Acme, ChallengeRecord};
-use shoal_control::certificates::{RenewalWindow, StepError};
+use shoal_control::certificates::{ChallengeKind, ProbeTarget, Reach, RenewalWindow, StepError};
 use shoal_model::problems::Severity;
 use shoal_model::{Secret, ServiceMode};
 use shoal_sim::engine::mesh::Slot;
@@ -63,6 +63,10 @@ impl Ca {
 
 #[async_trait]
 impl Acme for Ca {
+    async fn probe(&self, _: &ProbeTarget) -> Reach {
+        Reach::Cluster { is_http_open: true }
+    }
+
     async fn register(&self, _: &str, _: &AcmeSettings) -> Result<Secret, StepError> {
         Ok(Secret::default())
     }
@@ -71,7 +75,7 @@ impl Acme for Ca {
         &self,
         _: Access<'_>,
         name: &str,
-        _: bool,
+        _: ChallengeKind,
         _: Option<&Issued>,
     ) -> Result<Order, StepError> {
         self.step().await;

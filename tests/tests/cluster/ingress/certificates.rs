@@ -56,17 +56,18 @@ pub(super) fn dns_and_failures(lab: &mut Lab, peer: Peer) -> Result<()> {
     for url in ["https://any.example.com/", "https://a.example.com/a", "https://example.com/"] {
         await_ok(client, 1, url, &["--cacert", &pebble.root])?;
     }
-    eventually("the failed order", || {
+    eventually("the failed probe", || {
         ensure_contains(
             &certificate(&cluster, "wrong.example.org")?["Error"].to_string(),
             "connection refused",
         )
     })?;
-    ensure!(pebble.orders() == 3, "expected one order for each certificate, got {}", pebble.orders());
+    ensure!(pebble.orders() == 2, "expected no order for the wrong name, got {}", pebble.orders());
     ensure_contains(&shoal(&cluster, "top --once")?, "the certificate of wrong.example.org is missing")?;
     ensure_contains(&rejection(&cluster, "doctor")?, "wrong.example.org resolves to")?;
-    for expected in ["connection refused", "connection refused", "connection refused", "rate limits"] {
-        ensure_contains(&rejection(&cluster, "certificate renew wrong.example.org")?, expected)?;
+    // These attempts spend no orders, so they do not reach the rate limit.
+    for _ in 0..5 {
+        ensure_contains(&rejection(&cluster, "certificate renew wrong.example.org")?, "connection refused")?;
     }
 
     for (version, command) in [("first", "create"), ("second", "update")] {

@@ -8,14 +8,14 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::InfoSince;
+use shoal_model::fields::{InfoSince, VariantSince};
 use shoal_model::{Secret, ServiceId};
 use shoal_state::ingress::{Challenge, HttpRoute, IngressSettings, Issued};
 use shoal_state::store::State;
 
 use super::origins::IngressRoster;
 
-/// The challenge token to which ingress nodes respond with the cluster's ID, for `shoal doctor`.
+/// The challenge token to which ingress nodes respond with the cluster's ID.
 pub const PROBE_TOKEN: &str = "shoal-cluster";
 
 /// The settings of an ingress node's listeners.
@@ -52,6 +52,9 @@ pub struct IngressConfig {
     pub certificates: OrdMap<String, Arc<Issued>>,
     /// The responses to HTTP-01 challenges, by token.
     pub challenges: OrdMap<String, String>,
+    /// The key authorizations of TLS-ALPN-01 challenges, by host name.
+    #[serde(with = "InfoSince::<4>")]
+    pub tls_challenges: OrdMap<String, String>,
 }
 
 /// Sets or removes a part of an [`IngressConfig`]. New variants must be appended.
@@ -62,6 +65,7 @@ pub enum IngressChange {
     Route(RouteKey, Option<Arc<HttpRoute>>),
     Certificate(String, Option<Arc<Issued>>),
     Challenge(String, Option<String>),
+    TlsChallenge(#[serde(with = "VariantSince::<4>")] String, Option<String>),
 }
 
 /// A message from the leader to an ingress node.
@@ -145,11 +149,11 @@ impl IngressConfig {
             if let Some(issued) = &certificate.issued {
                 config.certificates.insert(name.clone(), Arc::clone(issued));
             }
-            if let Some(order) = &certificate.order
-                && let Some(Challenge::Http { token, response }) = &order.challenge
-            {
-                config.challenges.insert(token.clone(), response.clone());
-            }
+            match certificate.order.as_ref().and_then(|order| order.challenge.clone()) {
+                Some(Challenge::Http { token, response }) => config.challenges.insert(token, response),
+                Some(Challenge::TlsAlpn(response)) => config.tls_challenges.insert(name.clone(), response),
+                Some(Challenge::Dns(_)) | None => None,
+            };
         }
 
         if let Some(cluster) = state.cluster() {
@@ -181,6 +185,7 @@ impl IngressConfig {
         changes.extend(differences(&known.routes, &self.routes, IngressChange::Route));
         changes.extend(differences(&known.certificates, &self.certificates, IngressChange::Certificate));
         changes.extend(differences(&known.challenges, &self.challenges, IngressChange::Challenge));
+        changes.extend(differences(&known.tls_challenges, &self.tls_challenges, IngressChange::TlsChallenge));
         changes
     }
 
@@ -192,6 +197,7 @@ impl IngressConfig {
                 IngressChange::Route(key, route) => set(&mut self.routes, key, route),
                 IngressChange::Certificate(name, issued) => set(&mut self.certificates, name, issued),
                 IngressChange::Challenge(token, response) => set(&mut self.challenges, token, response),
+                IngressChange::TlsChallenge(name, response) => set(&mut self.tls_challenges, name, response),
             }
         }
     }

@@ -111,6 +111,12 @@ impl Certificate {
         ORDERS.next_allowed(&self.ordered_at)
     }
 
+    /// Like [`Self::next_order`], but keeps one order in reserve.
+    #[must_use]
+    pub fn next_spare_order(&self) -> Timestamp {
+        RateLimit { count: ORDERS.count - 1, ..ORDERS }.next_allowed(&self.ordered_at)
+    }
+
     /// Returns when the limit on duplicate certificates allows a renewal that is not due.
     #[must_use]
     pub fn next_early_renewal(&self) -> Timestamp {

@@ -4,8 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::Since;
-use shoal_model::fields::VariantSince;
+use shoal_model::fields::{Since, VariantSince};
 use shoal_model::ingress::{Backend, External, HostClaim, Middleware, PageServer, Plain, Rule};
 use shoal_model::{HttpServer, ObjectId, Service, ServiceId, wildcard_of};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use imbl::OrdMap;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::ManagersSince;
+use shoal_model::fields::{ManagersSince, VariantSince};
 use shoal_model::ingress::TraefikSettings;
 use shoal_model::labels::{INGRESS, Labels};
 use shoal_model::{ContentId, Node, Role, RootCa, Secret, Timestamp};
@@ -196,13 +196,15 @@ pub enum Challenge {
     },
     /// Holds the value of the TXT record.
     Dns(String),
+    /// Holds the key authorization, whose digest is in the certificate that the CA gets (RFC 8737).
+    TlsAlpn(#[serde(with = "VariantSince::<4>")] String),
 }
 
 /// The last failure to obtain a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     pub cause: String,
-    /// The number of consecutive failures.
+    /// The number of consecutive failures. Failed probes of the name are not counted.
     pub count: u32,
     pub retry_at: Timestamp,
     /// The version of the settings whose replacement allows an earlier retry. `None` if the CA has
@@ -227,6 +229,9 @@ pub struct Certificate {
     /// The times at which the CA has issued the latest certificates, oldest first.
     pub issued_at: Vec<Timestamp>,
     pub failure: Option<Failure>,
+    /// Whether the next order uses TLS-ALPN-01 instead of HTTP-01.
+    #[serde(with = "ManagersSince::<4>")]
+    pub prefers_tls: bool,
 }
 
 /// A change to the ingress. New variants must be appended.

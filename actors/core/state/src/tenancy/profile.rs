@@ -15,6 +15,7 @@ use shoal_model::{
 use super::check::{Check, NO_UNDO};
 use super::{owns_network, volumes};
 use crate::catalog::configured_names;
+use crate::ingress::declare_checked;
 use crate::releases::Releases;
 use crate::store::DYNAMIC_PORTS;
 use crate::tables::tenancy::{Tenant, TenantGrant};
@@ -190,7 +191,7 @@ impl Check<'_> {
             return;
         }
 
-        for router in crate::ingress::declare_checked(self.state, labels).routers {
+        for router in declare_checked(self.state, labels).routers {
             let field = format!("Spec.Labels.{:.100}", router.label);
             let undo = format!("--label-rm {}", router.label);
 

@@ -3,6 +3,8 @@
 //! Each step depends only on the committed record, so another leader continues an order where it
 //! was left. An order is committed, and counted, before the CA is asked to validate it.
 
+mod probes;
+
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -11,6 +13,8 @@ use shoal_state::ingress::{
     self, Certificate, Failure, HttpRoute, IngressSettings, Method, Source, admin_secret,
 };
 use shoal_state::store::State;
+
+pub use self::probes::{ProbeTarget, Probes, Reach, record_probe, switch_challenge};
 
 /// The delay after the CA has rejected an order. With it, four orders take more than an hour.
 const REJECTED_RETRY: Backoff =
@@ -32,13 +36,19 @@ pub enum Step {
     IssueLocally,
     /// Completes the stored order.
     Complete,
-    /// Creates an order, whose challenge is HTTP-01 unless it uses DNS.
-    Order {
-        uses_dns: bool,
-    },
+    Order(ChallengeKind),
+    /// Tests whether the name leads to this cluster.
+    Probe,
     /// Asks the CA when to renew.
     Check,
     Remove,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ChallengeKind {
+    Http,
+    TlsAlpn,
+    Dns,
 }
 
 /// The next step for one certificate.
@@ -48,6 +58,8 @@ pub struct PlannedStep {
     pub name: String,
     pub step: Step,
     pub due_at: Timestamp,
+    /// Whether the step is likely to fail, and so must not delay those of other names.
+    pub is_doubtful: bool,
 }
 
 /// The work that is due.
@@ -97,18 +109,23 @@ pub struct RenewalWindow {
 
 /// Returns the steps that are due. There are none while the ingress is off.
 #[must_use]
-pub fn plan(state: &State, routes: &[HttpRoute], now: Timestamp) -> Plan {
+pub fn plan(state: &State, routes: &[HttpRoute], probes: &mut Probes, now: Timestamp) -> Plan {
     let Some(settings) = state.ingress().enabled() else { return Plan::default() };
     let stored = &state.ingress().certificates;
     let missing = Certificate::default();
     let certificate_of = |name: &str| stored.get(name).map_or(&missing, AsRef::as_ref);
 
     let needs = ingress::needs(state, routes, now);
+    probes.retain(|name| needs.contains_key(name));
+
     let mut steps = Vec::new();
     for (name, method) in &needs {
         if let Ok(method) = method {
-            let Next { step, due_at } = next_step(settings, certificate_of(name), *method);
-            steps.push(PlannedStep { name: name.clone(), step, due_at });
+            let certificate = certificate_of(name);
+            let next = next_step(settings, certificate, *method);
+            let Next { step, due_at } = probes.precede(next, name, certificate, settings, now);
+            let is_doubtful = probes.is_doubtful(name, certificate);
+            steps.push(PlannedStep { name: name.clone(), step, due_at, is_doubtful });
         }
     }
 
@@ -117,10 +134,10 @@ pub fn plan(state: &State, routes: &[HttpRoute], now: Timestamp) -> Plan {
         if certificate.secrets.is_empty() {
             let expiry = certificate.issued.as_ref().map(|issued| issued.not_after).unwrap_or_default();
             let due_at = expiry.max(certificate.orders_count_until());
-            removals.push(PlannedStep { name: name.clone(), step: Step::Remove, due_at });
+            removals.push(PlannedStep { name: name.clone(), step: Step::Remove, due_at, is_doubtful: false });
         } else if needs_loading(state, certificate) {
             let due_at = certificate.next_attempt(settings);
-            steps.push(PlannedStep { name: name.clone(), step: Step::Load, due_at });
+            steps.push(PlannedStep { name: name.clone(), step: Step::Load, due_at, is_doubtful: false });
         }
     }
 
@@ -138,7 +155,9 @@ pub fn plan(state: &State, routes: &[HttpRoute], now: Timestamp) -> Plan {
     steps.sort_by_cached_key(|planned| {
         let certificate = certificate_of(&planned.name);
         let failures = certificate.failure.as_ref().map(|failure| failure.count);
-        (planned.step, certificate.issued.is_none(), failures, planned.name.clone())
+        // Probes repeat without an end, so they take turns.
+        let turn = (planned.step == Step::Probe).then_some(planned.due_at);
+        (planned.step, turn, certificate.issued.is_none(), failures, planned.name.clone())
     });
     Plan { steps, next_at }
 }
@@ -180,7 +199,12 @@ fn next_step(settings: &IngressSettings, certificate: &Certificate, method: Meth
         Next { step: Step::Check, due_at: certificate.check_at }
     } else {
         let due_at = renew_at.max(allowed).max(certificate.next_order());
-        Next { step: Step::Order { uses_dns: method == Method::Dns }, due_at }
+        let kind = match method {
+            Method::Dns => ChallengeKind::Dns,
+            _ if certificate.prefers_tls => ChallengeKind::TlsAlpn,
+            _ => ChallengeKind::Http,
+        };
+        Next { step: Step::Order(kind), due_at }
     }
 }
 
@@ -275,7 +299,7 @@ mod tests {
         record_window(&mut certificate, Some(RenewalWindow { start, end, retry_after: DAY }), end);
         assert_eq!(
             next(&certificate),
-            Next { step: Step::Order { uses_dns: false }, due_at: START.plus(DAY * 11) }
+            Next { step: Step::Order(ChallengeKind::Http), due_at: START.plus(DAY * 11) }
         );
     }
 
@@ -284,7 +308,7 @@ mod tests {
         let staging = issued_by("https://acme-staging-v02.api.letsencrypt.org/directory");
         assert_eq!(
             next(&staging),
-            Next { step: Step::Order { uses_dns: false }, due_at: Timestamp::default() }
+            Next { step: Step::Order(ChallengeKind::Http), due_at: Timestamp::default() }
         );
     }
 
