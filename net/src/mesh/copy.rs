@@ -207,7 +207,7 @@ impl Watch {
         self.followed.lock()
     }
 
-    fn on_request_bytes(&self, bytes: &[u8]) {
+    pub(super) fn on_request_bytes(&self, bytes: &[u8]) {
         let mut followed = self.lock();
         if followed.exchanges.is_idle() {
             followed.requested_at = Some(Instant::now());

@@ -4,8 +4,8 @@
 //! use.
 
 use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    BasicConstraints, Certificate, CertificateParams, CustomExtension, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -133,6 +133,19 @@ pub(crate) fn placeholder() -> Result<CertifiedKey, CertificateError> {
         Template::new("Shoal ingress: no certificate", vec!["ingress.invalid".into()], CA_VALIDITY)?;
     let certificate = params.self_signed(&key)?;
     combine(&[certificate.der().to_vec()], &key.serialize_der())
+}
+
+/// Returns the certificate that responds to a TLS-ALPN-01 challenge (RFC 8737, section 3).
+pub(crate) fn for_challenge(host: &str, key_authorization: &str) -> Result<CertifiedKey, CertificateError> {
+    let Template { mut params, key } =
+        Template::new("ACME challenge", vec![host.to_owned()], SERVER_VALIDITY)?;
+    let digest = ring::digest::digest(&ring::digest::SHA256, key_authorization.as_bytes());
+    params.custom_extensions.push(CustomExtension::new_acme_identifier(digest.as_ref()));
+    let certificate = params.self_signed(&key)?;
+
+    // `combine` would reject the critical extension.
+    let key = rustls::crypto::ring::sign::any_ecdsa_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into()));
+    Ok(CertifiedKey::new(vec![certificate.der().clone()], key.map_err(|_| CertificateError::UnsupportedKey)?))
 }
 
 /// Returns the certificates in a PEM text, in DER format.

@@ -17,7 +17,6 @@ use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 
 use super::account::Account;
 use super::body::{ChargedBody, Response, ResponseBody};
@@ -25,7 +24,7 @@ use super::downstream::{Downstream, Peer};
 use super::ledger::{Ledger, UPLOAD_WINDOW_BYTES};
 use super::socket::Socket;
 use super::watchdog::{TICK, Verdict, Watchdog};
-use super::{handler, proxy_header};
+use super::{handler, hello, proxy_header};
 use crate::host::addresses::canonical;
 use crate::mesh::Shared;
 use crate::mesh::client::{Client, Open};
@@ -84,9 +83,10 @@ async fn serve_client(shared: Arc<Shared>, client: Client, ledger: Arc<Ledger>) 
         return Box::pin(serve_http(downstream, stream)).await;
     }
 
-    let config = downstream.shared.ingress.tls_config().ok_or(io::ErrorKind::Unsupported)?;
-    let stream = timeout(START_TIMEOUT, Box::pin(TlsAcceptor::from(config).accept(stream))).await??;
-    Box::pin(serve_http(downstream, Box::new(stream))).await
+    let Some(stream) = Box::pin(hello::accept(&downstream, stream, START_TIMEOUT)).await? else {
+        return Ok(());
+    };
+    Box::pin(serve_http(downstream, stream)).await
 }
 
 /// Runs the streams of an HTTP/2 connection. hyper calls it right after the service.

@@ -62,6 +62,11 @@ pub(super) async fn respond(
         return body::text(StatusCode::OK, response.clone());
     }
 
+    // A browser reuses a connection for all names in its certificate. This makes it open another.
+    if peer.is_tls && site.passthrough(&exchange.host, exchange.caller.identity).is_some() {
+        return body::status(StatusCode::MISDIRECTED_REQUEST);
+    }
+
     let Some(listeners) = site.config.listeners.clone() else { return body::status(StatusCode::NOT_FOUND) };
     let route = select(&downstream.shared.ingress.matching, &site, &mut exchange, peer.is_tls).await;
     let counters = route.as_ref().ok().and_then(|route| site.counters_of(route));

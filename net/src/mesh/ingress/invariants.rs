@@ -126,6 +126,7 @@ fn site(prefixes: &[String]) -> Site {
             priority: 0,
             is_tenants: false,
             is_https: true,
+            is_passthrough: false,
             plain: Plain::Redirect,
             wildcards: Vec::new(),
             action,

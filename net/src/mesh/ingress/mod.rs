@@ -7,6 +7,7 @@
 //! A request passes these modules in order:
 //!
 //! 1. `connection` reads the PROXY header and terminates TLS, within the limits of `budget`.
+//!    By its `hello`, a client can instead get a challenge, or go to a task through `passthrough`.
 //! 2. `exchange` rejects an ambiguous request, and normalizes the others.
 //! 3. `select` finds the route within the limits of `matching`, and `handler` applies it.
 //! 4. `middleware` changes or rejects the request.
@@ -28,6 +29,7 @@ mod forwarding;
 mod handler;
 mod headers;
 mod health;
+mod hello;
 mod hop;
 #[cfg(any(test, fuzzing))]
 pub(super) mod invariants;
@@ -37,6 +39,7 @@ mod matching;
 mod middleware;
 mod outcomes;
 mod pages;
+mod passthrough;
 mod passwords;
 mod pool;
 mod proxy_header;

@@ -1,12 +1,14 @@
 //! One version of the ingress's configuration, indexed by host name.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::UNIX_EPOCH;
 
 use rustls::sign::CertifiedKey;
 use shoal_agent::mesh::{IngressConfig, Origins};
 use shoal_agent::traffic::RouteResponses;
+use shoal_model::limits::HOST_NAME_BYTES_MAX;
 use shoal_model::{ServiceId, Timestamp};
 use shoal_state::ingress::{HttpRoute, Issued, Source};
 
@@ -91,6 +93,7 @@ pub(super) struct Site {
     by_host: ByHost<usize>,
     /// The routes that are not limited to named hosts.
     general: Vec<usize>,
+    has_passthrough: bool,
     pub(super) has_catch_all: bool,
     /// Whether each route has a condition on the path.
     reads_path: Vec<bool>,
@@ -140,6 +143,7 @@ impl Site {
     pub(super) fn add_route(&mut self, route: Arc<HttpRoute>) {
         self.has_catch_all |= is_catch_all(&route);
 
+        self.has_passthrough |= route.is_passthrough;
         let position = self.routes.len();
         match route.rule.claims() {
             Some(claims) => {
@@ -184,10 +188,33 @@ impl Site {
     /// Returns the route with the highest precedence among those that may serve `host` and that
     /// match.
     pub(super) fn route(&self, host: &str, matches: impl Fn(&HttpRoute) -> bool) -> Option<&Arc<HttpRoute>> {
+        let matches = |route: &HttpRoute| !route.is_passthrough && matches(route);
         let lists = self.by_host.get(host).into_iter().chain([&self.general[..]]);
         let first =
             lists.filter_map(|list| list.iter().find(|position| matches(&self.routes[**position]))).min();
         first.map(|position| &self.routes[*position])
+    }
+
+    /// Returns the route that gets the TLS connections for a name, unless the ingress decrypts them.
+    /// The name's own routes come first, then those of its wildcard, and then the general ones.
+    /// Within each group, an HTTPS route wins, so that no client avoids its middlewares.
+    pub(super) fn passthrough(&self, name: &str, client: IpAddr) -> Option<&Arc<HttpRoute>> {
+        if !self.has_passthrough || name.len() > HOST_NAME_BYTES_MAX {
+            return None;
+        }
+
+        let may_match = |route: &HttpRoute| route.rule.matches_connection(name, client) != Some(false);
+        let [own, wildcard] = self.by_host.get(name);
+        for (positions, is_named) in [(own, true), (wildcard, true), (&self.general[..], false)] {
+            let routes = || positions.iter().map(|position| &self.routes[*position]);
+            if routes().any(|route| route.is_https && (is_named || may_match(route))) {
+                return None;
+            }
+            if let Some(route) = routes().find(|route| route.is_passthrough && may_match(route)) {
+                return Some(route);
+            }
+        }
+        None
     }
 
     /// Returns the certificate for a host. An expired one is the last resort, because it shows the

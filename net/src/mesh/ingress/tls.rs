@@ -9,11 +9,14 @@ use rustls::client::Resumption;
 use rustls::crypto::ring::{Ticketer, default_provider};
 use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
 
 use super::site::Site;
 use crate::pki::{unverified, web};
+
+/// The application protocol of TLS-ALPN-01.
+pub(super) const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
 
 #[derive(Debug)]
 struct Resolver {
@@ -32,16 +35,28 @@ impl ResolvesServerCert for Resolver {
 
 pub(super) fn server(site: Arc<RwLock<Arc<Site>>>) -> io::Result<Arc<ServerConfig>> {
     let fallback = Arc::new(web::placeholder().map_err(io::Error::other)?);
-    let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(Resolver { site, fallback }));
+    let mut config = presenting(Arc::new(Resolver { site, fallback }))?;
 
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.ticketer = Ticketer::new().map_err(io::Error::other)?;
     config.send_tls13_tickets = 1;
     Ok(Arc::new(config))
+}
+
+/// Returns the settings for a CA that validates `name` with TLS-ALPN-01.
+pub(super) fn challenge_server(name: &str, key_authorization: &str) -> io::Result<Arc<ServerConfig>> {
+    let certificate = web::for_challenge(name, key_authorization).map_err(io::Error::other)?;
+    let mut config = presenting(Arc::new(SingleCertAndKey::from(certificate)))?;
+
+    config.alpn_protocols = vec![ACME_PROTOCOL.to_vec()];
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}
+
+fn presenting(resolver: Arc<dyn ResolvesServerCert>) -> io::Result<ServerConfig> {
+    let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    Ok(builder.with_no_client_auth().with_cert_resolver(resolver))
 }
 
 fn client() -> io::Result<ConfigBuilder<ClientConfig, WantsVerifier>> {

@@ -127,3 +127,16 @@ pub(crate) fn limits_and_servers() -> Vec<u8> {
     }
     codec::encode(&actions, ShoalVersion::new(0, 4)).unwrap()
 }
+
+pub(crate) fn tls() -> Vec<u8> {
+    let mut service = shoal_state::testkit::service(1, "mail");
+    service.spec.labels.insert("shoal.route".into(), "a:443/tls".into());
+    let routes = routes_of(&State::default(), None, &service);
+
+    let certificate = Certificate { prefers_tls: true, ..Certificate::default() };
+    let mut config = IngressConfig::default();
+    config.tls_challenges.insert("b".into(), "c".into());
+
+    let all = (routes, certificate, Challenge::TlsAlpn("c".into()), config.changes_since(None), config);
+    codec::encode(&all, ShoalVersion::new(0, 4)).unwrap()
+}

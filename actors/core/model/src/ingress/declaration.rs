@@ -55,8 +55,11 @@ impl Declaration {
         }
         declaration.add_native(labels);
 
+        // Each router gets a copy. A list that is cut off here is too long to be resolved.
+        let names = ROUTE_MIDDLEWARES.items(labels).take(ROUTES_MAX);
+        let names = Vec::from_iter(names.map(|name| format!("{name:.256}").to_ascii_lowercase()));
         for router in &mut declaration.routers {
-            router.middlewares.splice(..0, ROUTE_MIDDLEWARES.items(labels).map(str::to_ascii_lowercase));
+            router.middlewares.splice(..0, names.iter().cloned());
         }
         declaration.add_native_limits(labels);
         declaration
@@ -101,7 +104,10 @@ impl Declaration {
         for route in &routes {
             let mut router = native_router(route, ROUTE.key, is_sticky);
             if let Some(external) = &external {
-                router.backend = Ok(BackendRef::External(external.clone()));
+                router.backend = match route.scheme {
+                    RouteScheme::Tls => Err(ROUTE_SERVERS.error("not supported for a route with /tls")),
+                    _ => Ok(BackendRef::External(external.clone())),
+                };
             }
             self.routers.push(router);
         }

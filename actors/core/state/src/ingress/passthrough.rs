@@ -26,7 +26,7 @@ pub(super) fn restrict_middlewares(route: &mut HttpRoute) {
 fn is_optional(middleware: &Middleware) -> bool {
     match middleware {
         Middleware::Headers(headers) => headers.request.is_empty(),
-        Middleware::Compress { .. } | Middleware::RedirectScheme { .. } => true,
+        Middleware::Compress { .. } | Middleware::Errors(_) | Middleware::RedirectScheme { .. } => true,
         _ => false,
     }
 }

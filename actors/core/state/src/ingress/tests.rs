@@ -376,3 +376,45 @@ fn users_file_is_the_newest_secret_of_the_same_owner() {
     let error = rotate("users.3", "hunter2:hunter2").unwrap_err();
     assert!(error.contains("line 2") && !error.contains("hunter2"), "{error}");
 }
+
+#[test]
+fn passthrough_has_the_owners_and_conflicts_of_other_routes() {
+    let mut cluster = cluster();
+    deploy(&mut cluster, "blog", &["shoal.route=a.example.com/blog:80"]).unwrap();
+    deploy(&mut cluster, "mail", &["shoal.route=b.example.com:443/tls"]).unwrap();
+    assert!(!needs(&cluster.state, &routes(&cluster.state), NOW).contains_key("b.example.com"));
+
+    for (name, route) in [
+        ("other", "a.example.com:443/tls"),
+        ("other", "b.example.com:443/tls"),
+        ("other", "b.example.com/path:80"),
+        ("other", "shop.example.com:443/tls"),
+        ("shop_mail", "c.example.com:443/tls"),
+    ] {
+        assert!(deploy(&mut cluster, name, &[&format!("shoal.route={route}")]).is_err(), "{route}");
+    }
+
+    for (name, is_served) in [("*", false), ("c.example.com", false), ("shop.example.com", true)] {
+        let rule = format!("traefik.tcp.routers.a.rule=HostSNI(`{name}`)");
+        let labels = [rule.as_str(), "traefik.enable=true", "traefik.tcp.routers.a.tls.passthrough=true"];
+        let _ = deploy(&mut cluster, &format!("shop_{}", name.len()), &labels);
+
+        let has_route = routes(&cluster.state).iter().any(|route| route.is_tenants && route.is_passthrough);
+        assert_eq!(has_route, is_served, "{name}");
+    }
+}
+
+#[test]
+fn service_has_a_thousand_names_that_no_other_can_take() {
+    let mut cluster = cluster();
+    let label = |first: usize| {
+        let routes = Vec::from_iter((first..first + 1_000).map(|number| format!("c{number}.example.com:80")));
+        format!("shoal.route={}", routes.join(","))
+    };
+
+    deploy(&mut cluster, "shops", &[&label(0)]).unwrap();
+    assert_eq!(needs(&cluster.state, &routes(&cluster.state), NOW).len(), 1_000);
+
+    let error = deploy(&mut cluster, "other", &[&label(999)]).unwrap_err().to_string();
+    assert!(error.contains("c999.example.com is already routed"), "{error}");
+}

@@ -14,6 +14,7 @@ mod middlewares;
 mod non_interference;
 mod outcomes;
 mod pages;
+mod passthrough;
 mod paths;
 mod request_limits;
 mod routing;
