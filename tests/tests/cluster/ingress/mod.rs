@@ -77,6 +77,16 @@ fn check_with_pebble(cluster: &Cluster<'_>) -> Result<String> {
 
     ensure!(curl(client, 3, "http://app.example.com/", &[]).is_err(), "a worker serves the ingress");
     check_commands(cluster)?;
+
+    let block = "add table ip isp; add chain ip isp out { type filter hook output priority 0; }; \
+        add rule ip isp out tcp dport 80 reject";
+    let nft = |rules| ingress::run(cluster.lab.host(1), &["nft", rules], Duration::from_secs(30));
+    nft(block)?;
+    shoal(cluster, "service update --detach --publish-add tls.example.com:80/https app")?;
+    await_ok(client, 2, "https://tls.example.com/", &["--cacert", &pebble.root])
+        .context("without port 80")?;
+    nft("delete table ip isp")?;
+
     Ok(pebble.root.clone())
 }
 
