@@ -38,6 +38,10 @@ responses! {
         pub traefik_https_entry_points: Vec<String>,
         /// Whether Traefik routers on the HTTPS port redirect plain requests.
         pub traefik_redirect: bool,
+        /// What was imported from Traefik, without `Routes`, whose rules can hold credentials.
+        pub traefik_import: TraefikImport,
+        /// The shared middlewares that every route applies before its own.
+        pub default_middlewares: Vec<String>,
         /// The names of the shared middlewares. Their options can hold credentials, and are
         /// omitted.
         pub middlewares: Vec<String>,
@@ -67,6 +71,38 @@ responses! {
         pub root_certificate: String,
         /// The nodes that should serve the ingress.
         pub nodes: Vec<IngressNode>,
+    }
+
+    /// The parts of Traefik's own configuration that have no other setting.
+    pub struct TraefikImport {
+        /// The name of Traefik's service. Empty if nothing was imported.
+        pub service: String,
+        /// The expression that a service's labels must match, or empty.
+        pub constraint: String,
+        /// The template for routers without a rule, or empty.
+        pub default_rule: String,
+        /// All entry points, including those that the ingress does not serve.
+        pub entry_points: Vec<TraefikEntryPoint>,
+        /// The names of the TLS options that require no client certificate.
+        #[serde(rename = "TLSOptions")]
+        pub tls_options: Vec<String>,
+        /// The routers and services of its files as labels, with names that end in `@file`.
+        pub routes: BTreeMap<String, String>,
+    }
+
+    /// An entry point of Traefik.
+    pub struct TraefikEntryPoint {
+        /// The entry point's name.
+        pub name: String,
+        /// The middlewares that its routers apply before their own.
+        pub middlewares: Vec<String>,
+        /// Whether it gets the routers that name no entry point. If none does, all get them.
+        pub as_default: bool,
+        /// Whether all of its routers use TLS.
+        #[serde(rename = "TLS")]
+        pub tls: bool,
+        /// Whether it redirects all requests.
+        pub redirects: bool,
     }
 
     /// A node that should serve the ingress.
@@ -174,6 +210,10 @@ object! {
         traefik_https_entry_points: Vec<String>,
         /// Whether Traefik routers on the HTTPS port redirect plain requests.
         traefik_redirect: bool,
+        /// Replaces what was imported from Traefik. An empty `Service` removes it.
+        traefik_import: TraefikImport,
+        /// The shared middlewares that every route applies before its own.
+        default_middlewares: Vec<String>,
         /// Values by `NAME.KIND.OPTION`. They replace the shared middlewares with these names.
         middlewares_add: BTreeMap<String, String>,
         /// The names of shared middlewares to remove.

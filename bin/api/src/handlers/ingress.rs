@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress};
+use shoal_model::ingress::Imported;
 use shoal_model::units::format_duration;
 use shoal_model::{ObjectId, Secret};
 use shoal_net::pki::web;
@@ -104,6 +105,25 @@ fn describe(request: &v1::IngressRequest) -> String {
     format!("{verb} the ingress{}{}", if names.is_empty() { "" } else { ": " }, names.join(", "))
 }
 
+fn import_json(imported: &Imported) -> v1::TraefikImport {
+    let entry_points = imported.entry_points.iter().map(|(name, it)| v1::TraefikEntryPoint {
+        name: name.clone(),
+        middlewares: it.middlewares.clone(),
+        as_default: it.is_default,
+        tls: it.has_tls,
+        redirects: it.redirects,
+    });
+
+    v1::TraefikImport {
+        service: imported.service.clone(),
+        constraint: imported.constraint.clone().map(String::from).unwrap_or_default(),
+        default_rule: imported.default_rule.clone(),
+        entry_points: entry_points.collect(),
+        tls_options: imported.tls_options.clone(),
+        ..v1::TraefikImport::default()
+    }
+}
+
 fn ingress_json(context: &Context, state: &State) -> v1::Ingress {
     let settings = state.ingress().settings.clone().unwrap_or_default();
     let IngressSettings { traefik, acme, local_ca, .. } = &*settings;
@@ -131,6 +151,8 @@ fn ingress_json(context: &Context, state: &State) -> v1::Ingress {
         traefik_http_entry_points: traefik.http_entry_points.clone(),
         traefik_https_entry_points: traefik.https_entry_points.clone(),
         traefik_redirect: traefik.redirects,
+        traefik_import: traefik.imported.as_deref().map(import_json).unwrap_or_default(),
+        default_middlewares: settings.default_middlewares.clone(),
         middlewares: names.into_iter().collect(),
         dashboard_middlewares: settings.dashboard_middlewares.clone(),
         dashboard_host: settings.dashboard_host.clone().unwrap_or_default(),

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use hyper::Uri;
 use hyper::http::uri::Authority;
-use shoal_api_types::v1::IngressRequest;
-use shoal_model::ingress::{TraefikSettings, parse_middlewares, parse_range};
+use shoal_api_types::v1::{IngressRequest, TraefikImport};
+use shoal_model::ingress::{
+    EntryPoint, Imported, LabelConstraint, TraefikSettings, parse_middlewares, parse_range,
+};
 use shoal_model::labels::Labels;
 use shoal_model::units::parse_duration;
 use shoal_model::{InvalidHost, Quoted, parse_host};
@@ -26,6 +28,7 @@ const ITEMS_MAX: usize = 256;
 const TEXT_BYTES_MAX: usize = 2_048;
 /// Maximum total size of the shared middlewares.
 const MIDDLEWARE_BYTES_MAX: usize = 128 << 10;
+const IMPORT_BYTES_MAX: usize = 128 << 10;
 
 /// Why the text of a setting is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -66,15 +69,16 @@ pub(super) fn edit(
     let added = request.middlewares_add.unwrap_or_default();
     let removed = request.middlewares_remove.unwrap_or_default();
     edit_middlewares(&mut settings.middlewares, added, &removed)?;
-    check_dashboard_middlewares(settings)
+    require_middlewares(settings, "DefaultMiddlewares", &settings.default_middlewares)?;
+    require_middlewares(settings, "DashboardMiddlewares", &settings.dashboard_middlewares)
 }
 
-/// An unknown middleware would make the dashboard reject all requests.
-fn check_dashboard_middlewares(settings: &IngressSettings) -> Result<(), HttpError> {
-    for name in &settings.dashboard_middlewares {
+/// An unknown middleware would make its routes reject all requests.
+fn require_middlewares(settings: &IngressSettings, field: &str, names: &[String]) -> Result<(), HttpError> {
+    for name in names {
         if !settings.middlewares.keys().any(|key| middleware_name(key) == name) {
             let problem = format!("invalid name {name:?}: expected that of a shared middleware");
-            return Err(HttpError::field("DashboardMiddlewares", problem));
+            return Err(HttpError::field(field, problem));
         }
     }
     Ok(())
@@ -90,9 +94,8 @@ fn edit_general(settings: &mut IngressSettings, request: &IngressRequest) -> Res
     let trusted_proxies = parsed_list("TrustedProxies", request.trusted_proxies.as_ref(), parse_range)?;
     let dashboard_host = parsed_or_empty("DashboardHost", request.dashboard_host.as_ref(), exact_host)?;
     let dashboard_middlewares =
-        parsed_list("DashboardMiddlewares", request.dashboard_middlewares.as_ref(), |name: &str| {
-            Ok::<_, Infallible>(name.to_ascii_lowercase())
-        })?;
+        lowercase_names("DashboardMiddlewares", request.dashboard_middlewares.as_ref())?;
+    let default_middlewares = lowercase_names("DefaultMiddlewares", request.default_middlewares.as_ref())?;
 
     set(&mut settings.is_enabled, request.enabled);
     set(&mut settings.includes_workers, includes_workers);
@@ -102,6 +105,7 @@ fn edit_general(settings: &mut IngressSettings, request: &IngressRequest) -> Res
     set(&mut settings.accepts_proxy_protocol, request.proxy_protocol);
     set(&mut settings.has_access_log, request.access_log);
     set(&mut settings.reads_traefik_labels, request.traefik_labels);
+    set(&mut settings.default_middlewares, default_middlewares);
     set(&mut settings.dashboard_host, dashboard_host);
     set(&mut settings.dashboard_middlewares, dashboard_middlewares);
 
@@ -157,13 +161,20 @@ fn edit_middlewares(
 }
 
 fn edit_traefik(settings: &mut TraefikSettings, request: &IngressRequest) -> Result<(), HttpError> {
+    match &request.traefik_import {
+        Some(import) if !import.service.is_empty() => settings.imported = Some(parse_import(import)?.into()),
+        // The other settings were imported too, and may rely on the restrictions.
+        Some(_) if settings.imported.is_some() => *settings = TraefikSettings::default(),
+        _ => {}
+    }
+
     let constraint = parsed_or_empty("TraefikConstraint", request.traefik_constraint.as_ref(), parse_label)?;
     set(&mut settings.constraint, constraint);
     set(&mut settings.exposes_by_default, request.traefik_exposed_by_default);
     set(&mut settings.redirects, request.traefik_redirect);
 
-    let http = entry_points("TraefikHTTPEntryPoints", request.traefik_http_entry_points.as_ref())?;
-    let https = entry_points("TraefikHTTPSEntryPoints", request.traefik_https_entry_points.as_ref())?;
+    let http = lowercase_names("TraefikHTTPEntryPoints", request.traefik_http_entry_points.as_ref())?;
+    let https = lowercase_names("TraefikHTTPSEntryPoints", request.traefik_https_entry_points.as_ref())?;
 
     // A name that moves to the other port leaves the first one.
     settings.http_entry_points.retain(|name| !https.iter().any(|names| names.contains(name)));
@@ -179,7 +190,33 @@ fn edit_traefik(settings: &mut TraefikSettings, request: &IngressRequest) -> Res
     }
 }
 
-fn entry_points(field: &str, names: Option<&Vec<String>>) -> Result<Option<Vec<String>>, HttpError> {
+fn parse_import(import: &TraefikImport) -> Result<Imported, HttpError> {
+    let invalid = |problem: String| HttpError::field("TraefikImport", problem);
+    if !serde_json::to_vec(import).is_ok_and(|json| json.len() <= IMPORT_BYTES_MAX) {
+        return Err(invalid(format!("too large: expected at most {IMPORT_BYTES_MAX} bytes")));
+    }
+
+    let lowercase = |names: &[String]| Vec::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
+    let mut entry_points = BTreeMap::new();
+    for it in &import.entry_points {
+        let middlewares = lowercase(&it.middlewares);
+        let entry_point =
+            EntryPoint { middlewares, is_default: it.as_default, has_tls: it.tls, redirects: it.redirects };
+        entry_points.insert(it.name.to_ascii_lowercase(), entry_point);
+    }
+
+    let constraint = Some(&import.constraint).filter(|text| !text.is_empty());
+    Ok(Imported {
+        service: import.service.clone(),
+        constraint: parsed("TraefikImport.Constraint", constraint, str::parse::<LabelConstraint>)?,
+        default_rule: import.default_rule.clone(),
+        entry_points,
+        tls_options: lowercase(&import.tls_options),
+        routes: import.routes.clone(),
+    })
+}
+
+fn lowercase_names(field: &str, names: Option<&Vec<String>>) -> Result<Option<Vec<String>>, HttpError> {
     parsed_list(field, names, |name| Ok::<_, Infallible>(name.to_ascii_lowercase()))
 }
 

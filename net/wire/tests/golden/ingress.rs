@@ -140,3 +140,22 @@ pub(crate) fn tls() -> Vec<u8> {
     let all = (routes, certificate, Challenge::TlsAlpn("c".into()), config.changes_since(None), config);
     codec::encode(&all, ShoalVersion::new(0, 4)).unwrap()
 }
+
+pub(crate) fn imported() -> Vec<u8> {
+    use shoal_model::ingress::{EntryPoint, Imported};
+
+    let entry_point =
+        EntryPoint { middlewares: vec!["a".into()], is_default: true, has_tls: false, redirects: true };
+    let imported = Imported {
+        service: "b".into(),
+        constraint: Some("Label(`c`, `d`)".parse().unwrap()),
+        default_rule: "e".into(),
+        entry_points: [("f".into(), entry_point)].into(),
+        tls_options: vec!["g".into()],
+        routes: [("h".into(), "i".into())].into(),
+    };
+    let mut settings =
+        IngressSettings { default_middlewares: vec!["j".into()], ..IngressSettings::default() };
+    settings.traefik.imported = Some(imported.into());
+    codec::encode(&settings, ShoalVersion::new(0, 4)).unwrap()
+}

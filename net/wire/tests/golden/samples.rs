@@ -220,6 +220,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("user with several tenants", user_with_several_tenants()),
         ("tenants", tenants()),
         ("ingress", ingress::ingress()),
+        ("ingress import of 0.4", ingress::imported()),
         ("ingress_tls", ingress::tls()),
         ("ingress callers of 0.4", ingress::callers()),
         ("ingress limits and servers of 0.4", ingress::limits_and_servers()),

@@ -49,6 +49,7 @@ impl Declaration {
         let mut declaration = Self::default();
         if let Some(settings) = traefik {
             match settings.missing_label(labels) {
+                None if !settings.meets_constraint(labels) => declaration.report_constraint(labels),
                 None => declaration.add_traefik(labels, settings),
                 Some(missing) => declaration.report_missing(labels, missing),
             }
@@ -62,6 +63,16 @@ impl Declaration {
             router.middlewares.splice(..0, names.iter().cloned());
         }
         declaration.add_native_limits(labels);
+        declaration
+    }
+
+    /// Reads the routers and services that were imported from Traefik's files.
+    #[must_use]
+    pub fn of_files(settings: &TraefikSettings) -> Self {
+        let mut declaration = Self::default();
+        if let Some(imported) = &settings.imported {
+            declaration.add_traefik(&imported.routes, settings);
+        }
         declaration
     }
 
@@ -93,6 +104,11 @@ impl Declaration {
                 format!("the ingress ignores Traefik labels unless this label is {}", missing.value);
             self.ignored.push(LabelError::new(missing.key, problem));
         }
+    }
+
+    fn report_constraint(&mut self, labels: &Labels) {
+        let problem = "the service does not match the imported constraint: see `shoal ingress status`";
+        self.ignored.extend(traefik::rules(labels).next().map(|rule| LabelError::new(rule.key, problem)));
     }
 
     fn add_native(&mut self, labels: &Labels) {
@@ -137,9 +153,10 @@ impl Declaration {
         self.backends = traefik_router::backends(labels);
         let parse_rule =
             |text: &str| if is_bounded { text.parse() } else { Err(RuleError::TooManyExpressions) };
+        let any_has_tls = routers.values().any(|fields| fields.has("tls"));
         for (name, fields) in routers {
             let ParsedRouter { router, rule_error } =
-                traefik_router::router(name, fields, &self.backends, settings, parse_rule);
+                traefik_router::router(name, fields, &self.backends, settings, any_has_tls, parse_rule);
             self.routers.push(router);
             self.invalid.extend(rule_error);
         }
@@ -188,6 +205,7 @@ fn native_router(route: &PublishedHost, label: &str, is_sticky: bool) -> Router 
         },
         is_passthrough: route.scheme == RouteScheme::Tls,
         wildcards: Vec::new(),
+        entry_middlewares: Vec::new(),
         middlewares: Vec::new(),
         backend: Ok(BackendRef::Own(backend)),
     }

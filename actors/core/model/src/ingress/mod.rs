@@ -15,6 +15,7 @@
 mod declaration;
 mod error;
 mod fields;
+mod imported;
 mod limit_labels;
 mod middleware;
 mod middleware_labels;
@@ -31,6 +32,7 @@ mod work;
 
 pub use declaration::{Declaration, count_routes};
 pub use error::{InvalidRange, InvalidRegex, RuleError};
+pub use imported::{EntryPoint, Imported, LabelConstraint, default_rule};
 pub use middleware::{
     BodyLimit, Cors, Criterion, Definition, ErrorPages, ForwardAuth, Headers, InFlight, Middleware,
     PageServer, RateLimit,

@@ -89,6 +89,8 @@ pub struct Router {
     pub is_passthrough: bool,
     /// Wildcard names whose certificates the route should use.
     pub wildcards: Vec<String>,
+    /// The middlewares of its entry points, which come first. Its service cannot redefine them.
+    pub entry_middlewares: Vec<String>,
     pub middlewares: Vec<String>,
     /// The backend, or why the route rejects its requests.
     pub backend: Result<BackendRef, LabelError>,

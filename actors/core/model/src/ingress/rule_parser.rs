@@ -42,7 +42,7 @@ pub(super) fn parse_tcp_rule(text: &str) -> Result<Rule, RuleError> {
 /// Converts the name and the arguments of a matcher.
 type Matcher = fn(&str, &[String]) -> Result<Rule, RuleError>;
 
-fn parse(text: &str, matcher: Matcher) -> Result<Rule, RuleError> {
+pub(super) fn parse(text: &str, matcher: Matcher) -> Result<Rule, RuleError> {
     if text.len() > RULE_BYTES_MAX {
         return Err(RuleError::TooLong);
     }

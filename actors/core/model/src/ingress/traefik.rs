@@ -1,8 +1,13 @@
 //! Selects the services whose Traefik labels count, and inspects those labels without parsing them.
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
-use super::fields::{Field, parse_flag, strip_prefix};
+use super::fields::{Field, Fields, parse_flag, strip_prefix};
+use super::imported::{EntryPoint, Imported, default_rule, normalize};
+use crate::fields::ManagersSince;
 use crate::labels::Labels;
 
 pub(super) const ROUTERS: &str = "traefik.http.routers.";
@@ -22,6 +27,8 @@ pub struct TraefikSettings {
     pub https_entry_points: Vec<String>,
     /// Whether the routers on the HTTPS port redirect plain requests.
     pub redirects: bool,
+    #[serde(with = "ManagersSince::<4>")]
+    pub imported: Option<Arc<Imported>>,
 }
 
 impl Default for TraefikSettings {
@@ -32,6 +39,7 @@ impl Default for TraefikSettings {
             http_entry_points: ["web", "http"].map(str::to_owned).into(),
             https_entry_points: ["websecure", "https", "web-secure", "web-secured"].map(str::to_owned).into(),
             redirects: true,
+            imported: None,
         }
     }
 }
@@ -48,7 +56,43 @@ impl TraefikSettings {
     /// Returns whether the ingress reads the Traefik labels of a service.
     #[must_use]
     pub fn selects(&self, labels: &Labels) -> bool {
-        self.missing_label(labels).is_none()
+        self.missing_label(labels).is_none() && self.meets_constraint(labels)
+    }
+
+    pub(super) fn meets_constraint(&self, labels: &Labels) -> bool {
+        let constraint = self.imported.as_ref().and_then(|imported| imported.constraint.as_ref());
+        constraint.is_none_or(|constraint| constraint.matches(labels))
+    }
+
+    pub(super) fn entry_point(&self, name: &str) -> Option<&EntryPoint> {
+        self.imported.as_ref()?.entry_points.get(name)
+    }
+
+    /// Reads the entry points of a router. An empty result stands for all.
+    pub(super) fn entry_points_of(&self, router: &mut Fields<'_>) -> Vec<String> {
+        let names = router.names("entrypoints");
+        match &self.imported {
+            Some(imported) if names.is_empty() => imported.default_entry_points(),
+            _ => names,
+        }
+    }
+
+    /// Gives the imported default rule to the routers that lack one. As in Traefik, a service that
+    /// has a port and no router gets one.
+    #[must_use]
+    pub fn with_default_rules<'a>(&self, name: &str, labels: &'a Labels) -> Cow<'a, Labels> {
+        let mut completed = Cow::Borrowed(labels);
+        let rule = self.imported.as_ref().and_then(|it| default_rule(&it.default_rule, name, labels));
+        let Some(rule) = rule.filter(|rule| !rule.is_empty()) else { return completed };
+
+        let routers = Fields::group(labels, ROUTERS);
+        if routers.is_empty() && Fields::group(labels, SERVICES).len() == 1 {
+            completed.to_mut().insert(format!("{ROUTERS}{}.rule", normalize(name)), rule.clone());
+        }
+        for key in routers.values().map(|router| router.key("rule")).filter(|key| !labels.contains_key(key)) {
+            completed.to_mut().insert(key, rule.clone());
+        }
+        completed
     }
 
     /// Returns a label without which the ingress ignores a service.

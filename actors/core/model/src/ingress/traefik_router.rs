@@ -103,11 +103,13 @@ pub(super) struct ParsedRouter {
     pub(super) rule_error: Option<LabelError>,
 }
 
+/// `any_has_tls` tells whether a router in the same labels has TLS options.
 pub(super) fn router(
     name: String,
     mut fields: Fields<'_>,
     backends: &Backends,
     settings: &TraefikSettings,
+    any_has_tls: bool,
     parse_rule: impl Fn(&str) -> Result<Rule, RuleError>,
 ) -> ParsedRouter {
     let label = fields.key("rule");
@@ -130,8 +132,8 @@ pub(super) fn router(
     fields.text("rulesyntax");
 
     let priority = fields.number("priority").filter(|priority| *priority != 0);
-    let tls = tls(&mut fields);
-    let ports = entry_points(&mut fields, tls.is_on, settings);
+    let tls = tls(&mut fields, settings);
+    let ports = entry_points(&mut fields, tls.is_on, any_has_tls, settings);
     let middlewares = fields.names("middlewares");
     let backend = backend_of(&mut fields, backends);
 
@@ -145,6 +147,7 @@ pub(super) fn router(
         plain: ports.plain,
         is_passthrough: false,
         wildcards: tls.wildcards,
+        entry_middlewares: ports.middlewares,
         middlewares,
         backend: fields.finish(()).and(backend),
     };
@@ -165,13 +168,15 @@ struct Tls {
     wildcards: Vec<String>,
 }
 
-fn tls(fields: &mut Fields<'_>) -> Tls {
+fn tls(fields: &mut Fields<'_>, settings: &TraefikSettings) -> Tls {
     let is_on = fields.is_on("tls") || fields.has("tls.");
 
     fields.text("tls.certresolver");
     // Other options may require client certificates.
+    let harmless = settings.imported.as_ref().map(|it| it.tls_options.as_slice()).unwrap_or_default();
     fields.parse("tls.options", |text| match text {
         "default" | "default@file" => Ok(()),
+        _ if harmless.iter().any(|name| name.eq_ignore_ascii_case(text.trim_end_matches("@file"))) => Ok(()),
         _ => Err(ValueError::Unsupported),
     });
 
@@ -185,10 +190,17 @@ fn tls(fields: &mut Fields<'_>) -> Tls {
 struct Ports {
     is_https: bool,
     plain: Plain,
+    /// The middlewares of the entry points at which it gets requests.
+    middlewares: Vec<String>,
 }
 
-fn entry_points(fields: &mut Fields<'_>, has_tls: bool, settings: &TraefikSettings) -> Ports {
-    let names = fields.names("entrypoints");
+fn entry_points(
+    fields: &mut Fields<'_>,
+    has_tls: bool,
+    any_has_tls: bool,
+    settings: &TraefikSettings,
+) -> Ports {
+    let names = settings.entry_points_of(fields);
     let is_on = |known: &[String]| names.is_empty() || names.iter().any(|name| known.contains(name));
     let is_https = is_on(&settings.https_entry_points);
     let is_plain = is_on(&settings.http_entry_points) && !has_tls;
@@ -209,7 +221,43 @@ fn entry_points(fields: &mut Fields<'_>, has_tls: bool, settings: &TraefikSettin
         fields.fail("entrypoints", problem);
     }
 
-    let plain = if is_https && settings.redirects {
+    // Traefik keeps some routers from the requests of their entry points. They often lack the
+    // middlewares of a twin that has TLS.
+    let gets_requests = |name: &&String| {
+        let imported = settings.entry_point(name);
+        if settings.https_entry_points.contains(name) {
+            imported.is_none_or(|it| it.has_tls || has_tls || !any_has_tls)
+        } else {
+            is_plain && settings.http_entry_points.contains(name) && imported.is_none_or(|it| !it.redirects)
+        }
+    };
+    let served = Vec::from_iter(names.iter().filter(gets_requests));
+    let is_served = |known: &[String]| names.is_empty() || served.iter().any(|name| known.contains(name));
+    let is_https = is_served(&settings.https_entry_points);
+    let is_plain = is_plain && is_served(&settings.http_entry_points);
+
+    Ports {
+        is_https,
+        plain: plain(is_https, is_plain, settings),
+        middlewares: middlewares_of(&served, settings),
+    }
+}
+
+fn middlewares_of(entry_points: &[&String], settings: &TraefikSettings) -> Vec<String> {
+    // One route serves both ports, so it has the middlewares of both.
+    let mut middlewares = Vec::new();
+    for name in
+        entry_points.iter().filter_map(|name| settings.entry_point(name)).flat_map(|it| &it.middlewares)
+    {
+        if !middlewares.contains(name) {
+            middlewares.push(name.clone());
+        }
+    }
+    middlewares
+}
+
+const fn plain(is_https: bool, is_plain: bool, settings: &TraefikSettings) -> Plain {
+    if is_https && settings.redirects {
         Plain::Redirect
     } else if is_plain && settings.redirects {
         Plain::Fallback
@@ -217,8 +265,7 @@ fn entry_points(fields: &mut Fields<'_>, has_tls: bool, settings: &TraefikSettin
         Plain::Serve
     } else {
         Plain::Skip
-    };
-    Ports { is_https, plain }
+    }
 }
 
 fn backend_of(fields: &mut Fields<'_>, backends: &Backends) -> Result<BackendRef, LabelError> {
@@ -237,9 +284,11 @@ fn backend_of(fields: &mut Fields<'_>, backends: &Backends) -> Result<BackendRef
             Some(backend) => backend.clone(),
             None => Ok(BackendRef::Named(name.into())),
         },
+        (_, "file") => Ok(BackendRef::Named(service.clone())),
         ("noop", "internal") => Ok(BackendRef::None),
         _ => {
-            let problem = format!("unsupported service {}: expected one from labels", Quoted(&service));
+            let problem =
+                format!("unsupported service {}: expected one from labels or files", Quoted(&service));
             Err(LabelError::new(&key, problem))
         }
     }

@@ -62,7 +62,7 @@ pub(super) fn read(labels: &Labels, settings: &TraefikSettings, is_bounded: bool
 }
 
 fn is_served(fields: &mut Fields<'_>, settings: &TraefikSettings) -> bool {
-    let names = fields.names("entrypoints");
+    let names = settings.entry_points_of(fields);
     let is_on_port = names.is_empty() || names.iter().any(|name| settings.https_entry_points.contains(name));
     is_on_port && fields.is_on("tls.passthrough")
 }
@@ -123,6 +123,7 @@ fn router(name: &str, mut fields: Fields<'_>, backends: &Backends, is_bounded: b
         plain: Plain::Skip,
         is_passthrough: true,
         wildcards: Vec::new(),
+        entry_middlewares: Vec::new(),
         middlewares: middlewares.iter().map(|name| qualified(name)).collect(),
         backend: fields.finish(()).and(backend).map(BackendRef::Own),
     }

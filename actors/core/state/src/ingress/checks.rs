@@ -189,7 +189,9 @@ pub fn warnings(state: &State, owner: Option<&Tenant>, service: &Service) -> Vec
         return warnings;
     }
 
-    let declaration = declare(state, labels);
+    let traefik = state.ingress.traefik().filter(|_| owner.is_none());
+    let completed = traefik.map(|traefik| traefik.with_default_rules(name, labels));
+    let declaration = declare(state, completed.as_deref().unwrap_or(labels));
     if !declaration.routers.is_empty() {
         for route in routes_of(state, owner, service) {
             if let Err(error) = &route.action {

@@ -36,7 +36,7 @@ pub struct Action {
 /// A route as the ingress nodes serve it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpRoute {
-    /// The service that declares the route. `None` for the dashboard.
+    /// The service that declares the route. `None` for the dashboard and for Traefik's files.
     pub service: Option<ServiceId>,
     /// Unique within the service.
     pub name: String,
@@ -171,7 +171,7 @@ impl HttpRoute {
 /// Returns all routes in the order of their precedence, even if the ingress is off.
 #[must_use]
 pub fn routes(state: &State) -> Vec<HttpRoute> {
-    let mut by_owner = BTreeMap::<_, Vec<_>>::new();
+    let mut by_owner = BTreeMap::from([(None, Vec::new())]);
     for service in state.services() {
         let owner = state.tenants.owner(ObjectId::Service(service.id));
         by_owner.entry(owner.map(|tenant| tenant.name.as_str())).or_default().push(&**service);
@@ -181,6 +181,7 @@ pub fn routes(state: &State) -> Vec<HttpRoute> {
     for (owner, services) in by_owner {
         let scope = Scope::new(state, owner.and_then(|name| state.tenants.get(name)), services);
         routes.extend(scope.routes(|_| true));
+        routes.extend(scope.file_routes());
     }
 
     yield_to_administrators(&mut routes);

@@ -4,8 +4,8 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use shoal_model::ingress::{
-    Backend, BackendRef, Declaration, Definition, External, ForwardAuth, Middleware, PageServer, Plain,
-    Router, Scheme, parse_middlewares, parse_users,
+    Backend, BackendRef, Declaration, Definition, External, ForwardAuth, Imported, Middleware, PageServer,
+    Plain, Router, Scheme, parse_middlewares, parse_users,
 };
 use shoal_model::labels::{LabelError, stack_of};
 use shoal_model::{ObjectId, Service, ServiceId, covers_host};
@@ -28,6 +28,8 @@ pub(super) struct Scope<'a> {
     owner: Option<&'a Tenant>,
     members: Vec<Member<'a>>,
     shared: BTreeMap<String, Result<Definition, LabelError>>,
+    /// The routers and services of Traefik's files. Empty for a tenant.
+    files: Declaration,
     /// For a tenant, the services to which shared middlewares refer.
     administrators: OnceCell<Box<Self>>,
 }
@@ -60,34 +62,48 @@ struct Expansion {
 
 impl<'a> Scope<'a> {
     pub(super) fn new(state: &'a State, owner: Option<&'a Tenant>, services: Vec<&'a Service>) -> Self {
-        let member = |service: &'a Service| Member {
-            service,
-            declaration: Declaration::of(&service.spec.labels, state.ingress.traefik()),
+        let traefik = state.ingress.traefik();
+        // A tenant's hosts and quota are checked against the rules in its own labels.
+        let of_administrators = traefik.filter(|_| owner.is_none());
+        let member = |service: &'a Service| {
+            let labels = &service.spec.labels;
+            let completed = of_administrators.map(|it| it.with_default_rules(&service.spec.name, labels));
+            Member { service, declaration: Declaration::of(completed.as_deref().unwrap_or(labels), traefik) }
         };
+        let files = of_administrators.map(Declaration::of_files).unwrap_or_default();
         let members = services.into_iter().map(member).collect();
         let shared = state.ingress.settings.as_ref().map(|it| parse_middlewares(&it.middlewares, ""));
 
-        Self { state, owner, members, shared: shared.unwrap_or_default(), administrators: OnceCell::new() }
+        Self {
+            state,
+            owner,
+            members,
+            shared: shared.unwrap_or_default(),
+            files,
+            administrators: OnceCell::new(),
+        }
     }
 
     /// Returns the routes of the services that `is_wanted` selects.
     pub(super) fn routes(&self, is_wanted: impl Fn(ServiceId) -> bool) -> Vec<HttpRoute> {
         let mut routes = Vec::new();
         for member in self.members.iter().filter(|member| is_wanted(member.service.id)) {
-            for router in &member.declaration.routers {
-                if router.is_https
-                    || router.is_passthrough
-                    || router.plain != Plain::Skip
-                    || router.backend.is_err()
-                {
-                    routes.push(self.route(member.service, router));
-                }
-            }
+            routes.extend(self.declared_routes(Some(member.service), &member.declaration));
         }
         routes
     }
 
-    fn route(&self, service: &Service, router: &Router) -> HttpRoute {
+    pub(super) fn file_routes(&self) -> Vec<HttpRoute> {
+        self.declared_routes(None, &self.files)
+    }
+
+    fn declared_routes(&self, service: Option<&Service>, declaration: &Declaration) -> Vec<HttpRoute> {
+        let is_listed =
+            |it: &&Router| it.is_https || it.is_passthrough || it.plain != Plain::Skip || it.backend.is_err();
+        declaration.routers.iter().filter(is_listed).map(|router| self.route(service, router)).collect()
+    }
+
+    fn route(&self, service: Option<&Service>, router: &Router) -> HttpRoute {
         let hosts = router.rule.hosts();
         let is_used = |wildcard: &&String| match self.owner {
             Some(tenant) => tenant.has_host(wildcard) && hosts.iter().any(|host| covers_host(wildcard, host)),
@@ -95,7 +111,7 @@ impl<'a> Scope<'a> {
         };
 
         let mut route = HttpRoute {
-            service: Some(service.id),
+            service: service.map(|service| service.id),
             name: router.name.clone(),
             rule: router.rule.clone(),
             priority: router.priority,
@@ -118,27 +134,48 @@ impl<'a> Scope<'a> {
         route
     }
 
-    fn action(&self, service: &Service, router: &Router) -> Result<Action, RouteError> {
+    fn action(&self, service: Option<&Service>, router: &Router) -> Result<Action, RouteError> {
         let upstream = self.upstream(service, router.backend.clone()?)?;
 
-        let mut expansion = Expansion::default();
-        self.expand(Some(service), &router.middlewares, &mut expansion)?;
+        let mut expansion = self.default_middlewares()?;
+        self.expand(None, &router.entry_middlewares, &mut expansion)?;
+        self.expand(service, &router.middlewares, &mut expansion)?;
 
         Ok(Action { middlewares: expansion.middlewares, upstream })
     }
 
     /// Returns the action of the dashboard's route, which has these shared middlewares.
     pub(super) fn dashboard_action(&self, names: &[String]) -> Result<Action, RouteError> {
-        let mut expansion = Expansion::default();
+        let mut expansion = self.default_middlewares()?;
         self.expand(None, names, &mut expansion)?;
         Ok(Action { middlewares: expansion.middlewares, upstream: Upstream::Dashboard })
     }
 
-    fn upstream(&self, service: &Service, backend: BackendRef) -> Result<Upstream, RouteError> {
+    /// Returns the middlewares with which every route starts.
+    fn default_middlewares(&self) -> Result<Expansion, RouteError> {
+        let mut expansion = Expansion::default();
+        if let Some(settings) = &self.state.ingress.settings {
+            self.expand(None, &settings.default_middlewares, &mut expansion)?;
+        }
+        Ok(expansion)
+    }
+
+    fn imported(&self) -> Option<&'a Imported> {
+        self.state.ingress.traefik()?.imported.as_deref()
+    }
+
+    /// Returns whether a reference in the settings is to the labels of the administrators' services.
+    fn refers_to_labels(&self, reference: &str) -> bool {
+        self.imported().is_some() && (reference.ends_with("@swarm") || reference.ends_with("@docker"))
+    }
+
+    fn upstream(&self, service: Option<&Service>, backend: BackendRef) -> Result<Upstream, RouteError> {
         match backend {
-            BackendRef::Own(backend) => Ok(Upstream::Service(service.id, backend)),
-            BackendRef::External(external) => self.external_upstream(Some(service), external),
-            BackendRef::Named(name) => self.named_upstream(Some(service), name),
+            BackendRef::Own(backend) => {
+                Ok(service.map_or(Upstream::None, |it| Upstream::Service(it.id, backend)))
+            }
+            BackendRef::External(external) => self.external_upstream(service, external),
+            BackendRef::Named(name) => self.named_upstream(service, name),
             BackendRef::None => Ok(Upstream::None),
         }
     }
@@ -168,6 +205,10 @@ impl<'a> Scope<'a> {
 
     /// Returns the Traefik service to which `from`, or else a shared middleware, refers.
     fn named_upstream(&self, from: Option<&Service>, name: String) -> Result<Upstream, RouteError> {
+        if let Some(backend) = self.files.backends.get(&name) {
+            return self.upstream(None, backend.clone()?);
+        }
+
         let mut candidates = Vec::new();
         for Member { service, declaration } in &self.members {
             if let Some(backend) = declaration.backends.get(&name) {
@@ -178,7 +219,7 @@ impl<'a> Scope<'a> {
 
         let found = nearest(from, &format!("the Traefik service {name}"), candidates)?;
         let Candidate { service, value: (_, backend) } = found.ok_or(RouteError::UnknownBackend { name })?;
-        self.upstream(service, backend.clone()?)
+        self.upstream(Some(service), backend.clone()?)
     }
 
     /// Looks up a middleware to which `from`, or else a shared chain, refers.
@@ -186,7 +227,7 @@ impl<'a> Scope<'a> {
         let (name, provider) = reference.split_once('@').unwrap_or((reference, ""));
 
         let mut candidates = Vec::new();
-        if from.is_some() && matches!(provider, "" | "swarm" | "docker") {
+        if from.is_some() && matches!(provider, "" | "swarm" | "docker") || self.refers_to_labels(reference) {
             for Member { service, declaration } in &self.members {
                 if let Some(value) = declaration.middlewares.get(name) {
                     candidates.push(Candidate { service, value });
@@ -214,6 +255,11 @@ impl<'a> Scope<'a> {
             all.names += 1;
             if all.names > MIDDLEWARES_MAX {
                 return Err(RouteError::TooManyMiddlewares);
+            }
+
+            if from.is_none() && self.owner.is_some() && self.refers_to_labels(name) {
+                self.expand_administrators(name, all)?;
+                continue;
             }
 
             let Found { source, definition } = self.definition(from, name)?;
@@ -247,6 +293,15 @@ impl<'a> Scope<'a> {
         Ok(())
     }
 
+    /// Appends a middleware from the labels of an administrator's service to a tenant's route.
+    fn expand_administrators(&self, name: &str, all: &mut Expansion) -> Result<(), RouteError> {
+        let start = all.middlewares.len();
+        self.administrators().expand(None, &[name.to_owned()], all)?;
+
+        let hidden = all.middlewares[start..].iter_mut().try_for_each(hide_credentials);
+        hidden.map_err(|cause| RouteError::Middleware { name: name.to_owned(), cause })
+    }
+
     /// Adds the users in a file to a `basicauth` middleware of `source`, or else a shared one.
     fn with_users(
         &self,
@@ -255,7 +310,12 @@ impl<'a> Scope<'a> {
         auth: &Middleware,
     ) -> Result<Middleware, MiddlewareError> {
         let owner = self.owner.filter(|_| source.is_some());
-        let file: &[u8] = match users_file::find(self.state, owner, source, path) {
+        let in_traefik = || {
+            let traefik = self.state.service_named(&self.imported()?.service).filter(|_| owner.is_none())?;
+            users_file::find(self.state, None, Some(&**traefik), path)
+        };
+
+        let file: &[u8] = match users_file::find(self.state, owner, source, path).or_else(in_traefik) {
             Some(content) => &content.spec.data.0,
             // A tenant cannot see the secrets that a shared middleware refers to.
             None if source.is_none() && self.owner.is_some() => &[],

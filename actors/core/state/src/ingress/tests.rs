@@ -418,3 +418,97 @@ fn service_has_a_thousand_names_that_no_other_can_take() {
     let error = deploy(&mut cluster, "other", &[&label(999)]).unwrap_err().to_string();
     assert!(error.contains("c999.example.com is already routed"), "{error}");
 }
+
+mod imported {
+    use shoal_model::ingress::{EntryPoint, Imported};
+
+    use super::*;
+
+    const RULE: &str = ".routers.a.rule=Host(`a.test`)";
+
+    /// Returns a cluster whose entry point `web` redirects, and whose `websecure` has `middlewares`.
+    fn importing(middlewares: &[&str], mut imported: Imported) -> Cluster {
+        let middlewares = middlewares.iter().map(|name| (*name).to_owned()).collect();
+        imported.entry_points.insert("web".into(), EntryPoint { redirects: true, ..EntryPoint::default() });
+        imported.entry_points.insert("websecure".into(), EntryPoint { middlewares, ..EntryPoint::default() });
+
+        let mut cluster = cluster();
+        configure(&mut cluster, |it| it.traefik.imported = Some(imported.into())).unwrap();
+        cluster
+    }
+
+    fn names(state: &State) -> Vec<String> {
+        routes(state).into_iter().map(|route| route.name).collect()
+    }
+
+    #[test]
+    fn tenant_cannot_redefine_default_and_entry_point_middlewares() {
+        let mut cluster = importing(&["entry@swarm"], Imported::default());
+        configure(&mut cluster, |it| {
+            it.middlewares = [("all.addprefix.prefix".into(), "/all".into())].into();
+            it.default_middlewares = vec!["all".into()];
+        })
+        .unwrap();
+        let labels = [
+            ".routers.a.rule=Host(`shop.example.com`)",
+            ".middlewares.all.compress=true",
+            ".middlewares.entry.compress=true",
+        ];
+        deploy(&mut cluster, "shop_web", &labels).unwrap();
+        assert!(action(&cluster, 1).unwrap_err().contains("entry@swarm is not defined"));
+
+        deploy(
+            &mut cluster,
+            "edge",
+            &["shoal.route=a.test:80", ".middlewares.entry.addprefix.prefix=/entry"],
+        )
+        .unwrap();
+        let expected = ["/all", "/entry"].map(|prefix| Middleware::AddPrefix(prefix.into()));
+        assert_eq!(action(&cluster, 1).unwrap().middlewares, expected);
+        assert_eq!(action(&cluster, 2).unwrap().middlewares, expected[..1]);
+    }
+
+    #[test]
+    fn routers_that_got_no_requests_in_traefik_are_not_served() {
+        let constraint = Some("!LabelRegex(`scope`, `^in`) || Label(`public`, `1`)".parse().unwrap());
+        let mut cluster = importing(&[], Imported { constraint, ..Imported::default() });
+        deploy(&mut cluster, "internal", &[RULE, "scope=internal"]).unwrap();
+        deploy(&mut cluster, "plain", &[RULE, ".routers.a.entrypoints=web"]).unwrap();
+        deploy(&mut cluster, "twins", &[RULE, ".routers.b.rule=Host(`a.test`)", ".routers.b.tls=true"])
+            .unwrap();
+        assert_eq!(names(&cluster.state), ["b"]);
+    }
+
+    #[test]
+    fn router_without_entry_points_stays_on_a_private_default() {
+        let entry_points = [("vpn".into(), EntryPoint { is_default: true, ..EntryPoint::default() })].into();
+        let mut cluster = importing(&[], Imported { entry_points, ..Imported::default() });
+        deploy(&mut cluster, "blog", &[RULE]).unwrap();
+        assert!(action(&cluster, 1).unwrap_err().contains("unknown entry point"));
+    }
+
+    #[test]
+    fn default_rule_completes_a_router() {
+        let default_rule = "Host(`{{ normalize .Name }}.test`)".into();
+        let mut cluster = importing(&[], Imported { default_rule, ..Imported::default() });
+        deploy(&mut cluster, "my_blog", &[".routers.a.tls=true"]).unwrap();
+        assert_eq!(routes(&cluster.state)[0].rule.hosts(), ["my-blog.test"]);
+    }
+
+    #[test]
+    fn routes_and_services_of_files_are_only_for_administrators() {
+        let labels = [
+            ("routers.nas@file.rule", "Host(`nas.test`)"),
+            ("routers.nas@file.service", "nas@file"),
+            ("services.nas@file.loadbalancer.servers[0].url", "http://192.0.2.1"),
+        ];
+        let labels = labels.map(|(key, value)| (format!("traefik.http.{key}"), value.to_owned()));
+        let mut cluster = importing(&[], Imported { routes: labels.into(), ..Imported::default() });
+        assert_eq!(routes(&cluster.state)[0].external_servers(), [("192.0.2.1".to_owned(), 80)]);
+
+        let labels = [".routers.a.rule=Host(`shop.example.com`)", ".routers.a.service=nas@file"];
+        deploy(&mut cluster, "shop_web", &labels).unwrap();
+        assert!(action(&cluster, 1).is_err());
+        assert_eq!(names(&cluster.state.view_of(["shop"])), ["a"]);
+    }
+}

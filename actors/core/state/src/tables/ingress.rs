@@ -35,6 +35,9 @@ pub struct IngressSettings {
     pub traefik: TraefikSettings,
     /// The shared middlewares, as `NAME.KIND.OPTION` in lowercase.
     pub middlewares: Labels,
+    /// The names of the shared middlewares that every route applies before its own.
+    #[serde(with = "ManagersSince::<4>")]
+    pub default_middlewares: Vec<String>,
     pub dashboard_host: Option<String>,
     /// The names of the shared middlewares on the dashboard's route.
     #[serde(with = "ManagersSince::<4>")]
@@ -93,6 +96,7 @@ impl Default for IngressSettings {
             reads_traefik_labels: false,
             traefik: TraefikSettings::default(),
             middlewares: Labels::new(),
+            default_middlewares: Vec::new(),
             dashboard_host: None,
             dashboard_middlewares: Vec::new(),
             dashboard_key: Secret::default(),
@@ -273,6 +277,18 @@ impl Ingress {
     #[must_use]
     pub fn traefik(&self) -> Option<&TraefikSettings> {
         self.settings.as_ref()?.traefik()
+    }
+
+    /// Returns the settings without the routes of Traefik's files, which belong to administrators.
+    pub(crate) fn for_tenants(&self) -> Self {
+        let mut settings = self.settings.clone();
+        if let Some(settings) = &mut settings
+            && settings.traefik.imported.as_ref().is_some_and(|imported| !imported.routes.is_empty())
+            && let Some(imported) = &mut Arc::make_mut(settings).traefik.imported
+        {
+            Arc::make_mut(imported).routes.clear();
+        }
+        Self { settings, ..Self::default() }
     }
 
     /// Returns the records that are missing or different in `other`.

@@ -9,7 +9,6 @@ use shoal_model::{ContentKind, ObjectId, ServiceId, Volume, covers_host};
 use super::volumes;
 use crate::store::State;
 use crate::store::addresses::vips_of;
-use crate::tables::ingress::Ingress;
 use crate::tables::protection::Offsite;
 use crate::tables::tenancy::{SLOT_TEMPLATE, Tenant, TenantGrant};
 
@@ -32,7 +31,7 @@ impl State {
             nodes: self.nodes.clone(),
             drains: self.drains.clone(),
             remote_api: self.remote_api.clone(),
-            ingress: Ingress { settings: self.ingress.settings.clone(), ..Ingress::default() },
+            ingress: self.ingress.for_tenants(),
             // A user can list only its own records.
             audit_log: self.audit_log.clone(),
             ..Self::default()
