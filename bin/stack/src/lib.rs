@@ -11,6 +11,7 @@
 //! 2. `compose` loads stack files.
 //! 3. `error` and `api` send requests, which `objects` and `versions` use.
 //! 4. `submission` builds the request for a release, and `deploy` has the stages of `shoal deploy`.
+//!    `traefik` converts Traefik's configuration into settings of the ingress.
 //!
 //! # Example
 //!
@@ -36,6 +37,7 @@ pub mod placement;
 pub mod ports;
 pub mod references;
 pub mod submission;
+pub mod traefik;
 pub mod versions;
 
 pub use error::{Cause, Error, Result};

@@ -102,5 +102,6 @@ pub use project::{
     Service, checked_project, project,
 };
 pub use selection::{OmittedFlags, Selection};
+pub(crate) use tree::parse_yaml;
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};
 pub(crate) use variables::Variables;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
+use serde_json::Value;
 
 use super::budget::Budget;
 use super::error::{ComposeError, ERRORS_MAX, Result, SourcePosition};
@@ -196,6 +197,22 @@ pub(crate) fn parse(
         {
             return Err(first.clone());
         }
+    }
+}
+
+/// Parses a YAML file other than a stack file. Its scalars become strings.
+pub(crate) fn parse_yaml(file: &str, text: &str) -> Result<Value> {
+    let mut errors = Vec::new();
+    let root = parse(&file.into(), text, &mut Budget::default(), &mut BTreeSet::new(), &mut errors)?;
+    errors.pop().map_or_else(|| Ok(untyped_json(root)), Err)
+}
+
+fn untyped_json(node: Node) -> Value {
+    match node.data {
+        Data::Null => Value::Null,
+        Data::Text { text, .. } => Value::String(text),
+        Data::List(items) => items.into_iter().map(untyped_json).collect(),
+        Data::Map(entries) => entries.into_iter().map(|it| (it.key, untyped_json(it.value))).collect(),
     }
 }
 

@@ -1,0 +1,179 @@
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+use shoal_api_types::v1::{Ingress, IngressRequest};
+
+use super::*;
+use crate::json::put;
+
+const USUAL: &str = "--providers.swarm --entryPoints.web.address=:80 --entrypoints.secure.address :443";
+const WITH_FILE: &str = "--providers.file.filename=/d.yml";
+const USER: &str = "a:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=";
+
+fn spec(arguments: &str) -> Value {
+    let arguments = Vec::from_iter(USUAL.split(' ').chain(arguments.split_whitespace()));
+    let ports = [80, 443].map(|port| json!({"TargetPort": port, "PublishedPort": port}));
+    json!({
+        "Name": "edge",
+        "Mode": {"Replicated": {"Replicas": 1}},
+        "EndpointSpec": {"Ports": ports},
+        "TaskTemplate": {
+            "ContainerSpec": {"Image": "traefik:v3", "Args": arguments, "Env": ["ZONE=a.test"]},
+            "Networks": [{"Target": "public"}],
+        },
+    })
+}
+
+/// Imports the first of the services.
+fn plan(services: &[&Value], files: &[(&str, &str)], ignored: &[String]) -> Plan {
+    let (ingress, flags) = (Ingress::default(), IngressRequest::default());
+    let traefik = Traefik::detect(services[0]).unwrap();
+    let mut input = Input {
+        traefik,
+        is_running: true,
+        services,
+        ingress: &ingress,
+        flags: &flags,
+        ignored,
+        files: BTreeMap::new(),
+    };
+    loop {
+        let plan = import(&input);
+        let Some(wanted) = plan.wanted.first().cloned() else { return plan };
+        assert!(!plan.obstacles.is_empty());
+
+        let found = files.iter().filter(|(path, _)| path.starts_with(&wanted));
+        let found = found.map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect();
+        input.files.insert(wanted, Ok(found));
+    }
+}
+
+fn subjects(plan: &Plan) -> Vec<&str> {
+    plan.obstacles.iter().map(|it| it.subject.as_str()).collect()
+}
+
+#[test]
+fn arguments_variables_yaml_and_toml_give_the_same_settings() {
+    let expected = plan(&[&spec("--providers.swarm.constraints=Label(`a`,`b`)")], &[], &[]);
+    assert_eq!(expected.import.constraint, "Label(`a`,`b`)");
+    assert_eq!(expected.request.traefik_https_entry_points, Some(vec!["secure".to_owned()]));
+
+    let mut bare = spec("");
+    put(&mut bare, "TaskTemplate/ContainerSpec/Args", Value::Null);
+    let mut with_variables = bare.clone();
+    let variables = vec![
+        "TRAEFIK_PROVIDERS_SWARM_CONSTRAINTS=Label(`a`,`b`)",
+        "TRAEFIK_ENTRYPOINTS_WEB_ADDRESS=:80",
+        "TRAEFIK_ENTRYPOINTS_SECURE_ADDRESS=:443",
+    ];
+    put(&mut with_variables, "TaskTemplate/ContainerSpec/Env", variables);
+    let yaml = "providers: {swarm: {constraints: 'Label(`a`,`b`)'}}\n\
+                entryPoints: {web: {address: ':80'}, secure: {address: ':443'}}";
+    let toml = "[providers.swarm]\nconstraints = 'Label(`a`,`b`)'\n\
+                [entryPoints]\nweb.address = ':80'\nsecure.address = ':443'";
+
+    for other in [
+        plan(&[&with_variables], &[], &[]),
+        plan(&[&bare], &[("/etc/traefik/traefik.yml", yaml)], &[]),
+        plan(&[&bare], &[("/traefik.toml", toml)], &[]),
+    ] {
+        assert!(other.obstacles.is_empty(), "{other:?}");
+        assert_eq!((&other.request, &other.import), (&expected.request, &expected.import));
+    }
+}
+
+#[test]
+fn possible_restriction_prevents_the_switch_until_it_is_ignored() {
+    let login = "--entrypoints.secure.http.middlewares=login@file --providers.file.filename=/d.yml";
+    for (arguments, file, subject) in [
+        ("--entrypoints.secure.newoption=1", "", "entrypoints.secure.newoption"),
+        ("--providers.redis.endpoints=a", "", "providers.redis.endpoints"),
+        ("--providers.swarm=false", "", "providers.swarm"),
+        ("--providers.swarm.constraints=Tag(`a`)", "", "providers.swarm.constraints"),
+        ("--entrypoints.secure.address=10.0.0.1:443", "", "entrypoints.secure.address"),
+        ("--entrypoints.web.proxyprotocol.insecure", "", "entrypoints.web.proxyprotocol"),
+        ("--providers.file.directory=/rules", "", "/rules"),
+        ("--configFile=/missing.yml", "", "/missing.yml"),
+        (login, "", "login@file"),
+        (
+            login,
+            "http: {middlewares: {login: {chain: {middlewares: [a]}}, a: {plugin: {b: c}}}}",
+            "login@file",
+        ),
+        (WITH_FILE, "http: [", "/d.yml"),
+        (WITH_FILE, "# {{ range $a }}", "/d.yml"),
+        (WITH_FILE, "http: {routers: {a: {rule: 'Cookie(`a`)', service: b}}}", "http.routers.a"),
+    ] {
+        let (spec, files) = (spec(arguments), [("/d.yml", file)]);
+        assert_eq!(subjects(&plan(&[&spec], &files, &[])), [subject]);
+        assert!(plan(&[&spec], &files, &[subject.to_owned()]).obstacles.is_empty(), "{subject}");
+    }
+}
+
+#[test]
+fn client_certificates_cannot_be_ignored() {
+    let options = "tls: {options: {NAME: {clientAuth: {caFiles: [a]}}, modern: {sniStrict: true}}}";
+    for (name, argument) in [("default", ""), ("mtls", "--entrypoints.secure.http.tls.options=mtls@file")] {
+        let spec = spec(&format!("{WITH_FILE} {argument}"));
+        let file = options.replace("NAME", name);
+        let plan = plan(&[&spec], &[("/d.yml", file.as_str())], &["tls".into(), "entrypoints".into()]);
+        assert_eq!(plan.obstacles.len(), 1, "{name}");
+        assert_eq!(plan.import.tls_options, ["modern"]);
+    }
+}
+
+#[test]
+fn files_become_shared_middlewares_and_routes() {
+    let routes = "http:\n routers: {nas: {rule: 'Host(`{{ env \"ZONE\" }}`)', service: nas}}\n \
+                  services: {nas: {loadBalancer: {servers: [{url: 'http://192.0.2.1'}]}}}";
+    let login = "[http.middlewares.Login.basicAuth]\nusersFile = 'users'";
+    let spec = spec("--providers.file.directory=/d --entrypoints.secure.http.middlewares=Login@file");
+    let plan = plan(&[&spec], &[("/d/a.yml", routes), ("/d/b.toml", login), ("/users", USER)], &[]);
+
+    assert!(plan.obstacles.is_empty(), "{plan:?}");
+    assert_eq!(plan.import.entry_points[0].middlewares, ["login@file"]);
+    assert_eq!(plan.import.routes["traefik.http.routers.nas@file.rule"], "Host(`a.test`)");
+    assert_eq!(plan.request.middlewares_add.unwrap()["login.basicauth.users"], USER);
+}
+
+#[test]
+fn published_port_selects_the_entry_point_rather_than_its_name() {
+    let plan = plan(&[&spec("--entrypoints.websecure.address=:8443")], &[], &[]);
+    assert_eq!(plan.request.traefik_https_entry_points.unwrap(), ["secure"]);
+}
+
+#[test]
+fn unreachable_traefik_or_service_prevents_the_switch() {
+    let mut hidden = spec("");
+    put(&mut hidden, "EndpointSpec", Value::Null);
+    assert_eq!(
+        subjects(&plan(&[&hidden], &[], &[])),
+        ["entrypoints.web.address", "entrypoints.secure.address"]
+    );
+
+    let apart = json!({"Name": "db", "Labels": {"traefik.http.routers.a.rule": "Host(`a.test`)"}});
+    assert_eq!(subjects(&plan(&[&spec(""), &apart], &[], &[])), ["db"]);
+}
+
+#[test]
+fn traefik_stops_only_if_the_ingress_takes_its_ports_and_nothing_needs_it() {
+    let spec = spec("");
+    let stops = |ports, is_needed| {
+        let changed = Traefik { spec: &spec }.without_ports(ports, is_needed)?;
+        Some(Traefik { spec: &changed }.is_replaced())
+    };
+    assert_eq!(stops([80, 443], false), Some(true));
+    assert_eq!(stops([80, 443], true), Some(false));
+    assert_eq!(stops([8080, 8443], false), None);
+}
+
+proptest! {
+    #[test]
+    fn unknown_option_prevents_the_switch(
+        key in "(entrypoints\\.web\\.(http\\.(tls\\.)?)?|providers\\.(swarm\\.|file\\.)?)?x[a-z]{0,8}",
+    ) {
+        let plan = plan(&[&spec(&format!("--{key}=1"))], &[], &[]);
+        prop_assert_eq!(subjects(&plan), [key.as_str()]);
+    }
+}
