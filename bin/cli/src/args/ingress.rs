@@ -69,6 +69,10 @@ pub struct IngressSettings {
     /// Remove a shared middleware (repeatable).
     #[arg(long, value_name = "NAME")]
     pub middleware_rm: Vec<String>,
+    /// Shared middleware that every route applies before its own (repeatable). Replaces the
+    /// earlier ones, and an empty value removes them.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub default_middleware: Vec<String>,
     /// Show the routes and the warnings that would result, and change nothing.
     #[arg(long)]
     pub dry_run: bool,
@@ -101,7 +105,8 @@ pub struct IngressSettings {
     #[arg(long, value_name = "DURATION", help_heading = "Certificates")]
     pub dns_delay: Option<String>,
 
-    /// Serve the routes in Traefik's labels.
+    /// Serve the routes in Traefik's labels. Imports the configuration of the Traefik service, and
+    /// takes over its ports.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(help_heading = "Traefik labels")]
     pub traefik_labels: Option<bool>,
@@ -123,6 +128,25 @@ pub struct IngressSettings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(help_heading = "Traefik labels")]
     pub traefik_redirect: Option<bool>,
+    /// What to import.
+    #[command(flatten)]
+    pub source: TraefikSource,
+}
+
+/// Flags that control the import of Traefik's configuration.
+#[derive(Debug, Default, Args)]
+pub struct TraefikSource {
+    /// The service to import (default: the one that runs Traefik). An empty value imports nothing,
+    /// and removes an earlier import with its restrictions.
+    #[arg(long, value_name = "SERVICE", requires = "traefik_labels", help_heading = "Traefik labels")]
+    pub traefik_service: Option<String>,
+    /// Read a file or directory of Traefik's container from a local copy (repeatable).
+    #[arg(long, value_name = "PATH=COPY", value_parser = parse::pair, requires = "traefik_labels")]
+    #[arg(help_heading = "Traefik labels")]
+    pub traefik_file: Vec<(String, String)>,
+    /// Switch although this option, file, middleware or service prevents it (repeatable).
+    #[arg(long, value_name = "NAME", requires = "traefik_labels", help_heading = "Traefik labels")]
+    pub traefik_ignore: Vec<String>,
 }
 
 /// Subcommands of `route`.

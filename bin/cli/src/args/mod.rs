@@ -42,7 +42,7 @@ pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use deploy::{BuildArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
-pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand};
+pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand, TraefikSource};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
 pub use migrate::MigrateArgs;
 pub use monitoring::{LogSearchArgs, NotifyAdd, NotifyCommand};

@@ -1,6 +1,5 @@
 //! The `shoal certificate` commands.
 
-use std::path::Path;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -43,7 +42,9 @@ pub(crate) async fn run(client: &Client, subcommand: CertificateCommand) -> Outc
             };
             output::print(&table(&client.call(AddCertificate { request }).await?));
         }
-        CertificateCommand::Import { file } => import(client, &file).await?,
+        CertificateCommand::Import { file } => {
+            import(client, &file.to_string_lossy(), &content::read(&file)?).await?
+        }
         CertificateCommand::Renew { name, detach } => {
             client.call(RenewCertificate { name: name.clone() }).await?;
             if !detach {
@@ -152,9 +153,9 @@ fn parse_entry(entry: &Value) -> Result<Entry, AcmeJsonError> {
     }
 }
 
-async fn import(client: &Client, file: &Path) -> Outcome {
-    let entries = parse_acme_json(&content::read(file)?)
-        .map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
+/// Imports the certificates in the content of an `acme.json`.
+pub(super) async fn import(client: &Client, file: &str, json: &[u8]) -> Outcome {
+    let entries = parse_acme_json(json).map_err(|error| CliError::failed(format!("{file}: {error}")))?;
 
     let mut imported = Vec::new();
     let mut rejected = 0;

@@ -8,7 +8,7 @@ use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress}
 use shoal_api_types::v1::{HttpRoute, Ingress, IngressNode, IngressRequest, IngressResponse};
 use tokio::time::{Instant, sleep};
 
-use super::content;
+use super::{content, traefik};
 use crate::args::{IngressCommand, IngressSettings, ListArgs};
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
@@ -62,6 +62,8 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
         traefik_http_entry_points: list(flags.traefik_http_entry_point),
         traefik_https_entry_points: list(flags.traefik_https_entry_point),
         traefik_redirect: flags.traefik_redirect,
+        traefik_import: None,
+        default_middlewares: list(flags.default_middleware),
         middlewares_add: (!flags.middleware.is_empty()).then(|| flags.middleware.into_iter().collect()),
         middlewares_remove: list(flags.middleware_rm),
         dashboard_host: flags.dashboard_host,
@@ -81,18 +83,28 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
     })
 }
 
-async fn change(client: &Client, enabled: Option<bool>, flags: IngressSettings) -> Outcome {
+async fn change(client: &Client, enabled: Option<bool>, mut flags: IngressSettings) -> Outcome {
     let is_dry_run = flags.dry_run;
     let is_detached = flags.detach;
+    let source = std::mem::take(&mut flags.source);
+    let request = request(enabled, flags)?;
 
-    let IngressResponse { mut ingress, routes, warnings } =
-        client.call(UpdateIngress { request: request(enabled, flags)? }).await?;
+    let (response, obstacles) = if request.traefik_labels == Some(true) {
+        Box::pin(traefik::switch(client, &source, request)).await?
+    } else {
+        (client.call(UpdateIngress { request }).await?, Vec::new())
+    };
+    let IngressResponse { mut ingress, routes, warnings } = response;
     for warning in &warnings {
         print_status!("warning: {warning}");
     }
 
     if is_dry_run {
+        if !ingress.traefik_import.service.is_empty() {
+            print_status!("{}\n", describe_settings(&ingress).trim_end());
+        }
         print_routes(&routes);
+        traefik::refuse(&obstacles)?;
         print_status!("Dry run: nothing was changed.");
         return Ok(());
     }
@@ -128,7 +140,7 @@ async fn change(client: &Client, enabled: Option<bool>, flags: IngressSettings) 
     Err(CliError::NotConverged(format!("the settings were saved, but {problem}")))
 }
 
-fn describe(ingress: &Ingress) -> String {
+fn describe_settings(ingress: &Ingress) -> String {
     let on = |is_on| if is_on { "on" } else { "off" }.to_owned();
     let directory = Some(ingress.acme_directory.as_str()).filter(|url| !url.is_empty());
 
@@ -145,21 +157,36 @@ fn describe(ingress: &Ingress) -> String {
         ("Dashboard", ingress.dashboard_host.clone()),
         ("Dashboard middlewares", ingress.dashboard_middlewares.join(", ")),
         ("Middlewares", ingress.middlewares.join(", ")),
+        ("Default middlewares", ingress.default_middlewares.join(", ")),
         ("Trusted proxies", ingress.trusted_proxies.join(", ")),
         ("PROXY protocol", on(ingress.proxy_protocol)),
         ("Access log", on(ingress.access_log)),
         ("Traefik labels", on(ingress.traefik_labels)),
     ];
     if ingress.traefik_labels {
+        let import = &ingress.traefik_import;
         lines.extend([
             ("  Exposed by default", on(ingress.traefik_exposed_by_default)),
             ("  Constraint", ingress.traefik_constraint.clone()),
             ("  HTTP entry points", ingress.traefik_http_entry_points.join(", ")),
             ("  HTTPS entry points", ingress.traefik_https_entry_points.join(", ")),
             ("  Redirect", on(ingress.traefik_redirect)),
+            ("  Imported from", import.service.clone()),
+            ("  Imported constraint", import.constraint.clone()),
+            ("  Default rule", import.default_rule.clone()),
         ]);
+        for entry_point in import.entry_points.iter().filter(|it| !it.middlewares.is_empty()) {
+            lines.push((
+                "  Middlewares",
+                format!("{} on {}", entry_point.middlewares.join(", "), entry_point.name),
+            ));
+        }
     }
     lines.retain(|(_, value)| !value.is_empty());
+    output::fields(&lines)
+}
+
+fn describe(ingress: &Ingress) -> String {
     let row =
         |node: &IngressNode| [&node.name, &node.address, &node.status, &node.error].map(String::clone).into();
     let nodes = output::untruncated_table(
@@ -167,7 +194,7 @@ fn describe(ingress: &Ingress) -> String {
         &Vec::from_iter(ingress.nodes.iter().map(row)),
     );
 
-    let fields = output::fields(&lines);
+    let fields = describe_settings(ingress);
     if ingress.enabled { format!("{}\n\n{nodes}", fields.trim_end()) } else { fields }
 }
 

@@ -40,6 +40,7 @@ pub(crate) mod system;
 pub(crate) mod tenant;
 pub(crate) mod token;
 pub(crate) mod top;
+mod traefik;
 pub(crate) mod ui;
 pub(crate) mod unlock;
 #[cfg(target_os = "linux")]

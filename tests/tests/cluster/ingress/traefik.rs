@@ -186,10 +186,6 @@ pub(super) fn migration(lab: &mut Lab, _: Peer) -> Result<()> {
     let planned = cluster.try_shoal(1, &["ingress", "enable", "--traefik-labels", "--dry-run"])?.text();
     ensure_contains(&planned, "already published by service edge_traefik")?;
     ensure_contains(&planned, "traefik.http.middlewares.custom.plugin")?;
-    shoal(
-        &cluster,
-        "service update --detach --publish-rm 80 --publish-rm 443 --constraint-add node.id==none edge_traefik",
-    )?;
     shoal(&cluster, "ingress enable --traefik-labels")?;
     ensure_contains(&await_ok(client, 1, url, &["--cacert", &chain])?.body, "blog")?;
     let limited = || curl(client, 1, &format!("{url}limited"), &["--cacert", &chain]);

@@ -6,11 +6,12 @@ use std::fmt;
 
 use serde_json::Value;
 use shoal_api_types::v1::operations::{PinVolume, UnpinVolume};
-use shoal_api_types::v1::{Diagnosis, PinRequest};
+use shoal_api_types::v1::{Diagnosis, Ingress, IngressRequest, PinRequest};
 use shoal_model::ingress::{Declaration, TraefikSettings};
 use shoal_model::labels::{LABEL_PREFIX, SCHEDULE};
 use shoal_model::version_number;
 use shoal_stack::api::Request;
+use shoal_stack::traefik::{self, Traefik};
 
 use super::secrets::is_reader;
 use super::service::{self, NOUNS, constraints, content_ids, ingress_port, is_job, only, volume_names};
@@ -402,25 +403,50 @@ fn check_service(snapshot: &Snapshot, member: &Member, findings: &mut Findings) 
     if to == Side::Swarm {
         service::check_for_swarm(&member.source, &member.definition, findings);
     } else {
-        check_traefik_labels(name, spec, findings);
+        check_traefik_labels(snapshot, name, spec, findings);
     }
 }
 
-/// Names the labels that work with Traefik, but not with the ingress that can replace it.
-fn check_traefik_labels(name: &str, spec: &Value, findings: &mut Findings) {
+/// Names the labels and options that work with Traefik, but not with the ingress.
+fn check_traefik_labels(snapshot: &Snapshot, name: &str, spec: &Value, findings: &mut Findings) {
     let labels = serde_json::from_value(spec["Labels"].clone()).unwrap_or_default();
     let declaration = Declaration::of(
         &labels,
         Some(&TraefikSettings { exposes_by_default: true, ..TraefikSettings::default() }),
     );
     let unsupported = declaration.invalid.iter().chain(declaration.problems()).map(ToString::to_string);
-    let shared =
-        declaration.routers.iter().flat_map(|router| &router.middlewares).filter(|it| it.ends_with("@file"));
-    let shared =
-        shared.map(|name| format!("middleware {name}: define it with `shoal ingress update --middleware`"));
-    for problem in unsupported.chain(shared).collect::<BTreeSet<_>>() {
+    for problem in unsupported.chain(traefik_obstacles(snapshot, spec)).collect::<BTreeSet<_>>() {
         findings.warning(format!("{name}: before the ingress can replace Traefik: {problem}"));
     }
+}
+
+/// Returns what prevents the import of a service that runs Traefik, as far as its spec shows.
+fn traefik_obstacles(snapshot: &Snapshot, spec: &Value) -> Vec<String> {
+    let services = Vec::from_iter(snapshot.source.services.iter().map(|service| &service["Spec"]));
+    let original = services.iter().copied().find(|other| other["Name"] == spec["Name"]);
+    let Some(traefik) = original.and_then(Traefik::detect) else { return Vec::new() };
+
+    let plan = traefik::import(&traefik::Input {
+        traefik,
+        is_running: true,
+        services: &services,
+        ingress: &Ingress::default(),
+        flags: &IngressRequest::default(),
+        ignored: &[],
+        files: BTreeMap::new(),
+    });
+
+    // Its files are not read here, and may have the provider and the middlewares.
+    let mut obstacles = plan.obstacles;
+    if obstacles.iter().any(|it| it.subject == "providers.swarm") {
+        obstacles.clear();
+    }
+    obstacles.retain(|it| {
+        !plan.wanted.contains(&it.subject) && !it.subject.ends_with("@file") && it.can_be_ignored
+    });
+
+    let advice = "check its configuration with `shoal ingress enable --traefik-labels --dry-run`";
+    obstacles.iter().map(ToString::to_string).chain([advice.to_owned()]).collect()
 }
 
 fn check_job(snapshot: &Snapshot, member: &Member, findings: &mut Findings) {
