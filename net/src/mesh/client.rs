@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::marker::PhantomData;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,19 +11,20 @@ use std::time::Duration;
 use shoal_agent::mesh::{Backend, Load, Reach, Route, RouteOwner, SelectionCause, choose};
 use shoal_model::{Backoff, Balance, Protocol, ServiceId, TaskId};
 use shoal_wire::v1::ConnectRequest;
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::copy::{self, ByteCounts, Ended, Watch};
 use super::flows::{ConnectionGuard, DrainSignal, Draining};
-use super::local_tasks::{Target, Targets};
+use super::messages::{Refusal, Reply, Request};
 use super::permits::ConnectionPermit;
+use super::sockets::{Sockets, TaskSockets};
 use super::stats::{PortCounters, add};
 use super::table::{BindAddress, Table};
 use super::upstream::Upstream;
-use super::wake::{self, WakeRequests};
+use super::wake::{self, LEADERLESS_TIMEOUT};
 use super::{Presence, Shared, peer, proxy_protocol};
 
 /// Connect timeout when other tasks are left to try.
@@ -31,9 +32,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Connect timeout for the last remaining task. If the task's accept queue is full, the kernel
 /// retransmits the SYN after 1 s and 3 s. This timeout leaves time for both retransmissions.
 pub(super) const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a client waits when its service has no tasks and no leader is available to confirm that
-/// a task is starting.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of failed attempts per connection.
 const TRIES_MAX: usize = 8;
 /// How long a connection waits for a task that is about to become available: the replacement for
@@ -60,32 +58,20 @@ pub(super) trait Local: Sized + Send {
 
     fn connect(
         shared: &Shared,
-        targets: Targets,
+        task: TaskSockets,
         route: &Route,
-        request: &ConnectRequest,
-    ) -> impl Future<Output = io::Result<Self>> + Send;
+    ) -> impl Future<Output = Result<Self, Refusal>> + Send;
 }
 
 impl Local for TcpStream {
     const PROTOCOL: Protocol = Protocol::Tcp;
 
-    async fn connect(
-        shared: &Shared,
-        targets: Targets,
-        route: &Route,
-        request: &ConnectRequest,
-    ) -> io::Result<Self> {
-        let kept = match &targets.transparent {
-            Some(target) => shared.clients.connect(target, request).await,
-            None => None,
-        };
-        let stream = match kept {
-            Some(stream) => stream,
-            None => connect_directly(&targets).await?,
-        };
+    async fn connect(shared: &Shared, task: TaskSockets, route: &Route) -> Result<Self, Refusal> {
+        let stream = shared.clients.connect(&task).await?;
         prepare(&stream)?;
         if route.options.proxy_header {
-            copy::write_all(&stream, &proxy_protocol::proxy_v2(request.client, request.server)).await?;
+            copy::write_all(&stream, &proxy_protocol::proxy_v2(task.request.client, task.request.server))
+                .await?;
         }
         Ok(stream)
     }
@@ -94,50 +80,9 @@ impl Local for TcpStream {
 impl Local for Box<Upstream> {
     const PROTOCOL: Protocol = Protocol::Udp;
 
-    async fn connect(
-        shared: &Shared,
-        targets: Targets,
-        _: &Route,
-        request: &ConnectRequest,
-    ) -> io::Result<Self> {
-        let kept = targets.transparent.and_then(|target| shared.clients.flow(&target, request));
-        Upstream::open(&shared.clients, request.task, targets.direct, kept).map(Self::new)
+    async fn connect(shared: &Shared, task: TaskSockets, _: &Route) -> Result<Self, Refusal> {
+        Upstream::open(&shared.clients, task).await.map(Self::new)
     }
-}
-
-/// Connects from the proxy's own address to the first target that does not refuse.
-async fn connect_directly(targets: &Targets) -> io::Result<TcpStream> {
-    let mut result = begin(targets.direct.socket(Type::STREAM)?, targets.direct.addr).await;
-    for target in &targets.fallbacks {
-        if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
-            result = begin(target.socket(Type::STREAM)?, target.addr).await;
-        }
-    }
-    result
-}
-
-/// Creates a non-blocking socket for the address family of `addr`.
-pub(super) fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
-    Socket::new(Domain::for_address(addr), kind.nonblocking(), None)
-}
-
-/// Connects `socket` to `addr`. A local handshake usually completes within the system call, so this
-/// rarely needs to wait.
-pub(super) async fn begin(socket: Socket, addr: SocketAddr) -> io::Result<TcpStream> {
-    if let Err(error) = socket.connect(&addr.into())
-        && error.raw_os_error() != Some(libc::EINPROGRESS)
-    {
-        return Err(error);
-    }
-    let connected = socket.peer_addr().is_ok();
-    let stream = TcpStream::from_std(socket.into())?;
-    if !connected {
-        stream.writable().await?;
-        if let Some(error) = stream.take_error()? {
-            return Err(error);
-        }
-    }
-    Ok(stream)
 }
 
 /// The reason a task did not accept a connection.
@@ -328,10 +273,14 @@ impl RetryState {
     async fn wait_for_first_backend(
         &mut self,
         changed: &mut watch::Receiver<u64>,
-        wake_requests: &WakeRequests,
+        sockets: &Sockets,
         service: ServiceId,
     ) -> bool {
-        let Some(hold) = wake_requests.hold(service, LEADERLESS_TIMEOUT).await else { return false };
+        let hold = match sockets.request(Request::Wake(service)).await {
+            Ok((Reply::Hold(Some(hold)), _)) => hold,
+            Ok(_) => return false,
+            Err(_) => LEADERLESS_TIMEOUT,
+        };
         (self.held, self.until) = (true, self.until.max(self.started + hold));
         let _ = timeout_at(self.until.min(Instant::now() + wake::REQUEST_INTERVAL), changed.changed()).await;
         Instant::now() < self.until
@@ -391,7 +340,7 @@ impl Attempt<'_> {
             return connect_local(shared, route, &request, within).await.map(Destination::Local);
         }
         let late = |_| ConnectFailure::Silent("timed out waiting for a response".into());
-        timeout(within, peer::connect(shared, backend, &request))
+        timeout(within, peer::connect(shared, route.owner, &request))
             .await
             .map_err(late)?
             .map(Destination::Remote)
@@ -454,7 +403,7 @@ pub(super) async fn find<C: Connector>(
                     false
                 }
                 RouteOwner::Service(service) if route.backends.is_empty() => {
-                    retry.wait_for_first_backend(&mut changed, &shared.wake_requests, service).await
+                    retry.wait_for_first_backend(&mut changed, &shared.sockets, service).await
                 }
                 // The container may already have restarted, and its node may not have reported the
                 // restart yet. Retry in case the container reappears in the route.
@@ -505,26 +454,6 @@ pub(super) async fn find<C: Connector>(
     None
 }
 
-/// Returns the addresses of a task on this node. A cluster container is reached through the port
-/// that its engine publishes, because the container's own address can change with every start.
-async fn targets(shared: &Shared, route: &Route, request: &ConnectRequest) -> Result<Targets, String> {
-    if !route.is_container() {
-        let addresses = shared.local_tasks.addresses(request.task).await;
-        let targets =
-            Targets::of(addresses.as_deref().unwrap_or_default(), shared.overlay.as_ref(), route, request);
-        let unreachable = "the task's container has no address that is reachable from this host";
-        return targets.ok_or_else(|| addresses.err().unwrap_or_else(|| unreachable.into()));
-    }
-    let mut ports = route.ports.iter();
-    let port = ports.find(|port| (port.protocol, port.target_port) == (request.protocol, request.port));
-    let addr = (Ipv4Addr::LOCALHOST, port.ok_or("the container does not publish this port")?.published_port);
-    Ok(Targets {
-        transparent: None,
-        direct: Target { addr: addr.into(), namespace: None },
-        fallbacks: Vec::new(),
-    })
-}
-
 /// Connects to a task on this node.
 pub(super) async fn connect_local<L: Local>(
     shared: &Shared,
@@ -532,22 +461,17 @@ pub(super) async fn connect_local<L: Local>(
     request: &ConnectRequest,
     within: Duration,
 ) -> Result<L, ConnectFailure> {
-    let open = async {
-        let targets = targets(shared, route, request).await?;
-        let addr = targets.direct.addr;
-        if shared.open_ports.would_loop(L::PROTOCOL, addr) {
-            return Err(format!(
-                "port {} on this host is the published port, not a task's port",
-                addr.port()
-            ));
-        }
-        L::connect(shared, targets, route, request).await.map_err(|error| error.to_string())
+    let task = TaskSockets { sockets: shared.sockets.clone(), owner: route.owner, request: *request };
+    let result = match timeout(within, L::connect(shared, task, route)).await {
+        Ok(Err(Refusal::Gone)) => return Err(ConnectFailure::Draining),
+        Ok(result) => result.map_err(|refusal| refusal.to_string()),
+        Err(_) => Err("connection timed out".into()),
     };
-    let result = timeout(within, open).await.unwrap_or_else(|_| Err("connection timed out".into()));
+
     let counters = shared.stats.task(request.task);
     add(if result.is_ok() { &counters.accepted } else { &counters.refused }, 1);
     result.map_err(|why| {
-        shared.local_tasks.refresh(request.task);
+        shared.sockets.post(Request::Relocate(request.task));
         ConnectFailure::Failed(why)
     })
 }

@@ -14,8 +14,6 @@ use socket2::Socket;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use crate::handover::Inherit;
-
 pub(super) const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// The receive buffer is large because all clients of all ports may share it.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
@@ -33,20 +31,8 @@ thread_local! {
 pub(super) struct DatagramSocket(UdpSocket);
 
 impl DatagramSocket {
-    pub(super) fn bind(socket: Socket, at: SocketAddr) -> io::Result<Self> {
-        setsockopt(&socket, sockopt::Ipv4OrigDstAddr, &true)?;
-        if at.is_ipv6() {
-            setsockopt(&socket, sockopt::Ipv6OrigDstAddr, &true)?;
-        }
-        // Only root can exceed the host's limit.
-        let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
-        allow_fragments(&socket);
-        socket.bind(&at.into())?;
-        Self::inherit(socket.into())
-    }
-
-    pub(super) fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+    pub(super) fn new(socket: OwnedFd) -> io::Result<Self> {
+        UdpSocket::from_std(socket.into()).map(Self)
     }
 
     /// Receives a datagram. Calls `on_empty` if it has to wait for one.
@@ -82,10 +68,17 @@ impl AsFd for DatagramSocket {
     }
 }
 
-impl Inherit for DatagramSocket {
-    fn inherit(fd: OwnedFd) -> io::Result<Self> {
-        UdpSocket::from_std(fd.into()).map(Self)
+/// Binds a socket for a [`DatagramSocket`].
+pub(super) fn bind(socket: Socket, at: SocketAddr) -> io::Result<Socket> {
+    setsockopt(&socket, sockopt::Ipv4OrigDstAddr, &true)?;
+    if at.is_ipv6() {
+        setsockopt(&socket, sockopt::Ipv6OrigDstAddr, &true)?;
     }
+    // Only root can exceed the host's limit.
+    let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES);
+    allow_fragments(&socket);
+    socket.bind(&at.into())?;
+    Ok(socket)
 }
 
 /// Sends `parts` as one packet from the local address `from`. Fails if the socket's buffer is full.

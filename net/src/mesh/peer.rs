@@ -4,37 +4,29 @@
 //! follows, or length-prefixed datagrams for UDP. The tunnel authenticates and encrypts the packets.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use nix::sys::socket::{setsockopt, sockopt};
-use parking_lot::Mutex;
-use shoal_agent::mesh::{Backend, Route};
+use shoal_agent::mesh::{Route, RouteOwner};
+use shoal_model::Protocol;
 use shoal_model::version::ShoalVersion;
-use shoal_model::{NodeId, Protocol, TUNNEL_DEVICE};
 use shoal_wire::codec;
 use shoal_wire::v1::{ConnectRequest, connect_status};
-use socket2::Type;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::client::{self, ConnectFailure, LAST_CONNECT_TIMEOUT, Open, connect_local};
 use super::copy::{self, ByteCounts, Ended, Watch};
 use super::flows::ConnectionGuard;
-use super::local_tasks::Target;
+use super::messages::{Refusal, Request};
 use super::permits::{ConnectionPermit, Source};
+use super::sockets::established;
 use super::upstream::Upstream;
-use super::{Presence, Shared, listen, stats, udp};
-use crate::handover;
+use super::{NO_SCTP, Presence, Shared, stats, udp};
 
-/// The ports of proxies at their tunnel addresses. One port takes about 55,000 connections from a node,
-/// which is less than the [permits](super::permits) allow.
-const PORTS: [u16; 4] = [2377, 2378, 2379, 2380];
 /// How long to wait for a missing route. The calling node may learn that a task has started before
 /// this node receives the task's route.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,39 +36,23 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the other proxy to send its request. It has given up by then.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns where the proxy of a node with the advertised address `addr` listens.
-fn targets(shared: &Shared, node: NodeId, addr: SocketAddr) -> io::Result<Vec<Target>> {
-    if shared.addr.ip().is_loopback() && addr.ip().is_loopback() {
-        return Ok(vec![Target { addr, namespace: None }]);
-    }
-    let no_tunnel =
-        || io::Error::other("the routing mesh needs a daemon that runs as root to reach other hosts");
-    let namespace = Some(shared.overlay.clone().ok_or_else(no_tunnel)?);
-    let target = |port| Target { addr: (node.tunnel_address(), port).into(), namespace: namespace.clone() };
-    Ok(PORTS.map(target).into())
-}
-
 /// Connects to a task on another node.
 pub(super) async fn connect(
     shared: &Shared,
-    backend: &Backend,
+    owner: RouteOwner,
     request: &ConnectRequest,
 ) -> Result<TcpStream, ConnectFailure> {
-    static TURN: AtomicUsize = AtomicUsize::new(0);
-    let failed = |error: io::Error| ConnectFailure::Failed(error.to_string());
-    let addr = backend.addr.parse().map_err(io::Error::other).map_err(failed)?;
-    let targets = targets(shared, backend.node, addr).map_err(failed)?;
-    let target = &targets[TURN.fetch_add(1, Relaxed) % targets.len()];
+    let socket = match shared.sockets.open(Request::Peer { owner, task: request.task }).await {
+        Ok(socket) => socket,
+        Err(Refusal::Gone) => return Err(ConnectFailure::Draining),
+        Err(Refusal::Denied(why)) => return Err(ConnectFailure::Failed(why)),
+        Err(Refusal::Failed(why)) => return Err(ConnectFailure::Silent(why)),
+    };
+
     let exchange = async {
         let mut message = codec::encode(request, ShoalVersion::BASE).map_err(io::Error::other)?;
         message.insert(0, message.len().try_into().map_err(io::Error::other)?);
-        let socket = target.socket(Type::STREAM)?;
-        client::prepare(&socket)?;
-        if target.namespace.is_some() {
-            // Sends the request with the SYN, which saves a round trip. Old kernels lack the option.
-            let _ = setsockopt(&socket, sockopt::TcpFastOpenConnect, &true);
-        }
-        let mut stream = client::begin(socket, target.addr).await?;
+        let mut stream = established(socket).await?;
         copy::write_all(&stream, &message).await?;
         io::Result::Ok((stream.read_u8().await?, stream))
     };
@@ -87,34 +63,8 @@ pub(super) async fn connect(
     }
 }
 
-/// Accepts the connections of other proxies until this one retires. `error` holds the reason while
-/// that is not possible.
-pub(super) async fn listen(shared: Arc<Shared>, error: Arc<Mutex<String>>) {
-    match targets(&shared, shared.node, shared.addr) {
-        Ok(targets) => drop(join_all(targets.iter().map(|target| listen_at(&shared, target, &error))).await),
-        Err(cause) => *error.lock() = describe(&cause),
-    }
-}
-
-fn describe(cause: &io::Error) -> String {
-    format!("failed to accept clients of other nodes: {cause}")
-}
-
-async fn listen_at(shared: &Arc<Shared>, target: &Target, error: &Arc<Mutex<String>>) {
-    let bind = || {
-        let socket = target.socket(Type::STREAM)?;
-        if target.namespace.is_some() {
-            // Containers must not reach this port, because it accepts any client address.
-            socket.bind_device(Some(TUNNEL_DEVICE.as_bytes()))?;
-        }
-        listen::listen_on(socket, target.addr)
-    };
-    let open = || handover::open::<TcpListener>(&format!("peer {}", target.addr), bind);
-    let listener = crate::bind_with_retry(error, open, |cause, _| describe(cause)).await;
-    listen::accept(shared, &listener, |shared, stream, from| serve(shared, stream, from.ip())).await;
-}
-
-async fn serve(shared: Arc<Shared>, mut stream: TcpStream, from: IpAddr) {
+/// Serves the connection of the proxy at `from`.
+pub(super) async fn serve(shared: Arc<Shared>, mut stream: TcpStream, from: IpAddr) {
     stats::add(&shared.stats.served, 1);
     let Some((request, mut permit)) = admit(&shared, &mut stream, from).await else {
         return reject(&shared, &stream, connect_status::FAILED).await;
@@ -212,7 +162,7 @@ async fn accept(
     let task = match request.protocol {
         Protocol::Tcp => Task::Tcp(connect_local(shared, &route, request, LAST_CONNECT_TIMEOUT).await?),
         Protocol::Udp => Task::Udp(connect_local(shared, &route, request, LAST_CONNECT_TIMEOUT).await?),
-        Protocol::Sctp => return Err(ConnectFailure::Failed(listen::NO_SCTP.into())),
+        Protocol::Sctp => return Err(ConnectFailure::Failed(NO_SCTP.into())),
     };
     Ok((task, counted))
 }

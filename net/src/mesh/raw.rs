@@ -26,11 +26,11 @@ const UDP: u8 = 17;
 const UDP_HEADER: u16 = 8;
 const TTL: u8 = 64;
 
-/// The raw sockets of one namespace, which are opened on first use.
-pub(super) struct RawSockets {
+/// The ICMP sockets of one namespace, which are opened on first use. They stay with the broker,
+/// because other ICMP messages can change the routes of neighbors.
+pub(super) struct Rejections {
     namespace: Option<Namespace>,
     /// For IPv4 and IPv6.
-    udp: [OnceLock<Socket>; 2],
     icmp: [OnceLock<Socket>; 2],
     rejections: Mutex<State>,
 }
@@ -40,24 +40,13 @@ struct State {
     spent: Option<(Instant, u32)>,
 }
 
-impl RawSockets {
+impl Rejections {
     pub(super) fn new(namespace: Option<Namespace>) -> Self {
-        Self { namespace, udp: Default::default(), icmp: Default::default(), rejections: Mutex::default() }
-    }
-
-    /// Sends a datagram to a client from the address that it has used.
-    pub(super) fn reply(&self, (client, server): Ends, payload: &[u8]) -> io::Result<()> {
-        let mut header = udp_header(server.port(), client.port(), payload.len());
-        // The checksum is optional in IPv4.
-        if let (IpAddr::V6(from), IpAddr::V6(to)) = (server.ip(), client.ip()) {
-            let sum = checksum(&[&from.octets(), &to.octets(), &[0, UDP], &header[4..6], &header, payload]);
-            header[6..].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
-        }
-        self.send(&self.udp, Protocol::UDP, (client, server), &[IoSlice::new(&header), IoSlice::new(payload)])
+        Self { namespace, icmp: Default::default(), rejections: Mutex::default() }
     }
 
     /// Notifies a client that its datagram of `length` bytes was rejected.
-    pub(super) fn reject(&self, (client, server): Ends, length: usize) {
+    pub(super) fn send(&self, (client, server): Ends, length: usize) {
         let (client, server) = (canonical(client), canonical(server));
         let (protocol, packet) = match (client.ip(), server.ip()) {
             _ if !self.rejections.lock().may(Instant::now()) => return,
@@ -69,30 +58,37 @@ impl RawSockets {
             }
             _ => return,
         };
-        if let Err(error) = self.send(&self.icmp, protocol, (client, server), &[IoSlice::new(&packet)]) {
+        let socket = self.socket(client.is_ipv6(), protocol);
+        if let Err(error) = socket.and_then(|it| send(it, (client, server), &[IoSlice::new(&packet)])) {
             tracing::debug!(%client, %server, %error, "failed to send ICMP port unreachable to client");
         }
     }
 
-    fn send(
-        &self,
-        sockets: &[OnceLock<Socket>; 2],
-        protocol: Protocol,
-        (mut client, server): Ends,
-        parts: &[IoSlice<'_>],
-    ) -> io::Result<()> {
-        let slot = &sockets[usize::from(client.is_ipv6())];
-        let socket = match slot.get() {
-            Some(socket) => socket,
-            None => {
-                let socket = inside(self.namespace.as_ref(), || open(Domain::for_address(client), protocol))?;
-                slot.get_or_init(|| socket)
-            }
-        };
-        // A raw IPv6 socket interprets the port as a protocol number.
-        client.set_port(0);
-        send_from(socket, server.ip(), client, parts)
+    fn socket(&self, is_ipv6: bool, protocol: Protocol) -> io::Result<&Socket> {
+        let slot = &self.icmp[usize::from(is_ipv6)];
+        if let Some(socket) = slot.get() {
+            return Ok(socket);
+        }
+        let socket = inside(self.namespace.as_ref(), || open(is_ipv6, protocol))?;
+        Ok(slot.get_or_init(|| socket))
     }
+}
+
+/// Sends a datagram to a client from the address that it has used.
+pub(super) fn reply(socket: &Socket, (client, server): Ends, payload: &[u8]) -> io::Result<()> {
+    let mut header = udp_header(server.port(), client.port(), payload.len());
+    // The checksum is optional in IPv4.
+    if let (IpAddr::V6(from), IpAddr::V6(to)) = (server.ip(), client.ip()) {
+        let sum = checksum(&[&from.octets(), &to.octets(), &[0, UDP], &header[4..6], &header, payload]);
+        header[6..].copy_from_slice(&if sum == [0; 2] { [0xff; 2] } else { sum });
+    }
+    send(socket, (client, server), &[IoSlice::new(&header), IoSlice::new(payload)])
+}
+
+fn send(socket: &Socket, (mut client, server): Ends, parts: &[IoSlice<'_>]) -> io::Result<()> {
+    // A raw IPv6 socket interprets the port as a protocol number.
+    client.set_port(0);
+    send_from(socket, server.ip(), client, parts)
 }
 
 impl State {
@@ -111,7 +107,8 @@ impl State {
 }
 
 /// Opens a send-only raw socket, with a filter that drops all incoming packets.
-fn open(domain: Domain, protocol: Protocol) -> io::Result<Socket> {
+pub(super) fn open(is_ipv6: bool, protocol: Protocol) -> io::Result<Socket> {
+    let domain = if is_ipv6 { Domain::IPV6 } else { Domain::IPV4 };
     let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
     drop_all_packets(&socket)?;
     allow_fragments(&socket);
@@ -246,10 +243,10 @@ mod tests {
             let server = SocketAddr::new(ip, 53);
             let client = UdpSocket::bind((ip, 0)).unwrap();
             client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-            let (raw, mut buffer) = (RawSockets::new(None), vec![0; 65_535]);
+            let (raw, mut buffer) = (open(ip.is_ipv6(), Protocol::UDP).unwrap(), vec![0; 65_535]);
             for length in [0, 1, 2, 1_501, 65_000] {
                 let payload = vec![0xfe; length];
-                raw.reply((client.local_addr().unwrap(), server), &payload).unwrap();
+                reply(&raw, (client.local_addr().unwrap(), server), &payload).unwrap();
                 assert_eq!(client.recv_from(&mut buffer).unwrap(), (length, server));
                 assert_eq!(buffer[..length], payload);
             }

@@ -22,6 +22,9 @@ pub(super) use crate::transport::stats::add;
 pub const LATENCY_BUCKETS_US: [u64; 11] =
     [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 50_000, 250_000, 1_000_000, 5_000_000];
 
+/// The largest counter that the traffic side can report, so that sums do not overflow.
+const COUNTER_MAX: u64 = 1 << 56;
+
 /// A histogram of durations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatencyHistogram {
@@ -135,7 +138,32 @@ pub struct MeshStats {
     pub warning: String,
 }
 
+/// What the traffic side has counted.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(super) ports: Vec<(Port, PortStats)>,
+    /// Has no ports, because the broker describes those.
+    pub(super) stats: MeshStats,
+}
+
+fn clamp<'a>(counters: impl IntoIterator<Item = &'a mut u64>) {
+    counters.into_iter().for_each(|counter| *counter = COUNTER_MAX.min(*counter));
+}
+
 impl PortStats {
+    /// Returns this description with untrusted counters.
+    pub(super) fn with_counters(mut self, counted: Option<Self>) -> Self {
+        self.add(&counted.unwrap_or_default());
+
+        clamp([&mut self.accepted, &mut self.open, &mut self.refused, &mut self.retries, &mut self.moved]);
+        clamp([&mut self.dropped, &mut self.responses, &mut self.errors]);
+        clamp([&mut self.bytes_in, &mut self.bytes_out]);
+        for histogram in [&mut self.connect, &mut self.first_byte] {
+            clamp(histogram.counts.iter_mut().chain([&mut histogram.sum_us]));
+        }
+        self
+    }
+
     fn add(&mut self, other: &Self) {
         self.accepted += other.accepted;
         self.open += other.open;
@@ -153,6 +181,28 @@ impl PortStats {
 }
 
 impl MeshStats {
+    /// Limits the counters from a [`Report`], and clears the fields that it should not have set.
+    pub(super) fn sanitize(&mut self) {
+        clamp([
+            &mut self.served,
+            &mut self.served_rejected,
+            &mut self.cut,
+            &mut self.evicted,
+            &mut self.kept,
+        ]);
+        for (_, task) in &mut self.tasks {
+            *task = PortStats::default().with_counters(Some(std::mem::take(task)));
+        }
+        for route in &mut self.routes {
+            let described = PortStats {
+                service: route.service.clone(),
+                backends: route.backends,
+                ..PortStats::default()
+            };
+            *route = described.with_counters(Some(std::mem::take(route)));
+        }
+    }
+
     /// Adds the counters of an older proxy, for the ports and tasks that still exist.
     pub(crate) fn add(&mut self, older: &Self) {
         let key = |port: &PortStats| (port.protocol, port.published, port.service.clone());
@@ -255,22 +305,25 @@ impl Counters {
         all.retain(|port, _| ports.contains(port));
     }
 
-    pub(super) fn read(&self, ports: Vec<(Port, PortStats)>) -> MeshStats {
+    pub(super) fn read(&self) -> Report {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let tasks =
             self.tasks.lock().iter().map(|(id, task)| (*id, task.read(PortStats::default()))).collect();
-        MeshStats {
+        let ports =
+            self.ports.lock().iter().map(|(port, it)| (*port, it.read(PortStats::default()))).collect();
+        let stats = MeshStats {
             tasks,
             routes: Vec::new(),
             responses: Vec::new(),
             kept: 0,
             evicted: 0,
             warning: String::new(),
-            ports: ports.into_iter().map(|(port, stats)| self.port(port).read(stats)).collect(),
+            ports: Vec::new(),
             served: get(&self.served),
             served_rejected: get(&self.served_rejected),
             cut: get(&self.cut),
-        }
+        };
+        Report { ports, stats }
     }
 }
 

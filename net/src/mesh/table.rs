@@ -106,6 +106,12 @@ impl Table {
         (table, backends)
     }
 
+    /// Returns a copy with this route for the ports of the ingress, unless it has that already.
+    pub(super) fn with_ingress(&self, after: Option<Arc<Route>>, here: NodeId) -> Option<Self> {
+        let before = self.route(RouteOwner::Ingress).cloned();
+        (before != after).then(|| self.with(&[RouteChange { before, after }], here).0)
+    }
+
     fn apply_task_changes(&mut self, change: &RouteChange, here: NodeId) {
         let Some(route) = change.after.as_ref().or(change.before.as_ref()) else { return };
         for backend in change.backends() {
@@ -147,6 +153,15 @@ impl Table {
             None => published.at.is_empty(),
         };
         self.ports.get(&(bind_address.protocol, bind_address.number))?.iter().find(has)
+    }
+
+    /// Returns the first published port with this number.
+    pub(super) fn at_any_address(&self, protocol: Protocol, number: u16) -> Option<&Published> {
+        self.ports.get(&(protocol, number))?.first()
+    }
+
+    pub(super) fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.routes.values()
     }
 
     pub(super) fn has_ports(&self) -> bool {
@@ -205,9 +220,27 @@ impl Table {
             |route: &&Arc<Route>| route.http.previews.as_ref().is_some_and(|it| it.contains(&task));
         let live = self.here.get(&task).and_then(|owner| self.routes.get(owner));
         let route = live.or_else(|| self.routes.values().find(is_preview))?;
-        let is_published = route.ports.iter().any(|p| p.protocol == protocol && p.target_port == port);
-        (is_published || protocol == Protocol::Tcp && route.http.ports.contains(&port)).then_some(route)
+        has_target(route, protocol, port).then_some(route)
     }
+}
+
+/// Returns whether the route sends traffic to this port of its containers.
+pub(super) fn has_target(route: &Route, protocol: Protocol, port: u16) -> bool {
+    let is_published = route.ports.iter().any(|p| p.protocol == protocol && p.target_port == port);
+    is_published || protocol == Protocol::Tcp && route.http.ports.contains(&port)
+}
+
+/// Returns whether a change leaves the route's listeners unaffected. That is the case if the name,
+/// the ports and, for a container, the node are unchanged.
+pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
+    let (Some(before), Some(after)) = (&change.before, &change.after) else {
+        return change.before.iter().chain(&change.after).all(|route| !route.has_clients());
+    };
+    let node = |route: &Route| route.container().map(|backend| backend.node);
+    before.name == after.name
+        && before.ports == after.ports
+        && before.http.ports == after.http.ports
+        && node(before) == node(after)
 }
 
 #[cfg(test)]

@@ -9,21 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ipnet::IpNet;
 use shoal_model::{Protocol, TaskId};
 use shoal_wire::v1::ConnectRequest;
-use socket2::{Socket, Type};
-use tokio::net::{TcpStream, UdpSocket};
+use socket2::Socket;
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::client;
-use super::local_tasks::Target;
+use super::messages::{Refusal, Way};
+use super::sockets::{TaskSockets, established};
 use super::stats::add;
 use super::upstream::HostPorts;
-use crate::host::addresses::{all_networks, canonical};
+use crate::host::addresses::canonical;
 
 /// Timeout for connecting to a local task from the client's address. A local task responds within
 /// this time or not at all.
@@ -32,8 +31,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 const SOURCE_CACHE_TTL: Duration = Duration::from_secs(60);
 /// Size at which expired entries are pruned from the cache of source address choices.
 const SOURCE_CACHE_MAX: usize = 1024;
-/// Minimum interval between reloads of this host's addresses.
-const ADDRESS_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Source address used when connecting to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,122 +44,90 @@ pub(super) enum SourceAddress {
 /// A task, a protocol, and whether the client uses IPv4.
 pub(super) type Path = (TaskId, Protocol, bool);
 
-/// Opens transparent sockets, and remembers which tasks do not respond to them.
-#[derive(Debug, Default)]
+/// Requests transparent sockets, and remembers which tasks do not respond to them.
+#[derive(Debug)]
 pub(super) struct TransparentProxy {
-    /// Whether the host has the rules for the replies.
-    pub(super) is_ready: AtomicBool,
     /// Cached source address to use for each path. Their replies may take different routes.
     found: Mutex<BTreeMap<Path, (SourceAddress, Instant)>>,
     /// How often the host's rules have been repaired.
     repairs: AtomicU64,
-    /// Client and container address pairs of the open UDP flows.
-    flows: Mutex<BTreeSet<(SocketAddr, SocketAddr)>>,
-    /// This host's addresses and the time they were loaded.
-    own: Mutex<Option<(Instant, Vec<IpNet>)>>,
+    /// The open UDP flows that have their client's address.
+    flows: Mutex<BTreeSet<FlowKey>>,
     /// Limits the ephemeral ports used by flows that send from the host's address.
     pub(super) ports: HostPorts,
     /// Number of connections and flows that preserved the client address.
     pub(super) kept: AtomicU64,
 }
 
-/// A UDP socket bound to the client's address. Only one such socket may exist per pair of client
-/// and container address. If there were two, one of them would receive the replies meant for both.
+/// A client's address, and the task and port that it sends to.
+type FlowKey = (SocketAddr, TaskId, u16);
+
+/// The right to a UDP socket with the client's address. If a flow had two, one of them would receive
+/// the replies meant for both.
 #[derive(Debug)]
-pub(super) struct TransparentSocket {
-    pub(super) socket: UdpSocket,
-    endpoints: Endpoints,
-}
+pub(super) struct FlowClaim(Arc<TransparentProxy>, FlowKey);
 
-impl TransparentSocket {
-    pub(super) const fn task_addr(&self) -> SocketAddr {
-        self.endpoints.1.1
-    }
-
-    #[cfg(test)]
-    /// Wraps an ordinary socket, so that tests need no kernel setup.
-    pub(super) fn of(clients: &Arc<TransparentProxy>, socket: UdpSocket) -> Self {
-        let ends = (socket.local_addr().unwrap(), socket.peer_addr().unwrap());
-        Self { socket, endpoints: Endpoints(Arc::clone(clients), ends) }
-    }
-}
-
-#[derive(Debug)]
-struct Endpoints(Arc<TransparentProxy>, (SocketAddr, SocketAddr));
-
-impl Drop for Endpoints {
+impl Drop for FlowClaim {
     fn drop(&mut self) {
         self.0.flows.lock().remove(&self.1);
     }
 }
 
-/// Returns whether the client's address can be used as the source towards `container`. `server` is
-/// the address that the client connected to, and `own` has this host's addresses.
-fn fits(client: SocketAddr, server: SocketAddr, container: SocketAddr, own: &[IpNet]) -> bool {
-    let (client, server) = (client.ip().to_canonical(), server.ip().to_canonical());
-    // Clients and other nodes can claim any address, and one of this host's would take ports away from
-    // its programs. The task would reply directly to a client on its own bridge.
-    let is_local =
-        |own: &IpNet| own.addr() == client || own.contains(&client) && own.contains(&container.ip());
-    // Loopback or unspecified addresses cannot be routed between host and container.
-    client != server
-        && client.is_ipv4() == container.is_ipv4()
-        && ![client, container.ip()].iter().any(|ip| ip.is_loopback() || ip.is_unspecified())
-        && !own.iter().any(is_local)
+pub(super) fn path_of(request: &ConnectRequest) -> Path {
+    (request.task, request.protocol, canonical(request.client).is_ipv4())
 }
 
 impl TransparentProxy {
-    /// Connects to a task from the client's address. Returns `None` if that is not possible.
-    pub(super) async fn connect(&self, target: &Target, request: &ConnectRequest) -> Option<TcpStream> {
-        if !self.can_use_client_address(target.addr, request) {
-            return None;
-        }
+    pub(super) fn new(ephemeral_ports: usize) -> Self {
+        let (found, repairs, flows, kept) = Default::default();
+        Self { found, repairs, flows, ports: HostPorts::new(ephemeral_ports), kept }
+    }
+
+    /// Connects to a task from the client's address if possible. Otherwise, connects from the host's
+    /// to the first of the task's addresses that does not refuse.
+    pub(super) async fn connect(&self, task: &TaskSockets) -> Result<TcpStream, Refusal> {
+        let path = path_of(&task.request);
+        let way = if self.found(path) == Some(SourceAddress::Host) { Way::Direct } else { Way::Transparent };
         let repairs = self.repairs.load(Ordering::Relaxed);
-        let stream = match timeout(RESPONSE_TIMEOUT, open(target, canonical(request.client))).await {
-            Ok(Ok(stream)) => stream,
-            // The connect failed outright, so this is not a problem with the return path.
-            Ok(Err(_)) => return None,
-            // The cause may be gone already.
-            Err(_) if repairs != self.repairs.load(Ordering::Relaxed) => return None,
-            Err(_) => {
-                tracing::debug!(task = %request.task, "task does not respond to the client's source address; using the host's address");
-                self.record_source((request.task, Protocol::Tcp, target.addr.is_ipv4()), SourceAddress::Host);
-                return None;
+
+        let (mut socket, opened) = task.open(way).await?;
+        if opened.is_transparent {
+            if let Some(stream) = self.await_response(socket, path, repairs).await {
+                return Ok(stream);
             }
-        };
-        add(&self.kept, 1);
-        Some(stream)
+            socket = task.open(Way::Direct).await?.0;
+        }
+
+        let mut result = established(socket).await;
+        for index in 0..opened.fallbacks {
+            if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+                result = established(task.open(Way::Fallback(index)).await?.0).await;
+            }
+        }
+        Ok(result?)
     }
 
-    /// Opens a UDP socket to a task from the client's address. Returns `None` if that is not
-    /// possible.
-    pub(super) fn flow(
-        self: &Arc<Self>,
-        target: &Target,
-        request: &ConnectRequest,
-    ) -> Option<TransparentSocket> {
-        let ends = (canonical(request.client), target.addr);
-        if !self.can_use_client_address(target.addr, request) || !self.flows.lock().insert(ends) {
-            return None;
+    /// Completes a connection from the client's address that began after this many `repairs`.
+    async fn await_response(&self, socket: Socket, path: Path, repairs: u64) -> Option<TcpStream> {
+        match timeout(RESPONSE_TIMEOUT, established(socket)).await {
+            // An outright failure is not a problem with the return path.
+            Ok(result) => result.ok().inspect(|_| add(&self.kept, 1)),
+            // The cause may be gone already.
+            Err(_) if repairs != self.repairs.load(Ordering::Relaxed) => None,
+            Err(_) => {
+                tracing::debug!(task = %path.0, "task does not respond to the client's source address; using the host's address");
+                self.record_source(path, SourceAddress::Host);
+                None
+            }
         }
-        let endpoints = Endpoints(Arc::clone(self), ends);
-        // Failures here are local: another program uses the port, or the client itself is a local
-        // program.
-        let socket = open_flow(target, ends.0).ok()?;
-        add(&self.kept, 1);
-        Some(TransparentSocket { socket, endpoints })
     }
 
-    fn can_use_client_address(&self, container: SocketAddr, request: &ConnectRequest) -> bool {
-        let path = (request.task, request.protocol, container.is_ipv4());
-        if !self.is_ready.load(Ordering::Relaxed) || self.found(path) == Some(SourceAddress::Host) {
-            return false;
-        }
-        let mut own = self.own.lock();
-        if own.as_ref().is_none_or(|(read, _)| read.elapsed() >= ADDRESS_RELOAD_INTERVAL) {
-            *own = all_networks().ok().map(|all| (Instant::now(), all));
-        }
-        own.as_ref().is_some_and(|(_, own)| fits(request.client, request.server, container, own))
+    /// Returns `None` if a UDP flow must not use its client's address.
+    pub(super) fn claim(self: &Arc<Self>, request: &ConnectRequest) -> Option<FlowClaim> {
+        let key = (canonical(request.client), request.task, request.port);
+        let is_free =
+            self.found(path_of(request)) != Some(SourceAddress::Host) && self.flows.lock().insert(key);
+        is_free.then(|| FlowClaim(Arc::clone(self), key))
     }
 
     /// Returns the cached source address for a task, unless it has expired.
@@ -184,70 +149,5 @@ impl TransparentProxy {
     pub(super) fn forget_failures(&self) {
         self.repairs.fetch_add(1, Ordering::Relaxed);
         self.found.lock().retain(|_, (source, _)| *source == SourceAddress::Client);
-    }
-}
-
-async fn open(container: &Target, client: SocketAddr) -> io::Result<TcpStream> {
-    match open_from(client, container).await {
-        // A keep-alive connection can return to a task while its previous socket is still closing.
-        Err(error) if matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable) => {
-            open_from(SocketAddr::new(client.ip(), 0), container).await
-        }
-        opened => opened,
-    }
-}
-
-async fn open_from(client: SocketAddr, container: &Target) -> io::Result<TcpStream> {
-    let socket = container.socket(Type::STREAM)?;
-    set_transparent(&socket, client)?;
-    socket.set_reuse_address(true)?;
-    socket.bind(&client.into())?;
-    client::begin(socket, container.addr).await
-}
-
-fn open_flow(container: &Target, client: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = container.socket(Type::DGRAM)?;
-    set_transparent(&socket, client)?;
-    // A client may have flows to several tasks here.
-    socket.set_reuse_address(true)?;
-
-    socket.bind(&client.into())?;
-    socket.connect(&container.addr.into())?;
-    UdpSocket::from_std(socket.into())
-}
-
-/// Sets `IP_TRANSPARENT` so that the socket can bind to a non-local address.
-pub(super) fn set_transparent(socket: &Socket, at: SocketAddr) -> io::Result<()> {
-    if at.is_ipv4() { socket.set_ip_transparent_v4(true) } else { socket.set_ip_transparent_v6(true) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn client_address_is_preserved_only_for_remote_clients() {
-        let to = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let (server, own) =
-            (to("10.0.0.1:8080"), ["172.17.0.1/24", "192.0.2.1/24"].map(|it| it.parse().unwrap()));
-        let cases = [
-            ("192.0.2.7:5000", "172.17.0.2:80", true),
-            ("[::ffff:192.0.2.7]:5000", "172.17.0.2:80", true),
-            ("10.0.0.1:5000", "172.17.0.2:80", false),
-            ("127.0.0.1:5000", "172.17.0.2:80", false),
-            ("192.0.2.7:5000", "127.0.0.1:80", false),
-            ("[2001:db8::7]:5000", "172.17.0.2:80", false),
-            ("[2001:db8::7]:5000", "[fd00::2]:80", true),
-            ("172.17.0.3:5000", "172.17.0.2:80", false),
-            ("172.17.1.3:5000", "172.17.0.2:80", true),
-            ("192.0.2.1:5000", "172.17.0.2:80", false),
-        ];
-        for (client, container, expected) in cases {
-            assert_eq!(
-                fits(to(client), server, to(container), &own),
-                expected,
-                "unexpected result for client {client} and container {container}"
-            );
-        }
     }
 }

@@ -4,33 +4,30 @@
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::future::join_all;
 use shoal_model::Protocol;
-use socket2::Type;
+use socket2::Socket;
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::client::{self, Destination, Open, PortClient};
 use super::datagram_socket::{BUFFER, DATAGRAM_BYTES_MAX, DatagramSocket, Ends, send_from};
 use super::flows::{ConnectionGuard, DrainSignal};
-use super::listen::Entrance;
+use super::messages::{Entrance, Refusal, Request};
 use super::permits::FlowPermit;
-use super::raw::RawSockets;
-use super::stats::{Port, PortCounters, add};
+use super::stats::{PortCounters, add};
 use super::table::BindAddress;
-use super::transparent_proxy::set_transparent;
 use super::upstream::Upstream;
-use super::{Shared, copy};
-use crate::handover::Inheritable;
+use super::{Shared, copy, raw};
 use crate::host::addresses::canonical;
-use crate::host::namespace::inside;
 use crate::limits::{EvictablePermit, EvictingLimit, evicted};
 
 /// Idle timeout for an established flow.
@@ -82,14 +79,20 @@ impl Queue {
 /// A listening socket and its flows.
 struct Listener {
     entrance: Entrance,
-    socket: Inheritable<DatagramSocket>,
-    raw: RawSockets,
+    socket: DatagramSocket,
+    /// The raw sockets for IPv4 and IPv6, which are requested on first use.
+    replies: [OnceCell<Socket>; 2],
     flows: Mutex<BTreeMap<Ends, (Queue, Arc<PortCounters>)>>,
     /// The number of new clients since the socket was last empty.
     burst: AtomicUsize,
 }
 
 impl Listener {
+    fn new(entrance: Entrance, socket: OwnedFd) -> io::Result<Self> {
+        let (replies, flows, burst) = Default::default();
+        Ok(Self { entrance, socket: DatagramSocket::new(socket)?, replies, flows, burst })
+    }
+
     /// Queues a datagram for its flow, and starts the flow if necessary.
     fn receive(self: &Arc<Self>, shared: &Arc<Shared>, ends: Ends, datagram: Bytes) {
         let (mut flows, length) = (self.flows.lock(), datagram.len());
@@ -97,37 +100,50 @@ impl Listener {
             add(&counters.bytes_in, length as u64);
             return add(&counters.dropped, (!queue.push(datagram)).into());
         }
-        let Some((server, port, counters)) = self.entrance.find_port(shared, Protocol::Udp, ends) else {
-            return self.raw.reject(ends, length);
+
+        // The broker has yet to tell a forwarded client's address, so its port is provisional.
+        let (table, number) = (shared.table(), ends.1.port());
+        let published = match self.entrance {
+            Entrance::Forwarded => table.at_any_address(Protocol::Udp, number),
+            Entrance::Bound | Entrance::Local => table.at(BindAddress::of(Protocol::Udp, ends.1)),
         };
+        let Some(published) = published else { return self.reject(shared, ends, length) };
+        let counters = shared.stats.port((Protocol::Udp, number, published.route.owner));
+
         add(&counters.bytes_in, length as u64);
-        let has_time = self.burst.fetch_add(1, Relaxed) < BURST_MAX;
+        let has_time = self.burst.fetch_add(1, Relaxed) < BURST_MAX && shared.sockets.has_room_for_udp();
         let permit = has_time.then(|| shared.permits.flow(ends.0.ip())).flatten();
         let Some(permit) = permit else { return add(&counters.refused, 1) };
         let (queue, rx) = Queue::new();
         queue.push(datagram);
-        flows.insert(ends, (queue, Arc::clone(&counters)));
-        add(&counters.accepted, 1);
+        flows.insert(ends, (queue, counters));
         let client = Client { listener: Arc::clone(self), ends, rx, permit };
-        shared.threads.next().spawn(flow(Arc::clone(shared), client, server, port, counters));
+        shared.threads.next().spawn(flow(Arc::clone(shared), client));
     }
 
-    /// Sends a datagram to a client from the address that it has used.
-    fn reply(&self, ends: Ends, datagram: &[u8]) -> io::Result<()> {
-        match self.entrance {
-            Entrance::Bound => send_from(&*self.socket, ends.1.ip(), ends.0, &[IoSlice::new(datagram)]),
-            Entrance::Local | Entrance::Forwarded(_) => self.raw.reply(ends, datagram),
+    /// Tells a client that its datagram of `length` bytes has reached no task.
+    fn reject(&self, shared: &Shared, ends: Ends, length: usize) {
+        if shared.sockets.has_room_for_udp() {
+            shared.sockets.post(Request::Reject { entrance: self.entrance, ends, length });
         }
     }
 
-    /// Keeps a flow in this proxy after a newer one has taken over the listener. The kernel prefers
-    /// a connected socket to the listener.
-    fn retain(&self, (client, server): Ends, queue: Queue) -> io::Result<()> {
-        let socket = inside(self.entrance.namespace(), || client::socket(server, Type::DGRAM))?;
-        set_transparent(&socket, server)?;
-        socket.set_reuse_address(true)?;
-        let socket = DatagramSocket::bind(socket, server)?;
-        socket2::SockRef::from(&socket).connect(&client.into())?;
+    /// Sends a datagram to a client from the address that it has used.
+    async fn reply(&self, shared: &Shared, ends: Ends, datagram: &[u8]) -> Result<(), Refusal> {
+        if self.entrance == Entrance::Bound {
+            return Ok(send_from(&self.socket, ends.1.ip(), ends.0, &[IoSlice::new(datagram)])?);
+        }
+
+        let (entrance, is_ipv6) = (self.entrance, ends.0.is_ipv6());
+        let open = || shared.sockets.open(Request::Replies { entrance, is_ipv6 });
+        let socket = self.replies[usize::from(is_ipv6)].get_or_try_init(open).await?;
+        Ok(raw::reply(socket, ends, datagram)?)
+    }
+
+    /// Keeps a flow in this proxy after a newer one has taken over the listener.
+    async fn retain(&self, shared: &Shared, ends: Ends, queue: Queue) -> Result<(), Refusal> {
+        let socket = shared.sockets.open(Request::Retain { entrance: self.entrance, ends }).await?;
+        let socket = DatagramSocket::new(socket.into())?;
         tokio::spawn(async move {
             loop {
                 tokio::select! {
@@ -143,12 +159,12 @@ impl Listener {
 }
 
 /// Serves a UDP socket until the proxy retires or the future is dropped.
-pub(super) async fn serve(shared: Arc<Shared>, entrance: Entrance, socket: Inheritable<DatagramSocket>) {
-    let raw = RawSockets::new(entrance.namespace().cloned());
-    let listener =
-        Arc::new(Listener { entrance, socket, raw, flows: Mutex::default(), burst: AtomicUsize::new(0) });
+pub(super) async fn serve(shared: Arc<Shared>, entrance: Entrance, socket: OwnedFd) {
+    let listener = match Listener::new(entrance, socket) {
+        Ok(listener) => Arc::new(listener),
+        Err(error) => return tracing::error!(%error, "failed to serve a UDP port"),
+    };
     let receive_all = async {
-        shared.informed().await;
         loop {
             match listener.socket.receive(|| listener.burst.store(0, Relaxed)).await {
                 Ok((ends, datagram)) => listener.receive(&shared, ends, datagram),
@@ -164,12 +180,16 @@ pub(super) async fn serve(shared: Arc<Shared>, entrance: Entrance, socket: Inher
         () = shared.retirement() => {}
         () = receive_all => {}
     }
-    if !matches!(listener.entrance, Entrance::Bound) {
-        for (ends, (queue, _)) in listener.flows.lock().iter().take(RETAINED_FLOWS_MAX) {
-            if let Err(error) = listener.retain(*ends, queue.clone()) {
-                tracing::debug!(%error, "failed to keep a flow; the next proxy serves it");
-            }
-        }
+    if entrance == Entrance::Bound {
+        return;
+    }
+
+    let mut retained = Vec::new();
+    for (ends, (queue, _)) in listener.flows.lock().iter().take(RETAINED_FLOWS_MAX) {
+        retained.push(listener.retain(&shared, *ends, queue.clone()));
+    }
+    for error in join_all(retained).await.into_iter().filter_map(Result::err) {
+        tracing::debug!(%error, "failed to keep a flow; the next proxy serves it");
     }
 }
 
@@ -180,20 +200,30 @@ struct Client {
     permit: FlowPermit,
 }
 
+impl Client {
+    fn reject(&mut self, shared: &Shared) {
+        let length = self.rx.try_recv().map_or(0, |(datagram, _)| datagram.len());
+        self.listener.reject(shared, self.ends, length);
+    }
+}
+
 impl Drop for Client {
     fn drop(&mut self) {
         self.listener.flows.lock().remove(&self.ends);
     }
 }
 
-/// Serves a flow to the address `server` until it ends, or its port is no longer published.
-async fn flow(
-    shared: Arc<Shared>,
-    mut client: Client,
-    server: SocketAddr,
-    port: Port,
-    counters: Arc<PortCounters>,
-) {
+/// Serves a flow until it ends, or its port is no longer published.
+async fn flow(shared: Arc<Shared>, mut client: Client) {
+    let server = match client.listener.entrance {
+        Entrance::Forwarded => shared.sockets.destination(client.ends).await,
+        Entrance::Bound | Entrance::Local => canonical(client.ends.1),
+    };
+    let Some(port) = shared.port_at(Protocol::Udp, server) else { return client.reject(&shared) };
+    let counters = shared.stats.port(port);
+    client.listener.flows.lock().entry(client.ends).and_modify(|flow| flow.1 = Arc::clone(&counters));
+    add(&counters.accepted, 1);
+
     let _open = Open::new(&counters);
     let (bind_address, from) = (BindAddress::of(Protocol::Udp, server), canonical(client.ends.0));
     let unpublished = async {
@@ -213,8 +243,7 @@ async fn flow(
             };
             let Some((way, counted)) = found else {
                 add(&counters.refused, 1);
-                let length = client.rx.try_recv().map_or(0, |(datagram, _)| datagram.len());
-                return client.listener.raw.reject(client.ends, length);
+                return client.reject(&shared);
             };
             counters.connect.record(started_at.elapsed());
             let served = matches!(way, Destination::Local(_)).then(|| shared.stats.task(counted.task()));
@@ -338,7 +367,7 @@ async fn relay(
                 is_answered = true;
                 add(&counters.bytes_out, datagram.len() as u64);
                 served.inspect(|served| add(&served.bytes_out, datagram.len() as u64));
-                if let Err(error) = client.listener.reply(client.ends, &datagram) {
+                if let Err(error) = client.listener.reply(shared, client.ends, &datagram).await {
                     tracing::debug!(client = %client.ends.0, %error, "failed to send datagram to client");
                 }
             }
@@ -470,9 +499,12 @@ pub(super) async fn far(
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use futures_util::FutureExt as _;
     use proptest::prelude::*;
     use shoal_model::{BoxFuture, NodeId, ServiceId, TaskId};
+    use socket2::Type;
 
     use super::super::flows::Flows as TaskFlows;
     use super::super::permits::Permits;
@@ -525,16 +557,10 @@ mod tests {
             overlay: None,
             ingress: None,
         };
-        let bind = || DatagramSocket::bind(client::socket(addr, Type::DGRAM)?, addr);
-        let socket = crate::handover::open("test", bind).unwrap();
+        let socket = std::net::UdpSocket::bind(addr).unwrap();
+        socket.set_nonblocking(true).unwrap();
         let ends = (SocketAddr::new(addr.ip(), 9), socket.local_addr().unwrap());
-        let listener = Listener {
-            entrance: Entrance::Bound,
-            socket,
-            raw: RawSockets::new(None),
-            flows: Mutex::default(),
-            burst: AtomicUsize::new(0),
-        };
+        let listener = Listener::new(Entrance::Bound, socket.into()).unwrap();
         (LoadBalancer::start(config).unwrap(), Arc::new(listener), ends)
     }
 
@@ -544,22 +570,22 @@ mod tests {
         let (queue, mut rx) = Queue::new();
         listener.flows.lock().insert(ends, (queue, Arc::clone(&counters)));
         let dropped_after = |count, length| {
-            (0..count).for_each(|_| listener.receive(&mesh.shared, ends, vec![0; length].into()));
+            (0..count).for_each(|_| listener.receive(&mesh.traffic.shared, ends, vec![0; length].into()));
             counters.dropped.load(Relaxed)
         };
         assert_eq!(dropped_after(QUEUE.0 + 2, 1), 2, "datagrams over the count limit should be dropped");
         while rx.try_recv().is_ok() {}
         assert_eq!(dropped_after(7, QUEUE.1 / 4), 5, "datagrams over the byte limit should be dropped");
-        let permit = mesh.shared.permits.flow(ends.0.ip()).unwrap();
+        let permit = mesh.traffic.shared.permits.flow(ends.0.ip()).unwrap();
         drop(Client { listener: Arc::clone(&listener), ends, rx, permit });
         assert!(listener.flows.lock().is_empty(), "the next datagram should start a new flow");
     }
 
     /// Returns a connection with small buffers, and the listener that never accepts it.
-    fn stuck() -> (TcpStream, socket2::Socket) {
+    fn stuck() -> (TcpStream, Socket) {
         let addr = SocketAddr::from(([127, 0, 0, 1], 0));
         let [stream, listener] =
-            [(); 2].map(|()| socket2::Socket::new(socket2::Domain::IPV4, Type::STREAM, None).unwrap());
+            [(); 2].map(|()| Socket::new(socket2::Domain::IPV4, Type::STREAM, None).unwrap());
         listener.set_recv_buffer_size(4096).unwrap();
         listener.bind(&addr.into()).unwrap();
         listener.listen(1).unwrap();
@@ -584,7 +610,7 @@ mod tests {
                 if is_needed { permits.flow(ends.0.ip()) } else { None }
             };
             let (ended, _other) =
-                tokio::join!(relay(&mesh.shared, &mut client, way, counted, &counters, None), others);
+                tokio::join!(relay(&mesh.traffic.shared, &mut client, way, counted, &counters, None), others);
             let most = if is_needed { WRITE_TIMEOUT / 2 } else { WRITE_TIMEOUT * 2 };
             assert!(ended == Ended::Silent && started_at.elapsed() < most, "{:?}", started_at.elapsed());
         }

@@ -8,19 +8,20 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_model::{Protocol, TaskId};
-use socket2::Type;
+use socket2::Socket;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
 use super::datagram_socket::BUFFER;
-use super::local_tasks::Target;
-use super::transparent_proxy::{Path, SourceAddress, TransparentProxy, TransparentSocket};
+use super::messages::{Refusal, Way};
+use super::sockets::TaskSockets;
+use super::stats::add;
+use super::transparent_proxy::{FlowClaim, Path, SourceAddress, TransparentProxy, path_of};
 use crate::limits::{EvictablePermit, EvictingLimit, evicted};
 
 /// How long a flow can send without getting a reply before it switches to the other source address.
@@ -91,29 +92,33 @@ impl SourceProbe {
 
 /// Flows may use `1 / PORTS_DIVISOR` of the ephemeral ports. The rest are left for other programs.
 const PORTS_DIVISOR: usize = 4;
-/// Size of the default Linux ephemeral port range.
-const PORTS: usize = 28_232;
 
 /// Limits the flows that use the host's address, since each such flow occupies an ephemeral port.
-#[derive(Debug, Default)]
-pub(super) struct HostPorts(OnceLock<Arc<EvictingLimit>>);
+#[derive(Debug)]
+pub(super) struct HostPorts(Arc<EvictingLimit>);
 
 impl HostPorts {
+    pub(super) fn new(ephemeral_ports: usize) -> Self {
+        Self(Arc::new(EvictingLimit::new(ephemeral_ports / PORTS_DIVISOR)))
+    }
+
     fn take(&self) -> EvictablePermit {
-        let limit = self.0.get_or_init(|| {
-            let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-            let ends: Vec<usize> = range.split_whitespace().filter_map(|end| end.parse().ok()).collect();
-            let ports = if let [first, last] = ends[..] { last.saturating_sub(first) + 1 } else { PORTS };
-            Arc::new(EvictingLimit::new(ports / PORTS_DIVISOR))
-        });
-        limit.take()
+        self.0.take()
     }
 }
 
-/// A flow's socket bound to the host's address.
-struct HostSocket {
+/// A flow's socket to a task, with the permit for its source address.
+struct FlowSocket<P> {
     socket: UdpSocket,
-    port: EvictablePermit,
+    task: SocketAddr,
+    permit: P,
+}
+
+impl<P> FlowSocket<P> {
+    fn new(socket: Socket, permit: P) -> io::Result<Self> {
+        let socket = UdpSocket::from_std(socket.into())?;
+        Ok(Self { task: socket.peer_addr()?, socket, permit })
+    }
 }
 
 /// A flow's sockets to a task. After the flow switches its source address, both sockets stay open
@@ -121,49 +126,78 @@ struct HostSocket {
 pub(super) struct Upstream {
     clients: Arc<TransparentProxy>,
     path: Path,
-    target: Target,
-    transparent: Option<TransparentSocket>,
+    task: TaskSockets,
+    /// Whether the host's address reaches the task over IPv4.
+    has_ipv4: bool,
+    transparent: Option<FlowSocket<FlowClaim>>,
     /// The last datagram sent over IPv6, until it is known that the task listens there.
     unconfirmed: Option<Bytes>,
-    direct: Option<HostSocket>,
+    /// That datagram, from its refusal until it is sent again.
+    bounced: Option<Bytes>,
+    direct: Option<FlowSocket<EvictablePermit>>,
     probe: SourceProbe,
 }
 
 impl Upstream {
-    /// Uses the `transparent` socket if given, and otherwise connects to `target` from the host's
-    /// address.
-    pub(super) fn open(
-        clients: &Arc<TransparentProxy>,
-        task: TaskId,
-        target: Target,
-        transparent: Option<TransparentSocket>,
-    ) -> io::Result<Self> {
-        let (source, direct) = match transparent {
-            Some(_) => (SourceAddress::Client, None),
-            None => (SourceAddress::Host, Some(connect(clients, &target)?)),
+    /// Connects from the client's address if possible, and otherwise from the host's.
+    pub(super) async fn open(clients: &Arc<TransparentProxy>, task: TaskSockets) -> Result<Self, Refusal> {
+        let claim = clients.claim(&task.request);
+        let (socket, opened) =
+            task.open(if claim.is_some() { Way::Transparent } else { Way::Direct }).await?;
+
+        let (source, transparent, direct) = match claim.filter(|_| opened.is_transparent) {
+            Some(claim) => (SourceAddress::Client, Some(FlowSocket::new(socket, claim)?), None),
+            None => (SourceAddress::Host, None, Some(FlowSocket::new(socket, clients.ports.take())?)),
         };
-        let path = (task, Protocol::Udp, transparent.as_ref().is_none_or(|it| it.task_addr().is_ipv4()));
-        let (clients, probe) = (Arc::clone(clients), SourceProbe::new(source));
-        Ok(Self { clients, path, target, transparent, unconfirmed: None, direct, probe })
+        add(&clients.kept, transparent.is_some().into());
+
+        Ok(Self {
+            clients: Arc::clone(clients),
+            path: path_of(&task.request),
+            task,
+            has_ipv4: opened.has_ipv4,
+            transparent,
+            unconfirmed: None,
+            bounced: None,
+            direct,
+            probe: SourceProbe::new(source),
+        })
+    }
+
+    /// Connects another socket from the host's address.
+    async fn connect_directly(&self) -> Option<FlowSocket<EvictablePermit>> {
+        let (socket, _) = self.task.open(Way::Direct).await.ok()?;
+        FlowSocket::new(socket, self.clients.ports.take()).ok()
     }
 
     /// Returns whether a datagram on the socket for `source` is from the task. Others may have been
     /// queued before the socket was connected.
     fn is_from_task(&self, source: SourceAddress, from: SocketAddr) -> bool {
-        let transparent = self.transparent.as_ref().filter(|_| source == SourceAddress::Client);
-        let task = transparent.map_or(self.target.addr, TransparentSocket::task_addr);
-        (from.ip(), from.port()) == (task.ip(), task.port())
+        let task = match source {
+            SourceAddress::Client => self.transparent.as_ref().map(|it| it.task),
+            SourceAddress::Host => self.direct.as_ref().map(|it| it.task),
+        };
+        task.is_some_and(|task| (from.ip(), from.port()) == (task.ip(), task.port()))
     }
 
-    /// Handles an ICMP refusal. A task that refuses IPv6 probably listens on IPv4 only.
+    /// Handles an ICMP refusal.
     fn refused(&mut self) {
         self.probe.refused();
-        if let Some(datagram) = self.unconfirmed.take()
-            && let Ok(direct) = connect(&self.clients, &self.target)
+        if let Some(datagram) = self.unconfirmed.take() {
+            self.bounced = Some(datagram);
+        }
+    }
+
+    /// Switches to IPv4 if the task has refused IPv6, on which it probably does not listen. Cancel
+    /// safe.
+    async fn resend_bounced(&mut self) {
+        if let Some(datagram) = self.bounced.clone()
+            && let Some(direct) = self.connect_directly().await
         {
             let _ = socket2::SockRef::from(&direct.socket).send(&datagram);
             (self.direct, self.probe) = (Some(direct), SourceProbe::new(SourceAddress::Host));
         }
+        self.bounced = None;
     }
 
     fn socket(&self, source: SourceAddress) -> Option<&UdpSocket> {
@@ -174,10 +208,11 @@ impl Upstream {
     }
 
     pub(super) async fn send(&mut self, datagram: &Bytes) {
+        self.resend_bounced().await;
         if self.probe.record_send() {
-            self.turn();
+            self.turn().await;
         }
-        if !self.probe.settled && !self.path.2 && self.target.addr.is_ipv4() {
+        if !self.probe.settled && !self.path.2 && self.has_ipv4 {
             self.unconfirmed = Some(datagram.clone());
         }
         let Some(socket) = self.socket(self.probe.source) else { return };
@@ -206,18 +241,19 @@ impl Upstream {
                     Some(Err(_)) | None => {}
                 }
             }
+            self.resend_bounced().await;
             tokio::select! {
                 biased;
                 ready = readable(self.socket(SourceAddress::Client)) => ready?,
                 ready = readable(self.socket(SourceAddress::Host)) => ready?,
-                () = evicted(self.direct.as_ref().map(|direct| &direct.port)) => return Err(io::Error::other("flow evicted to free its port")),
+                () = evicted(self.direct.as_ref().map(|direct| &direct.permit)) => return Err(io::Error::other("flow evicted to free its port")),
             }
         }
     }
 
     /// Switches the source address after a reply timeout, unless the task's cached choice matches
     /// the current address.
-    fn turn(&mut self) {
+    async fn turn(&mut self) {
         let found = self.clients.found(self.path);
         match self.probe.source {
             // Other flows get replies on the host's address.
@@ -229,7 +265,7 @@ impl Upstream {
                     return self.probe.wait();
                 }
                 if self.direct.is_none() {
-                    self.direct = connect(&self.clients, &self.target).ok();
+                    self.direct = self.connect_directly().await;
                 }
                 if self.direct.is_none() {
                     return self.probe.wait();
@@ -273,18 +309,16 @@ async fn readable(socket: Option<&UdpSocket>) -> io::Result<()> {
     }
 }
 
-/// Connects a UDP socket to a task from the host's address.
-fn connect(clients: &TransparentProxy, target: &Target) -> io::Result<HostSocket> {
-    let (port, socket) = (clients.ports.take(), target.socket(Type::DGRAM)?);
-    socket.connect(&target.addr.into())?;
-    Ok(HostSocket { socket: UdpSocket::from_std(socket.into())?, port })
-}
-
 #[cfg(test)]
 mod tests {
+    use shoal_agent::mesh::RouteOwner;
+    use shoal_model::{BoxFuture, Protocol, TaskId};
+    use shoal_wire::v1::ConnectRequest;
     use tokio::time::advance;
 
     use super::*;
+    use crate::mesh::messages::{Outcome, Reply, Request, RequestSink, TaskPath};
+    use crate::mesh::sockets::Sockets;
 
     const SHORT: Duration = Duration::from_millis(1);
 
@@ -357,16 +391,39 @@ mod tests {
         assert_eq!(probe.source, SourceAddress::Client);
     }
 
+    /// A broker that needs no kernel setup.
+    struct Loopback;
+
+    impl RequestSink for Loopback {
+        fn request(&self, request: Request) -> BoxFuture<'_, Outcome> {
+            let Request::Task { request, way, .. } = request else { panic!("unexpected request") };
+            let is_transparent = way == Way::Transparent;
+            let socket =
+                std::net::UdpSocket::bind(if is_transparent { "127.0.0.2:0" } else { "127.0.0.1:0" })
+                    .unwrap();
+            socket.connect(request.server).unwrap();
+            socket.set_nonblocking(true).unwrap();
+
+            let path = TaskPath { is_transparent, has_ipv4: true, fallbacks: 0 };
+            Box::pin(async move { Ok((Reply::Task(path), Some(socket.into()))) })
+        }
+    }
+
     /// Returns a socket that acts as the task, and a flow to it with 127.0.0.2 as the client
     /// address.
     async fn flow(clients: &Arc<TransparentProxy>, id: TaskId) -> (UdpSocket, Upstream) {
         let task = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let addr = task.local_addr().unwrap();
-        let socket = UdpSocket::bind("127.0.0.2:0").await.unwrap();
-        socket.connect(addr).await.unwrap();
-        let (target, transparent) =
-            (Target { addr, namespace: None }, TransparentSocket::of(clients, socket));
-        let upstream = Upstream::open(clients, id, target, Some(transparent)).unwrap();
+        let request = ConnectRequest {
+            task: id,
+            port: addr.port(),
+            protocol: Protocol::Udp,
+            client: addr,
+            server: addr,
+        };
+        let sockets =
+            TaskSockets { sockets: Sockets::new(Arc::new(Loopback)), owner: RouteOwner::Ingress, request };
+        let upstream = Upstream::open(clients, sockets).await.unwrap();
         (task, upstream)
     }
 
@@ -377,7 +434,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn probe_result_is_shared_between_flows() {
-        let (clients, id) = (Arc::<TransparentProxy>::default(), TaskId::from_u128(1));
+        let (clients, id) = (Arc::new(TransparentProxy::new(100)), TaskId::from_u128(1));
         let (task, mut upstream) = flow(&clients, id).await;
         let first = seen(&task, &mut upstream).await;
         assert_eq!(first.ip().to_string(), "127.0.0.2");
@@ -402,7 +459,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reply_on_host_address_is_cached_for_udp_only() {
-        let (clients, id) = (Arc::<TransparentProxy>::default(), TaskId::from_u128(1));
+        let (clients, id) = (Arc::new(TransparentProxy::new(100)), TaskId::from_u128(1));
         let (task, mut upstream) = flow(&clients, id).await;
         seen(&task, &mut upstream).await;
         advance(REPLY_TIMEOUT).await;

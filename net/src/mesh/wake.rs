@@ -13,6 +13,9 @@ use tokio::time::{Instant, timeout};
 /// Interval between wake requests while clients wait. The request is repeated because a newly
 /// elected leader has no record of the waiting clients.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a client waits when its service has no tasks and no leader is available to confirm that
+/// a task is starting.
+pub(super) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retry interval while the leader is unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time to wait for a new client's first byte. A port scanner will have disconnected by then. A

@@ -81,6 +81,13 @@ impl Threads {
         &self.threads[self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len()].runtime
     }
 
+    /// Resolves when every thread has polled the tasks that were spawned so far.
+    pub(crate) async fn catch_up(&self) {
+        for thread in &self.threads {
+            let _ = thread.runtime.spawn(async {}).await;
+        }
+    }
+
     /// Signals all threads to stop, without waiting for them.
     pub(crate) fn stop(&self) {
         for thread in &self.threads {

@@ -73,6 +73,7 @@ use self::passwords::Passwords;
 use self::pool::Pool;
 use self::request_limits::RequestLimits;
 use self::site::Site;
+pub(crate) use self::tls::public_client;
 use super::stats::PortStats;
 use super::table::Table;
 

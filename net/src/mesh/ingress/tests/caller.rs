@@ -165,7 +165,7 @@ async fn other_node_reaches_a_routes_port_only_as_an_ingress_or_if_it_is_publish
     let client = SocketAddr::new(ip(CLIENT), 1);
     let request = ConnectRequest { task, port, protocol: Protocol::Tcp, client, server: client };
 
-    let shared = fixture.mesh.shared.clone();
+    let shared = fixture.mesh.traffic.shared.clone();
     let [promoted, worker] = [2, 3].map(NodeId::from_u128);
     let mut from_promoted = pin!(peer::route(&shared, &request, promoted.tunnel_address().into()));
     let mut from_worker = pin!(peer::route(&shared, &request, worker.tunnel_address().into()));

@@ -38,7 +38,7 @@ fn start() -> Fixture {
 
 /// Gives all of the budget but 2 MiB to other clients.
 fn fill_budget(fixture: &Fixture) -> Vec<FairPermit<Source>> {
-    let budget = &fixture.mesh.shared.ingress.budget.bytes;
+    let budget = &fixture.mesh.traffic.shared.ingress.budget.bytes;
     let take = |number| budget.take_amount(IpAddr::from(Ipv4Addr::from_bits(number)).into(), BYSTANDER_BYTES);
     let mut bystanders = Vec::from_iter((1..u32::MAX).map_while(take));
     bystanders.truncate(bystanders.len() - 8);
@@ -46,7 +46,7 @@ fn fill_budget(fixture: &Fixture) -> Vec<FairPermit<Source>> {
 }
 
 fn charged(fixture: &Fixture) -> usize {
-    fixture.mesh.shared.ingress.budget.bytes.taken()
+    fixture.mesh.traffic.shared.ingress.budget.bytes.taken()
 }
 
 /// Returns the start of an HTTP/2 connection that requests `path` but accepts no data.

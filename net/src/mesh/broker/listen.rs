@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_agent::mesh::{Route, RouteChange, RouteOwner};
+use shoal_agent::mesh::{RouteChange, RouteOwner};
 use shoal_model::Protocol;
 use shoal_model::labels::addresses_to_bind;
 use socket2::{Socket, Type};
@@ -18,20 +19,20 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 use super::capture::{Capture, INGRESS_LISTENER, LocalPorts, Ports};
-use super::client::{self, Client};
-use super::datagram_socket::DatagramSocket;
-use super::stats::{Port, PortCounters, PortStats, add};
-use super::table::{BindAddress, Published};
-use super::transparent_proxy::set_transparent;
-use super::{Presence, Shared, ingress, peer, udp};
+use super::client_addresses::set_transparent;
+use super::{Host, new_socket, peers};
 use crate::handover::{self, Inherit, Inheritable};
 use crate::host::addresses::canonical;
 use crate::host::conntrack::original_destination;
-use crate::host::namespace::{Namespace, inside};
+use crate::host::namespace::inside;
 use crate::limits::open_files;
+use crate::mesh::datagram_socket::{self, Ends};
+use crate::mesh::messages::{Entrance, Event};
+use crate::mesh::stats::{Port, PortStats};
+use crate::mesh::table::{BindAddress, Published};
+use crate::mesh::{NO_SCTP, Presence, client};
 use crate::own_addresses;
 
-pub(super) const NO_SCTP: &str = "the routing mesh does not support SCTP";
 const BACKLOG: i32 = 4096;
 /// Maximum number of captured ports that are also reserved with a socket, and the maximum number of
 /// ports of their service. Port ranges get no sockets.
@@ -80,11 +81,11 @@ struct Listener {
 
 impl Listener {
     fn start<F: Future<Output = ()> + Send + 'static>(
-        shared: &Arc<Shared>,
-        listen: impl FnOnce(Arc<Shared>, Arc<Mutex<String>>) -> F,
+        host: &Arc<Host>,
+        listen: impl FnOnce(Arc<Host>, Arc<Mutex<String>>) -> F,
     ) -> Self {
         let error = Arc::default();
-        Self { task: shared.threads.next().spawn(listen(Arc::clone(shared), Arc::clone(&error))), error }
+        Self { task: host.runtime.spawn(listen(Arc::clone(host), Arc::clone(&error))), error }
     }
 }
 
@@ -116,13 +117,13 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    pub(super) fn new(shared: &Arc<Shared>, at: Vec<IpAddr>, ingress: Option<Namespace>) -> io::Result<Self> {
-        let capture = ingress.map(|ingress| {
-            listen_for_all(shared, Some(&ingress), INGRESS_LISTENER)?;
-            let v4 = listen_for_all(shared, None, (Ipv4Addr::LOCALHOST, 0).into())?;
+    pub(super) fn new(host: &Arc<Host>, at: Vec<IpAddr>) -> io::Result<Self> {
+        let capture = host.ingress.clone().map(|ingress| {
+            listen_for_all(host, Entrance::Forwarded, INGRESS_LISTENER)?;
+            let v4 = listen_for_all(host, Entrance::Local, (Ipv4Addr::LOCALHOST, 0).into())?;
             // The kernel may lack IPv6.
-            let v6 = listen_for_all(shared, None, (Ipv6Addr::LOCALHOST, 0).into()).ok();
-            Capture::start(ingress, (v4, v6), shared.addr.ip(), Arc::clone(&shared.clients))
+            let v6 = listen_for_all(host, Entrance::Local, (Ipv6Addr::LOCALHOST, 0).into()).ok();
+            Capture::start(ingress, (v4, v6), host.addr.ip(), Arc::clone(&host.clients))
         });
         let (own, sockets, rows) = Default::default();
         Ok(Self { at, own, capture: capture.transpose()?, sockets, peers: None, rows, is_retired: false })
@@ -139,26 +140,25 @@ impl Listeners {
     }
 
     /// Opens and closes ports to match the routing table.
-    pub(super) fn follow(&mut self, shared: &Arc<Shared>) {
-        if *shared.changed.borrow() == 0 {
+    pub(super) fn follow(&mut self, host: &Arc<Host>) {
+        if !*host.informed.borrow() {
             return;
         }
-        let table = shared.table();
+        let table = host.table();
         if table.published().any(|(_, _, published)| !published.at.is_empty()) {
             match own_addresses() {
                 Ok(own) => self.own = own,
                 Err(error) => tracing::warn!(%error, "failed to list host addresses"),
             }
         }
-        self.rows = table.published().map(|published| self.row(shared, published)).collect();
-        shared.stats.keep(&self.rows.iter().map(|row| row.port).collect());
+        self.rows = table.published().map(|published| self.row(host, published)).collect();
         if self.is_retired {
             return;
         }
         // The engine publishes a cluster container's ports on its own node, so that node has no
         // row.
         if self.peers.is_none() && table.has_ports() {
-            self.peers = Some(Listener::start(shared, peer::listen));
+            self.peers = Some(Listener::start(host, peers::listen));
         }
         let wanted: BTreeSet<_> = self.rows.iter().flat_map(|row| &row.bind_addresses).copied().collect();
         if let Some(capture) = &self.capture {
@@ -172,13 +172,13 @@ impl Listeners {
         let limit = open_files::listeners_max();
         for address in wanted {
             if self.sockets.len() < limit {
-                let start = || Listener::start(shared, |shared, error| listen(shared, address, error));
+                let start = || Listener::start(host, |host, error| listen(host, address, error));
                 self.sockets.entry(address).or_insert_with(start);
             }
         }
     }
 
-    fn row(&self, shared: &Shared, (protocol, number, published): (Protocol, u16, &Published)) -> Row {
+    fn row(&self, host: &Host, (protocol, number, published): (Protocol, u16, &Published)) -> Row {
         let addresses: Vec<Option<IpAddr>> = match (&published.at[..], &self.at[..]) {
             ([], []) => vec![None],
             ([], at) => at.iter().copied().map(Some).collect(),
@@ -199,16 +199,15 @@ impl Listeners {
             ..PortStats::default()
         };
         // A closed port makes external load balancers and clients use another node.
-        let is_open = match shared.presence() {
+        let is_open = match host.presence() {
             _ if protocol == Protocol::Sctp => false,
             Presence::Connected | Presence::Away => true,
             Presence::Gone if route.owner == RouteOwner::Ingress => {
-                shared.table().local_http_targets().any(|task| !shared.local_tasks.has_exited(task))
+                host.table().local_http_targets().any(|task| !host.local_tasks.has_exited(task))
             }
-            Presence::Gone => route
-                .backends
-                .iter()
-                .any(|it| it.node == shared.node && !shared.local_tasks.has_exited(it.task)),
+            Presence::Gone => {
+                route.backends.iter().any(|it| it.node == host.node && !host.local_tasks.has_exited(it.task))
+            }
             Presence::Stopped => false,
         };
         let addresses = addresses.into_iter().filter(|_| is_open);
@@ -263,105 +262,64 @@ impl Listeners {
     }
 }
 
-/// Returns whether a change leaves the route's listeners unaffected. That is the case if the name,
-/// the ports and, for a container, the node are unchanged.
-pub(super) fn affects_only_tasks(change: &RouteChange) -> bool {
-    let (Some(before), Some(after)) = (&change.before, &change.after) else {
-        return change.before.iter().chain(&change.after).all(|route| !route.has_clients());
-    };
-    let node = |route: &Route| route.container().map(|backend| backend.node);
-    before.name == after.name
-        && before.ports == after.ports
-        && before.http.ports == after.http.ports
-        && node(before) == node(after)
-}
-
-/// How clients arrive at a socket.
-#[derive(Debug, Clone)]
-pub(super) enum Entrance {
-    /// The socket is bound to the published port.
-    Bound,
-    /// A rule passes them to the socket unchanged.
-    Local,
-    /// The host has translated their destination, and forwarded them to this namespace.
-    Forwarded(Namespace),
-}
-
-impl Entrance {
-    pub(super) const fn namespace(&self) -> Option<&Namespace> {
-        if let Self::Forwarded(namespace) = self { Some(namespace) } else { None }
-    }
-
-    /// Returns the address that a client has used and the counters of its port, given the
-    /// destination that its packets have now. Returns `None` if no port is published there.
-    pub(super) fn find_port(
-        &self,
-        shared: &Shared,
-        protocol: Protocol,
-        (client, local): (SocketAddr, SocketAddr),
-    ) -> Option<(SocketAddr, Port, Arc<PortCounters>)> {
-        let server = match (self, client, local) {
-            (Self::Forwarded(_), SocketAddr::V4(client), SocketAddr::V4(translated)) => {
-                original_destination(protocol == Protocol::Tcp, client, translated).unwrap_or(local)
-            }
-            _ => canonical(local),
-        };
-        let port =
-            (protocol, server.port(), shared.table().at(BindAddress::of(protocol, server))?.route.owner);
-        Some((server, port, shared.stats.port(port)))
+/// Returns the address that a client has used, given the destination that its packets have now.
+pub(super) fn destination(entrance: Entrance, protocol: Protocol, (client, local): Ends) -> SocketAddr {
+    match (entrance, client, local) {
+        (Entrance::Forwarded, SocketAddr::V4(client), SocketAddr::V4(translated)) => {
+            original_destination(protocol == Protocol::Tcp, client, translated).unwrap_or(local)
+        }
+        _ => canonical(local),
     }
 }
 
 /// Opens and serves the TCP and UDP sockets to which rules pass the clients of all ports.
-fn listen_for_all(
-    shared: &Arc<Shared>,
-    ingress: Option<&Namespace>,
-    at: SocketAddr,
-) -> io::Result<LocalPorts> {
-    let entrance = ingress.cloned().map_or(Entrance::Local, Entrance::Forwarded);
+fn listen_for_all(host: &Arc<Host>, entrance: Entrance, at: SocketAddr) -> io::Result<LocalPorts> {
     let socket = |kind| {
-        let socket = inside(ingress, || client::socket(at, kind))?;
+        let socket = inside(host.namespace_of(entrance), || new_socket(at, kind))?;
         set_transparent(&socket, at).map(|()| socket)
     };
-    let (thread, shared) = (shared.threads.next(), Arc::clone(shared));
-    let _inside = thread.enter();
+    let _inside = host.runtime.enter();
     let tcp = handover::open(&format!("all tcp {at}"), || listen_on(socket(Type::STREAM)?, at))?;
-    let udp = handover::open(&format!("all udp {at}"), || DatagramSocket::bind(socket(Type::DGRAM)?, at))?;
-    let ports = LocalPorts { tcp: tcp.local_addr()?.port(), udp: udp.local_addr()?.port() };
-    thread.spawn(udp::serve(Arc::clone(&shared), entrance.clone(), udp));
-    thread.spawn(async move { accept_clients(&shared, entrance, &tcp).await });
+    let udp = handover::open(&format!("all udp {at}"), || datagram_socket::bind(socket(Type::DGRAM)?, at))?;
+    let udp_addr = udp.local_addr()?.as_socket().ok_or(io::ErrorKind::InvalidData)?;
+    let ports = LocalPorts { tcp: tcp.local_addr()?.port(), udp: udp_addr.port() };
+
+    let host = Arc::clone(host);
+    tokio::spawn(async move {
+        tokio::join!(lend(&host, entrance, &udp), accept_clients(&host, entrance, &tcp));
+    });
     Ok(ports)
 }
 
 /// Serves a port with its own socket.
-async fn listen(shared: Arc<Shared>, bind_address: BindAddress, error: Arc<Mutex<String>>) {
-    let open = || shared.open_ports.open(bind_address.protocol, bind_address.number);
+async fn listen(host: Arc<Host>, bind_address: BindAddress, error: Arc<Mutex<String>>) {
+    let open = || host.open_ports.open(bind_address.protocol, bind_address.number);
     if bind_address.protocol == Protocol::Tcp {
-        let listener = bind_with_retry(&shared, bind_address, &error, Type::STREAM, listen_on).await;
+        let listener = bind_with_retry(&host, bind_address, &error, Type::STREAM, listen_on).await;
         let (Some(listener), _open) = (listener, open()) else { return };
-        accept_clients(&shared, Entrance::Bound, &listener).await;
+        accept_clients(&host, Entrance::Bound, &listener).await;
     } else {
-        let socket = bind_with_retry(&shared, bind_address, &error, Type::DGRAM, DatagramSocket::bind).await;
+        let socket = bind_with_retry(&host, bind_address, &error, Type::DGRAM, datagram_socket::bind).await;
         let (Some(socket), _open) = (socket, open()) else { return };
-        udp::serve(Arc::clone(&shared), Entrance::Bound, socket).await;
+        lend(&host, Entrance::Bound, &socket).await;
     }
 }
 
 /// Inherits or binds a port, retrying with backoff until it succeeds or the proxy retires.
 async fn bind_with_retry<T: Inherit>(
-    shared: &Shared,
+    host: &Host,
     BindAddress { protocol, number: port, address }: BindAddress,
     error: &Mutex<String>,
     kind: Type,
     bind: fn(Socket, SocketAddr) -> io::Result<T>,
 ) -> Option<Inheritable<T>> {
-    let host = address.map_or_else(|| "this host".to_owned(), |address| address.to_string());
+    let place = address.map_or_else(|| "this host".to_owned(), |address| address.to_string());
     let describe = |cause: &io::Error, retry_in: Duration| {
         tracing::warn!(port, error = %cause, ?retry_in, "failed to listen on published port");
-        format!("port {port} of {host}: {cause}")
+        format!("port {port} of {place}: {cause}")
     };
     let bind_to = |ip: IpAddr| {
-        let socket = client::socket((ip, port).into(), kind)?;
+        let socket = new_socket((ip, port).into(), kind)?;
         if ip.is_ipv6() {
             // An explicit IPv6 address, even `::`, does not accept IPv4.
             socket.set_only_v6(address.is_some())?;
@@ -374,10 +332,10 @@ async fn bind_with_retry<T: Inherit>(
         }
         bound => bound,
     };
-    let name = format!("published {protocol:?} {host} {port}");
+    let name = format!("published {protocol:?} {place} {port}");
     tokio::select! {
         biased;
-        () = shared.retirement() => None,
+        () = host.retirement() => None,
         bound = crate::bind_with_retry(error, || handover::open(&name, create), describe) => Some(bound),
     }
 }
@@ -390,56 +348,82 @@ pub(super) fn listen_on(socket: Socket, at: SocketAddr) -> io::Result<TcpListene
     TcpListener::from_std(socket.into())
 }
 
-async fn accept_clients(shared: &Arc<Shared>, entrance: Entrance, listener: &TcpListener) {
-    let serve = |shared: Arc<Shared>, stream: TcpStream, from| {
-        let entrance = entrance.clone();
-        async move {
-            let found = stream
-                .local_addr()
-                .ok()
-                .and_then(|local| entrance.find_port(&shared, Protocol::Tcp, (from, local)));
-            let Some((server, (.., owner), counters)) = found else { return client::reset(&stream) };
-            add(&counters.accepted, 1);
-            let Some(permit) = shared.permits.connection(from.ip().into()) else {
-                add(&counters.refused, 1);
-                return client::reset(&stream);
-            };
-            let client = Client { stream, from, server, counters };
-            if owner == RouteOwner::Ingress {
-                // Boxed, so that the clients of published ports do not reserve its memory.
-                return Box::pin(ingress::serve(shared, client, permit)).await;
-            }
-            client::serve(shared, client, permit).await;
-        }
-    };
-    accept(shared, listener, serve).await;
+/// Makes the traffic side close its copy of a UDP socket when it is dropped.
+struct Loan<'a> {
+    host: &'a Host,
+    id: u64,
 }
 
-/// Accepts connections until the proxy retires, and spreads them over the traffic threads.
-pub(super) async fn accept<F: Future<Output = ()> + Send + 'static>(
-    shared: &Arc<Shared>,
-    listener: &TcpListener,
-    serve: impl Fn(Arc<Shared>, TcpStream, SocketAddr) -> F,
-) {
-    let accept_one = async || {
-        let (stream, from) = listener.accept().await?;
-        let (stream, thread) = (stream.into_std()?, shared.threads.next());
-        let _inside = thread.enter();
-        thread.spawn(serve(Arc::clone(shared), TcpStream::from_std(stream)?, canonical(from)));
-        io::Result::Ok(())
-    };
-    let accept_all = async {
-        shared.informed().await;
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        // A retired traffic side still has to move its flows to other sockets.
+        if !*self.host.retired.borrow() {
+            self.host.traffic.notify(Event::UdpClosed { id: self.id });
+        }
+    }
+}
+
+/// Passes a copy of a UDP socket to each traffic side, until the proxy retires.
+async fn lend(host: &Host, entrance: Entrance, socket: &Socket) {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+    let loan = Loan { host, id: NEXT_ID.fetch_add(1, Ordering::Relaxed) };
+
+    let lend_to_all = async {
+        host.informed().await;
+        let mut attached = host.traffic.0.subscribe();
         loop {
-            if let Err(error) = accept_one().await {
-                tracing::debug!(%error, "failed to accept connection");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            let traffic = attached.borrow_and_update().clone();
+            if let Some(traffic) = traffic {
+                let Ok(copy) = socket.try_clone() else {
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                };
+                traffic.notify(Event::UdpOpened { id: loan.id, entrance }, Some(copy.into()));
             }
+            let _ = attached.changed().await;
         }
     };
     tokio::select! {
         biased;
-        () = shared.retirement() => {}
-        () = accept_all => {}
+        () = host.retirement() => {}
+        () = lend_to_all => {}
+    }
+}
+
+async fn accept_clients(host: &Host, entrance: Entrance, listener: &TcpListener) {
+    let describe = |stream: &TcpStream, from: SocketAddr| {
+        let server = destination(entrance, Protocol::Tcp, (from, stream.local_addr()?));
+        io::Result::Ok(Event::Client { from, server })
+    };
+    accept(host, listener, describe).await;
+}
+
+/// Accepts connections until the proxy retires, and passes them on as fast as the traffic side
+/// takes them.
+pub(super) async fn accept(
+    host: &Host,
+    listener: &TcpListener,
+    describe: impl Fn(&TcpStream, SocketAddr) -> io::Result<Event>,
+) {
+    loop {
+        let next = async {
+            host.informed().await;
+            listener.accept().await
+        };
+        let accepted = tokio::select! {
+            biased;
+            () = host.retirement() => return,
+            accepted = next => accepted,
+        };
+
+        match accepted
+            .and_then(|(stream, from)| Ok((describe(&stream, canonical(from))?, stream.into_std()?)))
+        {
+            Ok((event, stream)) => host.traffic.ready().await.notify(event, Some(stream.into())),
+            Err(error) => {
+                tracing::debug!(%error, "failed to accept connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
     }
 }

@@ -25,8 +25,7 @@ use netlink_packet_route::AddressFamily;
 use parking_lot::{Condvar, Mutex};
 use shoal_model::{GATEWAY_BRIDGE, Protocol};
 
-use super::table::BindAddress;
-use super::transparent_proxy::TransparentProxy;
+use super::client_addresses::ClientAddresses;
 use crate::host::addresses::all_addresses;
 use crate::host::conntrack;
 use crate::host::generation::current_generation;
@@ -34,6 +33,7 @@ use crate::host::links;
 use crate::host::namespace::Namespace;
 use crate::host::rtnetlink::{FAMILIES, Rtnetlink, TRANSPARENT_MARK};
 use crate::host::tools::run;
+use crate::mesh::table::BindAddress;
 use conflicts::Conflict;
 use iptables::{Accepted, Firewall};
 use reservations::Reservations;
@@ -117,7 +117,7 @@ impl Capture {
         ingress: Namespace,
         listeners: (LocalPorts, Option<LocalPorts>),
         advertised: IpAddr,
-        clients: Arc<TransparentProxy>,
+        clients: Arc<ClientAddresses>,
     ) -> io::Result<Self> {
         // The previous proxy's rules are in place until the first check.
         clients.is_ready.store(links::index(ingress::HOST_DEVICE).is_some(), Relaxed);
@@ -171,7 +171,7 @@ struct Keeper {
     ingress: Namespace,
     listeners: (LocalPorts, Option<LocalPorts>),
     advertised: IpAddr,
-    clients: Arc<TransparentProxy>,
+    clients: Arc<ClientAddresses>,
     ports: Ports,
     reservations: Reservations,
     /// The ports that other programs had first. A port that is served is never given up.

@@ -18,9 +18,9 @@ use socket2::{Socket, Type};
 use crate::handover::{self, Inheritable};
 use crate::host::addresses::all_networks;
 use crate::host::bind::drop_all_packets;
-use crate::mesh::client;
+use crate::mesh::broker::client_addresses::set_transparent;
+use crate::mesh::broker::new_socket;
 use crate::mesh::table::BindAddress;
-use crate::mesh::transparent_proxy::set_transparent;
 
 /// Maximum number of the host's IPv4 addresses to hold. The kernel lists the engine's bridges last.
 const ADDRESSES_MAX: usize = 6;
@@ -73,7 +73,7 @@ impl Reservations {
 
 fn reserve(port: &BindAddress, at: SocketAddr) -> io::Result<Socket> {
     let is_tcp = port.protocol == Protocol::Tcp;
-    let socket = client::socket(at, if is_tcp { Type::STREAM } else { Type::DGRAM })?;
+    let socket = new_socket(at, if is_tcp { Type::STREAM } else { Type::DGRAM })?;
     // The rules then do not take it for another program.
     set_transparent(&socket, at)?;
     drop_all_packets(&socket)?;

@@ -17,7 +17,7 @@ use socket2::{Socket, Type};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::client;
+use super::new_socket;
 use crate::host::namespace::{Namespace, inside};
 
 /// Minimum interval between two background lookups of a task.
@@ -98,8 +98,15 @@ impl LocalTasks {
         }
     }
 
+    /// Looks up a known task again.
+    pub(super) fn relocate(self: &Arc<Self>, task: TaskId) {
+        if self.cached(task).is_some() {
+            self.refresh(task);
+        }
+    }
+
     /// Starts a lookup, unless there was one recently.
-    pub(super) fn refresh(self: &Arc<Self>, task: TaskId) {
+    fn refresh(self: &Arc<Self>, task: TaskId) {
         let mut known = self.known.lock();
         let looked_up_at = &mut known.entry(task).or_default().looked_up_at;
         if looked_up_at.is_none_or(|at| at.elapsed() >= LOOKUP_INTERVAL) {
@@ -123,7 +130,7 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn socket(&self, kind: Type) -> io::Result<Socket> {
-        inside(self.namespace.as_ref(), || client::socket(self.addr, kind))
+        inside(self.namespace.as_ref(), || new_socket(self.addr, kind))
     }
 }
 
