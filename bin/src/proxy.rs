@@ -1,4 +1,4 @@
-//! The entry point of the proxy process, which is the daemon's program with another subcommand.
+//! The entry points of the proxy and its supervisor, which are subcommands of the daemon's program.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -9,20 +9,27 @@ use shoal_config::{LogFormat, NodeConfig};
 use shoal_net::proxy::{self, Launcher};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-/// Internal subcommand that runs a daemon's proxy. Its arguments are the log format, the log filter, and
-/// the data directory, which only identifies the process in a listing.
+/// Internal subcommand that runs the supervisor of a daemon's proxy. Its arguments are the log format,
+/// the log filter, and the data directory, which only identifies the process in a listing.
+pub const SUPERVISOR: &str = "proxy-supervisor";
+/// Internal subcommand that runs a supervisor's proxy, with the same arguments.
 pub const PROXY: &str = "proxy";
 /// Subcommand that serves the network driver until a daemon starts.
 pub const NETWORK_DRIVER: &str = "network-driver";
 
 pub(crate) fn launcher(config: &NodeConfig) -> Launcher {
     let format = if config.log_format == LogFormat::Json { "json" } else { "text" };
-    let args: [OsString; 4] =
-        [PROXY.into(), format.into(), config.log_level.to_string().into(), config.data_dir.clone().into()];
+    launch(
+        SUPERVISOR,
+        vec![format.into(), config.log_level.to_string().into(), config.data_dir.clone().into()],
+    )
+}
+
+fn launch(subcommand: &'static str, args: Vec<OsString>) -> Launcher {
     Arc::new(move || {
         // `/proc/self/exe` is the running binary, even after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("node").args(&args);
+        command.arg0("node").arg(subcommand).args(&args);
         // The proxy needs no setting, and must not keep a join token.
         command.env_remove("SHOAL_JOIN");
         command
@@ -33,18 +40,24 @@ pub(crate) fn launcher(config: &NodeConfig) -> Launcher {
 #[must_use]
 pub fn run(args: &[OsString]) -> Option<ExitCode> {
     let default = || Targets::new().with_default(LevelFilter::INFO);
-    let (run, format, filter): (fn() -> _, _, _) = match args {
-        [_, name, format, filter, _] if name == PROXY => {
+    let (name, format, filter) = match args {
+        [_, name, format, filter, _] if name == SUPERVISOR || name == PROXY => {
             let format = if format == "json" { LogFormat::Json } else { LogFormat::Text };
-            (proxy::run, format, filter.to_str().and_then(|it| it.parse().ok()).unwrap_or_else(default))
+            (name, format, filter.to_str().and_then(|it| it.parse().ok()).unwrap_or_else(default))
         }
-        [_, name] if name == NETWORK_DRIVER => (proxy::run_at_boot, LogFormat::Json, default()),
+        [_, name] if name == NETWORK_DRIVER => (name, LogFormat::Json, default()),
         _ => return None,
     };
     crate::logs::init(format, filter);
     crate::priority::raise();
     // `killall node` must not end the connections.
-    let _ = std::fs::write("/proc/self/comm", "shoal-proxy");
-    let result = run().inspect_err(|error| tracing::error!(%error, "proxy exited with an error"));
+    let _ = std::fs::write("/proc/self/comm", if name == PROXY { "shoal-proxy-io" } else { "shoal-proxy" });
+
+    let result = match name.to_str() {
+        Some(SUPERVISOR) => proxy::run(launch(PROXY, args[2..].to_vec())),
+        Some(PROXY) => proxy::run_sandboxed(),
+        _ => proxy::run_at_boot(),
+    };
+    let result = result.inspect_err(|error| tracing::error!(%error, "proxy exited with an error"));
     Some(result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }

@@ -53,7 +53,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of a proxy's calls in progress.
 const CALLS_MAX: usize = 256;
 
-/// Returns the command that runs [`run`](super::run) in this process's program.
+/// Returns the command that runs a supervisor or a proxy in this process's program.
 pub type Launcher = Arc<dyn Fn() -> Command + Send + Sync>;
 
 /// The services that the daemon provides to its proxies.

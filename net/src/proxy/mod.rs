@@ -1,17 +1,21 @@
-//! The proxy: a process that holds everything that must outlive the daemon.
+//! The two processes that hold everything that must outlive the daemon.
 //!
-//! It serves published ports, DNS and the engine's network driver, and owns the network namespaces. The
-//! daemon starts it, and sends it the routes over a Unix socket. Without a daemon, it keeps serving
-//! the last routes that it received.
+//! The *supervisor* owns the network namespaces and the listeners, and serves DNS and the engine's
+//! network driver. The daemon starts it, and sends it the routes over a Unix socket. Without a
+//! daemon, it keeps the last routes that it received. Its child, the *proxy*, handles the traffic of
+//! published ports in a sandbox. To the daemon, the two are one proxy.
 //!
 //! When the daemon's program or settings change, it starts another proxy, which takes over the
 //! listeners. The old one is *retired*: it accepts no clients, but still follows the routes, and exits
 //! after its last connection.
 
+mod channel;
+mod child;
 mod client;
 mod dirs;
 mod messages;
 mod namespaces;
+mod sandboxed;
 mod server;
 mod session;
 
@@ -22,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use shoal_model::NodeId;
 
 pub use client::{Daemon, Launcher, ProxyClient};
+pub use sandboxed::run_sandboxed;
 pub use server::{run, run_at_boot};
 
 /// The settings of a proxy, which it reads from its standard input.

@@ -1,4 +1,4 @@
-//! The proxy process: its start, its connections and its end.
+//! The supervisor process: its start, its connections and its end.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, Write as _};
@@ -16,16 +16,18 @@ use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_blocking, spawn_local};
 use tokio::time::{Instant, timeout};
 
-use super::Config;
+use super::channel::Question;
+use super::child::Child;
 use super::dirs::{self, SocketDir};
 use super::messages::{self, Answer, Hello, QUERY, Query, RETIRE, SESSION};
 use super::namespaces::Namespaces;
 use super::session::{Calls, Ended, Session, Tables};
+use super::{Config, Launcher};
 use crate::dns::{self, DnsServer};
 use crate::driver::Driver;
 use crate::handover;
 use crate::limits::open_files;
-use crate::mesh::{self, LoadBalancer, Presence, RESTART_TIMEOUT};
+use crate::mesh::{self, MeshStats, Presence, RESTART_TIMEOUT};
 
 const TICK: Duration = Duration::from_secs(2);
 /// How long a proxy with nothing to serve waits for a daemon. The engine may be restarting containers.
@@ -36,25 +38,26 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a daemon's proxy, with the [`Config`] on standard input, until it has nothing left to do.
+/// Runs a supervisor, with the [`Config`] on standard input, until it has nothing left to do.
+/// `launcher` starts [`run_sandboxed`](super::run_sandboxed).
 ///
 /// # Errors
 /// Fails if the configuration is invalid, or the proxy cannot create its threads or its socket.
-pub fn run() -> io::Result<()> {
+pub fn run(launcher: Launcher) -> io::Result<()> {
     let config: Config = messages::receive_blocking(&mut io::stdin())?;
-    serve(&SocketDir::of(&config)?, Some(&config))
+    serve(&SocketDir::of(&config)?, Some(&config), Some(launcher))
 }
 
-/// Runs a proxy with only the network driver, so that the engine can start containers before the daemon
-/// runs. Returns at once if the host has a proxy.
+/// Runs a supervisor with only the network driver, so that the engine can start containers before the
+/// daemon runs. Returns at once if the host has a proxy.
 ///
 /// # Errors
 /// Same as [`run`].
 pub fn run_at_boot() -> io::Result<()> {
-    serve(&SocketDir::open(&dirs::host_dir()?)?, None)
+    serve(&SocketDir::open(&dirs::host_dir()?)?, None, None)
 }
 
-fn serve(dir: &SocketDir, config: Option<&Config>) -> io::Result<()> {
+fn serve(dir: &SocketDir, config: Option<&Config>, launcher: Option<Launcher>) -> io::Result<()> {
     // Signals for the daemon's terminal or process group must not reach the proxy.
     let _ = rustix::process::setsid();
     open_files::raise_limit();
@@ -69,7 +72,7 @@ fn serve(dir: &SocketDir, config: Option<&Config>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let path = dir.socket(std::process::id());
     LocalSet::new().block_on(&runtime, async {
-        let server = Rc::new(Server::start(config)?);
+        let server = Rc::new(Server::start(config, launcher)?);
         spawn_local(Rc::clone(&server).accept(UnixListener::bind(&path)?));
         drop(starting);
         tracing::info!(pid = std::process::id(), "proxy started");
@@ -81,6 +84,9 @@ fn serve(dir: &SocketDir, config: Option<&Config>) -> io::Result<()> {
         let _exiting = spawn_blocking(move || locking.lock()).await??;
         if !server.is_retired.get() {
             server.clean_up(dir.list().into_iter().all(|pid| connect(dir, pid).is_err())).await;
+        }
+        if let Some(child) = &server.child {
+            child.stop().await;
         }
         tracing::info!(pid = std::process::id(), "proxy stopped");
         Ok(())
@@ -114,7 +120,7 @@ struct Server {
     names: Arc<DnsServer>,
     driver: RefCell<Option<Driver>>,
     /// `None` at boot.
-    balancer: Option<LoadBalancer>,
+    child: Option<Arc<Child>>,
     calls: Arc<Calls>,
     tables: RefCell<Tables>,
     /// How and when the last session has ended, or `None` while there is one.
@@ -124,7 +130,7 @@ struct Server {
 }
 
 impl Server {
-    fn start(config: Option<&Config>) -> io::Result<Self> {
+    fn start(config: Option<&Config>, launcher: Option<Launcher>) -> io::Result<Self> {
         let namespaces = match config {
             Some(config) if config.shares_host() && !config.settings.has_engine => {
                 Err("this node has no engine".into())
@@ -141,8 +147,8 @@ impl Server {
         let driver =
             driver.map(|it| Driver::start(&it.dir, it.overlay.clone(), Arc::clone(&names))).transpose()?;
         let calls = Arc::<Calls>::default();
-        let balancer = config.map(|config| {
-            LoadBalancer::start(mesh::Config {
+        let child = config.zip(launcher).map(|(config, launcher)| {
+            let config = mesh::Config {
                 node: config.node,
                 addr: config.addr,
                 addresses: Arc::clone(&calls) as _,
@@ -151,7 +157,8 @@ impl Server {
                 at: config.settings.at.clone(),
                 overlay,
                 ingress: available.and_then(|namespaces| namespaces.ingress.as_deref().cloned()),
-            })
+            };
+            Child::start(config, launcher)
         });
         Ok(Self {
             fingerprint: messages::fingerprint(config)?,
@@ -159,7 +166,7 @@ impl Server {
             namespaces: RefCell::new(namespaces),
             names,
             driver: RefCell::new(driver),
-            balancer: balancer.transpose()?,
+            child: child.transpose()?,
             calls,
             tables: RefCell::default(),
             ended: Cell::new(Some((Ended::Lost, Instant::now()))),
@@ -181,17 +188,19 @@ impl Server {
     async fn until_unused(&self) {
         loop {
             let _ = timeout(TICK, self.changed.notified()).await;
-            if let Some(balancer) = &self.balancer {
-                balancer.set_presence(self.presence());
-                balancer.refresh();
+            let mut has_traffic = false;
+            if let Some(child) = &self.child {
+                child.broker.set_presence(self.presence());
+                child.broker.refresh();
+                has_traffic = !child.is_idle().await;
             }
             let driver = self.driver.borrow();
             // The other nodes' names are up to date.
             let is_yielding = self.shares_host && self.presence() >= Presence::Gone;
             driver.iter().for_each(|driver| driver.set_yielding(is_yielding));
-            let is_idle = self.balancer.as_ref().is_none_or(LoadBalancer::is_idle)
-                && (is_yielding || !driver.as_ref().is_some_and(Driver::has_endpoints));
-            let patience = if self.balancer.is_some() { IDLE_TIMEOUT } else { BOOT_TIMEOUT };
+            let is_idle =
+                !has_traffic && (is_yielding || !driver.as_ref().is_some_and(Driver::has_endpoints));
+            let patience = if self.child.is_some() { IDLE_TIMEOUT } else { BOOT_TIMEOUT };
             let is_unused = match self.ended.get() {
                 Some((Ended::Left, _)) => true,
                 _ if self.is_retired.get() => is_idle && self.names.has_stopped(),
@@ -211,8 +220,8 @@ impl Server {
             driver.remove().await;
         }
         if is_last || matches!(self.ended.get(), Some((Ended::Left, _))) {
-            if let Some(balancer) = &self.balancer {
-                balancer.close().await;
+            if let Some(child) = &self.child {
+                child.close().await;
             }
             self.namespaces.replace(Err(String::new())).into_iter().for_each(Namespaces::remove);
         }
@@ -260,11 +269,11 @@ impl Server {
         }
         let set_ended = |ended| {
             self.ended.set(ended);
-            self.balancer.iter().for_each(|balancer| balancer.set_presence(self.presence()));
+            self.child.iter().for_each(|child| child.broker.set_presence(self.presence()));
         };
         set_ended(None);
-        let Self { names, balancer, driver, calls, tables, .. } = self;
-        let session = Session { names, balancer: balancer.as_ref(), driver, calls, tables };
+        let Self { names, child, driver, calls, tables, .. } = self;
+        let session = Session { names, broker: child.as_ref().map(|it| &it.broker), driver, calls, tables };
         set_ended(Some(session.run(&mut stream, &hello).await));
         self.changed.notify_one();
         // The daemon waits for the end of the stream, which the exit of this process causes.
@@ -275,17 +284,16 @@ impl Server {
     }
 
     async fn query(&self, mut stream: UnixStream) -> io::Result<()> {
-        let balancer = self.balancer.as_ref();
-        let (query, version) = messages::receive(&mut stream).await?;
-        let answer = match query {
-            Query::Mesh => Answer::Mesh(balancer.map(LoadBalancer::stats).unwrap_or_default()),
-            Query::Names => Answer::Names(self.names.stats()),
-            Query::Drain(task) => Answer::Open(balancer.map(|it| it.drain(task)).unwrap_or_default()),
-            Query::TunneledRequests => {
-                let requests =
-                    balancer.map_or(0, LoadBalancer::tunneled_requests).try_into().unwrap_or(u32::MAX);
-                Answer::Open(OpenConnections { requests, all: requests })
+        let (query, version) = messages::receive::<Query>(&mut stream).await?;
+        let answer = match (query, &self.child) {
+            (Query::Names, _) => Answer::Names(self.names.stats()),
+            (Query::Mesh, Some(child)) => Answer::Mesh(child.stats().await),
+            (Query::Mesh, None) => Answer::Mesh(MeshStats::default()),
+            (Query::Drain(task), Some(child)) => Answer::Open(child.count(Question::Drain(task)).await),
+            (Query::TunneledRequests, Some(child)) => {
+                Answer::Open(child.count(Question::TunneledRequests).await)
             }
+            (Query::Drain(_) | Query::TunneledRequests, None) => Answer::Open(OpenConnections::default()),
         };
         messages::send(&mut stream, &answer, version).await
     }
@@ -298,7 +306,7 @@ impl Server {
         }
         let successor = successor.into_std()?;
         let sent = successor.set_nonblocking(false).and_then(|()| handover::send_all(&successor));
-        self.balancer.iter().for_each(LoadBalancer::retire);
+        self.child.iter().for_each(|child| child.broker.retire());
         self.is_retired.set(true);
         self.namespaces.borrow().iter().for_each(Namespaces::disown);
         drop(successor);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::messages::{self, Call, Hello, Response, ToDaemon, ToProxy};
 use crate::dns::DnsServer;
 use crate::driver::Driver;
-use crate::mesh::{Addresses, Leader, LoadBalancer, Location, RESTART_TIMEOUT};
+use crate::mesh::{Addresses, Broker, Leader, Location, RESTART_TIMEOUT};
 
 /// Maximum number of messages that wait to be sent.
 const QUEUE_MAX: usize = 1_024;
@@ -99,7 +99,7 @@ pub(super) struct Tables {
 
 pub(super) struct Session<'a> {
     pub(super) names: &'a DnsServer,
-    pub(super) balancer: Option<&'a LoadBalancer>,
+    pub(super) broker: Option<&'a Broker>,
     pub(super) driver: &'a RefCell<Option<Driver>>,
     pub(super) calls: &'a Calls,
     pub(super) tables: &'a RefCell<Tables>,
@@ -158,7 +158,7 @@ impl Session<'_> {
                 self.names.update_consul(|zone| zone.view = view.clone());
             }
             ToProxy::Exclusions(exclusions) => {
-                self.balancer.iter().for_each(|it| it.set_silent_nodes(exclusions.nodes.clone()));
+                self.broker.iter().for_each(|it| it.set_silent_nodes(exclusions.nodes.clone()));
                 self.names.update_consul(|zone| zone.exclusions = exclusions);
             }
             ToProxy::Resolver(id, resolver) => {
@@ -176,10 +176,10 @@ impl Session<'_> {
             ToProxy::Ingress(changes) => {
                 let config = &mut self.tables.borrow_mut().ingress;
                 config.apply(changes);
-                self.balancer.iter().for_each(|balancer| balancer.set_ingress(config));
+                self.broker.iter().for_each(|broker| broker.set_ingress(config));
             }
-            ToProxy::Origins(origins) => self.balancer.iter().for_each(|it| it.set_origins(&origins)),
-            ToProxy::PeerRestarting(node) => self.balancer.iter().for_each(|it| it.peer_restarting(node)),
+            ToProxy::Origins(origins) => self.broker.iter().for_each(|it| it.set_origins(&origins)),
+            ToProxy::PeerRestarting(node) => self.broker.iter().for_each(|it| it.peer_restarting(node)),
             ToProxy::Response(number, response) => {
                 if let Some(caller) = self.calls.0.lock().waiting.remove(&number) {
                     let _ = caller.send(response);
@@ -200,6 +200,6 @@ impl Session<'_> {
         self.names.set_table(Arc::new(tables.names.clone()));
         // Hostname routes are only for DNS. Their tasks are also covered by their service's route.
         changes.retain(|change| !change.is_hostname_route());
-        self.balancer.iter().for_each(|balancer| balancer.follow(&changes));
+        self.broker.iter().for_each(|broker| broker.follow(&changes));
     }
 }

@@ -234,7 +234,7 @@ impl Host {
             let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
         };
         self.freeze_node(true)?;
-        let proxies = self.proxies()?;
+        let proxies = self.proxy_processes()?;
         self.signal_processes("STOP", &proxies)?;
         self.hang_engine(true)?;
         let processes = container_processes(&self.group).into_iter();

@@ -272,7 +272,7 @@ impl Host {
 
     /// Adds up a measurement of the daemon and its proxies, except those that exit meanwhile.
     fn node_total(&self, measure: impl Fn(u32) -> Result<u64>) -> Result<u64> {
-        let proxies: u64 = self.proxies()?.into_iter().filter_map(|pid| measure(pid).ok()).sum();
+        let proxies: u64 = self.proxy_processes()?.into_iter().filter_map(|pid| measure(pid).ok()).sum();
         Ok(measure(self.pid_of("node")?)? + proxies)
     }
 

@@ -17,17 +17,32 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
 impl Host {
-    /// Returns the process IDs of the proxies, including retired ones and `node network-driver`.
+    /// Returns the process IDs of the supervisors, including retired ones and `node network-driver`.
     pub fn proxies(&self) -> Result<Vec<u32>> {
+        self.proxies_named("shoal-proxy", "proxy-supervisor")
+    }
+
+    /// Returns the process IDs of the supervisors' children.
+    fn sandboxed_proxies(&self) -> Result<Vec<u32>> {
+        self.proxies_named("shoal-proxy-io", "proxy")
+    }
+
+    /// Returns the supervisors and their children.
+    pub(super) fn proxy_processes(&self) -> Result<Vec<u32>> {
+        Ok([self.proxies()?, self.sandboxed_proxies()?].concat())
+    }
+
+    fn proxies_named(&self, name: &str, subcommand: &str) -> Result<Vec<u32>> {
         let is_proxy = |pid: &u32| {
             let read = |file| self.process_file(*pid, file).unwrap_or_default();
             let status = read("status");
-            let has = |line| status.lines().any(|it| it == line);
+            let has = |line: &str| status.lines().any(|it| it == line);
             // A process has its sockets until the last of its threads has exited.
             let has_exited = has("State:\tZ (zombie)") && has("Threads:\t1");
             // A proxy starts as `/proc/self/exe`, and then renames itself.
-            let is_starting = has("Name:\texe") && read("cmdline").starts_with("node\0proxy\0");
-            (has("Name:\tshoal-proxy") || is_starting) && !has_exited
+            let is_starting =
+                has("Name:\texe") && read("cmdline").starts_with(&format!("node\0{subcommand}\0"));
+            (has(&format!("Name:\t{name}")) || is_starting) && !has_exited
         };
         let entries = fs::read_dir(self.inside().path("/proc"))?.flatten();
         Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_proxy).collect())
@@ -44,10 +59,18 @@ impl Host {
 
     /// Kills the proxies with SIGKILL, and waits for their exit. A running daemon starts a new one.
     pub fn kill_proxies(&self) -> Result<()> {
-        let killed = self.proxies()?;
-        self.signal_processes("KILL", &killed)?;
+        self.kill_and_wait(&self.proxy_processes()?)
+    }
+
+    /// Like [`Self::kill_proxies`], but spares the supervisors.
+    pub fn kill_sandboxed_proxies(&self) -> Result<()> {
+        self.kill_and_wait(&self.sandboxed_proxies()?)
+    }
+
+    fn kill_and_wait(&self, killed: &[u32]) -> Result<()> {
+        self.signal_processes("KILL", killed)?;
         wait::until(&format!("the proxies of h{} to exit", self.number()), TIMEOUT, POLL, || {
-            let running = self.proxies()?;
+            let running = self.proxy_processes()?;
             wait::seen(!killed.iter().any(|pid| running.contains(pid)), || format!("{running:?}"))
         })
         .map(drop)

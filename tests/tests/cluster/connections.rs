@@ -249,7 +249,12 @@ fn restarts(lab: &mut Lab, peer: Peer) -> Result<()> {
         host.inside().run(&["nft", "flush", "ruleset"])?;
         sessions.survive(&format!("a firewall reload on h{number}"), || Ok(()))?;
     }
-    Sessions::all(&cluster).map(drop).context("new clients fail after the restarts")
+    Sessions::all(&cluster).context("new clients fail after the restarts")?;
+
+    for number in [ENTRY, SERVER] {
+        cluster.lab.host(number).kill_sandboxed_proxies()?;
+    }
+    Sessions::all(&cluster).map(drop).context("new clients fail after a crash of the proxies")
 }
 
 fn await_proxies(host: &Host, is_expected: impl Fn(&[u32]) -> bool) -> Result<()> {

@@ -288,7 +288,7 @@ fn port_ranges(lab: &mut Lab, peer: Peer) -> Result<()> {
         cluster.api(1).post("/services/create", &spec)
     };
     let descriptors = || {
-        let script = "cd /proc; for pid in $(grep -lsxE 'node|shoal-proxy' [0-9]*/comm | cut -d/ -f1); do
+        let script = "cd /proc; for pid in $(grep -lsxE 'node|shoal-proxy.*' [0-9]*/comm | cut -d/ -f1); do
                         ls $pid/fd || true
                       done";
         anyhow::Ok(host.inside().script(script)?.lines().count())

@@ -88,7 +88,7 @@ fn down_after_kill(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let before = traces(host)?;
     up_with_overlay(host)?;
-    host.inside().run(&["pkill", "-KILL", "--full", "data-dir .*/node[23]/|^node proxy .*/node[2]/"])?;
+    host.inside().run(&["pkill", "-KILL", "--full", "data-dir .*/node[23]/|^node proxy.*/node[2]/"])?;
     down(host, &before)
 }
 
@@ -97,7 +97,7 @@ fn down_without_nodes(lab: &mut Lab, _: Peer) -> Result<()> {
     let host = lab.host(1);
     let before = traces(host)?;
     up_with_overlay(host)?;
-    host.inside().run(&["pkill", "-KILL", "--full", "data-dir .*/node[123]/|^node proxy .*/node[1]/"])?;
+    host.inside().run(&["pkill", "-KILL", "--full", "data-dir .*/node[123]/|^node proxy.*/node[1]/"])?;
     let _ports = eventually("the nodes' ports", || {
         host.inside().in_network(|| {
             Ok(ADDRESSES

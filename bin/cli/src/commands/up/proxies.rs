@@ -35,9 +35,11 @@ pub(super) async fn stop(layout: &Layout) {
     daemon::stop_matching(is_own, GRACE).await;
 }
 
-/// Returns the data directory in a proxy's command line, or `None` for another program.
+/// Returns the data directory in the command line of a proxy or its supervisor.
 fn data_dir(command: &[u8]) -> Option<&Path> {
-    let args = command.strip_prefix(b"node\0proxy\0")?.strip_suffix(b"\0")?;
+    let args =
+        command.strip_prefix(b"node\0proxy-supervisor\0").or_else(|| command.strip_prefix(b"node\0proxy\0"));
+    let args = args?.strip_suffix(b"\0")?;
     args.rsplit(|byte| *byte == 0).next().map(|dir| Path::new(OsStr::from_bytes(dir)))
 }
 
@@ -88,6 +90,7 @@ mod tests {
     fn only_a_proxy_has_a_data_directory() {
         assert_eq!(data_dir(b"node\0proxy\0text\0info\0/a b/data\0"), Some(Path::new("/a b/data")));
         assert_eq!(data_dir(b"node\0--data-dir\0/a b/data\0"), None);
+        assert_eq!(data_dir(b"node\0proxy-supervisor\0text\0info\0/data\0"), Some(Path::new("/data")));
         assert_eq!(data_dir(b""), None);
     }
 }
