@@ -28,6 +28,11 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(6 * 3_600);
 const RATE_LIMIT_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum number of certificates that are kept in case their routes return.
 const UNUSED_MAX: usize = 1_000;
+/// Let's Encrypt allows an account 100 orders in an hour. Failing names may use half of them.
+const FAILED_ORDERS_MAX: usize = 50;
+const FAILED_ORDERS_WINDOW: Duration = Duration::from_secs(3_600);
+/// When an order that exceeds this limit is planned again.
+const POSTPONEMENT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
@@ -129,6 +134,14 @@ pub fn plan(state: &State, routes: &[HttpRoute], probes: &mut Probes, now: Times
         }
     }
 
+    if failed_orders(state, now) >= FAILED_ORDERS_MAX {
+        for planned in steps.iter_mut().filter(|it| it.is_doubtful && matches!(it.step, Step::Order(_))) {
+            if certificate_of(&planned.name).valid(now).is_none() {
+                planned.due_at = planned.due_at.max(now.plus(POSTPONEMENT));
+            }
+        }
+    }
+
     let mut removals = Vec::new();
     for (name, certificate) in stored.iter().filter(|(name, _)| !needs.contains_key(*name)) {
         if certificate.secrets.is_empty() {
@@ -160,6 +173,12 @@ pub fn plan(state: &State, routes: &[HttpRoute], probes: &mut Probes, now: Times
         (planned.step, turn, certificate.issued.is_none(), failures, planned.name.clone())
     });
     Plan { steps, next_at }
+}
+
+/// Returns the number of recent orders that have not led to a certificate.
+fn failed_orders(state: &State, now: Timestamp) -> usize {
+    let times = state.ingress().certificates.values().flat_map(|certificate| &certificate.ordered_at);
+    times.filter(|at| now.since(**at) < FAILED_ORDERS_WINDOW).count()
 }
 
 /// Returns whether a certificate has failed to load, or its secrets have changed since.
@@ -262,7 +281,8 @@ pub fn record_window(certificate: &mut Certificate, window: Option<RenewalWindow
 mod tests {
     use proptest::prelude::*;
     use shoal_model::Secret;
-    use shoal_state::ingress::{Issued, LETS_ENCRYPT, Order};
+    use shoal_state::ingress::{IngressWrite, Issued, LETS_ENCRYPT, Order};
+    use shoal_state::testkit::{self, Cluster};
 
     use super::*;
 
@@ -321,6 +341,29 @@ mod tests {
 
         settings.version += 1;
         assert_eq!(next_step(&settings, &certificate, Method::Http).due_at, START.plus(DAY));
+    }
+
+    #[test]
+    fn failing_names_leave_orders_of_the_account_to_others() {
+        let mut cluster = Cluster::without_consul_api();
+        let settings = IngressSettings { is_enabled: true, ..IngressSettings::default() };
+        cluster.write(IngressWrite::Settings(settings).into());
+        let failed = Certificate { ordered_at: vec![START; FAILED_ORDERS_MAX], ..Certificate::default() };
+        cluster.write(IngressWrite::Certificate("others".into(), failed).into());
+
+        let mut service = testkit::service(1, "web");
+        service.spec.labels.insert("shoal.route".into(), "good.example.com:80,bad.example.com:80".into());
+        let routes = ingress::routes_of(&cluster.state, None, &service);
+        let mut probes = Probes::default();
+        probes.insert("good.example.com".into(), Reach::Cluster { is_http_open: true }, START);
+        probes.insert("bad.example.com".into(), Reach::Unknown, START);
+
+        let mut due = |now| {
+            let steps = plan(&cluster.state, &routes, &mut probes, now).steps;
+            Vec::from_iter(steps.into_iter().filter(|it| it.step != Step::Remove).map(|it| it.name))
+        };
+        assert_eq!(due(START), ["good.example.com"]);
+        assert_eq!(due(START.plus(FAILED_ORDERS_WINDOW)).len(), 2);
     }
 
     proptest! {
