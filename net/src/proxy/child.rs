@@ -151,7 +151,7 @@ impl Child {
         let mut command = (self.launcher)();
         sandbox::prepare(&mut command);
         command.envs(ROOT_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        let process = Process(command.stdin(OwnedFd::from(theirs)).spawn()?);
+        let process = Process(command.stdin(OwnedFd::from(theirs)).stderr(sandbox::log_pipe()?).spawn()?);
         Ok((process, UnixStream::from_std(ours)?))
     }
 

@@ -15,7 +15,7 @@ const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
 /// Returns the bytes of memory that the host has, or the limit of this process's cgroup if that is
 /// lower. The result is also available inside the sandbox.
-pub fn host_memory() -> u64 {
+fn host_memory() -> u64 {
     static BYTES: OnceLock<u64> = OnceLock::new();
 
     *BYTES.get_or_init(|| {

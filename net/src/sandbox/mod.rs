@@ -5,6 +5,7 @@
 //! which not every host provides.
 
 mod filter;
+mod log;
 mod memory;
 mod privileges;
 #[cfg(test)]
@@ -20,7 +21,8 @@ use landlock::{
 };
 use rustix::process::{Signal, chroot, set_parent_process_death_signal};
 
-pub use memory::{host_memory, memory_limit};
+pub use log::log_pipe;
+pub use memory::memory_limit;
 
 /// The only variable that the program may need in order to start.
 const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";

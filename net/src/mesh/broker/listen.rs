@@ -374,7 +374,8 @@ async fn lend(host: &Host, entrance: Entrance, socket: &Socket) {
         loop {
             let traffic = attached.borrow_and_update().clone();
             if let Some(traffic) = traffic {
-                let Ok(copy) = socket.try_clone() else {
+                // All copies share this flag, so an earlier traffic side may have cleared it.
+                let Ok(copy) = socket.set_nonblocking(true).and_then(|()| socket.try_clone()) else {
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 };
