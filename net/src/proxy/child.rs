@@ -89,7 +89,12 @@ impl Child {
             return self.broker.stats(*report);
         }
         let warning = self.link.lock().clone().err().unwrap_or_default();
-        MeshStats { warning, ..self.broker.stats(Report::default()) }
+        let mut stats = self.broker.stats(Report::default());
+        // The ports are open, but nothing serves their clients.
+        for port in stats.ports.iter_mut().filter(|port| port.error.is_empty()) {
+            port.error.clone_from(&warning);
+        }
+        MeshStats { warning, ..stats }
     }
 
     pub(super) async fn count(&self, question: Question) -> OpenConnections {
