@@ -1,4 +1,4 @@
-//! The uploads of all stacks. The state has only their descriptions, and the engines their content.
+//! The uploads of all stacks. The state has only their descriptions, and the holders their content.
 
 use std::sync::Arc;
 
