@@ -5,27 +5,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_model::ingress::{Declaration, Definition, TraefikSettings, parse_middlewares};
 use shoal_model::labels::Labels;
 
-use super::options::Options;
+use super::options::{Options, is_true};
 use super::plan::{Input, Plan};
 use super::providers::check_rules;
-use super::service::labels;
+use super::service::{Origin, labels};
 
 /// The TLS options that select algorithms, and not clients.
-const ALGORITHMS: [&str; 8] = [
+const ALGORITHMS: [&str; 7] = [
     "alpnprotocols",
     "ciphersuites",
     "curvepreferences",
     "disablesessiontickets",
     "maxversion",
-    "minversion",
     "preferserverciphersuites",
     "snistrict",
 ];
 
+/// Options of middlewares that files often list without turning them on.
+const UNSUPPORTED_FLAGS: [&str; 2] = ["headers.isdevelopment", "headers.sslforcehost"];
+
 type Groups = BTreeMap<String, Options>;
 
 pub(super) fn convert(input: &Input<'_>, mut files: Options, plan: &mut Plan) {
-    convert_tls(&mut files, plan);
+    convert_tls(input, &mut files, plan);
 
     let services = files.take_groups("http.services");
     convert_middlewares(input, files.take_groups("http.middlewares"), &services, plan);
@@ -44,11 +46,19 @@ pub(super) fn convert(input: &Input<'_>, mut files: Options, plan: &mut Plan) {
     plan.refuse_all(files);
 }
 
-fn convert_tls(files: &mut Options, plan: &mut Plan) {
+fn convert_tls(input: &Input<'_>, files: &mut Options, plan: &mut Plan) {
     for (name, mut options) in files.take_groups("tls.options") {
         let key = options.key("");
-        if options.values.get("minversion").is_some_and(|version| version == "VersionTLS13") {
-            plan.refuse(&options.key("minversion"), "the ingress also accepts TLS 1.2");
+        let version = options.key("minversion");
+        if options.take("minversion").as_deref() == Some("VersionTLS13") && !input.ignores(&version) {
+            let problem = "the ingress also accepts TLS 1.2";
+            if name != "default" {
+                plan.notes.push(format!(
+                    "{version}: {problem}, so its routers respond with 503: see --traefik-ignore"
+                ));
+                continue;
+            }
+            plan.refuse(&version, problem);
         }
 
         options.discard(&ALGORITHMS);
@@ -87,6 +97,7 @@ fn convert_middlewares(input: &Input<'_>, mut middlewares: Groups, services: &Gr
 
     let chosen = parse_middlewares(&input.flags.middlewares_add.clone().unwrap_or_default(), "");
     for (name, mut options) in middlewares.into_iter().filter(|(name, _)| !chosen.contains_key(name)) {
+        options.values.retain(|key, value| is_true(value) || !UNSUPPORTED_FLAGS.contains(&key.as_str()));
         inline_users(input, &mut options, plan);
         inline_error_servers(&mut options, services);
 
@@ -107,6 +118,14 @@ fn inline_users(input: &Input<'_>, options: &mut Options, plan: &mut Plan) {
     let Some(path) = options.take("basicauth.usersfile").map(|path| input.traefik.path(&path)) else {
         return;
     };
+
+    // The managers can read a secret that a client cannot.
+    let is_secret = input.traefik.mounts().get(&path) == Some(&Origin::Secret);
+    if is_secret && input.files.get(&path).is_some_and(Result::is_err) {
+        options.values.insert("basicauth.usersfile".into(), path);
+        return;
+    }
+
     let Some(files) = plan.read(input, &path) else { return };
     let Some(text) = files.get(&path) else { return plan.refuse_file(&path, "file not found") };
 

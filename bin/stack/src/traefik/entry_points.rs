@@ -125,12 +125,26 @@ fn convert_trust(input: &Input<'_>, served: &mut [EntryPoint], plan: &mut Plan) 
 
             if is_insecure {
                 plan.refuse(&key, "it trusts every client: name the load balancers with --trusted-proxy");
-            } else if !ranges.is_empty()
-                && *plan.request.trusted_proxies.get_or_insert_with(|| ranges.clone()) != ranges
-            {
-                plan.refuse(&key, "the lists of trusted addresses differ: choose one with --trusted-proxy");
+            } else if !ranges.is_empty() {
+                narrow_trust(&key, &ranges, plan);
             }
         }
+    }
+}
+
+/// Keeps the trusted addresses that are also in `ranges`.
+fn narrow_trust(key: &str, ranges: &[String], plan: &mut Plan) {
+    let trusted = plan.request.trusted_proxies.get_or_insert_with(|| ranges.to_vec());
+    if trusted.as_slice() == ranges {
+        return;
+    }
+
+    // An untrusted load balancer could not connect with the PROXY protocol.
+    if !trusted.iter().any(|range| ranges.contains(range)) || plan.request.proxy_protocol.is_some() {
+        plan.refuse(key, "the lists of trusted addresses differ: choose one with --trusted-proxy");
+    } else {
+        trusted.retain(|range| ranges.contains(range));
+        plan.notes.push(format!("{key}: the ingress trusts only the addresses that all lists have"));
     }
 }
 

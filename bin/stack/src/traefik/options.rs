@@ -63,7 +63,7 @@ impl Options {
 
     pub(super) fn of_arguments(arguments: &[&str]) -> Result<Self, SyntaxError> {
         let mut options = Self::default();
-        let mut rest = arguments.iter().copied().enumerate().peekable();
+        let mut rest = arguments.iter().copied().enumerate().filter(|(_, it)| !it.is_empty()).peekable();
         while let Some((index, argument)) = rest.next() {
             let flag = argument.strip_prefix("--").ok_or(SyntaxError::Argument(index + 1))?;
             let (key, value) = flag.split_once('=').unwrap_or_else(|| {

@@ -138,6 +138,15 @@ fn files_become_shared_middlewares_and_routes() {
 }
 
 #[test]
+fn only_addresses_that_all_entry_points_trust_are_trusted() {
+    let spec = spec(
+        "--entrypoints.web.forwardedheaders.trustedips=::1,::2 \
+         --entrypoints.secure.forwardedheaders.trustedips=::2,::3",
+    );
+    assert_eq!(plan(&[&spec], &[], &[]).request.trusted_proxies.unwrap(), ["::2"]);
+}
+
+#[test]
 fn published_port_selects_the_entry_point_rather_than_its_name() {
     let plan = plan(&[&spec("--entrypoints.websecure.address=:8443")], &[], &[]);
     assert_eq!(plan.request.traefik_https_entry_points.unwrap(), ["secure"]);
