@@ -114,6 +114,8 @@ pub(super) struct Maintenance {
     /// Whether a browser asks for a part of a page, which it would not use with status 503.
     pub(super) is_asset: bool,
     is_tenants: bool,
+    /// The stopped route, if it has only some of the paths of its host.
+    partial: Option<Arc<HttpRoute>>,
 }
 
 impl Maintenance {
@@ -121,7 +123,7 @@ impl Maintenance {
     pub(super) fn prepare(
         shared: &Shared,
         site: &Site,
-        route: &HttpRoute,
+        route: &Arc<HttpRoute>,
         exchange: &Exchange,
     ) -> Option<Box<Self>> {
         if !site.has_catch_all {
@@ -135,7 +137,8 @@ impl Maintenance {
 
         let destination = exchange.head.headers.get("sec-fetch-dest").map(HeaderValue::as_bytes);
         let is_asset = matches!(destination, Some(b"font" | b"image" | b"script" | b"style"));
-        Some(Box::new(Self { request, is_asset, is_tenants: route.is_tenants }))
+        let partial = is_partial(route).then(|| Arc::clone(route));
+        Some(Box::new(Self { request, is_asset, is_tenants: route.is_tenants, partial }))
     }
 
     /// Returns the route that the request would have without the stopped services, if that is a
@@ -147,13 +150,26 @@ impl Maintenance {
         while self.request.skipped.len() <= SKIPPED_MAX {
             let route =
                 select(&ingress.matching, &site, &mut self.request, downstream.peer.is_tls).await.ok()?;
-            let Some(service) = stopped_target(&downstream.shared, &route) else {
+            if let Some(service) = stopped_target(&downstream.shared, &route) {
+                self.request.skipped.push(service);
+            } else if self.partial.take().is_some_and(|stopped| !has_same_path(&stopped, &route)) {
+                // The stopped service may be the login in front of this part of the application.
+                self.request.set_path("/").ok()?;
+                self.is_asset = false;
+            } else {
                 return (is_catch_all(&route) && (self.is_tenants || !route.is_tenants)).then_some(route);
-            };
-            self.request.skipped.push(service);
+            }
         }
         None
     }
+}
+
+fn is_partial(route: &HttpRoute) -> bool {
+    route.rule.reads_path() && route.rule.path() != "/"
+}
+
+fn has_same_path(a: &HttpRoute, b: &HttpRoute) -> bool {
+    !a.rule.path().is_empty() && a.rule.path() == b.rule.path()
 }
 
 fn stopped_target(shared: &Shared, route: &HttpRoute) -> Option<ServiceId> {

@@ -74,3 +74,16 @@ async fn service_that_is_scaled_to_zero_wakes_despite_a_catch_all() {
     assert_eq!(client.read_status().await, 200);
     assert_eq!(fixture.received_exactly::<1>()[0].service, "app");
 }
+
+#[tokio::test]
+async fn stopped_login_for_a_path_does_not_expose_that_path_of_a_catch_all() {
+    let mut fixture = with_page(CATCH_ALL);
+
+    for paths in ["PathPrefix(`/admin`)", "PathRegexp(`^/admin`)"] {
+        fixture.deploy("app", &format!("routers.login.rule=Host(`a.test`) && {paths}"));
+        let reply = fixture.send(get("http://a.test/admin/keys").header("sec-fetch-dest", "image")).await;
+
+        let [page] = fixture.received_exactly();
+        assert_eq!((reply.status, &*page.target()), (503, "/"), "{paths}");
+    }
+}
