@@ -12,7 +12,7 @@ use hyper::{HeaderMap, Method, StatusCode};
 use ipnet::IpNet;
 use shoal_agent::mesh::Listeners;
 use shoal_model::ingress::{Cors, ErrorPages, Headers, Middleware, Work};
-use shoal_state::ingress::HttpRoute;
+use shoal_state::ingress::{HttpRoute, Upstream};
 
 use super::body::{self, Excess, RequestBody, Response, reject};
 use super::downstream::Downstream;
@@ -146,6 +146,8 @@ async fn run<'a>(
             steps.extend(limit.request_bytes.map(|bytes| Step::RequestLimit(body.limit(bytes))));
             steps.extend(limit.response_bytes.map(Step::ResponseLimit));
         }
+        // The scripts of another service's page would run with the user's session.
+        Middleware::Errors(_) if is_dashboard(context.route) => {}
         Middleware::Errors(errors) => {
             steps.push(Step::Errors { errors, request: Box::new(pages::request_for(exchange)) })
         }
@@ -155,6 +157,10 @@ async fn run<'a>(
         }
     }
     Ok(())
+}
+
+fn is_dashboard(route: &HttpRoute) -> bool {
+    route.action.as_ref().is_ok_and(|action| action.upstream == Upstream::Dashboard)
 }
 
 fn contains(ranges: &[IpNet], address: IpAddr) -> bool {

@@ -136,3 +136,17 @@ async fn unfinished_logins_of_many_clients_yield_to_another_client() {
     fixture.forward(get("https://shoal.test/ui/")).await;
     assert_eq!(waiting[0].read_status().await, 429);
 }
+
+#[tokio::test]
+async fn error_page_of_a_service_is_not_served_in_the_dashboards_origin() {
+    let mut fixture = Fixture::with_app();
+    fixture.set_middleware("errors.status=400-599\nerrors.service=app");
+
+    let mut config = fixture.config();
+    let key = config.routes.keys().next().unwrap().clone();
+    let route = Arc::make_mut(config.routes.get_mut(&key).unwrap());
+    route.action.as_mut().unwrap().upstream = Upstream::Dashboard;
+    fixture.mesh.set_ingress(&config);
+
+    assert!(fixture.reject(get("http://a.test/missing")).await.status >= 400);
+}
