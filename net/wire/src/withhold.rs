@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use shoal_agent::feed::Update;
 use shoal_agent::mesh::{IngressChange, IngressUpdate, Perimeter, Routes};
+use shoal_model::ingress::Rule;
 use shoal_model::version::ShoalVersion;
 use shoal_state::ingress::HttpRoute;
 use shoal_state::store::{is_readable, needs_of};
@@ -70,9 +71,8 @@ impl Withhold for IngressChange {
     fn for_reader(&self, version: ShoalVersion) -> Self {
         match self {
             Self::Listeners(listeners) => Self::Listeners(readable(listeners.as_ref(), version)),
-            // The reader passes no connection through, so no broader route gets them.
             Self::Route(key, Some(route)) if route.is_passthrough && !is_readable(route, version) => {
-                Self::Route(key.clone(), None)
+                Self::Route(key.clone(), rejecting_name(route, version).map(Arc::new))
             }
             Self::Route(key, Some(route)) if !is_readable(route, version) => {
                 Self::Route(key.clone(), rejecting(route, version).map(Arc::new))
@@ -92,6 +92,17 @@ impl Withhold for IngressChange {
 fn rejecting(route: &HttpRoute, version: ShoalVersion) -> Option<HttpRoute> {
     let error = format!("the route needs {} or later: upgrade this node", needs_of(route).required());
     codec::strip(&HttpRoute { action: Err(error), ..route.clone() }, version).ok()
+}
+
+/// Returns a route that rejects the requests for a name whose connections the reader decrypts instead
+/// of passing them through. An invalid or broader route may share its names with HTTPS routes.
+fn rejecting_name(route: &HttpRoute, version: ShoalVersion) -> Option<HttpRoute> {
+    if route.action.is_err() || !matches!(&route.rule, Rule::Host(name) if !name.starts_with('*')) {
+        return None;
+    }
+
+    let route = rejecting(route, version)?;
+    Some(HttpRoute { is_https: true, priority: i64::MAX, ..route })
 }
 
 impl Withhold for Perimeter {

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
+use shoal_model::version::ShoalVersion;
+use shoal_wire::withhold::Withhold as _;
 use tokio_rustls::TlsConnector;
 
 use super::fixture::{CLIENT, Fixture, Stub, Wire, bounded, get, settle};
@@ -95,5 +97,22 @@ async fn allowlist_applies_and_other_middlewares_close_the_route() {
     ] {
         fixture.deploy("mail", &labels);
         assert_eq!(presented(&fixture, CLIENT, "mail.test").await, None, "{labels}");
+    }
+}
+
+#[tokio::test]
+async fn older_node_does_not_give_the_name_to_a_wildcard_route() {
+    let mut fixture = Fixture::with_app();
+    fixture.deploy("app", "shoal.route=*.test:PORT");
+
+    for labels in [ROUTER, "shoal.route=mail.test:PORT/tls"] {
+        fixture.deploy("mail", labels);
+        let mut config = fixture.config();
+        let changes = config.changes_since(None).for_reader(ShoalVersion::BASE);
+        config.apply(changes);
+        fixture.mesh.set_ingress(&config);
+
+        assert_eq!(fixture.reject(get("https://mail.test/")).await.status, 503, "{labels}");
+        fixture.forward(get("https://a.test/")).await;
     }
 }
