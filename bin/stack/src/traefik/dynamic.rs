@@ -90,7 +90,10 @@ fn convert_middlewares(input: &Input<'_>, mut middlewares: Groups, services: &Gr
 
     // Other stacks use the middlewares in Traefik's own labels, which must outlive its service.
     for (name, options) in groups_in(labels(input.traefik.spec), "traefik.http.middlewares") {
-        if !is_taken(&name) {
+        if middlewares.get(&name).is_some_and(|in_file| in_file.values != options.values) {
+            let problem = "a middleware in Traefik's files has this name, and would replace it: rename one";
+            plan.refuse(&options.key(""), problem);
+        } else if !is_taken(&name) {
             middlewares.entry(name).or_insert(options);
         }
     }

@@ -109,6 +109,10 @@ fn report_others(input: &Input<'_>, others: &[EntryPoint], plan: &mut Plan) {
 /// Converts the trusted addresses, of which the ingress has one list.
 fn convert_trust(input: &Input<'_>, served: &mut [EntryPoint], plan: &mut Plan) {
     let is_chosen = input.flags.trusted_proxies.is_some();
+    if !is_chosen {
+        check_proxy_protocol(served, plan);
+    }
+
     for EntryPoint { options, .. } in served {
         for section in ["forwardedheaders", "proxyprotocol"] {
             let key = options.key(section);
@@ -145,6 +149,21 @@ fn narrow_trust(key: &str, ranges: &[String], plan: &mut Plan) {
     } else {
         trusted.retain(|range| ranges.contains(range));
         plan.notes.push(format!("{key}: the ingress trusts only the addresses that all lists have"));
+    }
+}
+
+/// Refuses an entry point that trusts nobody next to one with the PROXY protocol. The load balancer
+/// may relay its connections unchanged, so that clients could write the header themselves.
+fn check_proxy_protocol(served: &[EntryPoint], plan: &mut Plan) {
+    let has_header = |it: &EntryPoint| it.options.values.contains_key("proxyprotocol.trustedips");
+    if !served.iter().any(has_header) {
+        return;
+    }
+
+    for other in served.iter().filter(|it| !has_header(it) && !it.options.is_on("forwardedheaders")) {
+        let problem = "it is off, but the ingress trusts a load balancer on both ports: make that send the \
+                       PROXY header on both, and name it with --trusted-proxy";
+        plan.refuse(&other.options.key("proxyprotocol"), problem);
     }
 }
 

@@ -93,6 +93,7 @@ fn possible_restriction_prevents_the_switch_until_it_is_ignored() {
         ("--providers.swarm.constraints=Tag(`a`)", "", "providers.swarm.constraints"),
         ("--entrypoints.secure.address=10.0.0.1:443", "", "entrypoints.secure.address"),
         ("--entrypoints.web.proxyprotocol.insecure", "", "entrypoints.web.proxyprotocol"),
+        ("--entrypoints.secure.proxyprotocol.trustedips=10.0.0.1", "", "entrypoints.web.proxyprotocol"),
         ("--providers.file.directory=/rules", "", "/rules"),
         ("--configFile=/missing.yml", "", "/missing.yml"),
         (login, "", "login@file"),
@@ -144,6 +145,15 @@ fn only_addresses_that_all_entry_points_trust_are_trusted() {
          --entrypoints.secure.forwardedheaders.trustedips=::2,::3",
     );
     assert_eq!(plan(&[&spec], &[], &[]).request.trusted_proxies.unwrap(), ["::2"]);
+}
+
+#[test]
+fn middleware_in_a_file_does_not_replace_its_namesake_in_traefiks_labels() {
+    let mut spec = spec(WITH_FILE);
+    put(&mut spec, "Labels", json!({"traefik.http.middlewares.safe.basicauth.users": USER}));
+
+    let plan = plan(&[&spec], &[("/d.yml", "http: {middlewares: {safe: {compress: {}}}}")], &[]);
+    assert_eq!(subjects(&plan), ["traefik.http.middlewares.safe"]);
 }
 
 #[test]
