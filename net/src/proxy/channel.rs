@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::OpenConnections;
 use shoal_model::TaskId;
 use shoal_model::version::ShoalVersion;
-use shoal_wire::codec;
+use shoal_wire::codec::{self, CodecError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::{ReadHalf, WriteHalf};
@@ -203,11 +203,14 @@ pub(super) async fn receive<T: DeserializeOwned>(from: &mut ReadHalf<'_>) -> io:
 
     let mut body = vec![0; u32::from_be_bytes(length) as usize];
     from.read_exact(&mut body).await?;
-    decode_frame(&body, sockets)
+    decode_frame(&body, sockets, codec::decode_record::<T>)
 }
 
-/// Reads a frame of the proxy. Its size is limited, and the kernel discards its descriptors.
-pub(super) async fn receive_untrusted(from: &mut ReadHalf<'_>) -> io::Result<Vec<Parcel<FromChild>>> {
+/// Reads a frame of the proxy. Its size is limited, also after decoding, and the kernel discards
+/// its descriptors.
+pub(super) async fn receive_untrusted<T: DeserializeOwned>(
+    from: &mut ReadHalf<'_>,
+) -> io::Result<Vec<Parcel<T>>> {
     let length = from.read_u32().await? as usize;
     if length > codec::MESSAGE_BYTES_MAX {
         return Err(ErrorKind::InvalidData.into());
@@ -215,18 +218,27 @@ pub(super) async fn receive_untrusted(from: &mut ReadHalf<'_>) -> io::Result<Vec
 
     let mut body = vec![0; length];
     from.read_exact(&mut body).await?;
-    decode_frame(&body, Vec::new())
+    decode_frame(&body, Vec::new(), codec::decode::<T>)
 }
 
-fn decode_frame<T: DeserializeOwned>(mut body: &[u8], sockets: Vec<OwnedFd>) -> io::Result<Vec<Parcel<T>>> {
+fn decode_frame<T>(
+    frame: &[u8],
+    sockets: Vec<OwnedFd>,
+    decode: fn(&[u8], ShoalVersion) -> Result<T, CodecError>,
+) -> io::Result<Vec<Parcel<T>>> {
+    let mut body = frame;
     let (mut messages, mut sockets) = (Vec::new(), sockets.into_iter());
     while let Some((has_socket, rest)) = body.split_first() {
+        // Only the last message can be large, so a frame does not multiply the decoder's limit.
+        if messages.len() == BATCH_MAX || frame.len() - body.len() >= BATCH_BYTES {
+            return Err(ErrorKind::InvalidData.into());
+        }
+
         let (length, rest) = rest.split_first_chunk::<LENGTH_BYTES>().ok_or(ErrorKind::InvalidData)?;
         let parts = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
-        let (bytes, rest) = parts.filter(|_| messages.len() < BATCH_MAX).ok_or(ErrorKind::InvalidData)?;
+        let (bytes, rest) = parts.ok_or(ErrorKind::InvalidData)?;
 
-        let message =
-            codec::decode_record(bytes, ShoalVersion::CURRENT).map_err(|_| ErrorKind::InvalidData)?;
+        let message = decode(bytes, ShoalVersion::CURRENT).map_err(|_| ErrorKind::InvalidData)?;
         messages.push((message, if *has_socket == 0 { None } else { sockets.next() }));
         body = rest;
     }
@@ -284,8 +296,22 @@ mod tests {
             let (mut ours, mut theirs) = UnixStream::pair().unwrap();
             theirs.write_all(&frame).await.unwrap();
             drop(theirs);
-            let error = receive_untrusted(&mut ours.split().0).await.unwrap_err();
+            let error = receive_untrusted::<FromChild>(&mut ours.split().0).await.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidData, "{frame:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn frames_of_the_proxy_that_expand_in_memory_are_rejected() {
+        for (numbers, copies) in [(codec::MESSAGE_BYTES_MAX / size_of::<u128>(), 1), (BATCH_BYTES, 2)] {
+            let single = encode_frame(&mut VecDeque::from([(vec![0u128; numbers], None)])).unwrap().0;
+            let body = single[LENGTH_BYTES..].repeat(copies);
+            let frame = [&encode_length(body.len()).unwrap()[..], &body[..]].concat();
+
+            let (mut ours, mut theirs) = UnixStream::pair().unwrap();
+            tokio::spawn(async move { theirs.write_all(&frame).await });
+            let error = receive_untrusted::<Vec<u128>>(&mut ours.split().0).await.err();
+            assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::InvalidData), "{copies}");
         }
     }
 

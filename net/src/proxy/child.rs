@@ -208,7 +208,7 @@ async fn serve(mut reader: ReadHalf<'_>, link: &Arc<Link>, broker: Arc<dyn Reque
     let mut waiting = JoinSet::new();
     loop {
         link.room().await;
-        for (message, _) in channel::receive_untrusted(&mut reader).await? {
+        for (message, _) in channel::receive_untrusted::<FromChild>(&mut reader).await? {
             let (number, request) = match message {
                 FromChild::Request(number, request) => (number, request),
                 FromChild::Status(number, status) => {
