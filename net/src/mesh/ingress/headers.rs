@@ -32,6 +32,12 @@ pub(super) fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&str) 
     }
 }
 
+/// Returns whether two lowercase names differ at most in their punctuation.
+pub(super) fn is_same_name(one: &str, other: &str) -> bool {
+    let fold = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
+    one.bytes().map(fold).eq(other.bytes().map(fold))
+}
+
 /// Replaces a header in all of its spellings, or removes it if `text` is empty.
 pub(super) fn set_header(headers: &mut HeaderMap, name: &str, text: &str) {
     let canonical = name.replace(|it: char| !it.is_ascii_alphanumeric(), "-");

@@ -25,12 +25,14 @@ use tokio::time::Instant;
 use super::body::{self, Response, reject};
 use super::downstream::Downstream;
 use super::exchange::Exchange;
+use super::headers::is_same_name;
 use super::watched_body::on_completion;
 
 /// Maximum number of token buckets of all routes, which take about 10 MB.
 const BUCKETS_MAX: usize = 1 << 16;
 /// How early a request may be. Traefik delays such a request instead of rejecting it.
 const TOLERANCE_MAX: Duration = Duration::from_millis(500);
+const IPV6_CLIENT_PREFIX: u8 = 64;
 
 /// The numbers of requests in progress. The node's limit for requests also bounds this table.
 type Counts = Arc<Mutex<BTreeMap<u64, u32>>>;
@@ -50,7 +52,7 @@ impl RequestLimits {
         limit: &RateLimit,
         exchange: &Exchange,
     ) -> Result<(), Box<Response>> {
-        let key = self.key(route, limit, &Source::of(&limit.criterion, exchange));
+        let key = self.key(route, limit, &Source::of(&limit.criterion, exchange).map_err(reject)?);
         let Err(wait) = self.buckets.lock().spend(route.service, key, limit, Instant::now()) else {
             return Ok(());
         };
@@ -67,7 +69,7 @@ impl RequestLimits {
         limit: &InFlight,
         exchange: &Exchange,
     ) -> Result<Slot, Box<Response>> {
-        let key = self.key(route, limit, &Source::of(&limit.criterion, exchange));
+        let key = self.key(route, limit, &Source::of(&limit.criterion, exchange).map_err(reject)?);
 
         let mut counts = self.in_flight.lock();
         let count = counts.get(&key).copied().unwrap_or_default();
@@ -93,17 +95,31 @@ enum Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    fn of(criterion: &Criterion, exchange: &'a Exchange) -> Self {
-        match criterion {
+    fn of(criterion: &Criterion, exchange: &'a Exchange) -> Result<Self, StatusCode> {
+        Ok(match criterion {
             Criterion::Client { depth, excluded, ipv6_prefix } => {
                 let selected = exchange.caller.select(*depth, excluded).filter(|ip| !ip.is_unspecified());
-                let ip = selected.unwrap_or(exchange.caller.ip);
-                let prefix = IpNet::new(ip, *ipv6_prefix).ok().filter(|_| ip.is_ipv6());
-                Self::Client(prefix.map_or(ip, |prefix| prefix.network()))
+                Self::client(selected.unwrap_or(exchange.caller.ip), *ipv6_prefix)
             }
-            Criterion::Header(name) => Self::Header(exchange.head.headers.get(name.as_str())),
+            // Behind a proxy, the client chooses how this header starts.
+            Criterion::Header(name) if name == "x-forwarded-for" => {
+                Self::client(exchange.caller.ip, IPV6_CLIENT_PREFIX)
+            }
+            Criterion::Header(name) => Self::header(exchange, name)?,
             Criterion::Host => Self::Host(&exchange.host),
-        }
+        })
+    }
+
+    fn client(ip: IpAddr, ipv6_prefix: u8) -> Self {
+        let prefix = IpNet::new(ip, ipv6_prefix).ok().filter(|_| ip.is_ipv6());
+        Self::Client(prefix.map_or(ip, |prefix| prefix.network()))
+    }
+
+    /// Rejects a repeated header, because the task may use another value than the counted one.
+    fn header(exchange: &'a Exchange, name: &str) -> Result<Self, StatusCode> {
+        let mut lines = exchange.head.headers.iter().filter(|(other, _)| is_same_name(other.as_str(), name));
+        let value = lines.next().map(|(_, value)| value);
+        if lines.next().is_some() { Err(StatusCode::BAD_REQUEST) } else { Ok(Self::Header(value)) }
     }
 }
 

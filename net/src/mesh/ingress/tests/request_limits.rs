@@ -50,6 +50,24 @@ async fn rate_limit_by_header_counts_each_value() {
 }
 
 #[tokio::test]
+async fn rate_limit_by_header_is_not_avoided_with_a_second_value() {
+    let mut fixture = Fixture::with_app();
+    let limit = "ratelimit.average=1\nratelimit.sourcecriterion.requestheadername";
+
+    fixture.set_middleware(&format!("{limit}=X-Key"));
+    for name in ["x-key", "x_key"] {
+        let call = get(URL).header("x-key", name).header(name, "real");
+        assert_eq!(fixture.reject(call).await.status, 400, "{name}");
+    }
+
+    fixture.set_middleware(&format!("{limit}=X-Forwarded-For"));
+    for (chain, status) in [("192.0.2.1", 200), ("192.0.2.9, 192.0.2.1", 429), ("192.0.2.2", 200)] {
+        let call = get(URL).sent_by(PROXY).header("x-forwarded-for", chain);
+        assert_eq!(fixture.send(call).await.status, status, "{chain}");
+    }
+}
+
+#[tokio::test]
 async fn request_is_in_flight_until_its_response_has_ended() {
     let mut fixture = Fixture::without_task();
     fixture.set_middleware("inflightreq.amount=1");
