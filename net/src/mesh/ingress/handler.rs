@@ -97,7 +97,9 @@ pub(super) async fn respond(
 
     if let Some(maintenance) = maintenance.filter(|_| response.extensions().get::<NoTask>().is_some()) {
         let page = Box::pin(timeout(PAGE_TIMEOUT, maintenance_page(downstream, &listeners, *maintenance)));
-        response = page.await.ok().flatten().unwrap_or(response);
+        if let Ok(Some(page)) = page.await {
+            response = pages::with_headers_of(page, &response);
+        }
     }
     if let Some(entry) = entry {
         entry.log(route.as_ref().map_or("", |route| &route.name), response.status(), started.elapsed());

@@ -46,16 +46,17 @@ pub(super) struct Finish<'a>(Vec<Step<'a>>);
 
 impl Finish<'_> {
     pub(super) async fn apply(self, downstream: &Downstream, mut response: Response) -> Response {
+        // Every middleware must see the cause, and not the failure of the aborted upload.
+        if self.0.iter().any(|step| matches!(step, Step::RequestLimit(excess) if excess.has_happened())) {
+            response = body::status(StatusCode::PAYLOAD_TOO_LARGE);
+        }
+
         for step in self.0.into_iter().rev() {
             match step {
                 Step::Headers(headers) => headers.apply(response.headers_mut()),
                 Step::Compress { policy, is_accepted } => response = policy.apply(response, is_accepted),
                 Step::InFlight(slot) => response = slot.hold(downstream, response),
-                Step::RequestLimit(excess) => {
-                    if excess.has_happened() {
-                        response = body::status(StatusCode::PAYLOAD_TOO_LARGE);
-                    }
-                }
+                Step::RequestLimit(_) => {}
                 Step::ResponseLimit(bytes) => response = limit_response(response, bytes),
                 Step::Errors { errors, request } => {
                     response = Box::pin(pages::replace_error(downstream, errors, *request, response)).await;

@@ -6,10 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::header::{
-    ALLOW, CACHE_CONTROL, HOST, HeaderValue, RETRY_AFTER, SET_COOKIE, STRICT_TRANSPORT_SECURITY,
-    WWW_AUTHENTICATE,
-};
+use hyper::header::{CACHE_CONTROL, HOST, HeaderValue};
 use hyper::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_agent::mesh::RouteOwner;
@@ -62,16 +59,33 @@ pub(super) async fn replace_error(
     if !pages.statuses.iter().any(|range| range.contains(&status.as_u16())) {
         return response;
     }
-    let Ok(Some(mut page)) = timeout(PAGE_TIMEOUT, fetch(downstream, pages, request, status)).await else {
+    let Ok(Some(page)) = timeout(PAGE_TIMEOUT, fetch(downstream, pages, request, status)).await else {
         return response;
     };
 
-    for name in [ALLOW, RETRY_AFTER, SET_COOKIE, STRICT_TRANSPORT_SECURITY, WWW_AUTHENTICATE] {
-        for value in response.headers().get_all(&name) {
-            page.headers_mut().append(&name, value.clone());
+    with_status(with_headers_of(page, &response), status)
+}
+
+/// Gives a page those headers of the replaced response on which the client acts.
+pub(super) fn with_headers_of(mut page: Response, replaced: &Response) -> Response {
+    for name in replaced.headers().keys() {
+        match name.as_str() {
+            "set-cookie" | "vary" => {}
+            "access-control-allow-credentials"
+            | "access-control-allow-origin"
+            | "access-control-expose-headers"
+            | "allow"
+            | "retry-after"
+            | "strict-transport-security"
+            | "www-authenticate" => _ = page.headers_mut().remove(name),
+            _ => continue,
+        }
+
+        for value in replaced.headers().get_all(name) {
+            page.headers_mut().append(name, value.clone());
         }
     }
-    with_status(page, status)
+    page
 }
 
 async fn fetch(

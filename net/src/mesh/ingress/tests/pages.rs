@@ -1,6 +1,6 @@
 //! Error pages and maintenance pages.
 
-use super::fixture::{Fixture, REQUEST, Stub, get, post, response, settle};
+use super::fixture::{APP, Fixture, REQUEST, Stub, get, post, response, settle};
 
 const CATCH_ALL: &str = "routers.page.rule=HostRegexp(`.+`)\nrouters.page.priority=1";
 const ALLOWLIST: &str = "ipallowlist.sourcerange=203.0.113.9";
@@ -85,5 +85,45 @@ async fn stopped_login_for_a_path_does_not_expose_that_path_of_a_catch_all() {
 
         let [page] = fixture.received_exactly();
         assert_eq!((reply.status, &*page.target()), (503, "/"), "{paths}");
+    }
+}
+
+#[tokio::test]
+async fn pages_keep_the_cors_and_hsts_headers_of_their_route() {
+    let mut fixture = with_page(CATCH_ALL);
+    let middlewares = "middlewares.h.headers.accesscontrolalloworiginlist=https://b.test
+        middlewares.h.headers.stsseconds=60
+        middlewares.e.errors.status=503
+        middlewares.e.errors.service=page";
+
+    for order in ["h", "e,h", "h,e"] {
+        fixture.deploy("app", &format!("{APP}\n{middlewares}\nrouters.app.middlewares={order}"));
+        let reply = fixture.send(get("https://a.test/").header("origin", "https://b.test")).await;
+
+        assert_eq!(reply.body, "sorry", "{order}");
+        assert_eq!(reply.header("access-control-allow-origin"), "https://b.test", "{order}");
+        assert_eq!(reply.header("strict-transport-security"), "max-age=60", "{order}");
+    }
+}
+
+#[tokio::test]
+async fn aborted_upload_gets_the_page_for_its_size() {
+    let mut fixture = with_page("");
+    fixture.start_task("app", Stub::ok());
+    let labels = "routers.app.middlewares=b,e
+        middlewares.b.buffering.maxrequestbodybytes=4
+        middlewares.e.errors.status=400-599
+        middlewares.e.errors.service=page
+        middlewares.e.errors.query=/{status}";
+    let head = "POST / HTTP/1.1\r\nHost: a.test\r\nTransfer-Encoding: chunked\r\n\r\n";
+
+    for scheme in ["http", "h2c"] {
+        fixture.deploy("app", &format!("{APP}\n{labels}\nservices.app.loadbalancer.server.scheme={scheme}"));
+        let mut client = fixture.connect(format!("{head}3\r\n123\r\n")).await;
+        settle().await;
+        client.write("2\r\n45\r\n0\r\n\r\n").await;
+
+        assert_eq!(client.read_status().await, 413, "{scheme}");
+        assert_eq!(fixture.received_exactly::<1>()[0].target(), "/413", "{scheme}");
     }
 }

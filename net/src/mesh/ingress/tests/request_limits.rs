@@ -108,3 +108,20 @@ async fn oversized_response_becomes_an_error() {
         assert_eq!(fixture.send(get(URL)).await.status, status);
     }
 }
+
+#[tokio::test]
+async fn responses_without_a_body_pass_the_size_limit() {
+    let mut fixture = Fixture::without_task();
+    fixture.set_middleware("buffering.maxresponsebodybytes=4");
+    let task = fixture.start_manual_task("app");
+
+    for (method, status, rest) in [
+        ("GET", 302, "Transfer-Encoding: chunked\r\n\r\n0"),
+        ("GET", 304, "Content-Length: 9"),
+        ("HEAD", 200, "Content-Length: 9"),
+    ] {
+        let mut client = fixture.connect(REQUEST.replace("GET", method)).await;
+        task.respond(&format!("HTTP/1.1 {status} X\r\nConnection: close\r\n{rest}\r\n\r\n")).await;
+        assert_eq!(client.read_status().await, status);
+    }
+}
