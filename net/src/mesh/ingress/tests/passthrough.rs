@@ -116,3 +116,30 @@ async fn older_node_does_not_give_the_name_to_a_wildcard_route() {
         fixture.forward(get("https://a.test/")).await;
     }
 }
+
+#[tokio::test]
+async fn hello_of_tls_1_0_is_passed_through_but_never_terminated() {
+    const ALERT_RECORD: u8 = 21;
+    let mut fixture = Fixture::new();
+    fixture.deploy("mail", ROUTER);
+    let task = fixture.start_manual_task("mail");
+
+    let hello = |name: &[u8; 9]| {
+        let head = [22u8, 3, 1, 0, 65, 1, 0, 0, 61, 3, 1];
+        let offers = [0, 0, 2, 0, 0x2f, 1, 0];
+        let extension = [0, 18, 0, 0, 0, 14, 0, 12, 0, 0, 9];
+        [&head[..], &[7; 32], &offers, &extension, name].concat()
+    };
+
+    let sent = hello(b"Mail.test");
+    let mut client = Wire::new(fixture.open(CLIENT, true).await);
+    client.write(&sent).await;
+    let mut server = task.accept().await;
+    assert_eq!(server.read_exact(sent.len()).await, sent);
+    server.write("ok").await;
+    assert_eq!(client.read_exact(2).await, b"ok");
+
+    let mut client = Wire::new(fixture.open(CLIENT, true).await);
+    client.write(hello(b"else.test")).await;
+    assert_eq!(client.read_exact(1).await, [ALERT_RECORD]);
+}
