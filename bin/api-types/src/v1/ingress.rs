@@ -149,9 +149,10 @@ responses! {
         pub responses: u64,
         /// How many of them had a status of 500 or above.
         pub errors: u64,
-        /// `ready`, `failing`, `no tasks`, `no certificate`, `invalid`, or `off` with the ingress.
+        /// `ready`, `unknown`, `degraded`, `failing`, `no tasks`, `no certificate`, `invalid`, or
+        /// `off` with the ingress.
         pub status: String,
-        /// Why the route fails, is invalid or has no certificate, or empty.
+        /// Why the route is not ready, or empty.
         pub error: String,
     }
 

@@ -84,6 +84,7 @@ fn add_route_warnings(warnings: &mut Vec<String>, state: &State, routes: &[v1::H
         let owner = state.tenants().owner(ObjectId::Service(service.id));
         warnings.extend(ingress::warnings(state, owner, service));
     }
+    warnings.extend(status::ingress::page_warnings(state));
     warnings.truncate(WARNINGS_MAX);
 
     // These errors depend on the routes of other services.

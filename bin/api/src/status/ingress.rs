@@ -7,7 +7,8 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
 use shoal_control::orchestrator::task_counts;
-use shoal_control::traffic::route_health;
+use shoal_control::traffic::{RouteHealth, route_health};
+use shoal_model::ingress::{Middleware, PageServer};
 use shoal_model::problems::Subject;
 use shoal_model::{Node, ServiceId, Timestamp};
 use shoal_state::ingress::{self, Certificate, HttpRoute, IngressSettings, Method, Source, Upstream};
@@ -63,6 +64,33 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
     Vec::from_iter(shown.flat_map(|route| urls(settings, route)).collect::<BTreeSet<_>>())
 }
 
+/// Returns why a route is served without its error pages. Tenants' routes are left out, because a
+/// tenant cannot see the service of a shared middleware.
+fn missing_pages(route: &HttpRoute) -> Option<String> {
+    let action = route.action.as_ref().ok().filter(|_| !route.is_tenants)?;
+    action.middlewares.iter().find_map(missing_page_server)
+}
+
+fn missing_page_server(middleware: &Middleware) -> Option<String> {
+    let Middleware::Errors(pages) = middleware else { return None };
+    let cause = match &pages.server {
+        PageServer::Service(..) => return None,
+        PageServer::Named(name) => format!("the Traefik service {name} is not defined"),
+        PageServer::External(external) => {
+            let mut hosts = external.servers.iter().map(|server| server.host.as_str());
+            let name = hosts.find(|host| !host.contains(['.', ':']) && *host != "localhost")?;
+            format!("service {name} not found")
+        }
+    };
+    Some(format!("no error pages: {cause}; set errors.service=http://SERVICE:PORT"))
+}
+
+/// Returns the errors of all missing page servers, for an administrator.
+pub(crate) fn page_warnings(state: &State) -> BTreeSet<String> {
+    let actions = ingress::routes(state).into_iter().filter_map(|route| route.action.ok());
+    actions.flat_map(|action| action.middlewares).filter_map(|it| missing_page_server(&it)).collect()
+}
+
 /// Returns all routes, sorted by their first URL.
 #[must_use]
 pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
@@ -90,8 +118,7 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
             Ok(Upstream::None) | Err(_) => (String::new(), None),
         };
 
-        let health = route_health(state, cache, route, now);
-        let (counts, fault) = health.map(|it| (it.counts, it.fault)).unwrap_or_default();
+        let RouteHealth { counts, fault, doubt } = route_health(state, cache, route, now).unwrap_or_default();
 
         let lacks_certificate = |host: &&str| {
             route.is_https && host.parse::<IpAddr>().is_err() && ingress::serving(state, host, now).is_none()
@@ -100,8 +127,13 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
             (Err(error), _) => ("invalid", error.clone()),
             _ if !settings.is_enabled => ("off", String::new()),
             (_, Some(host)) => ("no certificate", alerts.get(host).cloned().unwrap_or_default()),
-            _ if tasks == Some(0) => ("no tasks", String::new()),
-            _ => fault.map_or_else(|| ("ready", String::new()), |it| ("failing", it.to_string())),
+            _ if tasks == Some(0) => ("no tasks", missing_pages(route).unwrap_or_default()),
+            _ => match (fault, missing_pages(route), doubt) {
+                (Some(fault), ..) => ("failing", fault.to_string()),
+                (None, Some(error), _) => ("degraded", error),
+                (None, None, Some(doubt)) => ("unknown", doubt.to_owned()),
+                (None, None, None) => ("ready", String::new()),
+            },
         };
 
         v1::HttpRoute {

@@ -44,8 +44,10 @@ fn routes(visit: &Visit) -> Table<'_, HttpRoute> {
         urls => Cell::html(url_links(urls)).matching(urls.join(" ")),
     };
     let metrics = |route: &HttpRoute| match route.target.rsplit_once(':') {
-        Some((service, _)) => Cell::link("Charts", format!("{}?tab=metrics", links::service(service))),
-        None => Cell::default(),
+        Some((service, _)) if !route.target.contains('/') => {
+            Cell::link("Charts", format!("{}?tab=metrics", links::service(service)))
+        }
+        _ => Cell::default(),
     };
     let service = |route: &HttpRoute| match route.service.as_str() {
         "" => Cell::text(&route.target),

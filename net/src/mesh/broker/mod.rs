@@ -327,8 +327,14 @@ impl Broker {
         let mut names: BTreeSet<_> = table.routes().map(|route| route.name.clone()).collect();
         stats.routes.retain(|route| names.remove(&route.service));
 
-        let mut routes: BTreeSet<_> = self.ingress.lock().routes.keys().cloned().collect();
-        stats.responses.retain(|route| routes.remove(&(Some(route.service), route.name.clone())));
+        let mut routes: BTreeSet<_> = self
+            .ingress
+            .lock()
+            .routes
+            .keys()
+            .map(|(id, name)| (id.unwrap_or_default(), name.clone()))
+            .collect();
+        stats.responses.retain(|route| routes.remove(&(route.service, route.name.clone())));
 
         stats.sanitize();
         stats

@@ -139,6 +139,7 @@ async fn serve_route(
             response
         }
         (Upstream::External(servers), _) => {
+            visit.send_outside();
             Box::pin(external::forward(downstream, servers, exchange, body)).await
         }
         (Upstream::Dashboard, _) => Box::pin(dashboard::forward(downstream, listeners, exchange, body)).await,

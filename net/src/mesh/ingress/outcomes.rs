@@ -43,15 +43,21 @@ pub(super) struct Visit<'a> {
     started: Instant,
     /// The task that has the request.
     task: Option<TaskId>,
+    /// Whether the request was passed to a server outside the cluster.
+    is_outside: bool,
 }
 
 impl<'a> Visit<'a> {
     pub(super) fn new(outcomes: Option<&'a Outcomes>, client: IpAddr, started: Instant) -> Self {
-        Self { outcomes, client: ClientGroup::of(client), started, task: None }
+        Self { outcomes, client: ClientGroup::of(client), started, task: None, is_outside: false }
     }
 
     pub(super) fn send_to(&mut self, task: TaskId) {
         self.task = Some(task);
+    }
+
+    pub(super) fn send_outside(&mut self) {
+        self.is_outside = true;
     }
 
     pub(super) const fn has_task(&self) -> bool {
@@ -73,7 +79,7 @@ impl<'a> Visit<'a> {
     pub(super) fn finish(mut self, status: StatusCode) {
         if status.is_server_error() {
             self.record(Outcome::Error);
-        } else if self.task.is_some() {
+        } else if self.task.is_some() || self.is_outside {
             self.record(Outcome::Success);
         }
         self.outcomes = None;

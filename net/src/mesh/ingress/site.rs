@@ -10,7 +10,7 @@ use shoal_agent::mesh::{IngressConfig, Origins};
 use shoal_agent::traffic::RouteResponses;
 use shoal_model::limits::HOST_NAME_BYTES_MAX;
 use shoal_model::{ServiceId, Timestamp};
-use shoal_state::ingress::{HttpRoute, Issued, Source};
+use shoal_state::ingress::{HttpRoute, Issued, Source, Upstream};
 
 use super::caller::Trust;
 use super::outcomes::Outcomes;
@@ -99,7 +99,7 @@ pub(super) struct Site {
     reads_path: Vec<bool>,
     certificates: ByHost<Arc<Certificate>>,
     pub(super) counters: BTreeMap<ServiceId, Arc<PortCounters>>,
-    /// By the service that declares a route, and its name.
+    /// By the service that declares a route, and its name. Traefik's files have the nil ID.
     outcomes: BTreeMap<ServiceId, BTreeMap<String, Arc<Outcomes>>>,
 }
 
@@ -133,7 +133,9 @@ impl Site {
             self.counters.entry(service).or_insert_with(inherited);
         }
 
-        if let Some(service) = route.service.filter(|_| route.target().is_some()) {
+        let upstream = route.action.as_ref().map(|action| &action.upstream);
+        if matches!(upstream, Ok(Upstream::Service(..) | Upstream::External(_))) {
+            let service = route.service.unwrap_or_default();
             let outcomes = previous.outcomes_of(route).unwrap_or_default();
             self.outcomes.entry(service).or_default().insert(route.name.clone(), outcomes);
         }
@@ -163,7 +165,7 @@ impl Site {
     }
 
     pub(super) fn outcomes_of(&self, route: &HttpRoute) -> Option<Arc<Outcomes>> {
-        self.outcomes.get(&route.service?)?.get(&route.name).cloned()
+        self.outcomes.get(&route.service.unwrap_or_default())?.get(&route.name).cloned()
     }
 
     /// Returns the recent responses of the routes that have any.

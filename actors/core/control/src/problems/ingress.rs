@@ -27,8 +27,7 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
 
     for route in &routes {
         let Err(error) = &route.action else { continue };
-        let service = route.service.and_then(|id| state.service(id));
-        let subject = service.map_or(Subject::Cluster, |service| Subject::service(service));
+        let subject = subject(state, route);
         let cause = format!("rejects the requests of route {}: {error}", route.name);
         found.push(Problem::new(ProblemKind::RouteInvalid, subject, cause).with_instance(&route.name));
     }
@@ -37,16 +36,21 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
     found
 }
 
-fn failing_route(state: &State, cache: &MetricsCache, route: &HttpRoute, now: Timestamp) -> Option<Problem> {
-    let health = route_health(state, cache, route, now)?;
-    let fault = health.fault?;
-    let service = state.service(route.service?)?;
+fn subject(state: &State, route: &HttpRoute) -> Subject {
+    let service = route.service.and_then(|id| state.service(id));
+    service.map_or(Subject::Cluster, |service| Subject::service(service))
+}
 
-    let running = state.tasks_of_service(health.service).filter(|task| state.is_running(task));
+fn failing_route(state: &State, cache: &MetricsCache, route: &HttpRoute, now: Timestamp) -> Option<Problem> {
+    let fault = route_health(state, cache, route, now)?.fault?;
+
+    let tasks = route.target().into_iter().flat_map(|id| state.tasks_of_service(id));
+    let running = tasks.filter(|task| state.is_running(task));
     let newest = running.max_by_key(|task| task.meta.created_at).map(|task| task.id);
-    let reason = if newest.is_none() { ", because no task is running" } else { "" };
+    let lacks_tasks = route.target().is_some() && newest.is_none();
+    let reason = if lacks_tasks { ", because no task is running" } else { "" };
 
     let cause = format!("route {} is failing: {fault}{reason}", route.name);
-    let problem = Problem::new(ProblemKind::RouteFailing, Subject::service(service), cause);
+    let problem = Problem::new(ProblemKind::RouteFailing, subject(state, route), cause);
     Some(Problem { task: fault.task().or(newest), ..problem.with_instance(&route.name) })
 }

@@ -24,6 +24,24 @@ pub(super) fn time_to_listen(service: &Service, default: Duration) -> Duration {
     if PROGRESS_DEADLINE.is_set(&spec.labels) { spec.settings().progress_deadline() } else { default }
 }
 
+/// Returns the responses that each ingress node has counted, or `None` if the ingress is off.
+pub(super) fn reports<'a>(
+    state: &'a State,
+    cache: &'a MetricsCache,
+    route: &HttpRoute,
+    now: Timestamp,
+) -> Option<Vec<(&'a Node, &'a RouteResponses)>> {
+    let settings = state.ingress().enabled()?;
+    let nodes = cache.route_reports().filter_map(|(id, report)| {
+        let responses = report.route(route.service.unwrap_or_default(), &route.name)?;
+        let node = state.node(id).filter(|node| settings.runs_on(node) && !node.is_down())?;
+        let (reported_at, _) = cache.ingress_status(id)?;
+        (now.since(reported_at) < REPORT_AGE_MAX).then_some((&**node, responses))
+    });
+
+    Some(nodes.collect())
+}
+
 /// What the nodes report about a route to a service.
 pub(super) struct Evidence<'a> {
     state: &'a State,
@@ -50,18 +68,10 @@ impl<'a> Evidence<'a> {
         route: &HttpRoute,
         now: Timestamp,
     ) -> Option<Self> {
-        let settings = state.ingress().enabled()?;
         let Upstream::Service(target, backend) = &route.action.as_ref().ok()?.upstream else { return None };
 
-        let nodes = cache.route_reports().filter_map(|(id, report)| {
-            let responses = report.route(route.service?, &route.name)?;
-            let node = state.node(id).filter(|node| settings.runs_on(node) && !node.is_down())?;
-            let (reported_at, _) = cache.ingress_status(id)?;
-            (now.since(reported_at) < REPORT_AGE_MAX).then_some((&**node, responses))
-        });
-
         let service = state.service(*target)?;
-        Some(Self { state, cache, service, port: backend.port, nodes: nodes.collect() })
+        Some(Self { state, cache, service, port: backend.port, nodes: reports(state, cache, route, now)? })
     }
 
     pub(super) fn running_tasks(&self) -> impl Iterator<Item = &'a Task> {

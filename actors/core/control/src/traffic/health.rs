@@ -5,11 +5,11 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{Counts, Responses};
 use shoal_faults::{Bug, is_injected};
-use shoal_model::{ServiceId, Timestamp};
-use shoal_state::ingress::HttpRoute;
+use shoal_model::{Service, Timestamp};
+use shoal_state::ingress::{HttpRoute, Upstream};
 use shoal_state::store::State;
 
-use super::evidence::{Evidence, Refusal, START_GRACE, time_to_listen};
+use super::evidence::{Evidence, Refusal, START_GRACE, reports, time_to_listen};
 use super::fault::TrafficFault;
 use super::rules::{ErrorLimit, error_percent, fails_steadily, has_errors_of_several_clients};
 
@@ -27,16 +27,16 @@ const ERRORS_MIN: u32 = 15;
 const WRONG_PORT_GRACE: Duration = Duration::from_secs(15);
 
 /// What visitors get from a route.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteHealth {
-    /// The service that gets the requests.
-    pub service: ServiceId,
     /// The recent responses on all ingress nodes.
     pub counts: Counts,
     pub fault: Option<TrafficFault>,
+    /// Why the route is not known to work. Only requests show the state of an outside server.
+    pub doubt: Option<&'static str>,
 }
 
-/// Returns the health of a route, or `None` if it sends no requests to a service.
+/// Returns the health of a route, or `None` if it sends no requests to a service or server.
 #[must_use]
 pub fn route_health(
     state: &State,
@@ -44,31 +44,46 @@ pub fn route_health(
     route: &HttpRoute,
     now: Timestamp,
 ) -> Option<RouteHealth> {
-    let evidence = Evidence::of(state, cache, route, now)?;
+    let evidence = Evidence::of(state, cache, route, now);
+    let is_outside = matches!(route.action.as_ref().ok()?.upstream, Upstream::External(_));
+    let reported = match &evidence {
+        Some(evidence) => evidence.nodes.clone(),
+        None if is_outside => reports(state, cache, route, now)?,
+        None => return None,
+    };
+    let all = Responses::merged(reported.iter().map(|(_, route)| &route.all));
 
     let is_recent =
         |it: &&Responses| it.success_age.iter().chain(&it.error_age).any(|age| *age < COUNTS_RELEVANCE);
-    let nodes = Vec::from_iter(evidence.nodes.iter().map(|(_, route)| &route.all).filter(is_recent));
+    let nodes = Vec::from_iter(reported.iter().map(|(_, route)| &route.all).filter(is_recent));
     let recent = Responses::merged(nodes.iter().copied());
 
     // Each node is also judged alone, so that forged successes cannot hide the errors of the others.
-    let symptom =
-        outage(&evidence, now).or_else(|| [&recent].into_iter().chain(nodes).find_map(mostly_errors));
-    let fault = closed_port(&evidence, symptom.is_some(), now).or(symptom);
+    let symptom = outage(&all, evidence.as_ref().map(|it| it.service), now)
+        .or_else(|| [&recent].into_iter().chain(nodes).find_map(mostly_errors));
+    let fault = evidence.and_then(|it| closed_port(&it, symptom.is_some(), now)).or(symptom);
 
-    Some(RouteHealth { service: evidence.service.id, counts: recent.total(), fault })
+    Some(RouteHealth { counts: recent.total(), fault, doubt: doubt(&all).filter(|_| is_outside) })
 }
 
-fn outage(evidence: &Evidence<'_>, now: Timestamp) -> Option<TrafficFault> {
-    let all = Responses::merged(evidence.nodes.iter().map(|(_, route)| &route.all));
+fn doubt(all: &Responses) -> Option<&'static str> {
+    if all.last_failure_age().is_some() {
+        return Some("the last request failed: check the server's scheme, address, port and certificate");
+    }
+    all.success_age
+        .is_none_or(|age| age >= COUNTS_RELEVANCE)
+        .then_some("the server has had no recent request")
+}
+
+fn outage(all: &Responses, service: Option<&Service>, now: Timestamp) -> Option<TrafficFault> {
     let age = all.last_failure_age()?;
 
     // Without visitors, no success would show that an update has repaired the service.
-    let updated_at = evidence.service.update.as_ref().and_then(|update| update.completed_at);
+    let updated_at = service.and_then(|service| service.update.as_ref()?.completed_at);
     let is_obsolete = age >= RECOVERY_TIME && updated_at.is_some_and(|at| now.since(at) < age);
 
     let is_current = age < OUTAGE_RELEVANCE && !is_obsolete && !is_injected(Bug::RouteOutageIgnored);
-    (is_current && fails_steadily(&all, OUTAGE_MIN)).then_some(TrafficFault::NoSuccess)
+    (is_current && fails_steadily(all, OUTAGE_MIN)).then_some(TrafficFault::NoSuccess)
 }
 
 fn mostly_errors(responses: &Responses) -> Option<TrafficFault> {

@@ -42,6 +42,10 @@ impl Site {
     }
 
     fn listening_on(listeners: &str) -> Self {
+        Self::with_labels(listeners, &[])
+    }
+
+    fn with_labels(listeners: &str, labels: &[(&str, &str)]) -> Self {
         let mut cluster = Cluster::at(Timestamp(1_000_000));
         (1..=4).for_each(|node| cluster.add_node(node));
         (1..=2).for_each(|node| cluster.label(node_id(node), INGRESS.key, "true"));
@@ -50,6 +54,7 @@ impl Site {
 
         let mut web = service(1, "web");
         web.spec.labels.insert("shoal.route".into(), "a.test:80/http".into());
+        web.spec.labels.extend(labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())));
         cluster.write(Write::ServiceCreate(web.into()));
 
         let mut site = Self {
@@ -138,6 +143,21 @@ impl Site {
     fn has_failed(&self) -> bool {
         matches!(self.verdict(), Verdict::Failed(_))
     }
+}
+
+#[test]
+fn outside_server_is_healthy_only_after_a_recent_success() {
+    let mut site = Site::with_labels("", &[("shoal.route.servers", "http://192.0.2.7:5000")]);
+    let route = ingress::routes(&site.cluster.state).remove(0);
+    for (outcome, seconds, is_in_doubt) in [(Success, 1, false), (Error, 1, true), (Success, 61, true)] {
+        site.send(1, OLD, &[1], outcome);
+        site.wait(seconds);
+        let health = route_health(&site.cluster.state, &site.cache, &route, site.cluster.now).unwrap();
+        assert_eq!((health.doubt.is_some(), health.fault), (is_in_doubt, None));
+    }
+
+    site.each_second(35, |site| site.send(1, OLD, &[1], Error));
+    assert!(site.problem().unwrap().ends_with("gets no response"));
 }
 
 #[test]

@@ -34,4 +34,7 @@ async fn untrusted_certificate_is_accepted_only_on_request() {
 
     fixture.deploy("nas", &labels);
     assert_eq!(fixture.reject(get(URL)).await.status, 502);
+
+    let counts = fixture.responses()[0].all.total();
+    assert_eq!((counts.successes, counts.errors), (1, 1));
 }

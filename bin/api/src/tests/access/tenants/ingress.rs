@@ -79,3 +79,24 @@ async fn certificate_in_use_is_neither_removed_nor_replaced_by_a_shorter_one() {
     assert_ok(&team.remove(ROOT, "/services/blog_web").await);
     assert_ok(&team.remove(ROOT, &path).await);
 }
+
+#[tokio::test]
+async fn route_is_not_ready_with_missing_pages_or_an_unused_outside_server() {
+    let team = Team::new().await;
+    let labels = [
+        label("shoal.route", "blog.example.com:80/http"),
+        label("shoal.route.servers", "http://192.0.2.7"),
+        label("shoal.route.middlewares", "m"),
+    ];
+    team.create(ROOT, "services", &service_with("blog", "web", labels)).await;
+
+    for (server, status) in
+        [("pages", "degraded"), ("http://pages", "degraded"), ("http://a.test", "unknown")]
+    {
+        let options = json!({"m.errors.status": "503", "m.errors.service": server});
+        let request = json!({"Enabled": true, "MiddlewaresAdd": options});
+        let reply = team.call(ROOT, "POST", INGRESS, &request).await.json();
+        assert_eq!(reply["Routes"][0]["Status"], status, "{reply}");
+        assert_eq!(reply["Warnings"].to_string().contains("no error pages"), status == "degraded");
+    }
+}
