@@ -12,7 +12,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use shoal_agent::task::EngineHealth;
 use shoal_model::{NodeCondition, NodeState, TaskState, Timestamp};
-use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats};
+use shoal_net::mesh::{LATENCY_BUCKETS_US, LatencyHistogram, PortStats, REJECTION_REASONS};
 use shoal_net::overlay::PeerStats;
 use shoal_state::ingress;
 use shoal_state::store::State;
@@ -392,7 +392,18 @@ fn mesh(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
             ConstGauge::new(i64::try_from(of(port)).unwrap_or(i64::MAX)).encode(encoder)
         })?;
     }
+    out.counter("shoal_mesh_proxy_restarts", "Number of restarts of the sandboxed proxy", stats.restarts)?;
+    rejections(out, &stats.rejected)?;
     routes(out, &stats.routes)
+}
+
+fn rejections(out: &mut MetricsWriter<'_>, counts: &[u64]) -> fmt::Result {
+    let (name, help) = ("shoal_ingress_rejected", "Number of requests that were rejected at a limit");
+    let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+    for (reason, count) in REJECTION_REASONS.into_iter().zip(counts) {
+        ConstCounter::new(*count).encode(encoder.encode_family(&[("reason", reason)])?)?;
+    }
+    Ok(())
 }
 
 /// The counters of the ingress, labeled by service.

@@ -73,7 +73,7 @@ pub use ingress::DASHBOARD_CLIENT_HEADER;
 pub(crate) use ingress::invariants::check as check_ingress_request;
 pub(crate) use ingress::public_client;
 pub(crate) use stats::Report;
-pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats};
+pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats, REJECTION_REASONS};
 pub use wake::Leader;
 
 const NO_SCTP: &str = "the routing mesh does not support SCTP";
@@ -254,7 +254,8 @@ impl Traffic {
         let evicted = evicted + self.shared.ingress.evicted();
         let routes = self.shared.ingress.stats(&self.shared.table());
         let responses = self.shared.ingress.responses();
-        Report { ports, stats: MeshStats { kept, evicted, routes, responses, ..stats } }
+        let rejected = self.shared.ingress.rejections.read();
+        Report { ports, stats: MeshStats { rejected, kept, evicted, routes, responses, ..stats } }
     }
 
     /// Prefers other tasks to those of a node whose daemon is about to stop or restart.

@@ -110,6 +110,32 @@ pub struct PortStats {
     pub bytes_out: u64,
 }
 
+/// The limit at which the ingress has rejected a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Rejection {
+    Rate,
+    InFlight,
+    Body,
+    Matching,
+    Memory,
+}
+
+/// The names of the ingress's limits, in the order of `Rejection`.
+pub const REJECTION_REASONS: [&str; 5] = ["rate", "in_flight", "body", "matching", "memory"];
+
+#[derive(Debug, Default)]
+pub(super) struct Rejections([AtomicU64; REJECTION_REASONS.len()]);
+
+impl Rejections {
+    pub(super) fn count(&self, reason: Rejection) {
+        add(&self.0[reason as usize], 1);
+    }
+
+    pub(super) fn read(&self) -> [u64; REJECTION_REASONS.len()] {
+        self.0.each_ref().map(|counter| counter.load(Ordering::Relaxed))
+    }
+}
+
 /// Statistics of the routing mesh on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStats {
@@ -123,6 +149,12 @@ pub struct MeshStats {
     /// The recent responses of each HTTP route. Those of older proxies are not included.
     #[serde(with = "InfoSince::<4>")]
     pub responses: Vec<RouteResponses>,
+    /// The requests that the ingress has rejected for each of [`REJECTION_REASONS`].
+    #[serde(with = "InfoSince::<4>")]
+    pub rejected: [u64; 5],
+    /// How often the sandboxed process has ended or failed to start.
+    #[serde(with = "InfoSince::<4>")]
+    pub restarts: u64,
     /// Connection requests from other nodes for local tasks.
     pub served: u64,
     /// Connection requests from other nodes that were rejected, for example because the task was
@@ -190,6 +222,8 @@ impl MeshStats {
             &mut self.evicted,
             &mut self.kept,
         ]);
+        clamp(&mut self.rejected);
+        self.restarts = 0;
         for (_, task) in &mut self.tasks {
             *task = PortStats::default().with_counters(Some(std::mem::take(task)));
         }
@@ -223,6 +257,8 @@ impl MeshStats {
         self.cut += older.cut;
         self.evicted += older.evicted;
         self.kept += older.kept;
+        self.restarts += older.restarts;
+        self.rejected.iter_mut().zip(older.rejected).for_each(|(count, more)| *count += more);
     }
 
     /// Marks all connections as closed, because their proxy has exited.
@@ -315,6 +351,8 @@ impl Counters {
             tasks,
             routes: Vec::new(),
             responses: Vec::new(),
+            rejected: Default::default(),
+            restarts: 0,
             kept: 0,
             evicted: 0,
             warning: String::new(),
@@ -380,6 +418,8 @@ mod tests {
             cut: count,
             evicted: count,
             kept: count,
+            rejected: [count; 5],
+            restarts: count,
             warning: String::new(),
         }
     }

@@ -3,6 +3,7 @@
 use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -67,13 +68,19 @@ pub(super) struct Child {
     /// The link to the proxy, or the reason why none is running.
     link: Mutex<Result<Arc<Link>, String>>,
     task: Mutex<Option<JoinHandle<()>>>,
+    restarts: AtomicU64,
 }
 
 impl Child {
     pub(super) fn start(config: mesh::Config, launcher: Launcher) -> io::Result<Arc<Self>> {
         let broker = Broker::start(config)?;
-        let child =
-            Arc::new(Self { broker, launcher, link: Mutex::new(Err(String::new())), task: Mutex::default() });
+        let child = Arc::new(Self {
+            broker,
+            launcher,
+            link: Mutex::new(Err(String::new())),
+            task: Mutex::default(),
+            restarts: AtomicU64::new(0),
+        });
         *child.task.lock() = Some(child.broker.runtime().spawn(Arc::clone(&child).keep_running()));
         Ok(child)
     }
@@ -85,8 +92,9 @@ impl Child {
     }
 
     pub(super) async fn stats(&self) -> MeshStats {
+        let restarts = self.restarts.load(Ordering::Relaxed);
         if let Some(Status::Report(report)) = self.ask(Question::Report).await {
-            return self.broker.stats(*report);
+            return MeshStats { restarts, ..self.broker.stats(*report) };
         }
         let warning = self.link.lock().clone().err().unwrap_or_default();
         let mut stats = self.broker.stats(Report::default());
@@ -94,7 +102,7 @@ impl Child {
         for port in stats.ports.iter_mut().filter(|port| port.error.is_empty()) {
             port.error.clone_from(&warning);
         }
-        MeshStats { warning, ..stats }
+        MeshStats { warning, restarts, ..stats }
     }
 
     pub(super) async fn count(&self, question: Question) -> OpenConnections {
@@ -137,6 +145,7 @@ impl Child {
                 Err(error) => format!("failed to start the proxy: {error}"),
             };
             tracing::error!(error, "the proxy is unavailable");
+            self.restarts.fetch_add(1, Ordering::Relaxed);
 
             let link = std::mem::replace(&mut *self.link.lock(), Err(error));
             link.into_iter().for_each(|link| link.abandon_calls());

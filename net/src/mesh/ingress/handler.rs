@@ -20,7 +20,7 @@ use super::outcomes::Visit;
 use super::pages::{self, Maintenance, NoTask, PAGE_TIMEOUT};
 use super::select::select;
 use super::{dashboard, external, health, upstream};
-use crate::mesh::stats::{PortCounters, add};
+use crate::mesh::stats::{PortCounters, Rejection, add};
 
 const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 
@@ -53,6 +53,7 @@ pub(super) async fn respond(
         caller.is_proxied,
         &exchange.head,
     ) {
+        shared.ingress.rejections.count(Rejection::Memory);
         return body::status(StatusCode::TOO_MANY_REQUESTS);
     }
 

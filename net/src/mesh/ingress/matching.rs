@@ -18,6 +18,7 @@ use super::site::Site;
 use crate::limits::admission::RemoteHost;
 use crate::limits::rate::RateLimiter;
 use crate::limits::turns::Turns;
+use crate::mesh::stats::{Rejection, Rejections};
 
 /// The steps that a request may take on its traffic thread. One takes up to about 10 ns.
 const INLINE_STEPS_MAX: usize = 50_000;
@@ -39,15 +40,20 @@ enum Owner {
 
 pub(super) struct Matching {
     site: Arc<RwLock<Arc<Site>>>,
+    rejections: Arc<Rejections>,
     threads: Arc<Semaphore>,
     turns: Turns<Owner>,
     time: Arc<Mutex<RateLimiter<RemoteHost>>>,
 }
 
 impl Matching {
-    pub(super) fn new(site: Arc<RwLock<Arc<Site>>>, traffic_threads: usize) -> Self {
+    pub(super) fn new(
+        site: Arc<RwLock<Arc<Site>>>,
+        rejections: Arc<Rejections>,
+        traffic_threads: usize,
+    ) -> Self {
         let threads = Arc::new(Semaphore::new((traffic_threads / 4).max(1)));
-        Self { site, threads, turns: Turns::default(), time: Arc::default() }
+        Self { site, rejections, threads, turns: Turns::default(), time: Arc::default() }
     }
 
     /// Returns the result of `job`, which may run twice. Fails if the request or its client has
@@ -63,7 +69,10 @@ impl Matching {
             outcome = Box::pin(self.run_in_turn(exchange, job)).await;
         }
 
-        let (result, steps) = outcome.ok_or(StatusCode::TOO_MANY_REQUESTS)?;
+        let Some((result, steps)) = outcome else {
+            self.rejections.count(Rejection::Matching);
+            return Err(StatusCode::TOO_MANY_REQUESTS);
+        };
         exchange.matching_steps += steps;
         Ok(result)
     }

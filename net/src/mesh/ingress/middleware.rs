@@ -21,6 +21,7 @@ use super::headers::{set_header, set_headers, value};
 use super::matching::Matching;
 use super::request_limits::{Slot, limit_response};
 use super::{auth, compress, pages, rewrite};
+use crate::mesh::stats::Rejection;
 
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
@@ -48,6 +49,7 @@ impl Finish<'_> {
     pub(super) async fn apply(self, downstream: &Downstream, mut response: Response) -> Response {
         // Every middleware must see the cause, and not the failure of the aborted upload.
         if self.0.iter().any(|step| matches!(step, Step::RequestLimit(excess) if excess.has_happened())) {
+            downstream.shared.ingress.rejections.count(Rejection::Body);
             response = body::status(StatusCode::PAYLOAD_TOO_LARGE);
         }
 
@@ -96,6 +98,7 @@ async fn run<'a>(
 ) -> Result<(), Box<Response>> {
     let matching = &context.downstream.shared.ingress.matching;
     let limits = &context.downstream.shared.ingress.request_limits;
+    let rejections = &context.downstream.shared.ingress.rejections;
     match middleware {
         Middleware::BasicAuth { users, realm, removes_header, user_header } => {
             let user = auth::basic(context.downstream, exchange, users, realm).await?;
@@ -136,12 +139,16 @@ async fn run<'a>(
         Middleware::ReplacePath { regex, replacement } => {
             rewrite::replace_path(matching, exchange, regex, replacement).await.map_err(reject)?;
         }
-        Middleware::RateLimit(limit) => limits.spend(context.route, limit, exchange)?,
+        Middleware::RateLimit(limit) => {
+            limits.spend(context.route, limit, exchange).inspect_err(|_| rejections.count(Rejection::Rate))?
+        }
         Middleware::InFlight(limit) => {
-            steps.push(Step::InFlight(limits.enter(context.route, limit, exchange)?))
+            let slot = limits.enter(context.route, limit, exchange);
+            steps.push(Step::InFlight(slot.inspect_err(|_| rejections.count(Rejection::InFlight))?))
         }
         Middleware::BodyLimit(limit) => {
             if limit.request_bytes.is_some_and(|bytes| body.size_hint().lower() > bytes) {
+                rejections.count(Rejection::Body);
                 return Err(reject(StatusCode::PAYLOAD_TOO_LARGE));
             }
             steps.extend(limit.request_bytes.map(|bytes| Step::RequestLimit(body.limit(bytes))));

@@ -74,7 +74,7 @@ use self::pool::Pool;
 use self::request_limits::RequestLimits;
 use self::site::Site;
 pub(crate) use self::tls::public_client;
-use super::stats::PortStats;
+use super::stats::{PortStats, Rejections};
 use super::table::Table;
 
 pub(super) struct Ingress {
@@ -88,14 +88,16 @@ pub(super) struct Ingress {
     passwords: Passwords,
     matching: Matching,
     dashboard_limits: dashboard::Limits,
+    pub(super) rejections: Arc<Rejections>,
 }
 
 impl Ingress {
     /// `threads` is the number of traffic threads.
     pub(super) fn new(threads: usize) -> Self {
         let site = Arc::default();
+        let rejections = Arc::default();
         Self {
-            matching: Matching::new(Arc::clone(&site), threads),
+            matching: Matching::new(Arc::clone(&site), Arc::clone(&rejections), threads),
             site,
             tls: OnceLock::new(),
             budget: Budget::within(crate::sandbox::memory_limit()),
@@ -104,6 +106,7 @@ impl Ingress {
             request_limits: RequestLimits::default(),
             passwords: Passwords::new(threads),
             dashboard_limits: dashboard::Limits::new(),
+            rejections,
         }
     }
 

@@ -83,6 +83,7 @@ async fn request_that_needs_too_much_matching_reaches_no_other_route() {
     let request = |length| get(&url(&format!("/{}z", "a".repeat(length))));
 
     assert_eq!(fixture.reject(request(16_000)).await.status, 429);
+    assert_eq!(fixture.rejected(), [("matching", 1)]);
     for length in [1, 500] {
         assert_eq!(fixture.forward(request(length)).await.service, "slow");
     }

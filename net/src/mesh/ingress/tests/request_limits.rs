@@ -18,6 +18,7 @@ async fn rate_limit_refills_and_survives_other_changes() {
     advance(10).await;
     fixture.forward(get(URL)).await;
     assert_eq!(fixture.reject(get(URL)).await.status, 429);
+    assert_eq!(fixture.rejected(), [("rate", 2)]);
 }
 
 #[tokio::test]
@@ -78,6 +79,7 @@ async fn request_is_in_flight_until_its_response_has_ended() {
     server.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\na").await;
     client.read_head().await;
     assert_eq!(fixture.reject(get(URL)).await.status, 429);
+    assert_eq!(fixture.rejected(), [("in_flight", 1)]);
 
     server.write("b").await;
     settle().await;
@@ -98,6 +100,7 @@ async fn oversized_request_never_arrives_completely() {
     let mut client = fixture.connect(format!("{head}3\r\n123\r\n2\r\n45\r\n0\r\n\r\n")).await;
     assert_eq!(client.read_status().await, 413);
     assert!(fixture.received().is_empty());
+    assert_eq!(fixture.rejected(), [("body", 3)]);
 }
 
 #[tokio::test]
