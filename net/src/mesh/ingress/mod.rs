@@ -27,6 +27,7 @@ mod exchange;
 mod external;
 mod forwarding;
 mod handler;
+mod handshake;
 mod headers;
 mod health;
 mod hello;

@@ -130,3 +130,19 @@ async fn task_gets_the_protocol_of_its_scheme() {
         }
     }
 }
+
+#[tokio::test]
+async fn client_can_resume_its_session_after_the_first_response() {
+    let fixture = Fixture::with_app();
+    let connector = TlsConnector::from(Arc::new(crate::pki::unverified::client_config().unwrap()));
+
+    for expected in [rustls::HandshakeKind::Full, rustls::HandshakeKind::Resumed] {
+        let stream = fixture.open(CLIENT, true).await;
+        let stream = bounded(connector.connect("a.test".try_into().unwrap(), stream)).await.unwrap();
+        assert_eq!(stream.get_ref().1.handshake_kind(), Some(expected));
+
+        let mut client = Wire::new(stream);
+        client.write(REQUEST).await;
+        assert_eq!(client.read_status().await, 200);
+    }
+}
