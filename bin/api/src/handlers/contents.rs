@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use shoal_model::{Content, ContentId, ContentKind, Meta, ObjectId};
 use shoal_state::apply::unpruned_versions;
-use shoal_state::store::{Expect, State, Write};
+use shoal_state::store::{Command, Expect, State, Write};
 
 use crate::access::redact;
 use crate::context::Context;
@@ -16,7 +16,16 @@ use crate::http::decode::{decode_update, decode_with_warning};
 use crate::http::error::HttpError;
 use crate::http::query::{Filters, Query};
 use crate::lookup::pick;
+use crate::status::ingress::broken_route;
 use shoal_api_types::ContentCreated;
+
+/// Names a route that would reject its requests without these secrets or configs.
+fn dependent_route(state: &State, ids: &[ContentId]) -> Option<String> {
+    let writes = ids.iter().copied().map(Write::ContentRemove).collect();
+    let mut after = state.clone();
+    after.apply(state.applied() + 1, 0, Command { writes, ..Command::default() }).ok()?;
+    broken_route(state, &after)
+}
 
 /// Finds a secret or config by ID, name or ID prefix. A name refers to the newest version.
 ///
@@ -178,6 +187,11 @@ pub(crate) async fn remove(
     }
     if let Some(user) = shoal_state::ingress::user_of_secret(&snapshot.state, &ids) {
         return Err(HttpError::conflict(format!("secret {wanted} is in use by {user}")));
+    }
+    if let Some(route) = dependent_route(&snapshot.state, &ids) {
+        return Err(HttpError::conflict(format!(
+            "{kind} {wanted} is in use by {route}: change its middleware's usersfile first"
+        )));
     }
     let expects = ids.iter().map(|id| Expect::Exists(ObjectId::Content(*id))).collect();
     context.propose(expects, ids.into_iter().map(Write::ContentRemove).collect()).await?;

@@ -39,6 +39,7 @@ pub(crate) async fn update(
     let state = context.read().await?.state;
     let is_dry_run = request.dry_run == Some(true);
     let description = describe(&request);
+    let removed = request.middlewares_remove.clone().unwrap_or_default();
 
     let mut settings = match state.ingress().settings.as_deref() {
         Some(settings) => settings.clone(),
@@ -48,6 +49,7 @@ pub(crate) async fn update(
 
     // A dry run shows the routes while the proxy that the ingress replaces still has the ports.
     let mut after = state.with_ingress(IngressSettings { changed_at: clock::now(), ..settings.clone() });
+    require_unused(&state, &settings, &removed)?;
     let mut warnings = Vec::new();
     match ingress::check_settings(&state, &settings) {
         Err(error) if is_dry_run => warnings.push(error.to_string()),
@@ -67,6 +69,23 @@ pub(crate) async fn update(
         add_route_warnings(&mut warnings, &after, &routes);
     }
     Ok(Reply::json(&v1::IngressResponse { ingress, routes, warnings }))
+}
+
+/// Requires that no route needs the middlewares that were removed from `settings`.
+fn require_unused(state: &State, settings: &IngressSettings, removed: &[String]) -> Result<(), HttpError> {
+    let Some(old) = state.ingress().settings.as_deref().filter(|_| !removed.is_empty()) else {
+        return Ok(());
+    };
+    let kept = IngressSettings { middlewares: old.middlewares.clone(), ..settings.clone() };
+
+    match status::ingress::broken_route(&state.with_ingress(kept), &state.with_ingress(settings.clone())) {
+        Some(route) => Err(HttpError::conflict(format!(
+            "failed to remove middleware {}: it is in use by {route}; change the route first, \
+             or redefine the middleware",
+            removed.join(", ")
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Returns the default settings, with new keys.

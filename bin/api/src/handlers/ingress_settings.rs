@@ -77,7 +77,9 @@ pub(super) fn edit(
 fn require_middlewares(settings: &IngressSettings, field: &str, names: &[String]) -> Result<(), HttpError> {
     for name in names {
         if !settings.middlewares.keys().any(|key| middleware_name(key) == name) {
-            let problem = format!("invalid name {name:?}: expected that of a shared middleware");
+            let problem = format!(
+                "shared middleware {name:?} would be missing: define it, or remove it from this list"
+            );
             return Err(HttpError::field(field, problem));
         }
     }

@@ -91,6 +91,23 @@ pub(crate) fn page_warnings(state: &State) -> BTreeSet<String> {
     actions.flat_map(|action| action.middlewares).filter_map(|it| missing_page_server(&it)).collect()
 }
 
+/// Names a route that is served before a change, and rejects its requests afterwards.
+pub(crate) fn broken_route(before: &State, after: &State) -> Option<String> {
+    after.ingress().enabled()?;
+    let invalid = ingress::routes(after).into_iter().filter(|route| route.action.is_err());
+    let invalid = BTreeSet::from_iter(invalid.map(|route| (route.service, route.name)));
+    if invalid.is_empty() {
+        return None;
+    }
+
+    let is_broken = |it: &HttpRoute| it.action.is_ok() && invalid.contains(&(it.service, it.name.clone()));
+    let route = ingress::routes(before).into_iter().find(is_broken)?;
+    Some(match route.service.and_then(|id| before.service(id)) {
+        Some(service) => format!("route {} of service {}", route.name, service.spec.name),
+        None => format!("route {}", route.name),
+    })
+}
+
 /// Returns all routes, sorted by their first URL.
 #[must_use]
 pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {

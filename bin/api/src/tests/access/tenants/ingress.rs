@@ -100,3 +100,22 @@ async fn route_is_not_ready_with_missing_pages_or_an_unused_outside_server() {
         assert_eq!(reply["Warnings"].to_string().contains("no error pages"), status == "degraded");
     }
 }
+
+#[tokio::test]
+async fn middleware_and_users_file_are_not_removed_while_a_route_needs_them() {
+    let team = Team::new().await;
+    let users = json!({"Name": "users", "Data": "YW5uOiRhcHIxJEg2dXNra2tXJElnWExQNmV3VHJTdUJrVHJxRTh3ai8="});
+    team.create(ROOT, "secrets", &users).await;
+    let request = json!({"Enabled": true, "MiddlewaresAdd": {"m.basicauth.usersfile": "users"}});
+    assert_ok(&team.call(ROOT, "POST", INGRESS, &request).await);
+    let labels = [label("shoal.route", "blog.example.com:80"), label("shoal.route.middlewares", "m")];
+    team.create(ROOT, "services", &service_with("blog", "web", labels)).await;
+
+    let removal = json!({"MiddlewaresRemove": ["m"]});
+    assert_rejected(&team.remove(ROOT, "/secrets/users").await, 409, &["blog_web"]);
+    assert_rejected(&team.call(ROOT, "POST", INGRESS, &removal).await, 409, &["blog_web"]);
+
+    assert_ok(&team.remove(ROOT, "/services/blog_web").await);
+    assert_ok(&team.remove(ROOT, "/secrets/users").await);
+    assert_ok(&team.call(ROOT, "POST", INGRESS, &removal).await);
+}
