@@ -18,6 +18,25 @@ use crate::output::{self, Format};
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The fields of a request, and the flags that set them.
+const FLAGS: &[(&str, &str)] = &[
+    ("MiddlewaresAdd", "--middleware"),
+    ("MiddlewaresRemove", "--middleware-rm"),
+    ("DefaultMiddlewares", "--default-middleware"),
+    ("DashboardMiddlewares", "--dashboard-middleware"),
+    ("DashboardHost", "--dashboard-host"),
+    ("TrustedProxies", "--trusted-proxy"),
+    ("HTTPPort", "--http-port"),
+    ("HTTPSPort", "--https-port"),
+    ("ACMEDirectory", "--acme-directory"),
+    ("ACMEEmail", "--acme-email"),
+    ("ACMERoots", "--acme-roots"),
+    ("DNSProvider", "--dns-provider"),
+    ("DNSZones", "--dns-zone"),
+    ("DNSSecret", "--dns-secret"),
+    ("DNSDelay", "--dns-delay"),
+];
+
 pub(crate) async fn run(client: &Client, subcommand: IngressCommand) -> Outcome {
     match subcommand {
         IngressCommand::Enable(flags) => change(client, Some(true), *flags).await?,
@@ -83,6 +102,16 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
     })
 }
 
+/// Replaces the field's name in an error with the flag that the user has typed.
+fn with_flag_name(error: CliError) -> CliError {
+    let text = error.to_string();
+    let Some((field, problem)) = text.split_once(": ") else { return error };
+    match FLAGS.iter().find(|(name, _)| *name == field) {
+        Some((_, flag)) => CliError::Failed(format!("{flag}: {problem}")),
+        None => error,
+    }
+}
+
 async fn change(client: &Client, enabled: Option<bool>, mut flags: IngressSettings) -> Outcome {
     let is_dry_run = flags.dry_run;
     let is_detached = flags.detach;
@@ -92,7 +121,7 @@ async fn change(client: &Client, enabled: Option<bool>, mut flags: IngressSettin
     let (response, obstacles) = if request.traefik_labels == Some(true) {
         Box::pin(traefik::switch(client, &source, request)).await?
     } else {
-        (client.call(UpdateIngress { request }).await?, Vec::new())
+        (client.call(UpdateIngress { request }).await.map_err(with_flag_name)?, Vec::new())
     };
     let IngressResponse { mut ingress, routes, warnings } = response;
     for warning in &warnings {
@@ -245,5 +274,17 @@ pub(super) async fn print_urls(client: &Client, service: &str) {
             (status, "") | (_, status) => format!(" ({status})"),
         };
         route.urls.iter().for_each(|url| print_status!("route: {url}{note}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_the_flag_instead_of_the_field() {
+        let shown = |text: &str| with_flag_name(CliError::Failed(text.to_owned())).to_string();
+        assert_eq!(shown("MiddlewaresAdd: a.errors: missing"), "--middleware: a.errors: missing");
+        assert_eq!(shown("failed to connect: refused"), "failed to connect: refused");
     }
 }
