@@ -110,7 +110,7 @@ impl Site {
         routes.sort_by_cached_key(|route| route.precedence());
 
         let proxies = config.listeners.as_ref().map_or(&[][..], |it| &it.trusted_proxies[..]);
-        let trust = Trust::new(proxies, &origins.shared_with_tenants());
+        let trust = Trust::new(proxies, &origins.shared_with_tenants(proxies));
 
         let mut site = Self { config: config.clone(), trust, ..Self::default() };
         for route in routes {

@@ -90,6 +90,7 @@ pub(crate) fn callers() -> Vec<u8> {
     let origins = Origins {
         ingress_nodes: Some(roster.nodes.clone()),
         hosts: [(node(1), ["10.0.0.1".parse().unwrap()].into())].into(),
+        advertised: ["10.0.0.1".parse().unwrap()].into(),
         bridges: vec!["172.18.0.1/16".parse().unwrap()],
     };
     let update = IngressUpdate { changes: Vec::new(), completes: Some(2), roster: Some(roster) };

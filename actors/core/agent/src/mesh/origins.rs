@@ -35,6 +35,8 @@ pub struct Origins {
     pub ingress_nodes: Option<BTreeSet<NodeId>>,
     /// The hosts' addresses, which NAT gives to tenants' tasks. Empty without tenants.
     pub hosts: BTreeMap<NodeId, BTreeSet<IpAddr>>,
+    /// Those of the addresses at which the other nodes contact the hosts.
+    pub advertised: BTreeSet<IpAddr>,
     /// The subnets in which such tasks reach this host without NAT.
     pub bridges: Vec<IpNet>,
 }
@@ -49,6 +51,8 @@ impl Origins {
 
     /// Replaces the hosts' addresses, but keeps those that a new leader has not learned yet.
     pub fn set_perimeter(&mut self, perimeter: &Perimeter) {
+        self.advertised = perimeter.hosts.values().map(|host| host.advertised).collect();
+
         let mut earlier = std::mem::take(&mut self.hosts);
         for (node, host) in &perimeter.hosts {
             let mut addresses = earlier.remove(node).filter(|_| host.reported.is_empty()).unwrap_or_default();
@@ -57,15 +61,26 @@ impl Origins {
         }
     }
 
-    /// Returns the addresses from which a tenant's task can connect.
+    /// Returns the addresses from which a tenant's task can connect. One that `proxies` names
+    /// individually counts only if a node advertises it or an ingress node reports it, because a
+    /// worker could otherwise make all nodes distrust their load balancers.
     #[must_use]
-    pub fn shared_with_tenants(&self) -> Vec<IpNet> {
+    pub fn shared_with_tenants(&self, proxies: &[IpNet]) -> Vec<IpNet> {
         if self.hosts.is_empty() {
             return Vec::new();
         }
 
-        let hosts = self.hosts.values().flatten().map(|address| IpNet::from(*address));
-        hosts.chain(self.bridges.iter().map(IpNet::trunc)).collect()
+        let mut shared = Vec::new();
+        for (node, addresses) in &self.hosts {
+            let is_ingress = self.ingress_nodes.as_ref().is_none_or(|nodes| nodes.contains(node));
+            let counts = |ip: &IpAddr| {
+                is_ingress || self.advertised.contains(ip) || !proxies.contains(&IpNet::from(*ip))
+            };
+            shared.extend(addresses.iter().copied().filter(counts).map(IpNet::from));
+        }
+
+        shared.extend(self.bridges.iter().map(IpNet::trunc));
+        shared
     }
 
     /// Returns whether the node with this tunnel address serves the ingress. The tunnel accepts
@@ -98,11 +113,24 @@ mod tests {
         origins.set_roster(None);
         origins.set_perimeter(&perimeter(&[]));
 
-        let shared = Vec::from_iter(origins.shared_with_tenants().iter().map(IpNet::to_string));
+        let shared = Vec::from_iter(origins.shared_with_tenants(&[]).iter().map(IpNet::to_string));
         assert_eq!(shared, ["10.0.0.1/32", "192.0.2.1/32", "fd00::/64"]);
 
         origins.set_roster(Some(IngressRoster::default()));
-        assert!(origins.shared_with_tenants().is_empty());
+        assert!(origins.shared_with_tenants(&[]).is_empty());
+    }
+
+    #[test]
+    fn individually_named_proxy_wins_over_a_workers_report() {
+        let proxies = ["10.0.0.1/32", "192.0.2.0/24", "192.0.2.9/32"].map(|it| it.parse::<IpNet>().unwrap());
+        let mut origins = Origins { ingress_nodes: Some(BTreeSet::new()), ..Origins::default() };
+        origins.set_perimeter(&perimeter(&["192.0.2.1", "192.0.2.9"]));
+
+        let shared = Vec::from_iter(origins.shared_with_tenants(&proxies).iter().map(IpNet::to_string));
+        assert_eq!(shared, ["10.0.0.1/32", "192.0.2.1/32"]);
+
+        origins.ingress_nodes = Some([NODE].into());
+        assert!(origins.shared_with_tenants(&proxies).contains(&proxies[2]));
     }
 
     #[test]
