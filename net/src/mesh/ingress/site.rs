@@ -17,12 +17,10 @@ use super::outcomes::Outcomes;
 use crate::mesh::stats::PortCounters;
 use crate::pki::web;
 
-/// The highest priority of a catch-all route that names a host. Default priorities are higher.
-const CATCH_ALL_PRIORITY_MAX: i64 = 10;
-
-/// Returns whether a route may show a maintenance page in place of stopped services.
+/// Returns whether a route may show a maintenance page in place of stopped services. Only a
+/// label sets these priorities. Any other broad route may be an application whose login has stopped.
 pub(super) fn is_catch_all(route: &HttpRoute) -> bool {
-    route.priority <= CATCH_ALL_PRIORITY_MAX || route.rule.claims().is_none()
+    route.priority == 1 || route.priority < 0
 }
 
 /// Values by host name or wildcard.

@@ -89,6 +89,18 @@ async fn stopped_login_for_a_path_does_not_expose_that_path_of_a_catch_all() {
 }
 
 #[tokio::test]
+async fn stopped_login_for_a_host_does_not_expose_an_application_for_all_hosts() {
+    let mut fixture = with_page("");
+
+    for priority in ["", "routers.page.priority=2"] {
+        fixture.deploy("page", &format!("routers.page.rule=HostRegexp(`.+`)\n{priority}"));
+        fixture.deploy("app", "routers.login.rule=Host(`a.test`)\nrouters.login.priority=100");
+
+        assert_eq!(fixture.reject(get("http://a.test/keys")).await.status, 503, "{priority}");
+    }
+}
+
+#[tokio::test]
 async fn pages_keep_the_cors_and_hsts_headers_of_their_route() {
     let mut fixture = with_page(CATCH_ALL);
     let middlewares = "middlewares.h.headers.accesscontrolalloworiginlist=https://b.test
