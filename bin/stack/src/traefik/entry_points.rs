@@ -237,9 +237,11 @@ impl EntryPoint {
 
         let characters = options.take_section("http.encodedcharacters");
         if !characters.values.values().all(|value| is_true(value)) {
-            let key = characters.key("");
-            plan.notes
-                .push(format!("{key}: the ingress rejects only the paths that could avoid a middleware"));
+            plan.refuse(
+                &options.key("http.encodedcharacters"),
+                "the ingress forwards encoded characters unless they could avoid a middleware: check \
+                 that the applications handle them safely",
+            );
         }
 
         options.discard(&HARMLESS);

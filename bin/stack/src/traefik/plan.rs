@@ -95,6 +95,21 @@ impl Plan {
         }
     }
 
+    /// Refuses to open the ports of a pinned Traefik on the `added` nodes, where it has no task.
+    pub fn check_placement(&mut self, traefik: Traefik<'_>, added: &[&str], ignored: &[String]) {
+        let is_ignored = ignored.iter().any(|subject| subject.eq_ignore_ascii_case("placement"));
+        if added.is_empty() || is_ignored || !traefik.is_pinned() {
+            return;
+        }
+
+        let problem = format!(
+            "Traefik does not listen on {}, but the ingress would: choose its nodes with the node \
+             label shoal.ingress=true or shoal.ingress=false",
+            added.join(", ")
+        );
+        self.refuse("placement", problem);
+    }
+
     pub(super) fn refuse(&mut self, subject: &str, problem: impl fmt::Display) {
         self.obstacles.push(Obstacle {
             subject: subject.into(),

@@ -138,6 +138,20 @@ impl<'a> Traefik<'a> {
         self.ports().iter().any(|port| port["PublishMode"] == "host")
     }
 
+    /// Returns whether its constraints keep its ports from some managers.
+    pub(super) fn is_pinned(self) -> bool {
+        let excludes_managers = |constraint: &str| {
+            let constraint = constraint.replace(' ', "").to_ascii_lowercase();
+            !["node.role==manager", "node.role!=worker", "node.platform.os==linux"]
+                .contains(&constraint.as_str())
+        };
+
+        let constraints = items(&self.spec["TaskTemplate"]["Placement"]["Constraints"]);
+        self.has_host_ports()
+            && !self.is_replaced()
+            && constraints.iter().filter_map(Value::as_str).any(excludes_managers)
+    }
+
     pub fn is_replaced(self) -> bool {
         items(&self.spec["TaskTemplate"]["Placement"]["Constraints"]).iter().any(|it| it == NO_NODE)
     }

@@ -88,6 +88,11 @@ fn possible_restriction_prevents_the_switch_until_it_is_ignored() {
     let login = "--entrypoints.secure.http.middlewares=login@file --providers.file.filename=/d.yml";
     for (arguments, file, subject) in [
         ("--entrypoints.secure.newoption=1", "", "entrypoints.secure.newoption"),
+        (
+            "--entrypoints.web.http.encodedCharacters.allowEncodedSlash=false",
+            "",
+            "entrypoints.web.http.encodedcharacters",
+        ),
         ("--providers.redis.endpoints=a", "", "providers.redis.endpoints"),
         ("--providers.swarm=false", "", "providers.swarm"),
         ("--providers.swarm.constraints=Tag(`a`)", "", "providers.swarm.constraints"),
@@ -185,6 +190,25 @@ fn traefik_stops_only_if_the_ingress_takes_its_ports_and_nothing_needs_it() {
     assert_eq!(stops([80, 443], false), Some(true));
     assert_eq!(stops([80, 443], true), Some(false));
     assert_eq!(stops([8080, 8443], false), None);
+}
+
+#[test]
+fn pinned_host_ports_prevent_a_switch_to_more_nodes() {
+    let is_refused = |mode: &str, constraint: &str, added: &[&str], ignored: &[String]| {
+        let spec = json!({
+            "EndpointSpec": {"Ports": [{"PublishMode": mode}]},
+            "TaskTemplate": {"Placement": {"Constraints": [constraint]}},
+        });
+        let mut plan = Plan::default();
+        plan.check_placement(Traefik { spec: &spec }, added, ignored);
+        !plan.obstacles.is_empty()
+    };
+
+    assert!(is_refused("host", "node.hostname==vpn", &["public"], &[]));
+    assert!(!is_refused("host", "node.hostname==vpn", &["public"], &["placement".to_owned()]));
+    assert!(!is_refused("host", "node.hostname==vpn", &[], &[]));
+    assert!(!is_refused("host", "node.role == manager", &["public"], &[]));
+    assert!(!is_refused("ingress", "node.hostname==vpn", &["public"], &[]));
 }
 
 proptest! {

@@ -46,10 +46,13 @@ pub(super) async fn switch(
         ignored: &source.traefik_ignore,
         files: BTreeMap::new(),
     };
-    let plan = plan(input, &files).await;
+    let mut plan = plan(input, &files).await;
 
     let request = plan.request(flags);
     let preview = preview(client, &request).await?;
+    let added = added_nodes(client, service, &preview.ingress).await?;
+    plan.check_placement(traefik, &added, &source.traefik_ignore);
+
     let freed =
         traefik.without_ports([preview.ingress.http_port, preview.ingress.https_port], plan.is_still_needed);
     let freed = freed.filter(|_| preview.ingress.enabled);
@@ -143,6 +146,21 @@ async fn running_container(client: &Client, service: &Value) -> Outcome<Option<S
     let running =
         tasks.iter().find(|task| task["Status"]["State"] == "running" && task["DesiredState"] == "running");
     Ok(running.map(|task| text(task, "/Status/ContainerStatus/ContainerID").to_owned()))
+}
+
+/// Returns the names of the ingress's nodes on which the service has no task.
+async fn added_nodes<'a>(client: &Client, service: &Value, ingress: &'a Ingress) -> Outcome<Vec<&'a str>> {
+    let path = format!("/tasks?{}", filters(&[("service", &[text(service, "/ID")])]));
+    let tasks = get_list::<Value>(client, &path).await?;
+    let mut nodes = get_list::<Value>(client, "/nodes").await?;
+    nodes.retain(|node| {
+        tasks.iter().any(|task| task["NodeID"] == node["ID"] && task["DesiredState"] == "running")
+    });
+
+    let has_task = |name: &str| {
+        nodes.iter().any(|node| node["Spec"]["Name"] == name || node["Description"]["Hostname"] == name)
+    };
+    Ok(ingress.nodes.iter().map(|node| node.name.as_str()).filter(|name| !has_task(name)).collect())
 }
 
 /// Repeats the import until it has all files that the configuration refers to.
