@@ -158,7 +158,7 @@ impl Session<'_> {
                 self.names.update_consul(|zone| zone.view = view.clone());
             }
             ToProxy::Exclusions(exclusions) => {
-                self.broker.iter().for_each(|it| it.set_silent_nodes(exclusions.nodes.clone()));
+                self.broker.iter().for_each(|it| it.set_silent_nodes(exclusions.silent_without_leader()));
                 self.names.update_consul(|zone| zone.exclusions = exclusions);
             }
             ToProxy::Resolver(id, resolver) => {

@@ -264,7 +264,7 @@ impl Broker {
         self.host.traffic.notify(Event::Origins(origins.clone()));
     }
 
-    /// Sets the nodes that do not respond to this one.
+    /// Sets the nodes that do not respond to this one while it has no leader.
     pub fn set_silent_nodes(&self, nodes: BTreeSet<NodeId>) {
         let _changing = self.listeners.lock();
         *self.silent_nodes.lock() = nodes.clone();

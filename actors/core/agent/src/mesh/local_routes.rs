@@ -20,6 +20,13 @@ pub struct Exclusions {
 }
 
 impl Exclusions {
+    /// Returns the nodes whose silence suggests that this node is cut off. While it reaches the
+    /// leader, the fault is more likely theirs, and other nodes see it too.
+    #[must_use]
+    pub fn silent_without_leader(&self) -> BTreeSet<NodeId> {
+        if self.has_leader { BTreeSet::new() } else { self.nodes.clone() }
+    }
+
     fn contains(&self, backend: &Backend) -> bool {
         self.nodes.contains(&backend.node) || self.tasks.contains(&(backend.node, backend.task))
     }
@@ -160,6 +167,12 @@ mod tests {
             Backend { reach, ..Backend::clone(it) }
         };
         Arc::new(Route { backends: healthy.backends.iter().map(backend).collect(), ..Route::clone(&healthy) })
+    }
+
+    #[test]
+    fn node_that_reaches_the_leader_is_not_cut_off() {
+        let count = |has_leader| Exclusions { has_leader, ..silent(&[2]) }.silent_without_leader().len();
+        assert_eq!([true, false].map(count), [0, 1]);
     }
 
     fn silent(nodes: &[u128]) -> Exclusions {
