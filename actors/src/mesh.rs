@@ -63,7 +63,7 @@ pub trait Mesh: Send + Sync + 'static {
     fn set_perimeter(&self, _perimeter: Perimeter) {}
     /// Sets the HTTP routes and certificates that this node serves.
     fn set_ingress(&self, _config: &IngressConfig) {}
-    /// Sets what the proxy knows about clients inside the cluster.
+    /// Sends the proxy the identities of clients inside the cluster.
     fn set_origins(&self, _origins: &Origins) {}
     /// Returns this host's addresses for the perimeter.
     fn host_addresses(&self) -> Option<Vec<IpAddr>> {

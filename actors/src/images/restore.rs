@@ -38,7 +38,7 @@ struct Listing {
 struct SharedListing(Mutex<Option<Listing>>);
 
 impl SharedListing {
-    /// Returns a recent result, or runs `list`. Only those who have waited for a failure share it.
+    /// Returns a recent result, or runs `list`. Only concurrent callers share a failure.
     async fn get(&self, list: impl Future<Output = Listed>) -> Listed {
         let asked_at = Instant::now();
         let mut last = self.0.lock().await;

@@ -1,4 +1,4 @@
-//! What the broker and the traffic side tell each other.
+//! The messages between the broker and the traffic side.
 //!
 //! Both run the same program, so these formats can change freely.
 
@@ -112,7 +112,7 @@ pub(crate) enum Request {
     Retain { entrance: Entrance, ends: Ends },
     /// The address that the client of a forwarded UDP flow has used.
     Destination(Ends),
-    /// Tells a client that its datagram of `length` bytes was rejected.
+    /// Notifies a client that its datagram of `length` bytes was rejected.
     Reject { entrance: Entrance, ends: Ends, length: usize },
     /// Looks up the addresses of a local task again.
     Relocate(TaskId),

@@ -170,7 +170,7 @@ pub struct MeshStats {
     pub warning: String,
 }
 
-/// What the traffic side has counted.
+/// The counters of the traffic side.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(super) ports: Vec<(Port, PortStats)>,

@@ -101,7 +101,7 @@ impl Listener {
             return add(&counters.dropped, (!queue.push(datagram)).into());
         }
 
-        // The broker has yet to tell a forwarded client's address, so its port is provisional.
+        // The broker has yet to report a forwarded client's address, so its port is provisional.
         let (table, number) = (shared.table(), ends.1.port());
         let published = match self.entrance {
             Entrance::Forwarded => table.at_any_address(Protocol::Udp, number),
@@ -121,7 +121,7 @@ impl Listener {
         shared.threads.next().spawn(flow(Arc::clone(shared), client));
     }
 
-    /// Tells a client that its datagram of `length` bytes has reached no task.
+    /// Notifies a client that its datagram of `length` bytes has reached no task.
     fn reject(&self, shared: &Shared, ends: Ends, length: usize) {
         if shared.sockets.has_room_for_udp() {
             shared.sockets.post(Request::Reject { entrance: self.entrance, ends, length });

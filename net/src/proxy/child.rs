@@ -169,7 +169,7 @@ impl Child {
         Ok((process, UnixStream::from_std(ours)?))
     }
 
-    /// Serves a proxy until it exits, hangs or sends an invalid message. Returns what has happened.
+    /// Serves a proxy until it exits, hangs or sends an invalid message. Returns the cause.
     async fn supervise(&self, mut process: Process, mut stream: UnixStream) -> String {
         let link = Arc::new(Link::new());
         self.broker.attach(Arc::clone(&link) as _);

@@ -38,7 +38,7 @@ responses! {
         pub traefik_https_entry_points: Vec<String>,
         /// Whether Traefik routers on the HTTPS port redirect plain requests.
         pub traefik_redirect: bool,
-        /// What was imported from Traefik, without `Routes`, whose rules can hold credentials.
+        /// The imported Traefik settings, without `Routes`, whose rules can hold credentials.
         pub traefik_import: TraefikImport,
         /// The shared middlewares that every route applies before its own.
         pub default_middlewares: Vec<String>,
@@ -211,7 +211,7 @@ object! {
         traefik_https_entry_points: Vec<String>,
         /// Whether Traefik routers on the HTTPS port redirect plain requests.
         traefik_redirect: bool,
-        /// Replaces what was imported from Traefik. An empty `Service` removes it.
+        /// Replaces the imported Traefik settings. An empty `Service` removes it.
         traefik_import: TraefikImport,
         /// The shared middlewares that every route applies before its own.
         default_middlewares: Vec<String>,

@@ -128,7 +128,7 @@ pub struct IngressSettings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(help_heading = "Traefik labels")]
     pub traefik_redirect: Option<bool>,
-    /// What to import.
+    /// The options of the import.
     #[command(flatten)]
     pub source: TraefikSource,
 }

@@ -152,7 +152,7 @@ fn narrow_trust(key: &str, ranges: &[String], plan: &mut Plan) {
     }
 }
 
-/// Refuses an entry point that trusts nobody next to one with the PROXY protocol. The load balancer
+/// Refuses an entry point that trusts no proxy next to one with the PROXY protocol. The load balancer
 /// may relay its connections unchanged, so that clients could write the header themselves.
 fn check_proxy_protocol(served: &[EntryPoint], plan: &mut Plan) {
     let has_header = |it: &EntryPoint| it.options.values.contains_key("proxyprotocol.trustedips");

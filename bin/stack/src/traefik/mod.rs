@@ -20,7 +20,7 @@ pub use service::{Origin, Traefik};
 use shoal_model::labels::ROUTE_VERIFY;
 pub use sources::is_configuration;
 
-/// Static options that do not affect who reaches a route. A plugin counts where it is used.
+/// Static options that do not affect access to a route. A plugin counts where it is used.
 const HARMLESS: [&str; 15] = [
     "accesslog",
     "api",

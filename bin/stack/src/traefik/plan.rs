@@ -24,7 +24,7 @@ pub struct Input<'a> {
     pub flags: &'a IngressRequest,
     /// The subjects of the obstacles that the user accepts.
     pub ignored: &'a [String],
-    /// What has been read so far, by its path in Traefik's container.
+    /// The files that have been read so far, by their paths in Traefik's container.
     pub files: BTreeMap<String, Contents>,
 }
 

@@ -106,13 +106,13 @@ impl Meters {
     }
 }
 
-/// What is left of the size limit of a request's body.
+/// The remainder of the size limit of a request's body.
 struct Allowance {
     bytes: u64,
     excess: Excess,
 }
 
-/// Tells whether a request's body has failed because of its size.
+/// Records whether a request's body has failed because of its size.
 #[derive(Clone, Default)]
 pub(super) struct Excess(Arc<AtomicBool>);
 

@@ -1,4 +1,4 @@
-//! The memory that clients can make the ingress hold, and who holds it.
+//! The memory that clients can make the ingress hold, by client.
 //!
 //! Each connection (`ledger`) and each request (`account`) has a [`Charge`]. Its amount is an
 //! estimate of the buffers in this process and in the kernel.
@@ -57,7 +57,7 @@ fn in_steps(bytes: usize) -> usize {
     bytes - bytes % STEP_BYTES
 }
 
-/// What one connection or request holds.
+/// The memory that one connection or request holds.
 pub(super) struct Charge {
     owner: Source,
     memory: FairPermit<Source>,

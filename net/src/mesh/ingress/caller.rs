@@ -1,4 +1,4 @@
-//! Derives who is calling from a connection's peer and the statements of trusted proxies.
+//! Derives the caller from a connection's peer and the statements of trusted proxies.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -14,7 +14,7 @@ pub(super) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwar
 /// Maximum number of addresses in `X-Forwarded-For` that are read.
 const HOPS_MAX: usize = 32;
 
-/// What an address proves about its user.
+/// The trusted proxies, and the addresses that identify no client.
 #[derive(Debug, Default)]
 pub(super) struct Trust {
     proxies: Vec<IpNet>,
@@ -40,7 +40,7 @@ impl Trust {
     }
 
     /// Returns the address by which access is decided. One that proves nothing becomes the
-    /// unspecified address, so that only a rule for everybody admits it.
+    /// unspecified address, so that only a rule for all addresses admits it.
     pub(super) fn identity(&self, ip: IpAddr) -> IpAddr {
         if self.is_shared(ip) { anonymous(ip) } else { ip }
     }
@@ -111,7 +111,7 @@ impl Caller {
             return Some(self.identity);
         }
 
-        // What precedes an anonymous hop may have been written by a tenant.
+        // The hops before an anonymous one may have been written by a tenant.
         let is_selected = |position: usize, hop: &IpAddr| match depth {
             _ if hop.is_unspecified() => true,
             0 => !excluded.iter().any(|range| range.contains(hop)),

@@ -114,7 +114,7 @@ async fn send(
     body::status(StatusCode::SERVICE_UNAVAILABLE)
 }
 
-/// Tells browsers to use only HTTPS for a year. Subdomains are exempt, because they can be other
+/// Restricts browsers to HTTPS for a year. Subdomains are exempt, because they can be other
 /// sites.
 fn require_https(mut response: Response) -> Response {
     response.headers_mut().insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000"));

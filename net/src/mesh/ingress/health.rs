@@ -1,4 +1,4 @@
-//! Tells a load balancer whether to send clients to this node.
+//! The health endpoint for load balancers.
 
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, HeaderValue};

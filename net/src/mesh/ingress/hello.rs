@@ -1,4 +1,4 @@
-//! Reads the first message of a TLS client, which decides who completes the handshake.
+//! Reads the first message of a TLS client, whose server name selects termination or passthrough.
 
 use std::io;
 use std::time::Duration;

@@ -86,7 +86,7 @@ fn check_segments(path: &str) {
     }
 }
 
-/// Returns what various servers make of a path. This shares no code with the ingress.
+/// Returns the readings of a path by various servers. This shares no code with the ingress.
 fn server_views(path: &str) -> Vec<String> {
     fn decode(path: &str) -> String {
         percent_decode_str(path).decode_utf8_lossy().into_owned()

@@ -27,7 +27,7 @@ const HTTP2_BYTES: usize = 96 << 10;
 const TUNNEL_BYTES: usize = 48 << 10;
 /// The size to which the buffer for heads can grow. It does not shrink again.
 const READ_BUFFER_BYTES: usize = 128 << 10;
-/// What a client can send before a task reads it: the flow control window of HTTP/2.
+/// The bytes that a client can send before a task reads them: the flow control window of HTTP/2.
 pub(super) const UPLOAD_WINDOW_BYTES: usize = 1 << 20;
 /// The full buffers of a socket and of its TLS session.
 const BLOCKED_BYTES: usize = 256 << 10;

@@ -31,7 +31,7 @@ use crate::mesh::table::Table;
 
 /// Maximum number of connections that a request tries.
 const ATTEMPTS_MAX: usize = 4;
-/// Maximum number of times that a request reaches a task. It may be what makes them fail.
+/// Maximum number of times that a request reaches a task. The request may cause the failures.
 const DELIVERIES_MAX: usize = 2;
 
 /// Connects a request to a task of a service.

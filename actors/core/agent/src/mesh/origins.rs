@@ -1,4 +1,4 @@
-//! What a node knows about the senders of connections from inside the cluster.
+//! The identities of connections from inside the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

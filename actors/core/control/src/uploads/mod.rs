@@ -94,7 +94,7 @@ fn is_manager(state: &State, id: NodeId) -> bool {
     state.node(id).is_some_and(|node| node.manager.is_some() && node.spec.role == Role::Manager)
 }
 
-/// What the records say about an upload that needs another copy.
+/// The recorded state of an upload that needs another copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shortage {
     TooFewCopies,

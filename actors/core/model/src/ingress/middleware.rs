@@ -57,7 +57,7 @@ pub enum Middleware {
     Errors(#[serde(with = "VariantSince::<4>")] Box<ErrorPages>),
 }
 
-/// What the requests that share a limit have in common.
+/// The key by which a limit counts requests.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Criterion {
     /// The client, which `depth` and `excluded` select as for an allowlist.

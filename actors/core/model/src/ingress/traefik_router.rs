@@ -103,7 +103,7 @@ pub(super) struct ParsedRouter {
     pub(super) rule_error: Option<LabelError>,
 }
 
-/// `any_has_tls` tells whether a router in the same labels has TLS options.
+/// `any_has_tls` is true if a router in the same labels has TLS options.
 pub(super) fn router(
     name: String,
     mut fields: Fields<'_>,

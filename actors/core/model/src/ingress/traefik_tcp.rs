@@ -32,7 +32,7 @@ fn qualified(name: &str) -> String {
     format!("tcp.{name}")
 }
 
-/// `is_bounded` tells whether the regular expressions are few enough to be compiled.
+/// `is_bounded` is true if the regular expressions are few enough to be compiled.
 pub(super) fn read(labels: &Labels, settings: &TraefikSettings, is_bounded: bool) -> Passthrough {
     let mut found = Passthrough::default();
     for (name, fields) in Fields::group(labels, MIDDLEWARES) {

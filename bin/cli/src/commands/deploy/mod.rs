@@ -120,7 +120,7 @@ async fn check_compose_is_down(client: &Client, stack: &str) -> Outcome {
     Ok(())
 }
 
-/// Tells a deployer which stacks it has. A CI job's directory often gives the project another name.
+/// Lists a deployer's stacks. A CI job's directory often gives the project another name.
 async fn check_may_create(client: &Client, stack: &str) -> Outcome {
     let user = client.call(Whoami {}).await?;
     if user.tenants.is_empty() {
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn deployer_with_another_project_name_is_told_its_stacks() {
+    async fn error_for_another_project_name_lists_the_deployers_stacks() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("node.sock");
         serve(&socket, respond);

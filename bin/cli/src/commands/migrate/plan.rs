@@ -420,7 +420,7 @@ fn check_traefik_labels(snapshot: &Snapshot, name: &str, spec: &Value, findings:
     }
 }
 
-/// Returns what prevents the import of a service that runs Traefik, as far as its spec shows.
+/// Returns the obstacles to the import of a service that runs Traefik, as far as its spec shows.
 fn traefik_obstacles(snapshot: &Snapshot, spec: &Value) -> Vec<String> {
     let services = Vec::from_iter(snapshot.source.services.iter().map(|service| &service["Spec"]));
     let original = services.iter().copied().find(|other| other["Name"] == spec["Name"]);

@@ -64,7 +64,7 @@ impl Files<'_> {
         Ok(texts)
     }
 
-    /// Reads `path` from what is mounted or supplied at `target`.
+    /// Reads `path` from the mount or the supplied copy at `target`.
     async fn read_source(&self, target: &str, origin: Origin<'_>, path: &str) -> io::Result<Texts> {
         let is_copy = self.copies.iter().any(|(supplied, _)| self.traefik.path(supplied) == target);
         let is_local = self.container.is_none() && matches!(self.client.host(), Host::Unix(_));

@@ -1,4 +1,4 @@
-//! Who is calling: chains of proxies, tenants' tasks, other nodes and health checks.
+//! The caller's identity: chains of proxies, tenants' tasks, other nodes and health checks.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;

@@ -113,7 +113,7 @@ async fn client_with_too_many_waiting_requests_gets_429() {
 }
 
 #[tokio::test]
-async fn browsers_are_told_to_keep_to_https() {
+async fn dashboard_responses_have_hsts() {
     let reply = with_dashboard().send(get("https://shoal.test/ui/login")).await;
     assert_eq!(reply.header("strict-transport-security"), "max-age=31536000");
 }

@@ -16,7 +16,7 @@ use crate::mesh::permits::Source;
 
 const ATTACKER: &str = "203.0.113.9";
 const LARGE_BYTES: usize = 8 << 20;
-/// What each of the clients that fill the budget holds.
+/// The share of each client that fills the budget.
 const BYSTANDER_BYTES: usize = 256 << 10;
 
 /// Serves `/large`, `/medium` and `/` on `a.test`. Requests for `b.test` wait for a task.
