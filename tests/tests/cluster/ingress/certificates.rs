@@ -121,6 +121,7 @@ pub(super) fn browser(lab: &mut Lab, peer: Peer) -> Result<()> {
     browser.wait_for("an event and a message", "got.includes('first') && got.includes('hello')")?;
 
     browser.go("https://shoal.localhost/")?;
+    browser.wait_for("the login", "location.pathname == '/ui/login' && document.readyState == 'complete'")?;
     browser.fill("Token", token)?;
     browser.click_on("Log in")?;
     browser.wait_for("the overview", "location.pathname == '/ui/'")?;
