@@ -150,7 +150,7 @@ impl Recorder {
         let mut cache = self.node_metrics.cache.lock();
         cache.take(self.node, own.clone(), now);
         cache.forget(now);
-        cache.services(&state, now).into_iter().collect()
+        cache.record_services(&state, now)
     }
 
     async fn keep(&self, now: Timestamp, reported: BTreeMap<Subject, Vec<Sample>>) -> std::io::Result<()> {

@@ -80,6 +80,10 @@ impl NodeMetrics {
 #[derive(Debug, Clone, Default)]
 pub struct MetricsCache {
     nodes: BTreeMap<NodeId, (Timestamp, Arc<NodeMetrics>)>,
+    /// The nodes whose latest report [`Self::record_services`] has not used yet.
+    unrecorded: BTreeSet<NodeId>,
+    /// Each node's last report that was replaced while it was unrecorded.
+    replaced: BTreeMap<NodeId, (Timestamp, Arc<NodeMetrics>)>,
     problems: BTreeMap<NodeId, NodeProblems>,
 }
 
@@ -184,7 +188,11 @@ impl MetricsCache {
             metrics.routes = metrics.routes.map(RouteReport::bounded);
             metrics.log_error =
                 format!("{:.LOG_ERROR_CHARS_MAX$}", shoal_model::sanitize_text(&metrics.log_error));
-            self.nodes.insert(node, (now, Arc::new(metrics)));
+
+            let previous = self.nodes.insert(node, (now, Arc::new(metrics)));
+            if !self.unrecorded.insert(node) {
+                self.replaced.extend(previous.map(|previous| (node, previous)));
+            }
         }
         is_taken
     }
@@ -204,6 +212,8 @@ impl MetricsCache {
     /// Removes expired reports.
     pub fn forget(&mut self, now: Timestamp) {
         self.nodes.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
+        self.unrecorded.retain(|node| self.nodes.contains_key(node));
+        self.replaced.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
         self.problems.retain(|_, report| now.since(report.received_at) < REPORT_TTL);
     }
 
@@ -319,6 +329,23 @@ impl MetricsCache {
         refused
     }
 
+    /// Returns the samples to add to the services' history since the previous call, oldest first.
+    ///
+    /// Nodes report at the moment at which a manager records, so a late report and a punctual one
+    /// can arrive between two calls. Each covers only its own interval, so both are needed.
+    pub fn record_services(&mut self, state: &State, now: Timestamp) -> Vec<(ServiceId, Sample)> {
+        let mut samples = Vec::new();
+        if !self.replaced.is_empty() {
+            let mut nodes = self.nodes.clone();
+            nodes.append(&mut self.replaced);
+            samples.extend(Self { nodes, ..Self::default() }.services(state, now));
+        }
+
+        self.unrecorded.clear();
+        samples.extend(self.services(state, now));
+        samples
+    }
+
     /// Returns the aggregated metrics of each service, omitting services without data.
     #[must_use]
     pub fn services(&self, state: &State, now: Timestamp) -> BTreeMap<ServiceId, Sample> {
@@ -417,6 +444,21 @@ mod tests {
         assert_eq!((web.get(Metric::Cpu), web.get(Metric::Requests)), (Some(1.5), Some(40.0)));
         assert!((web.get(Metric::Latency).unwrap() - 0.2).abs() < 1e-6, "{web:?}");
         assert_eq!((web.get(Metric::Memory), web.get(Metric::Restarts)), (None, Some(0.0)));
+    }
+
+    #[test]
+    fn report_that_is_replaced_early_is_recorded_once() {
+        let (state, mut cache, now) = (state(), MetricsCache::default(), Timestamp(60_000));
+        cache.take(node(2), metrics(2, 0.0, 1.0, 0.0), now);
+        let mut record = |rates: &[f32]| -> Vec<_> {
+            for rate in rates {
+                cache.take(node(1), metrics(1, 0.0, *rate, 0.0), now);
+            }
+            cache.record_services(&state, now).iter().map(|(_, web)| web.get(Metric::Requests)).collect()
+        };
+
+        assert_eq!(record(&[30.0, 0.0]), [Some(31.0), Some(1.0)]);
+        assert_eq!(record(&[5.0]), [Some(6.0)]);
     }
 
     #[test]
