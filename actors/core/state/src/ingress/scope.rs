@@ -283,10 +283,9 @@ impl<'a> Scope<'a> {
                     pages.server = self.page_server(source, &pages.server)?;
                 }
 
-                // Equal limits of a route share their state, and would count each request twice.
-                let is_limit = matches!(step, Middleware::RateLimit(_) | Middleware::InFlight(_));
-                if !is_limit || !all.middlewares.contains(&step) {
-                    all.middlewares.push(self.resolve(source, step).map_err(invalid)?);
+                let step = self.resolve(source, step).map_err(invalid)?;
+                if is_repeatable(&step) || !all.middlewares.contains(&step) {
+                    all.middlewares.push(step);
                 }
             }
         }
@@ -402,6 +401,17 @@ impl<'a> Scope<'a> {
             None => Err(MiddlewareError::UnknownServer(name.into())),
         }
     }
+}
+
+/// Returns whether a request can pass a middleware twice. Equal limits share their state and would
+/// count it twice, and a login that has removed the credentials would reject it.
+const fn is_repeatable(middleware: &Middleware) -> bool {
+    !matches!(
+        middleware,
+        Middleware::RateLimit(_)
+            | Middleware::InFlight(_)
+            | Middleware::BasicAuth { removes_header: true, .. }
+    )
 }
 
 /// Returns the services of `owner`, except one.

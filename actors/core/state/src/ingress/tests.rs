@@ -247,6 +247,22 @@ fn shared_middleware_reveals_no_credentials_to_a_tenant() {
 }
 
 #[test]
+fn default_login_that_a_route_also_names_applies_once() {
+    let mut cluster = cluster();
+    configure(&mut cluster, |it| {
+        it.middlewares =
+            [("login.basicauth.users".into(), "a:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=".into())].into();
+        it.default_middlewares = vec!["login".into()];
+    })
+    .unwrap();
+    deploy(&mut cluster, "shop_web", &["shoal.route=shop.example.com:80", "shoal.route.middlewares=login"])
+        .unwrap();
+
+    let steps = action(&cluster, 1).unwrap().middlewares;
+    assert!(matches!(steps[..], [Middleware::BasicAuth { .. }]), "{steps:?}");
+}
+
+#[test]
 fn unused_certificates_count_toward_the_quota_of_their_tenant() {
     let mut cluster = cluster();
     let mut tenant = cluster.state.tenants.get("shop").unwrap().clone();
