@@ -7,7 +7,7 @@ use shoal_model::ingress::{
     Backend, BackendRef, Declaration, Definition, External, ForwardAuth, Imported, Middleware, PageServer,
     Plain, Router, Scheme, parse_middlewares, parse_users,
 };
-use shoal_model::labels::{LabelError, stack_of};
+use shoal_model::labels::{LabelError, ROUTE, stack_of};
 use shoal_model::{ObjectId, Service, ServiceId, covers_host};
 
 use super::error::{AmbiguousName, MiddlewareError, RouteError};
@@ -139,9 +139,31 @@ impl<'a> Scope<'a> {
 
         let mut expansion = self.default_middlewares()?;
         self.expand(None, &router.entry_middlewares, &mut expansion)?;
-        self.expand(service, &router.middlewares, &mut expansion)?;
+        self.expand_own(service, &router.middlewares, &mut expansion)?;
 
         Ok(Action { middlewares: expansion.middlewares, upstream })
+    }
+
+    /// Appends a router's middlewares. The limits in Shoal's labels are the first, but yield to
+    /// leading error pages, which could otherwise never replace their rejections.
+    fn expand_own(
+        &self,
+        service: Option<&Service>,
+        names: &[String],
+        all: &mut Expansion,
+    ) -> Result<(), RouteError> {
+        let has_limits = names.first().is_some_and(|name| name == ROUTE.key);
+        let (limits, listed) = names.split_at(usize::from(has_limits));
+
+        let start = all.middlewares.len();
+        self.expand(service, limits, all)?;
+        let end = all.middlewares.len();
+        self.expand(service, listed, all)?;
+
+        let pages =
+            all.middlewares[end..].iter().take_while(|it| matches!(it, Middleware::Errors(_))).count();
+        all.middlewares[start..end + pages].rotate_right(pages);
+        Ok(())
     }
 
     /// Returns the action of the dashboard's route, which has these shared middlewares.

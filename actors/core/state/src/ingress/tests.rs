@@ -263,6 +263,26 @@ fn default_login_that_a_route_also_names_applies_once() {
 }
 
 #[test]
+fn limit_in_a_label_follows_only_leading_error_pages() {
+    let mut cluster = cluster();
+    let labels = [
+        "shoal.route=a.test:80",
+        "shoal.route.rate-limit=1/1s",
+        "shoal.route.middlewares=pages,zip",
+        ".middlewares.pages.errors.status=429",
+        ".middlewares.pages.errors.service=own",
+        ".middlewares.zip.compress=true",
+    ];
+    deploy(&mut cluster, "blog", &labels).unwrap();
+
+    let steps = action(&cluster, 1).unwrap().middlewares;
+    assert!(
+        matches!(steps[..], [Middleware::Errors(_), Middleware::RateLimit(_), Middleware::Compress { .. }]),
+        "{steps:?}"
+    );
+}
+
+#[test]
 fn unused_certificates_count_toward_the_quota_of_their_tenant() {
     let mut cluster = cluster();
     let mut tenant = cluster.state.tenants.get("shop").unwrap().clone();
