@@ -115,7 +115,7 @@ async fn fetch(
     };
 
     // Some servers respond with the status that their page describes.
-    (!page.status().is_server_error() || page.status() == status).then_some(page)
+    (page.status().is_success() || page.status() == status).then_some(page)
 }
 
 /// Marks the response to a request that has passed its middlewares, and has found no task.

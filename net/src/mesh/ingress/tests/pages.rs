@@ -119,6 +119,17 @@ async fn pages_keep_the_cors_and_hsts_headers_of_their_route() {
 }
 
 #[tokio::test]
+async fn missing_page_replaces_no_error() {
+    let mut fixture = Fixture::without_task();
+    fixture.deploy("page", "");
+    fixture.start_task("page", Stub::responding(|_| response(404, &[], "no such file")));
+    fixture.start_task("app", Stub::responding(|_| response(500, &[], "try again")));
+    fixture.set_middleware("errors.status=500\nerrors.service=page");
+
+    assert_eq!(fixture.send(get("http://a.test/")).await.body, "try again");
+}
+
+#[tokio::test]
 async fn aborted_upload_gets_the_page_for_its_size() {
     let mut fixture = with_page("");
     fixture.start_task("app", Stub::ok());
