@@ -7,7 +7,7 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
 use shoal_control::orchestrator::task_counts;
-use shoal_control::traffic::{RouteHealth, route_health};
+use shoal_control::traffic::{RouteHealth, page_fault, route_health};
 use shoal_model::ingress::{Middleware, PageServer};
 use shoal_model::problems::Subject;
 use shoal_model::{Node, ServiceId, Timestamp};
@@ -66,9 +66,10 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
 
 /// Returns why a route is served without its error pages. Tenants' routes are left out, because a
 /// tenant cannot see the service of a shared middleware.
-fn missing_pages(route: &HttpRoute) -> Option<String> {
+fn missing_pages(state: &State, cache: &MetricsCache, route: &HttpRoute, now: Timestamp) -> Option<String> {
     let action = route.action.as_ref().ok().filter(|_| !route.is_tenants)?;
-    action.middlewares.iter().find_map(missing_page_server)
+    let missing = action.middlewares.iter().find_map(missing_page_server);
+    missing.or_else(|| Some(format!("no error pages: {}", page_fault(state, cache, route, now)?)))
 }
 
 fn missing_page_server(middleware: &Middleware) -> Option<String> {
@@ -136,6 +137,7 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
         };
 
         let RouteHealth { counts, fault, doubt } = route_health(state, cache, route, now).unwrap_or_default();
+        let page_error = missing_pages(state, cache, route, now);
 
         let lacks_certificate = |host: &&str| {
             route.is_https && host.parse::<IpAddr>().is_err() && ingress::serving(state, host, now).is_none()
@@ -144,8 +146,8 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
             (Err(error), _) => ("invalid", error.clone()),
             _ if !settings.is_enabled => ("off", String::new()),
             (_, Some(host)) => ("no certificate", alerts.get(host).cloned().unwrap_or_default()),
-            _ if tasks == Some(0) => ("no tasks", missing_pages(route).unwrap_or_default()),
-            _ => match (fault, missing_pages(route), doubt) {
+            _ if tasks == Some(0) => ("no tasks", page_error.unwrap_or_default()),
+            _ => match (fault, page_error, doubt) {
                 (Some(fault), ..) => ("failing", fault.to_string()),
                 (None, Some(error), _) => ("degraded", error),
                 (None, None, Some(doubt)) => ("unknown", doubt.to_owned()),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{ClosedPort, RouteResponses};
 use shoal_model::labels::PROGRESS_DEADLINE;
-use shoal_model::{Node, Role, Service, Task, Timestamp};
+use shoal_model::{Node, Role, Service, ServiceId, Task, Timestamp};
 use shoal_state::ingress::{HttpRoute, Upstream};
 use shoal_state::store::State;
 
@@ -69,9 +69,19 @@ impl<'a> Evidence<'a> {
         now: Timestamp,
     ) -> Option<Self> {
         let Upstream::Service(target, backend) = &route.action.as_ref().ok()?.upstream else { return None };
+        Self::of_target(state, cache, route, (*target, backend.port), now)
+    }
 
-        let service = state.service(*target)?;
-        Some(Self { state, cache, service, port: backend.port, nodes: reports(state, cache, route, now)? })
+    /// Returns the reports about one of [`HttpRoute::targets`].
+    pub(super) fn of_target(
+        state: &'a State,
+        cache: &'a MetricsCache,
+        route: &HttpRoute,
+        (target, port): (ServiceId, u16),
+        now: Timestamp,
+    ) -> Option<Self> {
+        let service = state.service(target)?;
+        Some(Self { state, cache, service, port, nodes: reports(state, cache, route, now)? })
     }
 
     pub(super) fn running_tasks(&self) -> impl Iterator<Item = &'a Task> {

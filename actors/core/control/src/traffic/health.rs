@@ -5,6 +5,7 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{Counts, Responses};
 use shoal_faults::{Bug, is_injected};
+use shoal_model::ingress::{Middleware, PageServer};
 use shoal_model::{Service, Timestamp};
 use shoal_state::ingress::{HttpRoute, Upstream};
 use shoal_state::store::State;
@@ -95,6 +96,21 @@ fn mostly_errors(responses: &Responses) -> Option<TrafficFault> {
     let is_failing = responses.error_age? < RECOVERY_TIME && (has_many || has_only_errors);
 
     error_percent(total).filter(|_| is_failing).map(|percent| TrafficFault::MostlyErrors { percent })
+}
+
+/// Returns a fault if no task listens on the port from which a route gets its error pages.
+#[must_use]
+pub fn page_fault(
+    state: &State,
+    cache: &MetricsCache,
+    route: &HttpRoute,
+    now: Timestamp,
+) -> Option<TrafficFault> {
+    route.action.as_ref().ok()?.middlewares.iter().find_map(|middleware| {
+        let Middleware::Errors(pages) = middleware else { return None };
+        let PageServer::Service(id, backend) = &pages.server else { return None };
+        closed_port(&Evidence::of_target(state, cache, route, (*id, backend.port), now)?, false, now)
+    })
 }
 
 /// Returns a fault if no task listens on the route's port. While one does, it gets all requests.

@@ -15,7 +15,7 @@ mod verdict;
 
 pub use self::comparison::Verdict;
 pub use self::fault::TrafficFault;
-pub use self::health::{RouteHealth, route_health};
+pub use self::health::{RouteHealth, page_fault, route_health};
 pub(crate) use self::rules::ErrorLimit;
 pub(crate) use self::verdict::describe_check;
 pub use self::verdict::{is_routed, verdict};

@@ -146,6 +146,23 @@ impl Site {
 }
 
 #[test]
+fn wrong_port_of_error_pages_is_a_fault() {
+    for (listener, is_fault) in [("0.0.0.0:80", false), ("0.0.0.0:8000", true)] {
+        let mut site = Site::with_labels(listener, &[("shoal.route.servers", "http://192.0.2.7")]);
+        let mut settings = site.cluster.state.ingress().settings.as_deref().unwrap().clone();
+        settings.middlewares.insert("m.errors.status".into(), "502".into());
+        settings.middlewares.insert("m.errors.service".into(), "http://web:80".into());
+        settings.default_middlewares.push("m".into());
+        site.cluster.write(IngressWrite::Settings(settings).into());
+        site.each_second(20, |_| {});
+
+        let state = &site.cluster.state;
+        let fault = page_fault(state, &site.cache, &ingress::routes(state)[0], site.cluster.now);
+        assert_eq!(fault.is_some(), is_fault, "{listener}");
+    }
+}
+
+#[test]
 fn outside_server_is_healthy_only_after_a_recent_success() {
     let mut site = Site::with_labels("", &[("shoal.route.servers", "http://192.0.2.7:5000")]);
     let route = ingress::routes(&site.cluster.state).remove(0);
