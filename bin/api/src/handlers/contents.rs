@@ -19,9 +19,8 @@ use crate::lookup::pick;
 use crate::status::ingress::broken_route;
 use shoal_api_types::ContentCreated;
 
-/// Names a route that would reject its requests without these secrets or configs.
-fn dependent_route(state: &State, ids: &[ContentId]) -> Option<String> {
-    let writes = ids.iter().copied().map(Write::ContentRemove).collect();
+/// Names a route that would reject its requests after these changes of secrets or configs.
+fn dependent_route(state: &State, writes: Vec<Write>) -> Option<String> {
     let mut after = state.clone();
     after.apply(state.applied() + 1, 0, Command { writes, ..Command::default() }).ok()?;
     broken_route(state, &after)
@@ -133,6 +132,12 @@ pub(crate) async fn create(
     let is_rotation = spec.version().1 > 1;
     let id = context.with_rng(|rng| ContentId::random(rng));
     let create = Write::ContentCreate(Box::new(Content { meta: Meta::default(), id, spec }));
+    if is_rotation && let Some(route) = dependent_route(&context.read().await?.state, vec![create.clone()]) {
+        return Err(HttpError::conflict(format!(
+            "invalid users file for {route}: expected lines of NAME:HASH from `htpasswd -nB`, \
+             within the size limit of its middlewares; the old version still applies"
+        )));
+    }
     context.propose(vec![Expect::Absent(ObjectId::Content(id))], vec![create]).await?;
 
     if is_rotation && context.dry_run.is_none() {
@@ -188,12 +193,13 @@ pub(crate) async fn remove(
     if let Some(user) = shoal_state::ingress::user_of_secret(&snapshot.state, &ids) {
         return Err(HttpError::conflict(format!("secret {wanted} is in use by {user}")));
     }
-    if let Some(route) = dependent_route(&snapshot.state, &ids) {
+    let removals = Vec::from_iter(ids.iter().copied().map(Write::ContentRemove));
+    if let Some(route) = dependent_route(&snapshot.state, removals.clone()) {
         return Err(HttpError::conflict(format!(
             "{kind} {wanted} is in use by {route}: change its middleware's usersfile first"
         )));
     }
     let expects = ids.iter().map(|id| Expect::Exists(ObjectId::Content(*id))).collect();
-    context.propose(expects, ids.into_iter().map(Write::ContentRemove).collect()).await?;
+    context.propose(expects, removals).await?;
     Ok(body::empty(StatusCode::NO_CONTENT))
 }

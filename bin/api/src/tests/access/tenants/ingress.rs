@@ -102,7 +102,7 @@ async fn route_is_not_ready_with_missing_pages_or_an_unused_outside_server() {
 }
 
 #[tokio::test]
-async fn middleware_and_users_file_are_not_removed_while_a_route_needs_them() {
+async fn middleware_and_users_file_are_kept_while_a_route_needs_them() {
     let team = Team::new().await;
     let users = json!({"Name": "users", "Data": "YW5uOiRhcHIxJEg2dXNra2tXJElnWExQNmV3VHJTdUJrVHJxRTh3ai8="});
     team.create(ROOT, "secrets", &users).await;
@@ -110,6 +110,9 @@ async fn middleware_and_users_file_are_not_removed_while_a_route_needs_them() {
     assert_ok(&team.call(ROOT, "POST", INGRESS, &request).await);
     let labels = [label("shoal.route", "blog.example.com:80"), label("shoal.route.middlewares", "m")];
     team.create(ROOT, "services", &service_with("blog", "web", labels)).await;
+
+    let unhashed = json!({"Name": "users.2", "Data": "YW5uOnB3", "Labels": {"shoal.rotated-by": "update"}});
+    assert_rejected(&team.call(ROOT, "POST", "/secrets/create", &unhashed).await, 409, &["blog_web"]);
 
     let removal = json!({"MiddlewaresRemove": ["m"]});
     assert_rejected(&team.remove(ROOT, "/secrets/users").await, 409, &["blog_web"]);
