@@ -12,6 +12,7 @@ use hyper::client::conn::http1;
 use hyper::header::HOST;
 use shoal_agent::doctor::{Finding, Status};
 use shoal_agent::mesh::PROBE_TOKEN;
+use shoal_control::certificates::ProbeTarget;
 use shoal_model::is_in_zone;
 use shoal_state::ingress::{self, IngressSettings};
 use shoal_state::store::State;
@@ -30,7 +31,7 @@ const PROBES_MAX: (usize, usize) = (32, 8);
 
 /// Checks how this node reaches the public host names. Returns nothing if the ingress is off.
 pub(super) async fn check(context: &Context, state: &State) -> Vec<Finding> {
-    let (Some(settings), Some(cluster)) = (state.ingress().enabled(), state.cluster()) else {
+    let Some(settings) = state.ingress().enabled() else {
         return Vec::new();
     };
     let nodes = status::ingress::nodes(state, &context.api.node_metrics());
@@ -47,10 +48,12 @@ pub(super) async fn check(context: &Context, state: &State) -> Vec<Finding> {
             .filter(is_public)
             .for_each(|host| *hosts.entry(host).or_default() |= route.uses_tls());
     }
-    let (id, addresses) =
-        (cluster.id.to_string(), Vec::from_iter(nodes.iter().map(|node| node.address.as_str())).join(", "));
-    let checks =
-        Vec::from_iter(hosts.iter().map(|(host, is_https)| check_host(settings, (host, *is_https), &id)));
+    let addresses = Vec::from_iter(nodes.iter().map(|node| node.address.as_str())).join(", ");
+    let checks = Vec::from_iter(
+        hosts
+            .iter()
+            .map(|(host, is_https)| check_host(settings, ProbeTarget::of(state, settings, host), *is_https)),
+    );
     let checks = futures_util::stream::iter(checks).buffered(PROBES_MAX.0).take_until(sleep(NAMES_TIMEOUT));
     let results: Vec<_> = checks.collect().await;
     let remedy = format!(
@@ -70,17 +73,18 @@ pub(super) async fn check(context: &Context, state: &State) -> Vec<Finding> {
     if warnings.is_empty() { vec![finding(Status::Ok, summary, String::new())] } else { warnings }
 }
 
-/// Requires that each address of a name leads to the ingress of the cluster with this ID.
-async fn check_host(
-    settings: &IngressSettings,
-    (host, is_https): (&str, bool),
-    cluster: &str,
-) -> Result<(), String> {
+/// Requires that each address of a name leads to the ingress of this cluster.
+async fn check_host(settings: &IngressSettings, target: ProbeTarget, is_https: bool) -> Result<(), String> {
+    let (host, cluster) = (target.name.as_str(), target.cluster.as_str());
     let resolved = timeout(PROBE_TIMEOUT, lookup_host((host, 0)))
         .await
         .map_err(|_| format!("failed to resolve {host}: timed out"))?;
     let addresses = resolved.map_err(|error| format!("failed to resolve {host}: {error}"))?;
     let check = async |ip: IpAddr| {
+        if !target.allows(ip) {
+            return Err(format!("{host} resolves to {ip}, which was not checked because it is not public"));
+        }
+
         // A router can forward the default ports to those of the ingress.
         let (own, default) =
             tokio::join!(probe((ip, settings.http_port).into(), host), probe((ip, 80).into(), host));
@@ -113,4 +117,17 @@ async fn probe(addr: SocketAddr, host: &str) -> Result<String, String> {
         Ok(String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned())
     };
     timeout(PROBE_TIMEOUT, fetch).await.unwrap_or_else(|_| Err("timed out".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn internal_address_of_a_tenants_name_is_not_probed() {
+        let target = ProbeTarget { name: "127.0.0.1".into(), is_tenants: true, ..ProbeTarget::default() };
+
+        let error = check_host(&IngressSettings::default(), target, true).await.unwrap_err();
+        assert!(error.contains("was not checked"), "{error}");
+    }
 }
