@@ -21,6 +21,7 @@ use crate::cache_file::{self, SAVE_BYTES_PER_SECOND};
 use crate::files::{INGRESS, ORIGINS};
 use crate::identity::StoredMember;
 use crate::mesh::Mesh;
+use crate::routing::ROUTES_FILE;
 
 /// The delay that batches changes into one write, and that grows after a failure.
 const SAVE_DELAY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
@@ -52,7 +53,33 @@ pub struct LocalIngress {
     config: watch::Sender<IngressConfig>,
     saved: tokio::sync::Mutex<Saved>,
     origins: watch::Sender<Origins>,
-    saved_origins: tokio::sync::Mutex<Origins>,
+    saved_origins: tokio::sync::Mutex<Option<Origins>>,
+}
+
+/// Applies the cached origins. Without them, nothing that depends on them is served until a leader
+/// sends them.
+async fn restore_origins(mesh: &dyn Mesh, disk: &dyn Disk) -> Origins {
+    let is_absent = disk.read(ORIGINS).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    if let Some(StoredOrigins::V1(cached)) = cache_file::load(disk, ORIGINS).await {
+        mesh.set_origins(&cached);
+        return cached;
+    }
+
+    // Version 0.3 caches routes without origins, and an upgrade must not interrupt them.
+    if is_absent && disk.read(ROUTES_FILE).await.is_ok() {
+        return Origins::default();
+    }
+
+    if !is_absent {
+        mesh.set_ingress(&IngressConfig::default());
+        if let Err(error) = disk.remove(INGRESS).await {
+            tracing::warn!(%error, "failed to remove the cached HTTP routes");
+        }
+    }
+
+    let closed = Origins { ingress_nodes: Some([].into()), ..Origins::default() };
+    mesh.set_origins(&closed);
+    closed
 }
 
 impl LocalIngress {
@@ -62,13 +89,7 @@ impl LocalIngress {
         disk: Arc<dyn Disk>,
         member: Arc<StoredMember>,
     ) -> Arc<Self> {
-        let origins = match cache_file::load(&*disk, ORIGINS).await {
-            Some(StoredOrigins::V1(cached)) => {
-                mesh.set_origins(&cached);
-                cached
-            }
-            None => Origins::default(),
-        };
+        let origins = restore_origins(&*mesh, &*disk).await;
 
         let ingress = Self {
             mesh,
@@ -76,7 +97,7 @@ impl LocalIngress {
             member,
             config: watch::Sender::default(),
             saved: Default::default(),
-            saved_origins: origins.clone().into(),
+            saved_origins: Default::default(),
             origins: watch::Sender::new(origins),
         };
 
@@ -156,12 +177,12 @@ impl LocalIngress {
     async fn save_origins(&self) -> io::Result<usize> {
         let mut saved = self.saved_origins.lock().await;
         let origins = self.origins.borrow().clone();
-        if origins == *saved {
+        if saved.as_ref() == Some(&origins) {
             return Ok(0);
         }
 
         let bytes = cache_file::save(&*self.disk, ORIGINS, StoredOrigins::V1(origins.clone())).await?;
-        *saved = origins;
+        *saved = Some(origins);
         Ok(bytes)
     }
 

@@ -122,6 +122,15 @@ impl Leading {
         }
     }
 
+    /// Sends the perimeter to a new session, so that its ingress never serves without it.
+    fn send_first_perimeter(&mut self, node: NodeId) {
+        let Some(stream) = self.streams.get_mut(&node) else { return };
+        if !stream.has_perimeter && !self.perimeter.hosts.is_empty() {
+            stream.has_perimeter = true;
+            self.send(node, Outgoing::Other(ToNode::Perimeter(self.perimeter.clone())));
+        }
+    }
+
     fn close(&mut self, node: NodeId, session: SessionId) {
         if self.dispatcher.close(node, session) {
             self.streams.remove(&node);
@@ -336,6 +345,7 @@ impl DispatcherActor {
         }
         let sessions = leading.streams.keys().copied();
         for (node, update) in leading.ingress.updates(&state, leading.dispatcher.http_routes(), sessions) {
+            leading.send_first_perimeter(node);
             leading.send(node, Outgoing::Other(ToNode::Ingress(update)));
         }
         self.parts.metrics.sessions.set(leading.dispatcher.sessions() as i64);
