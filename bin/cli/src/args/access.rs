@@ -208,7 +208,7 @@ pub struct TenantSettings {
     #[arg(long, value_name = "KIND:VALUE")]
     pub allow: Vec<String>,
     /// Set a limit: tasks, cpu, memory, state, networks, ports, routes, volumes, changes,
-    /// uploads, task-memory or task-pids, such as memory=16g (repeatable).
+    /// uploads, total-memory, task-memory or task-pids, such as memory=16g (repeatable).
     #[arg(long, value_name = "NAME=LIMIT")]
     pub quota: Vec<String>,
     /// Show the result or the obstacles, and change nothing.

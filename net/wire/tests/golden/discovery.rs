@@ -156,7 +156,7 @@ pub(crate) fn tenants() -> Vec<u8> {
         name: "shop".into(),
         stacks: ["shop".into()].into(),
         grants: grants.split(' ').map(|grant| grant.parse().unwrap()).collect(),
-        limits: Quota::ALL.into_iter().filter(|quota| *quota != Quota::Uploads).zip(1..).collect(),
+        limits: Quota::ALL.into_iter().filter(|quota| *quota < Quota::Uploads).zip(1..).collect(),
         version: 0,
         created_at: Timestamp(3),
     };

@@ -33,7 +33,7 @@ pub(crate) fn uploads() -> Vec<u8> {
         ..ContainerSpec::default()
     };
 
-    let variants = (Quota::Uploads, ApplyError::UnknownUpload("e".into()));
+    let variants = (Quota::Uploads, Quota::TotalMemory, ApplyError::UnknownUpload("e".into()));
     let all = (writes.map(Write::from), Record::Upload(upload.into()), container, variants);
     codec::encode(&all, Uploads::SINCE).unwrap()
 }

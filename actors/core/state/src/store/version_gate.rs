@@ -143,6 +143,11 @@ impl Write {
                 since: Uploads::SINCE,
                 readers: Readers::Managers,
             }),
+            Self::Tenant(tenant) if tenant.has_quota(Quota::TotalMemory) => Some(Requirement {
+                subject: "the quota total-memory",
+                since: ShoalVersion::new(0, 4),
+                readers: Readers::Managers,
+            }),
             Self::Release(_) => Some(Requirement {
                 subject: "a stack release",
                 since: Releases::SINCE,

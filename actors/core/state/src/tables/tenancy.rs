@@ -90,6 +90,9 @@ pub enum Quota {
     TaskPids,
     /// The distinct layers of uploaded images and project files, in bytes.
     Uploads,
+    /// The sum of the tasks' memory limits, in bytes. It applies only if it is set, because no default
+    /// fits hosts of all sizes.
+    TotalMemory,
 }
 
 /// Returns whether `text` matches `pattern`, which can start or end with `*`. Ignores case.
@@ -105,7 +108,14 @@ pub(crate) fn matches(pattern: &str, text: &str) -> bool {
 impl Tenant {
     #[must_use]
     pub fn limit(&self, quota: Quota) -> u64 {
+        if !self.has_quota(quota) {
+            return u64::MAX;
+        }
         self.limits.get(&quota).copied().unwrap_or_else(|| quota.default_limit())
+    }
+
+    pub(crate) fn has_quota(&self, quota: Quota) -> bool {
+        quota != Quota::TotalMemory || self.limits.contains_key(&quota)
     }
 
     /// Returns the patterns of the DNS and catalog names that only this tenant may use.
@@ -340,7 +350,7 @@ struct QuotaDefinition {
 }
 
 impl Quota {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Tasks,
         Self::Cpu,
         Self::Memory,
@@ -353,6 +363,7 @@ impl Quota {
         Self::TaskMemory,
         Self::TaskPids,
         Self::Uploads,
+        Self::TotalMemory,
     ];
 
     const fn definition(self) -> QuotaDefinition {
@@ -369,6 +380,8 @@ impl Quota {
             Self::TaskMemory => QuotaDefinition { name: "task-memory", default_limit: 2 << 30 },
             Self::TaskPids => QuotaDefinition { name: "task-pids", default_limit: 4096 },
             Self::Uploads => QuotaDefinition { name: "uploads", default_limit: 20 << 30 },
+            // This is what the defaults of `tasks` and `task-memory` allow.
+            Self::TotalMemory => QuotaDefinition { name: "total-memory", default_limit: 200 << 30 },
         }
     }
 

@@ -38,7 +38,7 @@ impl Quota {
                 let cores: f64 = text.parse().ok()?;
                 (0.0..CORES_MAX).contains(&cores).then_some((cores * NANOS_PER_CPU) as u64)
             }
-            Self::Memory | Self::State | Self::Uploads => parse_size(text),
+            Self::Memory | Self::State | Self::Uploads | Self::TotalMemory => parse_size(text),
             Self::TaskMemory => parse_size(text).filter(|bytes| *bytes >= TASK_MEMORY_BYTES_MIN),
             // The engine reads 0 as unlimited.
             Self::TaskPids => text.parse::<u32>().ok().filter(|count| *count > 0).map(u64::from),
@@ -50,7 +50,9 @@ impl Quota {
     pub fn format(self, amount: u64) -> String {
         match self {
             Self::Cpu => (amount as f64 / NANOS_PER_CPU).to_string(),
-            Self::Memory | Self::State | Self::TaskMemory | Self::Uploads => format_size_floor(amount),
+            Self::Memory | Self::State | Self::TaskMemory | Self::Uploads | Self::TotalMemory => {
+                format_size_floor(amount)
+            }
             _ => amount.to_string(),
         }
     }
@@ -76,15 +78,25 @@ impl Amounts {
         self.0[quota as usize] = self.get(quota).max(amount);
     }
 
-    fn add_tasks(&mut self, spec: &TaskSpec, count: u64) {
+    fn add_tasks(&mut self, owner: Option<&Tenant>, spec: &TaskSpec, count: u64) {
         let reserved = &spec.resources.reservations;
         let limits = &spec.resources.limits;
 
         self.add(Quota::Tasks, count);
         self.add(Quota::Cpu, reserved.nano_cpus.saturating_mul(count));
         self.add(Quota::Memory, reserved.memory_bytes.saturating_mul(count));
+        self.add(Quota::TotalMemory, memory_limit(owner, spec).saturating_mul(count));
         self.add(Quota::TaskMemory, limits.memory_bytes.max(reserved.memory_bytes));
         self.add(Quota::TaskPids, limits.pids);
+    }
+}
+
+/// Returns how much memory a task can use. An adopted one counts as if it were isolated already.
+fn memory_limit(owner: Option<&Tenant>, spec: &TaskSpec) -> u64 {
+    match (spec.resources.limits.memory_bytes, &spec.confinement) {
+        (0, Some(confinement)) => confinement.memory_bytes,
+        (0, None) => owner.map_or(0, |tenant| tenant.limit(Quota::TaskMemory)),
+        (bytes, _) => bytes,
     }
 }
 
@@ -120,10 +132,12 @@ fn add_service(amounts: &mut Amounts, state: &State, service: &Service) {
     let slots = spec.settings().scale().map_or(slots, |scale| scale.max.max(slots));
 
     let running = concurrent_tasks(state, service, slots);
-    amounts.add_tasks(&spec.task, running);
+    let owner = state.tenants.owner(ObjectId::Service(service.id));
+    amounts.add_tasks(owner, &spec.task, running);
     for old in kept_revisions(state, service) {
         let reserved = &old.resources.reservations;
         amounts.raise_to(Quota::Cpu, reserved.nano_cpus.saturating_mul(running));
+        amounts.raise_to(Quota::TotalMemory, memory_limit(owner, old).saturating_mul(running));
         amounts.raise_to(Quota::Memory, reserved.memory_bytes.saturating_mul(running));
     }
     // A service without tasks still has addresses and a history.
@@ -193,8 +207,9 @@ fn holding_tasks(state: &State, id: ServiceId) -> impl Iterator<Item = &Arc<Task
 /// Returns what a service's tasks hold, which includes earlier revisions and stopping tasks.
 fn held(state: &State, id: ServiceId) -> Amounts {
     let mut amounts = Amounts::default();
+    let owner = state.tenants.owner(ObjectId::Service(id));
     for task in holding_tasks(state, id) {
-        amounts.add_tasks(&task.spec, 1);
+        amounts.add_tasks(owner, &task.spec, 1);
     }
 
     for (_, group) in state.task_specs.range((id, 0)..=(id, u64::MAX)) {
@@ -260,7 +275,11 @@ pub fn usage(state: &State, tenant: &Tenant, now: Timestamp) -> BTreeMap<Quota, 
     let mut total = total(state, tenant);
     total.add(Quota::Changes, state.audit_log.recent_of(&tenant.name, now));
 
-    Quota::ALL.into_iter().map(|quota| (quota, total.get(quota))).collect()
+    Quota::ALL
+        .into_iter()
+        .filter(|quota| tenant.has_quota(*quota))
+        .map(|quota| (quota, total.get(quota)))
+        .collect()
 }
 
 fn exceeded(tenant: &Tenant, quota: Quota, used: u64, request: u64) -> ApplyError {
@@ -326,7 +345,7 @@ pub fn allows_run(state: &State, job: ServiceId, active: usize) -> bool {
 
     let used = total(state, tenant);
     let run = requested(state, object);
-    [Quota::Tasks, Quota::Cpu, Quota::Memory, Quota::State].into_iter().all(|quota| {
+    [Quota::Tasks, Quota::Cpu, Quota::Memory, Quota::TotalMemory, Quota::State].into_iter().all(|quota| {
         let additional = run.get(quota).saturating_mul(active as u64);
         used.get(quota).saturating_add(additional) <= tenant.limit(quota)
     })
@@ -343,12 +362,14 @@ pub fn has_too_many_stopping_tasks(state: &State, service: ServiceId) -> bool {
         let ObjectId::Service(id) = object else { continue };
         for task in holding_tasks(state, id) {
             if !task.is_live() || task.is_unhealthy() {
-                stopping.add_tasks(&task.spec, 1);
+                stopping.add_tasks(Some(tenant), &task.spec, 1);
             }
         }
     }
 
-    [Quota::Tasks, Quota::Cpu, Quota::Memory].into_iter().any(|it| stopping.get(it) > tenant.limit(it))
+    [Quota::Tasks, Quota::Cpu, Quota::Memory, Quota::TotalMemory]
+        .into_iter()
+        .any(|it| stopping.get(it) > tenant.limit(it))
 }
 
 /// Requires that the audit log has room for another action of a tenant's user.

@@ -33,6 +33,12 @@ async fn request_above_a_quota_is_denied_with_its_amounts_and_changes_nothing() 
             sized(resources("Reservations", json!({"MemoryBytes": 2 * GIB}))),
             "3 GiB, the usage is 2 GiB and the request is 2 GiB",
         ),
+        ("total-memory=5g", sized(replicas(2)), "5 GiB, the usage is 4 GiB and the request is 4 GiB"),
+        (
+            "total-memory=1g",
+            sized(resources("Limits", json!({"MemoryBytes": GIB}))),
+            "1 GiB, the usage is 1 GiB and the request is 1 GiB",
+        ),
         ("state=1m", ("configs", large), "1 MiB, the usage is 58"),
         ("networks=1", ("networks", network("shop", "a")), "1, the usage is 1 and the request is 1"),
         ("ports=1", sized(port(0)), "1, the usage is 1 and the request is 1"),
