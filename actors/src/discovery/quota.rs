@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_net::limits::rate::RateLimiter;
+use shoal_net::limits::rate::TokenBuckets;
 use shoal_net::limits::{ConcurrencyLimit, Permit};
 use shoal_state::auth::Principal;
 use shoal_state::discovery::{Operation, RequestError};
@@ -203,13 +203,13 @@ fn too_high(rate: &str) -> RequestError {
 /// that one alone cannot delay the others.
 struct Pacer {
     delay_max: Duration,
-    total: RateLimiter<()>,
-    each: RateLimiter<Principal>,
+    total: TokenBuckets<()>,
+    each: TokenBuckets<Principal>,
 }
 
 impl Pacer {
     fn new(delay_max: Duration) -> Self {
-        Self { delay_max, total: RateLimiter::default(), each: RateLimiter::default() }
+        Self { delay_max, total: TokenBuckets::default(), each: TokenBuckets::default() }
     }
 
     /// Spends `cost` and returns the required delay. Returns `None`, and spends nothing, if the

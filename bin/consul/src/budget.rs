@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use parking_lot::Mutex;
 use shoal_actors::discovery::ClientKey;
 use shoal_api::extension::UnreadBudget;
-use shoal_net::limits::rate::RateLimiter;
+use shoal_net::limits::rate::TokenBuckets;
 use shoal_state::discovery::Source;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -35,7 +35,7 @@ pub(crate) struct Budgets {
     other_bodies: Arc<Semaphore>,
     address_bodies: Mutex<BTreeMap<IpAddr, Weak<Semaphore>>>,
     pub(crate) unread: UnreadBudget<ClientKey>,
-    filter_time: Mutex<RateLimiter<ClientKey>>,
+    filter_time: Mutex<TokenBuckets<ClientKey>>,
 }
 
 impl Budgets {

@@ -167,7 +167,7 @@ impl Server {
         tls: Option<TlsAcceptor>,
     ) {
         let limit = if source == Source::Host { &self.host_connections } else { &self.other_connections };
-        let Some(mut permit) = limit.take(peer) else {
+        let Some(permit) = limit.take(peer) else {
             return self.log_rejection(peer, "too many connections");
         };
         // The option only affects latency.
@@ -193,8 +193,8 @@ impl Server {
         peer: IpAddr,
         tls: &TlsAcceptor,
     ) -> Result<Box<tokio_rustls::server::TlsStream<TcpStream>>, HandshakeError> {
-        let mut ticket = self.handshakes.enter(peer).ok_or(HandshakeError::Busy)?;
-        accept_tls(tls, stream, &mut ticket, self.api.stopping.subscribe()).await
+        let ticket = self.handshakes.enter(peer).ok_or(HandshakeError::Busy)?;
+        accept_tls(tls, stream, &ticket, self.api.stopping.subscribe()).await
     }
 
     /// Serves requests until the client disconnects, which also cancels its blocking query.

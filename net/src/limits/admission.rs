@@ -177,13 +177,13 @@ mod tests {
         assert!(
             admission.is_under_load() && admission.unknown_hosts.open.taken() == UNKNOWN_HOST_LIMITS.open.0
         );
-        let mut other = admission.enter(ip(100)).unwrap();
+        let other = admission.enter(ip(100)).unwrap();
         assert!(
             other.evicted().now_or_never().is_none(),
             "only the source with the most connections should lose one"
         );
         few.extend(one);
-        let evicted = few.iter_mut().filter_map(|ticket| ticket.evicted().now_or_never()).count();
+        let evicted = few.iter().filter_map(|ticket| ticket.evicted().now_or_never()).count();
         assert_eq!(few.len() + 1 - evicted, UNKNOWN_HOST_LIMITS.open.0);
         assert_eq!(entered(&admission, [ip(7); 1_000]).len(), MEMBER_LIMITS.open.1);
         drop((few, other));

@@ -1,41 +1,168 @@
-//! A rate limiter with one budget per key (the generic cell rate algorithm).
+//! Token buckets, and a limit for events that is built on them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use shoal_model::fair::Shares;
 use tokio::time::Instant;
 
 /// Number of keys above which those without a backlog are removed.
 const KEYS_KEPT: usize = 256;
+/// Maximum number of keys, which take about 15 MB.
+const KEYS_MAX: usize = 1 << 16;
+/// Number of events per window that each source is still allowed after the total limit is reached,
+/// until the total reaches [`RESERVE_FACTOR`] times that limit. This keeps a few heavy sources from
+/// locking out all others.
+const RESERVED_PER_SOURCE: usize = 2;
+const RESERVE_FACTOR: usize = 4;
 
 /// Tracks how far each key is ahead of its rate. A key earns one second of budget per second, so a
 /// cost of 2 ms allows 500 operations per second. The caller chooses the backlog that it tolerates,
 /// which is the burst size, and delays or rejects operations beyond it.
+///
+/// When the table is full, the owner `O` with the most keys loses its least recently used one.
 #[derive(Debug)]
-pub struct RateLimiter<K> {
-    /// The time until which each key's budget is spent.
-    spent_until: BTreeMap<K, Instant>,
+pub struct TokenBuckets<K, O = ()> {
+    by_key: BTreeMap<K, Bucket<O>>,
+    keys: Shares<O, K>,
+    /// The number of keys that were added since the last sweep.
+    added: usize,
 }
 
-impl<K> Default for RateLimiter<K> {
-    fn default() -> Self {
-        Self { spent_until: BTreeMap::new() }
+#[derive(Debug)]
+struct Bucket<O> {
+    owner: O,
+    /// The ID of its entry in [`TokenBuckets::keys`].
+    entry: u64,
+    /// The time after `used_at` at which the bucket is full again.
+    backlog: Duration,
+    used_at: Instant,
+}
+
+impl<O> Bucket<O> {
+    fn backlog_at(&self, now: Instant) -> Duration {
+        match now.checked_duration_since(self.used_at) {
+            Some(elapsed) => self.backlog.saturating_sub(elapsed),
+            None => self.backlog.saturating_add(self.used_at - now),
+        }
     }
 }
 
-impl<K: Ord> RateLimiter<K> {
+impl<K, O> Default for TokenBuckets<K, O> {
+    fn default() -> Self {
+        Self { by_key: BTreeMap::new(), keys: Shares::default(), added: 0 }
+    }
+}
+
+impl<K: Ord + Clone> TokenBuckets<K> {
+    /// Adds `cost` to the backlog of `key`.
+    pub fn spend(&mut self, key: K, cost: Duration, now: Instant) {
+        self.spend_for((), key, cost, now);
+    }
+}
+
+impl<K: Ord + Clone, O: Ord + Clone> TokenBuckets<K, O> {
     /// Returns the time until `key` has earned back everything that it has spent.
     #[must_use]
     pub fn backlog(&self, key: &K, now: Instant) -> Duration {
-        self.spent_until.get(key).map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
+        self.by_key.get(key).map_or(Duration::ZERO, |bucket| bucket.backlog_at(now))
     }
 
-    /// Adds `cost` to the backlog of `key`.
-    pub fn spend(&mut self, key: K, cost: Duration, now: Instant) {
-        let until = now + self.backlog(&key, now) + cost;
-        if self.spent_until.insert(key, until).is_none() && self.spent_until.len() > KEYS_KEPT {
-            self.spent_until.retain(|_, until| *until > now);
+    /// Adds `cost` to the backlog of `key`, whose place in the table counts for `owner`.
+    pub(crate) fn spend_for(&mut self, owner: O, key: K, cost: Duration, now: Instant) {
+        let backlog = self.backlog(&key, now).saturating_add(cost);
+        let entry = self.keys.insert(owner.clone(), key.clone());
+
+        match self.by_key.insert(key, Bucket { owner, entry, backlog, used_at: now }) {
+            Some(previous) => _ = self.keys.remove(previous.owner, previous.entry),
+            None => self.make_room(now),
         }
+    }
+
+    fn make_room(&mut self, now: Instant) {
+        // A sweep waits until half of the keys are new, so that its cost for each is constant.
+        self.added += 1;
+        if self.by_key.len() > KEYS_KEPT && self.added >= self.by_key.len() / 2 {
+            self.sweep(now);
+        }
+
+        if self.by_key.len() > KEYS_MAX
+            && let Some(evicted) = self.keys.evict(1)
+        {
+            self.by_key.remove(&evicted);
+        }
+    }
+
+    /// Removes the keys without a backlog.
+    fn sweep(&mut self, now: Instant) {
+        self.added = 0;
+        self.by_key.retain(|_, bucket| {
+            let is_full = bucket.backlog_at(now).is_zero();
+            if is_full {
+                self.keys.remove(bucket.owner.clone(), bucket.entry);
+            }
+            !is_full
+        });
+    }
+}
+
+/// Limits the events in a window, in total and for each source. The buckets are refilled only
+/// between windows, because busy sources would otherwise keep using the reserve of the others.
+#[derive(Debug)]
+pub struct RateLimiter<K> {
+    window: Duration,
+    all: usize,
+    each: u32,
+    /// Start of the current window.
+    since: Option<Instant>,
+    count: usize,
+    sources: TokenBuckets<K>,
+}
+
+impl<K: Ord + Clone> RateLimiter<K> {
+    #[must_use]
+    pub fn new(window: Duration, (all, each): (usize, usize)) -> Self {
+        let each = u32::try_from(each).unwrap_or(u32::MAX);
+        Self { window, all, each, since: None, count: 0, sources: TokenBuckets::default() }
+    }
+
+    /// Returns whether `source` is allowed another event, and counts the event if so.
+    pub fn allows(&mut self, source: K, now: Instant) -> bool {
+        if self.is_over(now) {
+            *self = Self { since: None, count: 0, sources: TokenBuckets::default(), ..*self };
+        }
+
+        let since = *self.since.get_or_insert(now);
+        let cost = (self.window / self.each.max(1)).max(Duration::from_nanos(1));
+        if self.sources.backlog(&source, since) >= cost * self.burst() {
+            return false;
+        }
+
+        self.sources.spend(source, cost, since);
+        self.count += 1;
+        true
+    }
+
+    /// Returns the number of events that one source may have, which falls as the total rises.
+    fn burst(&self) -> u32 {
+        if self.count < self.all {
+            self.each
+        } else if self.count < self.all.saturating_mul(RESERVE_FACTOR) {
+            self.each.min(RESERVED_PER_SOURCE as u32)
+        } else {
+            0
+        }
+    }
+
+    /// Returns the number of events allowed in the current window.
+    #[must_use]
+    pub fn count(&self, now: Instant) -> usize {
+        if self.is_over(now) { 0 } else { self.count }
+    }
+
+    /// Returns whether the current window has ended or none has started.
+    fn is_over(&self, now: Instant) -> bool {
+        self.since.is_none_or(|since| now.duration_since(since) >= self.window)
     }
 }
 
@@ -47,7 +174,7 @@ mod tests {
 
     #[test]
     fn backlog_accumulates_per_key_and_idle_time_earns_no_credit() {
-        let (mut limiter, start) = (RateLimiter::default(), Instant::now());
+        let (mut limiter, start) = (TokenBuckets::<_>::default(), Instant::now());
         limiter.spend('a', SECOND, start);
         limiter.spend('a', SECOND * 2, start);
         assert_eq!(limiter.backlog(&'a', start + SECOND), SECOND * 2);
@@ -59,12 +186,42 @@ mod tests {
 
     #[test]
     fn only_keys_without_a_backlog_are_forgotten() {
-        let (mut limiter, start) = (RateLimiter::default(), Instant::now());
+        let (mut limiter, start) = (TokenBuckets::<_>::default(), Instant::now());
         limiter.spend(0, SECOND * 5_000, start);
         for key in 1..2_000 {
             limiter.spend(key, SECOND, start + SECOND * key);
-            assert!(limiter.spent_until.len() <= KEYS_KEPT);
+            assert!(limiter.by_key.len() <= KEYS_KEPT);
         }
         assert_eq!(limiter.backlog(&0, start + SECOND * 2_000), SECOND * 3_000);
+        assert_eq!(limiter.keys.total(), limiter.by_key.len());
+    }
+
+    #[test]
+    fn flood_of_keys_is_bounded_and_resets_no_bucket_of_another_owner() {
+        let (mut buckets, now) = (TokenBuckets::<usize, char>::default(), Instant::now());
+        buckets.spend_for('a', 0, SECOND, now);
+
+        for key in 1..KEYS_MAX + 100 {
+            buckets.spend_for('b', key, SECOND, now);
+        }
+
+        assert_eq!((buckets.by_key.len(), buckets.keys.total()), (KEYS_MAX, KEYS_MAX));
+        assert_eq!(buckets.backlog(&0, now), SECOND);
+    }
+
+    #[test]
+    fn heavy_source_does_not_lock_out_others() {
+        let (window, started) = (Duration::from_secs(10), Instant::now());
+        let mut rate = RateLimiter::new(window, (50, 20));
+        let mut allowed = |source, at| (0..100).filter(|_| rate.allows(source, at)).count();
+        assert_eq!((allowed(1, started), allowed(2, started)), (20, 20));
+        assert_eq!(
+            (allowed(3, started), allowed(4, started), allowed(1, started)),
+            (10, RESERVED_PER_SOURCE, 0)
+        );
+        let rare = (5..1_000).filter(|source| allowed(*source, started) > 0).count();
+        assert_eq!(rare, (50 * RESERVE_FACTOR - 50 - RESERVED_PER_SOURCE) / RESERVED_PER_SOURCE);
+        assert_eq!(allowed(1, started + window), 20);
+        assert_eq!(rate.sources.by_key.len(), 1, "sources from the previous window should be forgotten");
     }
 }

@@ -24,7 +24,8 @@ pub struct FairPermit<S: Ord + Copy> {
     limit: Arc<FairLimit<S>>,
     source: S,
     amount: usize,
-    number: u64,
+    /// The ID of its entry, which changes only under the lock of the limit.
+    number: AtomicU64,
     eviction: Arc<Eviction>,
 }
 
@@ -51,15 +52,23 @@ impl<S: Ord + Copy> FairLimit<S> {
     pub fn take_amount(self: &Arc<Self>, source: S, amount: usize) -> Option<FairPermit<S>> {
         let mut shares = self.shares.lock();
         self.make_room(&mut shares, source, amount)?;
+        Some(self.grant(&mut shares, source, amount))
+    }
 
+    fn grant(
+        self: &Arc<Self>,
+        shares: &mut Shares<S, Arc<Eviction>>,
+        source: S,
+        amount: usize,
+    ) -> FairPermit<S> {
         let eviction = Arc::<Eviction>::default();
-        let number = shares.insert_amount(source, amount, Arc::clone(&eviction));
-        Some(FairPermit { limit: Arc::clone(self), source, amount, number, eviction })
+        let number = AtomicU64::new(shares.insert_amount(source, amount, Arc::clone(&eviction)));
+        FairPermit { limit: Arc::clone(self), source, amount, number, eviction }
     }
 
     fn make_room(&self, shares: &mut Shares<S, Arc<Eviction>>, source: S, amount: usize) -> Option<()> {
         let wanted = shares.of(&source).checked_add(amount).filter(|wanted| *wanted <= self.each)?;
-        while amount > self.all - shares.total() {
+        while amount > self.all.saturating_sub(shares.total()) {
             let largest = shares.evict(wanted.saturating_add(1))?;
             self.evict(&largest);
         }
@@ -83,7 +92,39 @@ impl<S: Ord + Copy> FairLimit<S> {
     }
 }
 
+impl FairLimit<()> {
+    /// Creates a limit for holders whose sources are not distinguished.
+    #[must_use]
+    pub fn anonymous(all: usize) -> Self {
+        Self::new((all, all))
+    }
+
+    /// Acquires a permit. At the limit, evicts the least recently renewed one.
+    #[must_use]
+    pub fn displace(self: &Arc<Self>) -> FairPermit<()> {
+        let mut shares = self.shares.lock();
+        if shares.total() >= self.all
+            && let Some(oldest) = shares.evict(1)
+        {
+            self.evict(&oldest);
+        }
+        self.grant(&mut shares, (), 1)
+    }
+}
+
 impl<S: Ord + Copy> FairPermit<S> {
+    fn number(&self) -> u64 {
+        self.number.load(Ordering::Relaxed)
+    }
+
+    /// Marks the holder as active, which makes it the last of its source to be evicted.
+    pub fn renew(&self) {
+        let mut shares = self.limit.shares.lock();
+        if let Some(number) = shares.renew(self.source, self.number()) {
+            self.number.store(number, Ordering::Relaxed);
+        }
+    }
+
     /// Changes the amount. The permit is evicted if a new one would be refused.
     pub fn resize(&mut self, amount: usize) {
         self.replace(self.source, amount);
@@ -100,19 +141,19 @@ impl<S: Ord + Copy> FairPermit<S> {
         }
 
         let mut shares = self.limit.shares.lock();
-        let Some(eviction) = shares.remove(self.source, self.number) else { return };
+        let Some(eviction) = shares.remove(self.source, self.number()) else { return };
         if self.limit.make_room(&mut shares, source, amount).is_none() {
             return self.limit.evict(&eviction);
         }
 
-        self.number = shares.insert_amount(source, amount, eviction);
+        *self.number.get_mut() = shares.insert_amount(source, amount, eviction);
         self.source = source;
         self.amount = amount;
     }
 
     /// Evicts this permit, because its source has exceeded another limit.
     pub fn evict(&self) {
-        if let Some(eviction) = self.limit.shares.lock().remove(self.source, self.number) {
+        if let Some(eviction) = self.limit.shares.lock().remove(self.source, self.number()) {
             self.limit.evict(&eviction);
         }
     }
@@ -122,8 +163,8 @@ impl<S: Ord + Copy> FairPermit<S> {
         self.eviction.has_happened.load(Ordering::Acquire)
     }
 
-    /// Waits until this permit is evicted.
-    pub async fn evicted(&mut self) {
+    /// Waits until this permit is evicted. Only one task may wait.
+    pub async fn evicted(&self) {
         let alarm = self.eviction.alarm.lock().clone();
         while !self.is_evicted() {
             alarm.notified().await;
@@ -139,6 +180,14 @@ impl<S: Ord + Copy> FairPermit<S> {
     }
 }
 
+/// Resolves when `permit` is evicted, or never if it is `None`.
+pub(crate) async fn evicted(permit: Option<&FairPermit<()>>) {
+    match permit {
+        Some(permit) => permit.evicted().await,
+        None => std::future::pending().await,
+    }
+}
+
 /// Waits for an eviction signal. Never completes if the sender is dropped without sending.
 pub(crate) async fn wait_for_eviction(eviction: &mut oneshot::Receiver<()>) {
     if eviction.await.is_err() {
@@ -148,7 +197,7 @@ pub(crate) async fn wait_for_eviction(eviction: &mut oneshot::Receiver<()>) {
 
 impl<S: Ord + Copy> Drop for FairPermit<S> {
     fn drop(&mut self) {
-        self.limit.shares.lock().remove(self.source, self.number);
+        self.limit.shares.lock().remove(self.source, self.number());
     }
 }
 
@@ -158,28 +207,45 @@ mod tests {
 
     use super::*;
 
-    fn is_evicted(permit: &mut FairPermit<u8>) -> bool {
+    fn is_evicted(permit: &FairPermit<u8>) -> bool {
         permit.evicted().now_or_never().is_some()
     }
 
     #[test]
     fn source_with_most_permits_is_evicted_first() {
         let limit = Arc::new(FairLimit::new((4, 3)));
-        let mut greedy: Vec<_> = (0..5).filter_map(|_| limit.take(1)).collect();
+        let greedy: Vec<_> = (0..5).filter_map(|_| limit.take(1)).collect();
         assert_eq!(greedy.len(), 3, "the source should get exactly three permits");
-        let mut others = [limit.take(2).unwrap(), limit.take(3).unwrap()];
+        let others = [limit.take(2).unwrap(), limit.take(3).unwrap()];
         assert!(
-            is_evicted(&mut greedy[0]) && !is_evicted(&mut greedy[1]),
+            is_evicted(&greedy[0]) && !is_evicted(&greedy[1]),
             "the source's oldest permit should be evicted"
         );
         assert!(limit.take(1).is_none(), "the source with the most permits should not get another");
         let fourth = limit.take(4).unwrap();
-        assert!(is_evicted(&mut greedy[1]) && !others.iter_mut().any(is_evicted));
+        assert!(is_evicted(&greedy[1]) && !others.iter().any(is_evicted));
         assert!(
             limit.take(5).is_none() && limit.taken() == 4,
             "a new source should be refused when every source has only one permit"
         );
         drop((greedy, others, fourth));
+        assert_eq!(limit.taken(), 0);
+    }
+
+    #[test]
+    fn least_recently_renewed_holder_is_evicted() {
+        let limit = Arc::new(FairLimit::anonymous(2));
+        let (first, second) = (limit.displace(), limit.displace());
+        first.renew();
+        let third = limit.displace();
+        assert!(!first.is_evicted() && second.is_evicted() && !third.is_evicted());
+
+        second.renew();
+        drop((second, third));
+        let fourth = limit.displace();
+        assert!(!first.is_evicted() && !fourth.is_evicted());
+
+        drop((first, fourth));
         assert_eq!(limit.taken(), 0);
     }
 

@@ -56,7 +56,8 @@ use shoal_model::{BoxFuture, NodeId, Protocol, TaskId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::limits::{EvictingLimit, open_files};
+use crate::limits::open_files;
+use crate::limits::shares::FairLimit;
 use crate::runtime::threads::Threads;
 use flows::Flows;
 use messages::{Event, EventSink, RequestSink, Setup};
@@ -113,7 +114,7 @@ pub(crate) struct Shared {
     /// Cloned for each plain HTTP connection that depends on the tunnel.
     tunneled: Arc<()>,
     permits: Permits,
-    partial_datagrams: Arc<EvictingLimit>,
+    partial_datagrams: Arc<FairLimit<()>>,
     clients: Arc<transparent_proxy::TransparentProxy>,
     stats: stats::Counters,
     ingress: ingress::Ingress,
@@ -175,7 +176,7 @@ impl Traffic {
             flows: Flows::default(),
             tunneled: Arc::default(),
             permits: Permits::new(open_files::mesh_budget()),
-            partial_datagrams: Arc::new(EvictingLimit::new(PARTIAL_DATAGRAMS_MAX)),
+            partial_datagrams: Arc::new(FairLimit::anonymous(PARTIAL_DATAGRAMS_MAX)),
             clients: Arc::new(transparent_proxy::TransparentProxy::new(config.ephemeral_ports)),
             stats: stats::Counters::default(),
             ingress: ingress::Ingress::new(config.threads),

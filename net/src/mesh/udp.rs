@@ -28,7 +28,7 @@ use super::table::BindAddress;
 use super::upstream::Upstream;
 use super::{Shared, copy, raw};
 use crate::host::addresses::canonical;
-use crate::limits::{EvictablePermit, EvictingLimit, evicted};
+use crate::limits::shares::{FairLimit, FairPermit, evicted};
 
 /// Idle timeout for an established flow.
 const IDLE_MAX: Duration = Duration::from_secs(180);
@@ -414,13 +414,13 @@ fn framed(datagram: &[u8]) -> Bytes {
 struct Datagrams {
     stream: TcpStream,
     buffer: BytesMut,
-    limit: Arc<EvictingLimit>,
+    limit: Arc<FairLimit<()>>,
     /// Permit held while a partial datagram is buffered.
-    started: Option<EvictablePermit>,
+    started: Option<FairPermit<()>>,
 }
 
 impl Datagrams {
-    fn new(stream: TcpStream, limit: &Arc<EvictingLimit>) -> Self {
+    fn new(stream: TcpStream, limit: &Arc<FairLimit<()>>) -> Self {
         Self { stream, buffer: BytesMut::new(), limit: Arc::clone(limit), started: None }
     }
 
@@ -438,7 +438,7 @@ impl Datagrams {
             if self.buffer.is_empty() {
                 self.buffer = BytesMut::new();
             } else if self.started.is_none() {
-                self.started = Some(self.limit.take());
+                self.started = Some(self.limit.displace());
             }
             tokio::select! {
                 biased;
@@ -618,7 +618,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn oldest_partial_datagram_is_evicted_at_limit() {
-        let limit = Arc::new(EvictingLimit::new(2));
+        let limit = Arc::new(FairLimit::anonymous(2));
         let [(mut first, _a), (mut second, _b), (mut third, _c)] =
             [stuck(), stuck(), stuck()].map(|(stream, peer)| {
                 (Datagrams { buffer: BytesMut::from(&[1, 0, 7][..]), ..Datagrams::new(stream, &limit) }, peer)

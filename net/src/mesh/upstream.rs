@@ -22,7 +22,7 @@ use super::messages::{Refusal, Way};
 use super::sockets::TaskSockets;
 use super::stats::add;
 use super::transparent_proxy::{FlowClaim, Path, SourceAddress, TransparentProxy, path_of};
-use crate::limits::{EvictablePermit, EvictingLimit, evicted};
+use crate::limits::shares::{FairLimit, FairPermit, evicted};
 
 /// How long a flow can send without getting a reply before it switches to the other source address.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,15 +95,15 @@ const PORTS_DIVISOR: usize = 4;
 
 /// Limits the flows that use the host's address, since each such flow occupies an ephemeral port.
 #[derive(Debug)]
-pub(super) struct HostPorts(Arc<EvictingLimit>);
+pub(super) struct HostPorts(Arc<FairLimit<()>>);
 
 impl HostPorts {
     pub(super) fn new(ephemeral_ports: usize) -> Self {
-        Self(Arc::new(EvictingLimit::new(ephemeral_ports / PORTS_DIVISOR)))
+        Self(Arc::new(FairLimit::anonymous(ephemeral_ports / PORTS_DIVISOR)))
     }
 
-    fn take(&self) -> EvictablePermit {
-        self.0.take()
+    fn take(&self) -> FairPermit<()> {
+        self.0.displace()
     }
 }
 
@@ -134,7 +134,7 @@ pub(super) struct Upstream {
     unconfirmed: Option<Bytes>,
     /// That datagram, from its refusal until it is sent again.
     bounced: Option<Bytes>,
-    direct: Option<FlowSocket<EvictablePermit>>,
+    direct: Option<FlowSocket<FairPermit<()>>>,
     probe: SourceProbe,
 }
 
@@ -165,7 +165,7 @@ impl Upstream {
     }
 
     /// Connects another socket from the host's address.
-    async fn connect_directly(&self) -> Option<FlowSocket<EvictablePermit>> {
+    async fn connect_directly(&self) -> Option<FlowSocket<FairPermit<()>>> {
         let (socket, _) = self.task.open(Way::Direct).await.ok()?;
         FlowSocket::new(socket, self.clients.ports.take()).ok()
     }

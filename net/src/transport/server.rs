@@ -229,7 +229,7 @@ pub(crate) async fn accept_all(inner: Arc<EndpointState>) {
 async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
     let (us, before) = (inner.node_id(), inner.credentials());
     let from = incoming.from.ip();
-    let Some(mut ticket) = inner.admission.enter(from) else {
+    let Some(ticket) = inner.admission.enter(from) else {
         return count(&inner.counters.shed_callers_total);
     };
     let met = tokio::select! {
@@ -294,7 +294,7 @@ async fn serve(inner: Arc<EndpointState>, incoming: IncomingConnection) {
         return;
     }
     let serving = serve_streams(&inner, &*connection, protocol, &caller);
-    let Some(mut ticket) = ticket else { return serving.await };
+    let Some(ticket) = ticket else { return serving.await };
     let why = tokio::select! {
         biased;
         () = serving => return,

@@ -93,7 +93,7 @@ pub enum HandshakeError {
 pub async fn accept_tls(
     acceptor: &TlsAcceptor,
     stream: TcpStream,
-    ticket: &mut AdmissionPermit,
+    ticket: &AdmissionPermit,
     stop: watch::Receiver<bool>,
 ) -> Result<Box<TlsStream<TcpStream>>, HandshakeError> {
     // The handshake's state is large, and would stay in the task of a long-lived connection.

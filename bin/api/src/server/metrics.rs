@@ -17,7 +17,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use shoal_net::limits::{EvictablePermit, EvictingLimit};
+use shoal_net::limits::shares::{FairLimit, FairPermit};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
@@ -51,15 +51,15 @@ pub async fn serve_metrics(
     let listener = shoal_net::handover::listen(addr)?;
     bound(listener.local_addr()?);
     let routes = routes(render);
-    let permits = Arc::new(EvictingLimit::new(CONNECTIONS_MAX));
+    let permits = Arc::new(FairLimit::anonymous(CONNECTIONS_MAX));
     accept_until_stopped("metrics", listener, stop.clone(), |(stream, _)| {
-        Some(connection(stream, routes.clone(), permits.take(), stop.clone()))
+        Some(connection(stream, routes.clone(), permits.displace(), stop.clone()))
     })
     .await;
     Ok(())
 }
 
-async fn connection(stream: TcpStream, routes: Router, permit: EvictablePermit, stop: watch::Receiver<bool>) {
+async fn connection(stream: TcpStream, routes: Router, permit: FairPermit<()>, stop: watch::Receiver<bool>) {
     let service = service_fn(|request: Request<Incoming>| {
         permit.renew();
         let (response, stop) = (routes.clone().oneshot(request), &stop);

@@ -227,8 +227,7 @@ impl Clients {
     /// administrators' CA or in a request, it holds `ticket` and can be evicted.
     async fn serve_tls(self: Arc<Self>, client: TlsClient, mut ticket: AdmissionPermit) {
         let TlsClient { stream, peer, acceptor, verifies_clients } = client;
-        let stream = match accept_tls(&acceptor, stream, &mut ticket, self.server.context.stop.clone()).await
-        {
+        let stream = match accept_tls(&acceptor, stream, &ticket, self.server.context.stop.clone()).await {
             Ok(stream) => stream,
             Err(HandshakeError::Busy | HandshakeError::Stopped) => return,
             Err(error) => {

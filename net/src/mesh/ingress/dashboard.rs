@@ -69,7 +69,7 @@ pub(super) async fn forward(
     }
 
     let client = exchange.caller.ip;
-    let Some(mut permit) = downstream.shared.ingress.dashboard_limits.admit(RemoteHost::of(client)) else {
+    let Some(permit) = downstream.shared.ingress.dashboard_limits.admit(RemoteHost::of(client)) else {
         return body::status(StatusCode::TOO_MANY_REQUESTS);
     };
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::exchange::Exchange;
 use super::site::Site;
 use crate::limits::admission::RemoteHost;
-use crate::limits::rate::RateLimiter;
+use crate::limits::rate::TokenBuckets;
 use crate::limits::turns::Turns;
 use crate::mesh::stats::{Rejection, Rejections};
 
@@ -43,7 +43,7 @@ pub(super) struct Matching {
     rejections: Arc<Rejections>,
     threads: Arc<Semaphore>,
     turns: Turns<Owner>,
-    time: Arc<Mutex<RateLimiter<RemoteHost>>>,
+    time: Arc<Mutex<TokenBuckets<RemoteHost>>>,
 }
 
 impl Matching {
