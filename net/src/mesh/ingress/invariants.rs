@@ -125,6 +125,7 @@ fn site(prefixes: &[String]) -> Site {
             rule,
             priority: 0,
             is_tenants: false,
+            tenant: None,
             is_https: true,
             is_passthrough: false,
             plain: Plain::Redirect,

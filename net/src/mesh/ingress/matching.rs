@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use parking_lot::{Mutex, RwLock};
 use shoal_model::ServiceId;
 use shoal_model::ingress::Work;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 
 use super::exchange::Exchange;
@@ -31,10 +31,20 @@ const CLIENTS_PER_THREAD: u32 = 16;
 /// How far a client may be ahead of its share.
 const BACKLOG_MAX: Duration = Duration::from_secs(8);
 
+/// A client of one tenant's sites, or of the administrators'. A tenant's slow expressions therefore
+/// do not use up the share that its visitors have on other sites.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Client {
+    host: RemoteHost,
+    tenant: Option<String>,
+}
+
+/// A request takes its turns in this order. Each owner has one place in the line of the next.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Owner {
-    Client(RemoteHost),
+    Client(Client),
     Service(Option<ServiceId>),
+    Tenant(String),
     Tenants,
 }
 
@@ -43,7 +53,7 @@ pub(super) struct Matching {
     rejections: Arc<Rejections>,
     threads: Arc<Semaphore>,
     turns: Turns<Owner>,
-    time: Arc<Mutex<TokenBuckets<RemoteHost>>>,
+    time: Arc<Mutex<TokenBuckets<Client>>>,
 }
 
 impl Matching {
@@ -82,14 +92,8 @@ impl Matching {
         exchange: &Exchange,
         job: impl Fn(&Exchange, &Work) -> T + Send + 'static,
     ) -> Option<(T, usize)> {
-        let client = RemoteHost::of(exchange.caller.ip);
-        let mut turns = vec![self.turns.take(Owner::Client(client)).await];
-        if self.time.lock().backlog(&client, Instant::now()) > BACKLOG_MAX {
-            return None;
-        }
-        for owner in self.owners_of(&exchange.host) {
-            turns.push(self.turns.take(owner).await);
-        }
+        let (client, service) = self.owners_of(exchange);
+        let turns = self.take_turns(&client, service).await?;
         let thread = Arc::clone(&self.threads).acquire_owned().await;
 
         let exchange = exchange.clone();
@@ -107,12 +111,72 @@ impl Matching {
         tokio::task::spawn_blocking(run).await.ok()?
     }
 
-    /// Returns whose turn a request for a host needs. A tenant's routes come first on its hosts.
-    fn owners_of(&self, host: &str) -> Vec<Owner> {
+    /// Returns for whom a request counts. A tenant's routes come first on its hosts.
+    fn owners_of(&self, exchange: &Exchange) -> (Client, Option<ServiceId>) {
         let site = self.site.read();
-        match site.route(host, |_| true) {
-            Some(route) if route.is_tenants => vec![Owner::Service(route.service), Owner::Tenants],
-            route => vec![Owner::Service(route.and_then(|route| route.service))],
+        let route = site.route(&exchange.host, |_| true);
+        let tenant = route.filter(|it| it.is_tenants).map(|it| it.tenant.clone().unwrap_or_default());
+
+        let client = Client { host: RemoteHost::of(exchange.caller.ip), tenant };
+        (client, route.and_then(|route| route.service))
+    }
+
+    /// Waits for the turns of all owners. Returns `None` if the client has used up its time.
+    async fn take_turns(
+        &self,
+        client: &Client,
+        service: Option<ServiceId>,
+    ) -> Option<Vec<OwnedMutexGuard<()>>> {
+        let mut turns = vec![self.turns.take(Owner::Client(client.clone())).await];
+        if self.time.lock().backlog(client, Instant::now()) > BACKLOG_MAX {
+            return None;
         }
+
+        turns.push(self.turns.take(Owner::Service(service)).await);
+        if let Some(tenant) = &client.tenant {
+            turns.push(self.turns.take(Owner::Tenant(tenant.clone())).await);
+            turns.push(self.turns.take(Owner::Tenants).await);
+        }
+        Some(turns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn client(tenant: &str, address: u32) -> Client {
+        Client { host: RemoteHost::V4(address), tenant: Some(tenant.to_owned()) }
+    }
+
+    #[test]
+    fn tenant_with_many_services_and_clients_delays_another_by_one_job() {
+        let matching = &Matching::new(Arc::default(), Arc::default(), 1);
+        let request = |tenant: &str, number: u32| {
+            let client = client(tenant, number);
+            let service = ServiceId::from_u128(number.into());
+            Box::pin(async move { matching.take_turns(&client, Some(service)).await.unwrap() })
+        };
+
+        let running = request("shop", 0).now_or_never().unwrap();
+        let mut flood = Vec::from_iter((1..50).map(|number| request("shop", number)));
+        assert!(flood.iter_mut().all(|waiting| waiting.now_or_never().is_none()));
+        let mut other = request("blog", 50);
+        assert!(other.as_mut().now_or_never().is_none());
+
+        drop(running);
+        assert!(flood.iter_mut().all(|waiting| waiting.now_or_never().is_none()));
+        assert!(other.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_spent_on_one_tenants_site_does_not_count_on_others() {
+        let matching = Matching::new(Arc::default(), Arc::default(), 1);
+        matching.time.lock().spend(client("shop", 1), BACKLOG_MAX * 2, Instant::now());
+
+        assert!(matching.take_turns(&client("shop", 1), None).await.is_none());
+        assert!(matching.take_turns(&client("blog", 1), None).await.is_some());
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::{Since, VariantSince};
+use shoal_model::fields::{InfoSince, Since, VariantSince};
 use shoal_model::ingress::{Backend, External, HostClaim, Middleware, PageServer, Plain, Rule};
 use shoal_model::{HttpServer, ObjectId, Service, ServiceId, wildcard_of};
 
@@ -43,6 +43,9 @@ pub struct HttpRoute {
     pub rule: Rule,
     pub priority: i64,
     pub is_tenants: bool,
+    /// The tenant whose share of a node the route uses. A leader of version 0.3 does not name it.
+    #[serde(with = "InfoSince::<4>")]
+    pub tenant: Option<String>,
     pub is_https: bool,
     pub plain: Plain,
     /// Whether the route gets whole TLS connections by their server name. It then matches no request.
@@ -219,6 +222,7 @@ fn dashboard(state: &State) -> Option<HttpRoute> {
         rule: Rule::Host(host),
         priority: i64::MAX,
         is_tenants: false,
+        tenant: None,
         is_https: true,
         plain: Plain::Redirect,
         is_passthrough: false,

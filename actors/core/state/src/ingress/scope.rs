@@ -116,6 +116,7 @@ impl<'a> Scope<'a> {
             rule: router.rule.clone(),
             priority: router.priority,
             is_tenants: self.owner.is_some(),
+            tenant: self.owner.map(|tenant| tenant.name.clone()),
             is_https: router.is_https,
             plain: router.plain,
             is_passthrough: router.is_passthrough,

@@ -354,6 +354,7 @@ fn only_administrators_reach_servers_outside_the_cluster() {
 
     for route in routes(&cluster.state) {
         assert_eq!(route.action.is_err(), route.is_tenants);
+        assert_eq!(route.tenant.is_some(), route.is_tenants);
         assert_eq!(route.external_servers().len(), usize::from(!route.is_tenants));
     }
 }
