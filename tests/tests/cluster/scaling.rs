@@ -36,7 +36,8 @@ const SCALE_TO_ZERO_TIMEOUT: Duration = Duration::from_secs(150);
 
 fn scale_by_load(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
-    let labels = ["--label", "shoal.scale=1..5", "--label", "shoal.scale.requests=20"];
+    // The clients offer 40 requests per second, of which a quarter is enough for five tasks.
+    let labels = ["--label", "shoal.scale=1..5", "--label", "shoal.scale.requests=2"];
     create(&cluster, "web", 1, &[&["--publish", "8080:80"], &labels[..]].concat())?;
     cluster.await_running("web", 1, &[], START_MAX)?;
     await_response(&cluster, 2, 1, 8080)?;
@@ -45,7 +46,7 @@ fn scale_by_load(lab: &mut Lab, peer: Peer) -> Result<()> {
         wait::seen(history.contains("REQUESTS/S"), || history)
     })?;
     cluster.await_running("web", 1, &[], START_MAX)?;
-    let asking = request(&cluster, 2, &at(1, 8080), &["clients=4", "each"])?;
+    let asking = request(&cluster, 2, &at(1, 8080), &["clients=8", "period=200"])?;
     let took = cluster.await_running("web", 5, &[], START_MAX)?;
     eprintln!("five tasks running {took:?} after the load began");
     let web = cluster.api(1).get("/services/web")?;
@@ -86,8 +87,8 @@ fn keep_alive_rebalancing(lab: &mut Lab, peer: Peer) -> Result<()> {
     let labels = ["--label", "shoal.scale=1..9", "--label", "shoal.scale.requests=42"];
     create(&cluster, "web", 1, &[&["--publish", "8080:80"], &labels[..]].concat())?;
     await_response(&cluster, 2, 1, 8080)?;
-    // Each client sends about ten requests per second.
-    let clients = |count| request(&cluster, 2, &at(1, 8080), &[count, "keep", "pause=100"]);
+    // Each client sends ten requests per second.
+    let clients = |count| request(&cluster, 2, &at(1, 8080), &[count, "keep", "period=100"]);
     let few = clients("clients=4")?;
     await_metric(&cluster, "node=h1", "requests")?;
     cluster.await_running("web", 1, &[], START_MAX)?;

@@ -62,7 +62,7 @@ fn main() -> Result<()> {
         ["lookup", name] => lookup(name),
         ["load", url, flags @ ..] => Load::read(url, flags)?.run(),
         _ => bail!(
-            "usage: traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [each]"
+            "usage: traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [period=MS] [each]"
         ),
     }
 }
@@ -376,6 +376,9 @@ struct Load {
     keep: bool,
     /// Delay between a client's requests.
     pause: Duration,
+    /// Minimum time between the starts of a client's requests. Unlike with `pause`, the rate does
+    /// not depend on the response time while that is shorter.
+    period: Duration,
     /// Whether to count responses per distinct body, which identifies the server.
     each: bool,
 }
@@ -407,6 +410,7 @@ impl Load {
             eof: None,
             keep: false,
             pause: Duration::ZERO,
+            period: Duration::ZERO,
             each: false,
         };
         for flag in flags {
@@ -419,6 +423,7 @@ impl Load {
                 }
                 Some(("until", "eof")) => load.eof = Some(input_ended()?),
                 Some(("pause", ms)) => load.pause = Duration::from_millis(ms.parse()?),
+                Some(("period", ms)) => load.period = Duration::from_millis(ms.parse()?),
                 None if *flag == "keep" => load.keep = true,
                 None if *flag == "each" => load.each = true,
                 _ => bail!("unknown option {flag}"),
@@ -485,7 +490,7 @@ impl Load {
                 }
             }
             mine.slowest = mine.slowest.max(started.elapsed());
-            std::thread::sleep(self.pause);
+            std::thread::sleep(self.pause.max(self.period.saturating_sub(started.elapsed())));
         }
         let mut all = tally.lock();
         all.responded += mine.responded;

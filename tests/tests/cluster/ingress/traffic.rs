@@ -56,7 +56,7 @@ pub(super) fn mesh_features(lab: &mut Lab, peer: Peer) -> Result<()> {
         "--publish=idle.localhost:80/https",
         "--replicas=0",
         "--label=shoal.scale=0..3",
-        "--label=shoal.scale.requests=2",
+        "--label=shoal.scale.requests=1",
     ];
     create_python(&cluster, "http", "idle", &scaled)?;
     let woken = eventually("the route", || {
