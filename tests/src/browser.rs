@@ -20,6 +20,9 @@ use crate::{requirements, sh, wait};
 
 /// Timeout for one browser response, long enough for a busy machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a condition on a page. Even on an idle machine, a request takes up to 36 s to appear
+/// in a chart.
+const CONDITION_TIMEOUT: Duration = Duration::from_secs(90);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(50);
 
@@ -204,7 +207,7 @@ impl Browser {
     /// # Errors
     /// Returns an error that includes the page text on timeout.
     pub fn wait_for(&mut self, what: &str, script: &str) -> Result<Value> {
-        let seen = wait::until(what, RESPONSE_TIMEOUT, POLL, || {
+        let seen = wait::until(what, CONDITION_TIMEOUT, POLL, || {
             let value = self.script(script)?;
             let is_true = !matches!(&value, Value::Null | Value::Bool(false)) && value != 0 && value != "";
             if !is_true {

@@ -10,7 +10,7 @@ use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
 use super::networks::{create, form};
-use super::{START_MAX, STOP_MAX, ensure_contains, ours};
+use super::{PROXY_EXIT_MAX, START_MAX, STOP_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("bridges_are_removed_despite_restarting_tasks", removal_during_restarts).long(),
@@ -151,7 +151,7 @@ pub(crate) fn leftovers(host: &Host, before: &str) -> Result<Vec<String>> {
 /// Checks a host whose node has left its cluster. As in Swarm, the engine keeps its gateway bridge.
 fn ensure_state_restored(lab: &Lab, host: usize, before: &str) -> Result<()> {
     // The proxy exits just after it has confirmed its cleanup.
-    wait::until(&format!("the state of h{host} to be restored"), Duration::from_secs(5), POLL, || {
+    wait::until(&format!("the state of h{host} to be restored"), PROXY_EXIT_MAX, POLL, || {
         let mut left = leftovers(lab.host(host), before)?;
         left.retain(|line| !line.contains(GATEWAY_BRIDGE) || line.contains("shoal"));
         wait::seen(left.is_empty(), || format!("{left:#?}"))

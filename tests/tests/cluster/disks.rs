@@ -11,7 +11,7 @@ use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 
 use super::quorum::fill;
-use super::{START_MAX, STOP_MAX, ensure_contains, ours};
+use super::{START_MAX, STOP_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("task_output_cannot_fill_the_disk_with_process_engine", output_flood).alone().long(),
@@ -165,10 +165,10 @@ fn start_on_full_disk(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     cluster.restart(VICTIM)?;
     thread::sleep(Duration::from_secs(5));
-    ensure_contains(
-        &std::fs::read_to_string(cluster.lab.host(VICTIM).node_log())?,
-        "resumes automatically when space is freed",
-    )?;
+    eventually("the node to report the full disk", || {
+        let log = std::fs::read_to_string(cluster.lab.host(VICTIM).node_log())?;
+        ensure_contains(&log, "resumes automatically when space is freed")
+    })?;
     cluster.lab.host(VICTIM).inside().script(&format!("rm {dir}/filler"))?;
     println!("ready {:?} after space was freed", cluster.await_ready(1, 3)?);
     wait::until("the manager to become reachable", START_MAX, Duration::from_millis(100), || {

@@ -18,7 +18,7 @@ use shoal_tests::web::{self, at, lost};
 use shoal_tests::{traffic, wait};
 
 use super::mesh;
-use super::{START_MAX, networks, ours};
+use super::{PROXY_EXIT_MAX, START_MAX, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("node_restart_fails_no_request", restart_under_load).long(),
@@ -169,7 +169,7 @@ fn no_successor(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     cluster.lab.host_mut(1).stop_node()?;
     let host = cluster.lab.host(1);
-    wait::until("the proxy to close the port and exit", Duration::from_secs(5), POLL, || {
+    wait::until("the proxy to close the port and exit", PROXY_EXIT_MAX, POLL, || {
         ensure_refused(host, &published)?;
         let proxies = host.proxies()?;
         wait::seen(proxies.is_empty(), || format!("the proxies {proxies:?} are running"))

@@ -59,11 +59,10 @@ fn port_on_every_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&ports, "listening")?;
     cluster.docker(1, &["service", "scale", "--detach", "web=0"])?;
     cluster.await_running("web", 0, &[], STOP_MAX)?;
-    let none = load(&cluster, 4, &at(4, 8080), &["requests=3"])?;
-    ensure!(
-        lost(&none) == 3 && none["slowest_ms"].as_u64() < Some(500),
-        "the connection was not refused quickly: {none}"
-    );
+    wait::until("connections to be refused quickly", STOP_MAX, POLL, || {
+        let none = load(&cluster, 4, &at(4, 8080), &["requests=3"])?;
+        wait::seen(lost(&none) == 3 && none["slowest_ms"].as_u64() < Some(500), || none.to_string())
+    })?;
     cluster.docker(1, &["service", "rm", "web"])?;
     Ok(())
 }

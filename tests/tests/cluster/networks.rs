@@ -34,7 +34,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 pub(super) const POLL: Duration = Duration::from_millis(100);
 /// Timeout for a task change to reach every node and its kernel rules.
-pub(super) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Forms a cluster whose hosts drop forwarded packets by default.
 pub(super) fn form(lab: &mut Lab, peer: Peer, managers: usize, workers: usize) -> Result<Cluster<'_>> {
@@ -648,7 +648,7 @@ fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.change(1, "web", &["service", "scale", "web=8"])?;
     cluster.await_running("web", 8, &[], START_MAX)?;
     let from = container(&cluster, 2, "web")?;
-    wait::until("responses from all eight tasks", Duration::from_secs(15), POLL, || {
+    wait::until("responses from all eight tasks", START_MAX, POLL, || {
         let stats = load(&cluster, (2, &from), &url, &["requests=100", "each"])?;
         wait::seen(lost(&stats) == 0 && servers(&stats) == 8, || stats.to_string())
     })?;

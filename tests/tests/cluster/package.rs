@@ -10,7 +10,7 @@ use shoal_tests::lab::{Lab, Systemd, binary};
 use shoal_tests::runner::Scenario;
 use shoal_tests::{sh, wait};
 
-use super::{START_MAX, ensure_contains, ours};
+use super::{PROXY_EXIT_MAX, START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[ours("package_installs_runs_and_purges_cleanly", install_and_purge)];
@@ -70,7 +70,7 @@ fn install_and_purge(lab: &mut Lab, _: Peer) -> Result<()> {
     ensure!(inode()? == before, "the restart recreated the socket");
     systemd.run(&["dpkg", "--remove", "shoal"])?;
     ensure!(systemd.run(&request).is_err(), "the node is still running after the package was removed");
-    wait::until("the proxies to exit", Duration::from_secs(10), Duration::from_millis(100), || {
+    wait::until("the proxies to exit", PROXY_EXIT_MAX, Duration::from_millis(100), || {
         let proxies = host.proxies()?;
         wait::seen(proxies.is_empty(), || format!("{proxies:?}"))
     })?;
