@@ -9,7 +9,7 @@ x-service: &service
   deploy:
     update_config: {monitor: 100ms, failure_action: rollback}
     rollback_config: {monitor: 100ms}
-x-check: &check {interval: 500ms, start_period: 5m}
+x-check: &check {interval: 500ms, start_period: 5m, start_interval: 500ms}
 
 services:
   cache:

@@ -14,6 +14,7 @@ services:
       test: grep -q ready /var/lib/postgresql/data/postmaster.pid
       interval: 500ms
       start_period: 5m
+      start_interval: 500ms
     deploy: {update_config: {monitor: 100ms}, placement: {constraints: [node.role==worker]}}
   web:
     <<: *service
