@@ -30,6 +30,8 @@ const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the rest of a rejected upload is read.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much of an upload is read to find its length. Traefik keeps as much in memory.
+const MEASURED_BYTES_MAX: usize = 1 << 20;
 
 pub(super) type ResponseBody = UnsyncBoxBody<Bytes, io::Error>;
 pub(super) type Response = hyper::Response<ResponseBody>;
@@ -137,6 +139,8 @@ impl Allowance {
 /// The body of a client's request. The default is empty.
 #[derive(Default)]
 pub(super) struct RequestBody {
+    /// The data that precedes the rest of `incoming`.
+    read_ahead: Option<Bytes>,
     incoming: Option<Incoming>,
     account: Option<Arc<Account>>,
     /// Whether the client may pause without a limit, as in a gRPC stream.
@@ -175,6 +179,48 @@ impl RequestBody {
         let allowance = self.allowance.get_or_insert_with(|| Allowance { bytes, excess: Excess::default() });
         allowance.bytes = allowance.bytes.min(bytes);
         allowance.excess.clone()
+    }
+
+    /// Reads a body of unknown length ahead, and returns its length unless it is too long. CGI and
+    /// WSGI applications take a request without a length for an empty one.
+    pub(super) async fn measure(&mut self) -> io::Result<Option<usize>> {
+        if self.may_pause || self.size_hint().exact().is_some() {
+            return Ok(None);
+        }
+
+        let mut buffer = Vec::new();
+        while buffer.len() <= MEASURED_BYTES_MAX
+            && let Some(frame) = self.frame().await
+        {
+            let charged = buffer.capacity();
+            buffer.extend_from_slice(&frame?.into_data().unwrap_or_default());
+            if let Some(account) = &self.account {
+                account.reserve(buffer.capacity() - charged);
+            }
+        }
+
+        // The data counts when it is read again, also for the limits of later middlewares.
+        if let Some(allowance) = &mut self.allowance {
+            allowance.bytes += buffer.len() as u64;
+        }
+
+        let length = self.incoming.is_none().then_some(buffer.len());
+        self.read_ahead = (!buffer.is_empty()).then(|| Bytes::from(buffer));
+        Ok(length)
+    }
+
+    /// Counts a part of the body.
+    fn pass(&mut self, data: Bytes) -> io::Result<Frame<Bytes>> {
+        if let Some(account) = &self.account {
+            account.upload(data.len());
+        }
+        if let Some(allowance) = &mut self.allowance {
+            allowance.spend(data.len() as u64)?;
+        }
+        for counters in self.meters.iter() {
+            add(&counters.bytes_in, data.len() as u64);
+        }
+        Ok(Frame::data(data))
     }
 
     /// Lets a client that waits for `100 Continue` start its upload only once the task has sent
@@ -228,6 +274,10 @@ impl Body for RequestBody {
         self.approval = None;
         self.awaits_continue = false;
 
+        if let Some(data) = self.read_ahead.take() {
+            return Poll::Ready(Some(self.pass(data)));
+        }
+
         let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
         let Poll::Ready(frame) = Pin::new(incoming).poll_frame(cx) else {
             if let Some(account) = &self.account {
@@ -248,23 +298,18 @@ impl Body for RequestBody {
             return Poll::Ready(None);
         };
 
-        if let Some(account) = &self.account {
-            account.upload(data.len());
-        }
-        if let Some(allowance) = &mut self.allowance {
-            allowance.spend(data.len() as u64)?;
-        }
-        for counters in self.meters.iter() {
-            add(&counters.bytes_in, data.len() as u64);
-        }
-        Poll::Ready(Some(Ok(Frame::data(data))))
+        Poll::Ready(Some(self.pass(data)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
+        self.read_ahead.is_none() && self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint)
+        match (&self.incoming, &self.read_ahead) {
+            (Some(incoming), None) => incoming.size_hint(),
+            (Some(_), Some(_)) => SizeHint::default(),
+            (None, data) => SizeHint::with_exact(data.as_ref().map_or(0, Bytes::len) as u64),
+        }
     }
 }

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use hyper::body::Body as _;
 use hyper::header::{
-    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_REQUEST_METHOD, HeaderValue, LOCATION, ORIGIN, SET_COOKIE,
-    STRICT_TRANSPORT_SECURITY, VARY,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_REQUEST_METHOD, CONTENT_LENGTH, HeaderValue, LOCATION,
+    ORIGIN, SET_COOKIE, STRICT_TRANSPORT_SECURITY, VARY,
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
@@ -153,6 +153,12 @@ async fn run<'a>(
             }
             steps.extend(limit.request_bytes.map(|bytes| Step::RequestLimit(body.limit(bytes))));
             steps.extend(limit.response_bytes.map(Step::ResponseLimit));
+
+            if limit.measures_request
+                && let Some(length) = body.measure().await.map_err(|_| reject(StatusCode::BAD_REQUEST))?
+            {
+                exchange.head.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
+            }
         }
         // The scripts of another service's page would run with the user's session.
         Middleware::Errors(_) if is_dashboard(context.route) => {}

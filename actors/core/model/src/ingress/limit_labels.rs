@@ -21,7 +21,11 @@ pub(super) fn native(labels: &Labels) -> Vec<Middleware> {
         limits.push(Middleware::RateLimit(RateLimit { interval: period / burst, burst, criterion: CLIENT }));
     }
     if let Some(bytes) = ROUTE_MAX_BODY.stored(labels) {
-        limits.push(Middleware::BodyLimit(BodyLimit { request_bytes: Some(bytes), response_bytes: None }));
+        limits.push(Middleware::BodyLimit(BodyLimit {
+            request_bytes: Some(bytes),
+            response_bytes: None,
+            measures_request: false,
+        }));
     }
     limits
 }
@@ -82,5 +86,6 @@ pub(super) fn buffering(fields: &mut Fields<'_>) -> Middleware {
     Middleware::BodyLimit(BodyLimit {
         request_bytes: fields.parse("buffering.maxrequestbodybytes", size).filter(|bytes| *bytes > 0),
         response_bytes: fields.parse("buffering.maxresponsebodybytes", size).filter(|bytes| *bytes > 0),
+        measures_request: true,
     })
 }

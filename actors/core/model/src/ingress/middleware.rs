@@ -90,6 +90,8 @@ pub struct InFlight {
 pub struct BodyLimit {
     pub request_bytes: Option<u64>,
     pub response_bytes: Option<u64>,
+    /// Whether a request of unknown length is read ahead, so that its task gets a `Content-Length`.
+    pub measures_request: bool,
 }
 
 /// Replaces the bodies of error responses.

@@ -134,15 +134,17 @@ async fn aborted_upload_gets_the_page_for_its_size() {
     let mut fixture = with_page("");
     fixture.start_task("app", Stub::ok());
     let labels = "routers.app.middlewares=b,e
-        middlewares.b.buffering.maxrequestbodybytes=4
+        middlewares.b.buffering.maxrequestbodybytes=1100001
         middlewares.e.errors.status=400-599
         middlewares.e.errors.service=page
         middlewares.e.errors.query=/{status}";
     let head = "POST / HTTP/1.1\r\nHost: a.test\r\nTransfer-Encoding: chunked\r\n\r\n";
+    // More than is read ahead, so that the request has reached the task.
+    let start = "a".repeat(1_100_000);
 
     for scheme in ["http", "h2c"] {
         fixture.deploy("app", &format!("{APP}\n{labels}\nservices.app.loadbalancer.server.scheme={scheme}"));
-        let mut client = fixture.connect(format!("{head}3\r\n123\r\n")).await;
+        let mut client = fixture.connect(format!("{head}{:x}\r\n{start}\r\n", start.len())).await;
         settle().await;
         client.write("2\r\n45\r\n0\r\n\r\n").await;
 

@@ -101,6 +101,12 @@ async fn oversized_request_never_arrives_completely() {
     assert_eq!(client.read_status().await, 413);
     assert!(fixture.received().is_empty());
     assert_eq!(fixture.rejected(), [("body", 3)]);
+
+    // The native limit does not read ahead.
+    fixture.deploy("app", "shoal.route=a.test:PORT/http\nshoal.route.max-body=4");
+    let mut client = fixture.connect(format!("{head}5\r\n12345\r\n0\r\n\r\n")).await;
+    assert_eq!(client.read_status().await, 413);
+    assert!(fixture.received().is_empty());
 }
 
 #[tokio::test]
@@ -126,5 +132,21 @@ async fn responses_without_a_body_pass_the_size_limit() {
         let mut client = fixture.connect(REQUEST.replace("GET", method)).await;
         task.respond(&format!("HTTP/1.1 {status} X\r\nConnection: close\r\n{rest}\r\n\r\n")).await;
         assert_eq!(client.read_status().await, status);
+    }
+}
+
+#[tokio::test]
+async fn buffering_adds_a_length_unless_the_request_is_long() {
+    let mut fixture = Fixture::with_app();
+    let head = "POST / HTTP/1.1\r\nHost: a.test\r\nTransfer-Encoding: chunked\r\n\r\n";
+
+    for (bytes, length) in [(4_usize, "4"), (2 << 20, "")] {
+        fixture.set_middleware(&format!("buffering.maxrequestbodybytes={bytes}"));
+        let chunk = format!("{:x}\r\n{}\r\n", bytes / 2, "a".repeat(bytes / 2));
+        let mut client = fixture.connect(format!("{head}{chunk}{chunk}0\r\n\r\n")).await;
+        assert_eq!(client.read_status().await, 200);
+
+        let [request] = fixture.received_exactly();
+        assert_eq!((request.body.len(), &*request.header("content-length")), (bytes, length));
     }
 }
