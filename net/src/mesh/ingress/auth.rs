@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -20,6 +21,7 @@ use super::exchange::Exchange;
 use super::forwarding;
 use super::headers::{remove_headers, remove_hop_by_hop, set_header, value};
 use super::hop::{self, Tls};
+use super::login::authenticates_connection;
 use super::tls;
 use super::upstream::Target;
 
@@ -201,7 +203,8 @@ async fn send(
     let backend = Backend { port: server.port, scheme, ..Backend::default() };
     let counters = downstream.shared.ingress.site().counters.get(&service).cloned().unwrap_or_default();
 
-    let target = Target { downstream, service, backend: &backend, is_http2: false };
+    let login = authenticates_connection(request.headers()).then(Arc::default);
+    let target = Target { downstream, service, backend: &backend, is_http2: false, login };
     Ok(target.send(&counters, None, None, request).await?.relay())
 }
 

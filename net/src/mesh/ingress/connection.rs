@@ -22,6 +22,7 @@ use super::account::Account;
 use super::body::{ChargedBody, Response, ResponseBody};
 use super::downstream::{Downstream, Peer};
 use super::ledger::{Ledger, UPLOAD_WINDOW_BYTES};
+use super::login::LatestLogin;
 use super::socket::Socket;
 use super::watchdog::{TICK, Verdict, Watchdog};
 use super::{handler, hello, proxy_header};
@@ -78,7 +79,13 @@ async fn serve_client(shared: Arc<Shared>, client: Client, ledger: Arc<Ledger>) 
     let mut peer = Peer::new(from, server, server.port() == listeners.https_port);
     peer.is_secure |= is_secure;
     ledger.transfer(peer.addr.ip());
-    let downstream = Arc::new(Downstream { shared, peer, ledger, tunnel: Mutex::default() });
+    let downstream = Arc::new(Downstream {
+        shared,
+        peer,
+        ledger,
+        login: LatestLogin::default(),
+        tunnel: Mutex::default(),
+    });
     if !downstream.peer.is_tls {
         return Box::pin(serve_http(downstream, stream)).await;
     }
@@ -149,7 +156,7 @@ async fn serve_http(
         tokio::select! {
             biased;
             () = sleep(TICK) => match watchdog.tick(ledger.activity(), *downstream.shared.retired.borrow()) {
-                Verdict::Continue => {}
+                Verdict::Continue => downstream.login.close_expired(),
                 Verdict::Finish => connection.as_mut().graceful_shutdown(),
                 Verdict::Close => return Err(io::ErrorKind::TimedOut.into()),
             },

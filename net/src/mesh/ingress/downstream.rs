@@ -9,6 +9,7 @@ use shoal_model::BoxFuture;
 
 use super::headers::value;
 use super::ledger::Ledger;
+use super::login::LatestLogin;
 use crate::mesh::Shared;
 
 /// The addresses and transport of a client's connection.
@@ -43,6 +44,7 @@ pub(super) struct Downstream {
     pub(super) shared: Arc<Shared>,
     pub(super) peer: Peer,
     pub(super) ledger: Arc<Ledger>,
+    pub(super) login: LatestLogin,
     /// Relays the protocol to which the connection was upgraded.
     pub(super) tunnel: Mutex<Option<BoxFuture<'static, ()>>>,
 }

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::net::Ipv6Addr;
+use std::sync::Arc;
 
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
@@ -18,6 +19,7 @@ use super::caller::{Caller, Trust};
 use super::downstream::Peer;
 use super::forwarding;
 use super::headers::{has_item, items, remove_hop_by_hop, value};
+use super::login::Login;
 
 /// Maximum length of a path with its query.
 pub(super) const TARGET_BYTES_MAX: usize = 16 << 10;
@@ -38,6 +40,8 @@ pub(super) struct Exchange {
     /// The value of `Host` that has selected the route. Middlewares do not change it.
     pub(super) requested_authority: HeaderValue,
     pub(super) caller: Caller,
+    /// Set after the middlewares, which can change the credentials.
+    pub(super) login: Option<Arc<Login>>,
     /// The protocol to which the client wants to switch.
     pub(super) upgrade: Option<HeaderValue>,
     /// The stopped services whose routes the request for a maintenance page does not match.
@@ -77,6 +81,7 @@ impl Exchange {
             host,
             requested_authority: authority,
             caller,
+            login: None,
             upgrade,
             skipped: Vec::new(),
         })

@@ -17,7 +17,8 @@ use super::downstream::Downstream;
 use super::exchange::Exchange;
 use super::headers::{items, value};
 use super::hop::{self, Tls};
-use super::pool::{Pool, Sender};
+use super::login::{Login, Server};
+use super::pool::{ExternalKey, Pool, Sender};
 use super::tls;
 use super::upgrade::{Upgrade, switch_protocols};
 use super::upstream::copy_for_retry;
@@ -33,13 +34,6 @@ const LOOP_HEADER: &str = "cdn-loop";
 const LOOP_NAME: &str = "shoal";
 const PASSES_MAX: usize = 3;
 
-/// Identifies interchangeable connections.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    server: HttpServer,
-    verifies: bool,
-}
-
 #[derive(Clone, Copy, Default)]
 struct Usage {
     turn: u64,
@@ -48,7 +42,7 @@ struct Usage {
 
 #[derive(Default)]
 pub(super) struct Servers {
-    pool: Pool<Key>,
+    pool: Pool<ExternalKey>,
     usage: Mutex<BTreeMap<HttpServer, Usage>>,
     log: LogLimit,
 }
@@ -88,12 +82,37 @@ impl Servers {
     }
 }
 
+/// Takes the connection of a login, if it leads to one of the servers.
+fn resume(login: &Login, external: &External) -> Option<(ExternalKey, Sender)> {
+    let server = login.server()?;
+    match &server {
+        Server::External(key)
+            if key.verifies == external.verifies && external.servers.contains(&key.server) =>
+        {
+            Some((key.clone(), login.take(&server)?))
+        }
+        _ => None,
+    }
+}
+
 /// Connects to the first server that accepts.
-async fn connect(shared: &Shared, external: &External, reuses: bool) -> Option<(Key, Sender)> {
+async fn connect(
+    shared: &Shared,
+    external: &External,
+    login: Option<&Login>,
+    reuses: bool,
+) -> Option<(ExternalKey, Sender)> {
+    if reuses && let Some(idle) = login.and_then(|login| resume(login, external)) {
+        return Some(idle);
+    }
+
     let servers = &shared.ingress.external;
     for server in servers.order(&external.servers) {
-        let key = Key { server: server.clone(), verifies: external.verifies };
-        if reuses && let Some(sender) = servers.pool.take(&key) {
+        let key = ExternalKey { server: server.clone(), verifies: external.verifies };
+        if reuses
+            && login.is_none()
+            && let Some(sender) = servers.pool.take(&key)
+        {
             return Some((key, sender));
         }
 
@@ -127,11 +146,15 @@ pub(super) async fn forward(
     exchange.head.headers.append(LOOP_HEADER, HeaderValue::from_static(LOOP_NAME));
 
     let upgrade = Upgrade::take_from(&mut exchange);
+    let login = exchange.login;
     let mut request = Request::from_parts(exchange.head, body);
     hop::prepare_http1(&mut request);
 
     for reuses in [true, false] {
-        let Some((key, mut sender)) = connect(&downstream.shared, external, reuses).await else { break };
+        let Some((key, mut sender)) = connect(&downstream.shared, external, login.as_deref(), reuses).await
+        else {
+            break;
+        };
         if external.replaces_host {
             request.headers_mut().insert(HOST, value(&key.server.authority()));
         }
@@ -143,7 +166,10 @@ pub(super) async fn forward(
             }
             Ok(response) => {
                 let shared = Arc::clone(&downstream.shared);
-                let reuse = move || shared.ingress.external.pool.put(key, sender, || true);
+                let reuse = move || match login {
+                    Some(login) => login.keep(Server::External(key), sender),
+                    None => shared.ingress.external.pool.put(key, sender, || true),
+                };
                 return on_completion(hop::relay_direct(response), reuse);
             }
             Err(error) => error,

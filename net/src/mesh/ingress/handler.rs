@@ -130,6 +130,7 @@ async fn serve_route(
         return finish.apply(downstream, *response).await;
     }
 
+    exchange.login = downstream.login.of(exchange.caller.ip, &exchange.head.headers);
     let response = match (&action.upstream, counters) {
         (Upstream::Service(service, backend), Some(counters)) => {
             let mut response =

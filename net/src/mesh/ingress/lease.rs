@@ -11,6 +11,7 @@ use hyper::body::{Body, Incoming, SizeHint};
 use shoal_model::BoxFuture;
 
 use super::body::{Meters, PolledFrame};
+use super::login::{Login, Server};
 use super::pool::{Key, Sender};
 use crate::mesh::Shared;
 use crate::mesh::flows::{ConnectionGuard, DrainSignal};
@@ -27,10 +28,11 @@ pub(super) struct Lease {
     pub(super) token: Option<Arc<()>>,
 }
 
-/// A connection that belongs in the pool.
+/// A connection that belongs in the pool, or to a login.
 pub(super) struct Reusable {
     pub(super) key: Key,
     pub(super) sender: Sender,
+    pub(super) login: Option<Arc<Login>>,
 }
 
 impl Lease {
@@ -111,10 +113,15 @@ impl Body for TaskBody {
 impl Drop for TaskBody {
     fn drop(&mut self) {
         let Lease { shared, counted, reusable, .. } = &mut self.lease;
-        let Some(Reusable { key, sender }) = reusable.take() else { return };
+        let Some(Reusable { key, sender, login }) = reusable.take() else { return };
 
         if self.has_ended || self.incoming.is_end_stream() {
-            shared.ingress.pool.put(key, sender, || counted.signal() == DrainSignal::Active);
+            let is_active = || counted.signal() == DrainSignal::Active;
+            match login {
+                Some(login) if is_active() => login.keep(Server::Task(key), sender),
+                Some(_) => {}
+                None => shared.ingress.pool.put(key, sender, is_active),
+            }
         }
     }
 }

@@ -36,6 +36,7 @@ mod hop;
 pub(super) mod invariants;
 mod lease;
 mod ledger;
+mod login;
 mod matching;
 mod middleware;
 mod outcomes;

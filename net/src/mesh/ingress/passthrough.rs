@@ -50,7 +50,7 @@ fn admit<'a>(downstream: &'a Downstream, route: &'a HttpRoute, client: IpAddr) -
         Middleware::IpAllowList { ranges, .. } => ranges.iter().any(|range| range.contains(&client)),
         _ => false,
     };
-    let target = Target { downstream, service: *service, backend, is_http2: false };
+    let target = Target { downstream, service: *service, backend, is_http2: false, login: None };
     middlewares.iter().all(allows).then_some(Dedicated(target))
 }
 

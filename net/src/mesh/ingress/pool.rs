@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
-use shoal_model::TaskId;
+use shoal_model::{HttpServer, TaskId};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -184,6 +184,13 @@ pub(super) struct Key {
     pub(super) is_tls: bool,
 }
 
+/// Like [`Key`], for a server outside the cluster.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ExternalKey {
+    pub(super) server: HttpServer,
+    pub(super) verifies: bool,
+}
+
 struct Idle {
     sender: Sender,
     since: Instant,
@@ -199,7 +206,11 @@ impl<K> Default for Pool<K> {
     }
 }
 
-impl<K: Ord> Pool<K> {
+impl<K: Ord + Clone> Pool<K> {
+    pub(super) fn first_key(&self) -> Option<K> {
+        self.0.lock().keys().next().cloned()
+    }
+
     /// Takes the most recently used connection, so that the others expire when the load falls.
     pub(super) fn take(&self, key: &K) -> Option<Sender> {
         let now = Instant::now();

@@ -20,6 +20,7 @@ use super::exchange::{Exchange, is_grpc};
 use super::headers::value;
 use super::hop::{self, Tls};
 use super::lease::{Lease, Reusable, TaskBody};
+use super::login::{Login, Server};
 use super::outcomes::Visit;
 use super::pool::{Key, Sender};
 use super::tls;
@@ -40,6 +41,7 @@ pub(super) struct Target<'a> {
     pub(super) service: ServiceId,
     pub(super) backend: &'a Backend,
     pub(super) is_http2: bool,
+    pub(super) login: Option<Arc<Login>>,
 }
 
 pub(super) struct Connection {
@@ -108,7 +110,11 @@ impl Connector for Target<'_> {
             is_http2: self.is_http2,
             is_tls: self.is_tls(),
         };
-        if let Some(sender) = shared.ingress.pool.take(&key) {
+        let idle = match &self.login {
+            Some(login) => login.take(&Server::Task(key)),
+            None => shared.ingress.pool.take(&key),
+        };
+        if let Some(sender) = idle {
             return Ok(Connection { sender, key: Some(key), is_local, is_new: false });
         }
 
@@ -161,6 +167,10 @@ impl Target<'_> {
             hop::prepare_http1(&mut request);
         }
 
+        if let Some(Server::Task(key)) = self.login.as_deref().and_then(Login::server) {
+            session = session.or(Some(key.task));
+        }
+
         let mut deliveries = 0;
         for _ in 0..ATTEMPTS_MAX {
             let turn = counters.rotation.next_turn_preferring(session);
@@ -181,10 +191,11 @@ impl Target<'_> {
             }
             let copy = copy_for_retry(&request);
 
-            let Failure { unsent, cause } = match send_once(connection, lease, request).await {
-                Ok(delivered) => return Ok(delivered),
-                Err(failure) => *failure,
-            };
+            let Failure { unsent, cause } =
+                match send_once(connection, lease, self.login.clone(), request).await {
+                    Ok(delivered) => return Ok(delivered),
+                    Err(failure) => *failure,
+                };
             if let Some(visit) = &mut visit {
                 // A task may close an idle connection at any time.
                 visit.fail_attempt(is_new_connection && cause.as_ref().is_some_and(|it| !it.is_user()));
@@ -218,6 +229,7 @@ impl Target<'_> {
 async fn send_once(
     mut connection: Connection,
     mut lease: Lease,
+    login: Option<Arc<Login>>,
     request: Request<RequestBody>,
 ) -> Result<Delivered, Box<Failure>> {
     let started = Instant::now();
@@ -242,7 +254,7 @@ async fn send_once(
         add(&task.errors, response.status().is_server_error().into());
     }
 
-    lease.reusable = connection.key.map(|key| Reusable { key, sender: connection.sender });
+    lease.reusable = connection.key.map(|key| Reusable { key, sender: connection.sender, login });
     Ok(Delivered { response, lease })
 }
 
@@ -282,7 +294,7 @@ pub(super) async fn forward(
         exchange.head.headers.insert(HOST, value(&format!("localhost:{}", backend.port)));
     }
 
-    let target = Target { downstream, service, backend, is_http2 };
+    let target = Target { downstream, service, backend, is_http2, login: exchange.login };
     let delivered =
         match target.send(counters, Some(visit), session, Request::from_parts(exchange.head, body)).await {
             Ok(delivered) => delivered,

@@ -10,6 +10,7 @@ mod fixture;
 mod forwarding;
 mod framing;
 mod limits;
+mod login;
 mod middlewares;
 mod non_interference;
 mod outcomes;
