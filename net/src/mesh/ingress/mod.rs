@@ -50,6 +50,7 @@ mod rewrite;
 mod select;
 mod site;
 mod socket;
+mod spelling;
 #[cfg(test)]
 mod tests;
 mod tls;

@@ -13,6 +13,7 @@ use std::time::Duration;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::header::UPGRADE;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 use shoal_model::{HttpServer, TaskId};
@@ -21,6 +22,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::body::RequestBody;
+use super::spelling;
 
 /// How long a connection stays idle. It is shorter than the keep-alive timeouts of servers, which
 /// start at 2 s, because a request that meets a server's close cannot always be repeated.
@@ -160,10 +162,14 @@ impl Sender {
     /// Sends a request. The error has the request if no part of it was sent.
     pub(super) async fn send(
         &mut self,
-        request: Request<RequestBody>,
+        mut request: Request<RequestBody>,
     ) -> Result<hyper::Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
             Self::Http1(sender, connection) => {
+                if request.headers().contains_key(UPGRADE) {
+                    spelling::apply(request.extensions_mut());
+                }
+
                 request.body().hand_to(connection);
                 let mut guard = CloseOnDrop(Some(connection));
                 let sent = sender.try_send_request(request).await;

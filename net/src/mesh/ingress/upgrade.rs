@@ -10,8 +10,8 @@ use hyper_util::rt::TokioIo;
 use super::body::{self, Response, ResponseBody};
 use super::downstream::Downstream;
 use super::exchange::Exchange;
-use super::hop;
 use super::lease::Lease;
+use super::{hop, spelling};
 
 /// A client's request to switch protocols.
 pub(super) struct Upgrade {
@@ -50,6 +50,7 @@ pub(super) fn switch_protocols(
     *downstream.tunnel.lock() = Some(Box::pin(tunnel(client, server, lease)));
 
     hop::detach(&mut response);
+    spelling::apply(response.extensions_mut());
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     response.headers_mut().insert(UPGRADE, protocol);
     response.map(|_| ResponseBody::default())

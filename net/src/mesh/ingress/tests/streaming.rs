@@ -254,3 +254,19 @@ async fn grpc_web_call_uses_http1() {
         post("https://a.test/", "message").http2(true).header("content-type", "application/grpc-web");
     assert_eq!(fixture.forward(request).await.head.version, Version::HTTP_11);
 }
+
+#[tokio::test]
+async fn websocket_headers_have_their_standard_spelling() {
+    let mut fixture = Fixture::without_task();
+    let task = fixture.start_manual_task("app");
+    let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket";
+
+    let mut client =
+        fixture.connect(format!("GET / HTTP/1.1\r\nHost: a.test\r\n{upgrade}-Key: a\r\n\r\n")).await;
+    let mut server = task.accept().await;
+    let head = server.read_until("\r\n\r\n").await;
+    assert!(head.contains("Sec-WebSocket-Key: a") && head.contains("Host: a.test"), "{head}");
+
+    server.write(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}-Accept: b\r\n\r\n")).await;
+    client.read_until("Sec-WebSocket-Accept: b").await;
+}
