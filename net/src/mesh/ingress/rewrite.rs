@@ -1,7 +1,7 @@
 //! Changes the path of a request. Its normal form decides whether a middleware applies, so that no
 //! spelling avoids one.
 
-use hyper::StatusCode;
+use hyper::{StatusCode, Uri};
 use shoal_model::ingress::{Regex, Work};
 use shoal_model::{has_dot_segment, normalize_path, strip_path_prefix};
 
@@ -74,8 +74,7 @@ fn replaced(
 
     if exchange.path() != exchange.normal_path()
         && let Some(spelled) = replace(exchange.path())
-        && !spelled.starts_with("//")
-        && normalize_path(&spelled).is_some_and(|normal| normal == path)
+        && is_same_path(&spelled, &path)
     {
         return Ok(Some(spelled));
     }
@@ -84,7 +83,8 @@ fn replaced(
     Ok(Some(normal.into_owned()))
 }
 
-/// Returns the URL to which an expression redirects a request.
+/// Returns the URL to which an expression redirects a request, in the client's spelling if that
+/// leads to an equivalent one.
 pub(super) async fn location(
     matching: &Matching,
     exchange: &mut Exchange,
@@ -92,11 +92,30 @@ pub(super) async fn location(
     template: &str,
 ) -> Result<Option<String>, StatusCode> {
     let scheme = if exchange.caller.is_secure { "https" } else { "http" };
-    let url = format!("{scheme}://{}{}", exchange.authority(), exchange.normal_target());
 
     let (regex, template) = (regex.clone(), template.to_owned());
-    let job = move |_: &Exchange, work: &Work| {
-        regex.replace(&url, &template, REPLACEMENT_BYTES_MAX, work).filter(|location| *location != url)
+    let job = move |exchange: &Exchange, work: &Work| {
+        let replace = |target: &str| {
+            let url = format!("{scheme}://{}{target}", exchange.authority());
+            regex.replace(&url, &template, REPLACEMENT_BYTES_MAX, work).filter(|location| *location != url)
+        };
+
+        let normal = replace(&exchange.normal_target())?;
+        if exchange.path() == exchange.normal_path() {
+            return Some(normal);
+        }
+        replace(exchange.target()).filter(|spelled| is_same_url(spelled, &normal)).or(Some(normal))
     };
     matching.run(exchange, job).await
+}
+
+fn is_same_url(spelled: &str, normal: &str) -> bool {
+    let (Ok(a), Ok(b)) = (spelled.parse::<Uri>(), normal.parse::<Uri>()) else { return false };
+    (a.scheme(), a.authority(), a.query()) == (b.scheme(), b.authority(), b.query())
+        && is_same_path(a.path(), b.path())
+}
+
+/// A path that starts with `//` could be taken for a host.
+fn is_same_path(spelled: &str, normal: &str) -> bool {
+    !spelled.starts_with("//") && normalize_path(spelled).is_some_and(|path| path == normal)
 }

@@ -129,3 +129,17 @@ async fn client_that_has_used_its_matching_time_does_not_affect_another() {
     fixture.forward(request().sent_by("203.0.113.9")).await;
     fixture.forward(get(&url("/"))).await;
 }
+
+#[tokio::test]
+async fn redirect_keeps_the_spelling_unless_that_changes_its_host() {
+    let mut fixture = Fixture::with_app();
+    for (origin, sent, location) in [
+        ("https://b.test", "/old/https://c.test/%7e?d", "https://b.test/https://c.test/%7e?d"),
+        ("", "/old//c.test", "/c.test"),
+    ] {
+        fixture.set_middleware(&format!(
+            "redirectregex.regex=^.*/old/(.*)\nredirectregex.replacement={origin}/$1"
+        ));
+        assert_eq!(fixture.reject(get(&url(sent))).await.header("location"), location);
+    }
+}
