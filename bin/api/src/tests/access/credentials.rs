@@ -8,6 +8,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{CertificateError, RootCertStore};
 use serde_json::{Value, json};
+use shoal_net::mesh::DASHBOARD_CLIENT_HEADER;
 use shoal_net::pki::identity::Identity;
 use shoal_state::store::Write;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -427,4 +428,38 @@ async fn audit_log_lists_a_denied_volume_import() {
     let records = async || team.get(ROOT, "/shoal/v1/audit?user=dan").await.json();
     let has_denial = |records: &Value| records.to_string().contains("blog_data does not belong");
     eventually("the denial is recorded", async || Some(records().await).filter(has_denial)).await;
+}
+
+/// Keeps a connection without credentials open for each of 40 clients, as an ingress node does.
+/// Returns how many are admitted. One address may have 32.
+async fn admitted_forwarded_clients(forged_key: Option<&str>) -> usize {
+    let fake = Fake::manager();
+    let options = ServeOptions { remote_ip: Some(Ipv4Addr::LOCALHOST.into()), ..ServeOptions::default() };
+    let server = Server::with(&fake, None, options).await;
+    assert_eq!(server.call("POST", "/shoal/v1/ingress", r#"{"Enabled": true}"#).await.status, 200);
+    let key = String::from_utf8(fake.now().ingress().enabled().unwrap().dashboard_key.0.clone()).unwrap();
+    let key = forged_key.unwrap_or(&key);
+
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let enabled = server.call("POST", "/shoal/v1/remote", &json!({"Port": port}).to_string()).await.json();
+    let ca = text(&enabled["CACertificate"]);
+    eventually("the API listens", async || tls::call(port, &ca, None).await.ok()).await;
+
+    let mut open = Vec::new();
+    for client in 0..40 {
+        let Ok(mut stream) = tls::connect(port, &ca, None).await else { break };
+        let header = format!("{DASHBOARD_CLIENT_HEADER}: {key} 203.0.113.{client}");
+        stream.write_all(format!("GET / HTTP/1.1\r\nHost: d\r\n{header}\r\n\r\n").as_bytes()).await.unwrap();
+
+        // The response shows that the manager has read the header.
+        stream.read_u8().await.unwrap();
+        open.push(stream);
+    }
+    open.len()
+}
+
+#[tokio::test]
+async fn connections_count_for_the_forwarded_client_only_with_the_ingress_key() {
+    assert_eq!(admitted_forwarded_clients(None).await, 40);
+    assert!(admitted_forwarded_clients(Some("forged")).await < 40);
 }
