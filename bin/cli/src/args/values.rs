@@ -11,7 +11,10 @@ use crate::parse;
 fn is_route(text: &str) -> bool {
     let host = text.split([':', '/']).next().unwrap_or_default();
     let is_name = host.contains('.') && host.contains(|it: char| it.is_alphabetic()) && !host.contains('=');
-    is_name || text.contains("://") || ["/http", "/https", "/tls"].iter().any(|end| text.ends_with(end))
+    is_name
+        || host == PublishedHost::ANY_HOST
+        || text.contains("://")
+        || ["/http", "/https", "/tls"].iter().any(|end| text.ends_with(end))
 }
 
 /// Parses a port or a range into a list of ports, or a route into its text.

@@ -17,7 +17,7 @@ use super::downstream::Downstream;
 use super::exchange::Exchange;
 use super::middleware::{self, Context, Finish};
 use super::outcomes::Visit;
-use super::pages::{self, Maintenance, NoTask, PAGE_TIMEOUT};
+use super::pages::{self, Credentials, Maintenance, NoTask, PAGE_TIMEOUT};
 use super::select::select;
 use super::{dashboard, external, health, upstream};
 use crate::mesh::stats::{PortCounters, Rejection, add};
@@ -82,6 +82,9 @@ pub(super) async fn respond(
     let entry = listeners.has_access_log.then(|| AccessEntry::of(&exchange));
     let mut visit = Visit::new(outcomes.as_deref(), exchange.caller.ip, started);
     let mut response = match &route {
+        Ok(route) if route.plain == Plain::Redirect && !exchange.caller.is_secure => {
+            middleware::redirect_to(&exchange, "https", Some(listeners.https_port), true)
+        }
         Ok(route) => {
             serve_route(downstream, &listeners, route, counters.as_ref(), &mut visit, exchange, body).await
         }
@@ -117,9 +120,6 @@ async fn serve_route(
     mut exchange: Exchange,
     mut body: RequestBody,
 ) -> Response {
-    if route.plain == Plain::Redirect && !exchange.caller.is_secure {
-        return middleware::redirect_to(&exchange, "https", Some(listeners.https_port), true);
-    }
     let Ok(action) = &route.action else { return body::status(StatusCode::SERVICE_UNAVAILABLE) };
 
     let context = Context { downstream, listeners, route };
@@ -130,7 +130,9 @@ async fn serve_route(
         return finish.apply(downstream, *response).await;
     }
 
+    Credentials::withdraw(&mut exchange);
     exchange.login = downstream.login.of(exchange.caller.ip, &exchange.head.headers);
+
     let response = match (&action.upstream, counters) {
         (Upstream::Service(service, backend), Some(counters)) => {
             let mut response =
@@ -157,7 +159,8 @@ async fn maintenance_page(
     mut maintenance: Maintenance,
 ) -> Option<Response> {
     let route = maintenance.route(downstream).await?;
-    let Maintenance { request, is_asset, .. } = maintenance;
+    let Maintenance { mut request, credentials, is_asset, .. } = maintenance;
+    credentials.lend(&mut request);
 
     let counters = downstream.shared.ingress.site().counters_of(&route);
     let mut visit = Visit::new(None, request.caller.ip, Instant::now());

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::header::{CACHE_CONTROL, HOST, HeaderValue};
+use hyper::header::{AUTHORIZATION, CACHE_CONTROL, COOKIE, HOST, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_agent::mesh::RouteOwner;
@@ -122,9 +122,36 @@ async fn fetch(
 #[derive(Clone, Copy)]
 pub(super) struct NoTask;
 
+/// The client's credentials, which the middlewares of a catch-all get, and its server does not.
+#[derive(Clone)]
+pub(super) struct Credentials(Vec<(HeaderName, HeaderValue)>);
+
+impl Credentials {
+    fn of(exchange: &Exchange) -> Self {
+        let header = |name: HeaderName| exchange.head.headers.get(&name).map(|value| (name, value.clone()));
+        Self([AUTHORIZATION, COOKIE].into_iter().filter_map(header).collect())
+    }
+
+    pub(super) fn lend(self, request: &mut Exchange) {
+        request.head.headers.extend(self.0.iter().cloned());
+        request.head.extensions.insert(self);
+    }
+
+    /// Removes the credentials that were lent to a request, unless a middleware has replaced them.
+    pub(super) fn withdraw(request: &mut Exchange) {
+        let Some(Self(lent)) = request.head.extensions.remove::<Self>() else { return };
+        for (name, value) in lent {
+            if request.head.headers.get(&name) == Some(&value) {
+                request.head.headers.remove(name);
+            }
+        }
+    }
+}
+
 /// The request for the maintenance page of a stopped service.
 pub(super) struct Maintenance {
     pub(super) request: Exchange,
+    pub(super) credentials: Credentials,
     /// Whether a browser asks for a part of a page, which it would not use with status 503.
     pub(super) is_asset: bool,
     is_tenants: bool,
@@ -152,7 +179,8 @@ impl Maintenance {
         let destination = exchange.head.headers.get("sec-fetch-dest").map(HeaderValue::as_bytes);
         let is_asset = matches!(destination, Some(b"font" | b"image" | b"script" | b"style"));
         let partial = is_partial(route).then(|| Arc::clone(route));
-        Some(Box::new(Self { request, is_asset, is_tenants: route.is_tenants, partial }))
+        let credentials = Credentials::of(exchange);
+        Some(Box::new(Self { request, credentials, is_asset, is_tenants: route.is_tenants, partial }))
     }
 
     /// Returns the route that the request would have without the stopped services, if that is a

@@ -17,7 +17,7 @@ use super::outcomes::Outcomes;
 use crate::mesh::stats::PortCounters;
 use crate::pki::web;
 
-/// Returns whether a route may show a maintenance page in place of stopped services. Only a
+/// Returns whether a route may show a maintenance page in place of stopped services. Only `*` or a
 /// label sets these priorities. Any other broad route may be an application whose login has stopped.
 pub(super) fn is_catch_all(route: &HttpRoute) -> bool {
     route.priority == 1 || route.priority < 0

@@ -17,8 +17,11 @@ use crate::objects::limits::ROUTES_MAX;
 use crate::objects::{PublishedHost, RouteScheme};
 
 /// The priority of a wildcard in Shoal's notation: below every route that names a host, and above
-/// Traefik's usual catch-all routers.
+/// catch-all routes.
 const WILDCARD_PRIORITY: i64 = 2;
+/// The route for `*` equals Traefik's usual catch-all router.
+const CATCH_ALL_PRIORITY: i64 = 1;
+const CATCH_ALL_RULE: &str = "HostRegexp(`.+`)";
 
 /// The routes, middlewares and backends in the labels of one service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -176,14 +179,18 @@ impl Declaration {
 
 /// Returns the router for a route in the label with the key `label`.
 fn native_router(route: &PublishedHost, label: &str, is_sticky: bool) -> Router {
-    let mut rule = Rule::Host(route.host.clone());
+    let catch_all = (route.host == PublishedHost::ANY_HOST).then(|| CATCH_ALL_RULE.parse::<Rule>());
+    let mut rule = catch_all.and_then(Result::ok).unwrap_or_else(|| Rule::Host(route.host.clone()));
     if !route.path.is_empty() {
         rule = Rule::All(vec![rule, Rule::Subtree(route.path.clone())]);
     }
 
     let scheme = route.scheme.name();
-    let priority =
-        if route.host.starts_with('*') { WILDCARD_PRIORITY } else { rule.to_string().len() as i64 };
+    let priority = match route.host.as_str() {
+        PublishedHost::ANY_HOST => CATCH_ALL_PRIORITY,
+        host if host.starts_with('*') => WILDCARD_PRIORITY,
+        _ => rule.to_string().len() as i64,
+    };
     let backend = Backend {
         port: route.port,
         sticky: is_sticky.then(|| native_cookie(route)),

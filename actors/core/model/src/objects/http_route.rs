@@ -12,7 +12,7 @@ const PATH_BYTES_MAX: usize = 1_024;
 /// A route in Shoal's notation: `HOST[/PATH]:PORT[/https|/http|/tls]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublishedHost {
-    /// A lowercase name, which can start with `*.`.
+    /// A lowercase name, which can start with `*.`, or [`Self::ANY_HOST`].
     pub host: String,
     /// A normalized prefix without a trailing slash. Empty for all paths.
     pub path: String,
@@ -104,6 +104,9 @@ pub fn is_in_zone(host: &str, zone: &str) -> bool {
 }
 
 impl PublishedHost {
+    /// The host of a catch-all route.
+    pub const ANY_HOST: &str = "*";
+
     /// Returns the host and the path, which identify the route within its scheme.
     #[must_use]
     pub fn address(&self) -> String {
@@ -131,7 +134,7 @@ impl FromStr for PublishedHost {
             return Err(PublishedHostError::EncryptedPath(text.to_owned()));
         }
 
-        let host = parse_host(host)?;
+        let host = if host == Self::ANY_HOST { host.to_owned() } else { parse_host(host)? };
         let Ok(port @ 1..) = port.parse::<u16>() else {
             return Err(PublishedHostError::Port(text.to_owned()));
         };

@@ -415,6 +415,15 @@ fn users_file_is_the_newest_secret_of_the_same_owner() {
 }
 
 #[test]
+fn catch_all_is_for_administrators_and_needs_no_certificate() {
+    let mut cluster = cluster();
+    assert!(deploy(&mut cluster, "shop_pages", &["shoal.route=*:80"]).is_err());
+
+    deploy(&mut cluster, "pages", &["shoal.route=*:80"]).unwrap();
+    assert!(needs(&cluster.state, &routes(&cluster.state), NOW).is_empty());
+}
+
+#[test]
 fn passthrough_has_the_owners_and_conflicts_of_other_routes() {
     let mut cluster = cluster();
     deploy(&mut cluster, "blog", &["shoal.route=a.example.com/blog:80"]).unwrap();

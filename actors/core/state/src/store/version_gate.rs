@@ -90,6 +90,9 @@ fn newer_routes(labels: &Labels) -> Option<&'static str> {
     if ROUTE.items(labels).any(|route| route.ends_with("/tls")) {
         return Some("TLS passthrough");
     }
+    if ROUTE.items(labels).any(|route| route.starts_with("*:") || route.starts_with("*/")) {
+        return Some("a catch-all route");
+    }
     (ROUTE.items(labels).count() > 64).then_some("a service with more than 64 routes")
 }
 

@@ -47,6 +47,33 @@ async fn stopped_service_gets_the_catch_all_page_without_private_data() {
 }
 
 #[tokio::test]
+async fn native_catch_all_serves_unknown_names_and_stopped_services() {
+    let fixture = with_page("shoal.route=*:PORT");
+
+    for (url, status) in [("https://b.c.test/", 200), ("https://a.test/", 503), ("http://a.test/", 503)] {
+        let reply = fixture.send(get(url)).await;
+        assert_eq!(reply.status, status, "{url}");
+        assert_eq!(reply.body, "sorry", "{url}");
+    }
+}
+
+#[tokio::test]
+async fn default_login_admits_its_users_to_the_maintenance_page() {
+    let mut fixture = with_page(CATCH_ALL);
+    fixture.configure(|settings| {
+        let users = "cy:{SHA}mN7MYuzjmaIu0w1JDvMzvn/ec4U=";
+        settings.middlewares.insert("login.basicauth.users".into(), users.into());
+        settings.default_middlewares = vec!["login".into()];
+    });
+    assert_eq!(fixture.reject(get("http://a.test/")).await.status, 401);
+
+    let request = get("http://a.test/").header("authorization", "Basic Y3k6Y29ycmVjdCBob3JzZSBiYXR0ZXJ5");
+    assert_eq!(fixture.send(request.header("cookie", "a=b")).await.body, "sorry");
+    let [page] = fixture.received_exactly();
+    assert!(page.header("authorization").is_empty() && page.header("cookie").is_empty());
+}
+
+#[tokio::test]
 async fn maintenance_page_avoids_no_middleware() {
     let mut fixture = with_page(CATCH_ALL);
     let guard = format!("middlewares.guard.{ALLOWLIST}");
