@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use shoal_agent::mesh::{IngressChange, IngressConfig, IngressRoster, IngressUpdate, Listeners};
 use shoal_model::NodeId;
-use shoal_state::ingress::HttpRoute;
+use shoal_state::ingress::{HttpRoute, Ingress};
 use shoal_state::store::State;
 use shoal_wire::codec;
 
@@ -26,6 +26,8 @@ struct Sent {
 pub(super) struct IngressFeed {
     routes: Arc<[Arc<HttpRoute>]>,
     config: IngressConfig,
+    /// The table whose certificates `config` has.
+    table: Ingress,
     roster: IngressRoster,
     /// The log index of the state from which `config` was computed.
     index: u64,
@@ -77,14 +79,17 @@ impl IngressFeed {
         }
         self.checked = Some(state.applied());
 
-        let mut changes = Vec::new();
-        if is_rerouted || Listeners::of(state).as_ref() != self.config.listeners.as_deref() {
-            let config = IngressConfig::of(state, routes);
-            changes = config.changes_since(Some(&self.config));
-            self.routes = Arc::clone(routes);
-            self.config = config;
-            self.index = state.applied();
+        let known = self.config.clone();
+        if is_rerouted || Listeners::of(state).as_ref() != known.listeners.as_deref() {
+            self.config = IngressConfig::of(state, routes);
+        } else if known.listeners.is_some() {
+            self.config.follow_certificates(&self.table, state.ingress());
         }
+        self.routes = Arc::clone(routes);
+        self.table.clone_from(state.ingress());
+        self.index = state.applied();
+
+        let changes = self.config.changes_since(Some(&known));
         let changes = if changes.is_empty() { Vec::new() } else { split(changes, self.index) };
 
         let roster = IngressRoster::of(state);
@@ -131,5 +136,41 @@ impl IngressFeed {
 
         let live = state.nodes().filter(|node| settings.runs_on(node) && !node.is_down());
         live.map(|node| index(node.id)).min().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_agent::mesh::{DirtyRoutes, RouteTable};
+    use shoal_model::{ObjectId, Secret};
+    use shoal_state::ingress::{Certificate, Challenge, IngressSettings, IngressWrite, Order};
+    use shoal_state::store::EventKind;
+    use shoal_state::testkit::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn challenges_change_without_resolving_the_routes() {
+        let mut cluster = Cluster::without_consul_api();
+        let settings = IngressSettings { is_enabled: true, ..IngressSettings::default() };
+        cluster.write(IngressWrite::Settings(settings).into());
+        let table = RouteTable::new(&cluster.state);
+        let mut feed = IngressFeed::default();
+
+        let http = |token: &str| Some(Challenge::Http { token: token.into(), response: "key".into() });
+        for challenge in [http("a"), http("b"), Some(Challenge::TlsAlpn("key".into())), None] {
+            let version = cluster.state.ingress().certificates.get("a.test").map_or(0, |it| it.version);
+            let order =
+                Order { directory: String::new(), url: String::new(), key: Secret::default(), challenge };
+            let certificate = Certificate { version, order: Some(order), ..Certificate::default() };
+            cluster.write(IngressWrite::Certificate("a.test".into(), certificate).into());
+
+            let mut dirty = DirtyRoutes::new();
+            table.touch(&cluster.state, ObjectId::Cluster, EventKind::StatusChanged, &mut dirty);
+            assert!(dirty.is_empty());
+
+            feed.updates(&cluster.state, table.http_routes(), std::iter::empty());
+            assert_eq!(feed.config, IngressConfig::of(&cluster.state, &[]));
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Obtains and renews the certificates of the ingress, following [`shoal_control::certificates`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -118,29 +118,39 @@ impl Lane {
     }
 }
 
-/// The steps in progress, by certificate.
+/// The steps in progress, and those of the last plan that wait for room in their lane. A plan looks
+/// at all names, so it must last for more than a few steps.
 #[derive(Default)]
-struct InProgress(BTreeMap<String, Lane>);
+struct Lanes {
+    /// By certificate.
+    running: BTreeMap<String, Lane>,
+    waiting: BTreeMap<Lane, VecDeque<PlannedStep>>,
+}
 
-impl InProgress {
-    /// Registers and returns the steps whose certificate is idle and whose lane has room.
-    fn admit(&mut self, mut steps: Vec<PlannedStep>) -> Vec<PlannedStep> {
-        let mut used = BTreeMap::<Lane, usize>::new();
-        for lane in self.0.values() {
-            *used.entry(*lane).or_default() += 1;
+impl Lanes {
+    /// Replaces the waiting steps with those whose certificate is idle.
+    fn set_plan(&mut self, steps: Vec<PlannedStep>) {
+        self.waiting.clear();
+        for planned in steps.into_iter().filter(|planned| !self.running.contains_key(&planned.name)) {
+            self.waiting.entry(Lane::of(&planned)).or_default().push_back(planned);
+        }
+    }
+
+    /// Registers and returns the steps whose lane has room.
+    fn admit(&mut self) -> Vec<PlannedStep> {
+        let mut admitted = Vec::new();
+        for (lane, waiting) in &mut self.waiting {
+            let used = self.running.values().filter(|other| *other == lane).count();
+            let count = lane.width().saturating_sub(used).min(waiting.len());
+            for planned in waiting.drain(..count) {
+                self.running.insert(planned.name.clone(), *lane);
+                admitted.push(planned);
+            }
         }
 
-        steps.retain(|planned| {
-            let lane = Lane::of(planned);
-            let used = used.entry(lane).or_default();
-            let is_admitted = *used < lane.width() && !self.0.contains_key(&planned.name);
-            if is_admitted {
-                *used += 1;
-                self.0.insert(planned.name.clone(), lane);
-            }
-            is_admitted
-        });
-        steps
+        // Only a new plan knows how many orders are left for failing names.
+        self.waiting.remove(&Lane::Ca { is_doubtful: true });
+        admitted
     }
 }
 
@@ -202,7 +212,8 @@ impl CertificateLoop {
     async fn run_term(&self, term: u64) {
         let mut events = self.raft.events();
         let mut running = FuturesUnordered::new();
-        let mut in_progress = InProgress::default();
+        let mut lanes = Lanes::default();
+        let mut planned_on = None;
         let mut probes = Probes::default();
         let mut plan_delay = PLAN_DELAY;
         let mut plan_at = Some(Instant::now());
@@ -211,7 +222,7 @@ impl CertificateLoop {
             let is_changed = tokio::select! {
                 biased;
                 Some(Finished { name, step, reach }) = running.next() => {
-                    in_progress.0.remove(&name);
+                    lanes.running.remove(&name);
                     match reach {
                         Some(reach) => probes.insert(name, reach, (self.clock)()),
                         None if step == Step::Complete => probes.expire(&name),
@@ -227,10 +238,8 @@ impl CertificateLoop {
                     let plan = certificates::plan(&state, served, &mut probes, now);
                     plan_delay = PLAN_DELAY + PLAN_DELAY_PER_ROUTE * served.len() as u32;
 
-                    for planned in in_progress.admit(plan.steps) {
-                        let last = probes.last(&planned.name).cloned();
-                        running.push(Box::pin(self.perform(term, state.clone(), planned, last)));
-                    }
+                    lanes.set_plan(plan.steps);
+                    planned_on = (!lanes.waiting.is_empty()).then_some(state);
 
                     let delay = plan.next_at.map_or(PLAN_INTERVAL, |at| at.since(now).min(PLAN_INTERVAL));
                     plan_at = routes.map(|_| Instant::now() + delay.max(plan_delay));
@@ -243,7 +252,14 @@ impl CertificateLoop {
                 },
             };
 
-            if is_changed && self.raft.state().ingress().enabled().is_some() {
+            if let Some(state) = &planned_on {
+                for planned in lanes.admit() {
+                    let last = probes.last(&planned.name).cloned();
+                    running.push(Box::pin(self.perform(term, State::clone(state), planned, last)));
+                }
+            }
+
+            if is_changed && (plan_at.is_some() || self.raft.state().ingress().enabled().is_some()) {
                 let soon = Instant::now() + plan_delay;
                 plan_at = Some(plan_at.map_or(soon, |at| at.min(soon)));
             }
@@ -487,11 +503,29 @@ mod tests {
     fn failing_names_leave_room_for_others() {
         for step in [Step::Probe, Step::Complete] {
             let planned = |name, is_doubtful| PlannedStep { name, step, due_at: Timestamp(0), is_doubtful };
-            let mut in_progress = InProgress::default();
+            let mut lanes = Lanes::default();
 
-            let failing = (0..1_000).map(|number| planned(number.to_string(), true)).collect();
-            assert!(in_progress.admit(failing).len() < 1_000);
-            assert_eq!(in_progress.admit(vec![planned("new".to_owned(), false)]).len(), 1);
+            lanes.set_plan((0..1_000).map(|number| planned(number.to_string(), true)).collect());
+            assert!(lanes.admit().len() < 1_000);
+            lanes.set_plan(vec![planned("new".to_owned(), false)]);
+            assert_eq!(lanes.admit().len(), 1);
+        }
+    }
+
+    #[test]
+    fn one_plan_lasts_for_all_names_unless_they_fail() {
+        for (is_doubtful, expected) in [(false, 1_000), (true, 4)] {
+            let planned =
+                |name| PlannedStep { name, step: Step::Complete, due_at: Timestamp(0), is_doubtful };
+            let mut lanes = Lanes::default();
+            lanes.set_plan((0..1_000).map(|number| planned(number.to_string())).collect());
+
+            let mut started = lanes.admit().len();
+            while lanes.running.pop_first().is_some() {
+                started += lanes.admit().len();
+                assert!(lanes.running.len() <= 8);
+            }
+            assert_eq!(started, expected);
         }
     }
 }

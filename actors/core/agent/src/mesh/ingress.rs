@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use shoal_model::fields::{InfoSince, VariantSince};
 use shoal_model::{Secret, ServiceId};
-use shoal_state::ingress::{Challenge, HttpRoute, IngressSettings, Issued};
+use shoal_state::ingress::{Certificate, Challenge, HttpRoute, Ingress, IngressSettings, Issued};
 use shoal_state::store::State;
 
 use super::origins::IngressRoster;
@@ -145,21 +145,41 @@ impl IngressConfig {
             config.routes.insert((route.service, route.name.clone()), Arc::clone(route));
         }
 
-        for (name, certificate) in &state.ingress().certificates {
-            if let Some(issued) = &certificate.issued {
-                config.certificates.insert(name.clone(), Arc::clone(issued));
-            }
-            match certificate.order.as_ref().and_then(|order| order.challenge.clone()) {
-                Some(Challenge::Http { token, response }) => config.challenges.insert(token, response),
-                Some(Challenge::TlsAlpn(response)) => config.tls_challenges.insert(name.clone(), response),
-                Some(Challenge::Dns(_)) | None => None,
-            };
-        }
+        config.follow_certificates(&Ingress::default(), state.ingress());
 
         if let Some(cluster) = state.cluster() {
             config.challenges.insert(PROBE_TOKEN.to_owned(), cluster.id.to_string());
         }
         config
+    }
+
+    /// Replaces the certificates and challenges of `before` with those of `after`, in a time that
+    /// depends only on their differences.
+    pub fn follow_certificates(&mut self, before: &Ingress, after: &Ingress) {
+        for item in before.certificates.diff(&after.certificates) {
+            if let DiffItem::Remove(name, old) | DiffItem::Update { old: (name, old), .. } = &item {
+                self.set_certificate(name, old, false);
+            }
+            if let DiffItem::Add(name, new) | DiffItem::Update { new: (name, new), .. } = &item {
+                self.set_certificate(name, new, true);
+            }
+        }
+    }
+
+    fn set_certificate(&mut self, name: &str, certificate: &Certificate, is_present: bool) {
+        if let Some(issued) = &certificate.issued {
+            set(&mut self.certificates, name.to_owned(), is_present.then(|| Arc::clone(issued)));
+        }
+
+        match certificate.order.as_ref().and_then(|order| order.challenge.clone()) {
+            Some(Challenge::Http { token, response }) => {
+                set(&mut self.challenges, token, is_present.then_some(response))
+            }
+            Some(Challenge::TlsAlpn(response)) => {
+                set(&mut self.tls_challenges, name.to_owned(), is_present.then_some(response))
+            }
+            Some(Challenge::Dns(_)) | None => {}
+        }
     }
 
     /// Returns the host and port of each server that the ingress may connect to, other than tasks.

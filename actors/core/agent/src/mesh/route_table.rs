@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use shoal_model::{ObjectId, TaskId};
 use shoal_state::dirty_set::DirtySet;
-use shoal_state::ingress::{self, HttpRoute};
+use shoal_state::ingress::{self, HttpRoute, IngressSettings};
 use shoal_state::store::{EventKind, State};
+use shoal_state::tenancy::Tenants;
 use shoal_state::traffic::has_hostname;
 
 use super::routes::has_overlay_address;
@@ -21,8 +22,11 @@ pub struct RouteTable {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
     /// The route owner of each task. Needed because deleted tasks are no longer in the state.
     owners: BTreeMap<TaskId, RouteOwner>,
-    /// The HTTP routes. They are replaced whenever the ingress may have changed.
+    /// The HTTP routes. They are replaced whenever they may have changed.
     http_routes: Arc<[Arc<HttpRoute>]>,
+    /// The parts of the cluster's status from which `http_routes` were resolved.
+    settings: Option<Arc<IngressSettings>>,
+    tenants: Tenants,
     /// The container ports to which the HTTP routes send requests.
     http_ports: BTreeMap<RouteOwner, BTreeSet<u16>>,
 }
@@ -73,6 +77,11 @@ impl RouteTable {
             ObjectId::Service(_) => kind != EventKind::StatusChanged && state.ingress().enabled().is_some(),
             // It may be the users file of a middleware.
             ObjectId::Content(_) => state.ingress().enabled().is_some(),
+            // Each step of each certificate causes this event, and affects no route.
+            ObjectId::Cluster if kind == EventKind::StatusChanged => {
+                let settings = &state.ingress().settings;
+                *settings != self.settings || settings.is_some() && *state.tenants() != self.tenants
+            }
             ObjectId::Cluster => state.ingress().settings.is_some(),
             _ => false,
         };
@@ -154,6 +163,9 @@ impl RouteTable {
 
     /// Recomputes the HTTP routes. Returns the services whose target ports have changed.
     fn renew_http(&mut self, state: &State) -> BTreeSet<RouteOwner> {
+        self.settings.clone_from(&state.ingress().settings);
+        self.tenants.clone_from(state.tenants());
+
         let routes = state.ingress().enabled().map(|_| ingress::routes(state));
         self.http_routes = routes.into_iter().flatten().map(Arc::new).collect();
         let before = std::mem::take(&mut self.http_ports);
