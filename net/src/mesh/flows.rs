@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::table::BackendChanges;
 
 /// How long a failed backend is avoided.
-const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
+pub(super) const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
 /// How long a node is avoided after it has announced that its daemon stops.
 const RESTART_COOLDOWN: Duration = Duration::from_secs(5);
 /// How long a drained task is remembered, in case other nodes still route to it.

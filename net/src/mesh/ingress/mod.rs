@@ -46,6 +46,7 @@ mod passwords;
 mod pool;
 mod proxy_header;
 mod request_limits;
+mod retry;
 mod rewrite;
 mod select;
 mod site;

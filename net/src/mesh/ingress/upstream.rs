@@ -23,17 +23,13 @@ use super::lease::{Lease, Reusable, TaskBody};
 use super::login::{Login, Server};
 use super::outcomes::Visit;
 use super::pool::{Key, Sender};
+use super::retry::{Attempts, Failure};
 use super::tls;
 use super::upgrade::{Upgrade, switch_protocols};
 use crate::mesh::Shared;
 use crate::mesh::client::{self, Attempt, ConnectFailure, Connector, Destination};
 use crate::mesh::stats::{PortCounters, add};
 use crate::mesh::table::Table;
-
-/// Maximum number of connections that a request tries.
-const ATTEMPTS_MAX: usize = 4;
-/// Maximum number of times that a request reaches a task. The request may cause the failures.
-const DELIVERIES_MAX: usize = 2;
 
 /// Connects a request to a task of a service.
 pub(super) struct Target<'a> {
@@ -65,14 +61,6 @@ impl Delivered {
         hop::detach(&mut response);
         response.map(|incoming| TaskBody::new(incoming, lease).boxed_unsync())
     }
-}
-
-/// An attempt that has ended without a response.
-struct Failure {
-    /// The request, if no part of it was sent.
-    unsent: Option<Request<RequestBody>>,
-    /// `None` if the task's node was given up.
-    cause: Option<hyper::Error>,
 }
 
 impl Connector for Target<'_> {
@@ -171,8 +159,8 @@ impl Target<'_> {
             session = session.or(Some(key.task));
         }
 
-        let mut deliveries = 0;
-        for _ in 0..ATTEMPTS_MAX {
+        let mut attempts = Attempts::default();
+        loop {
             let turn = counters.rotation.next_turn_preferring(session);
             let Some((connection, counted)) = client::find(shared, self, counters, turn).await else {
                 add(&counters.refused, 1);
@@ -185,44 +173,32 @@ impl Target<'_> {
             let lease = Lease::new(shared, counted, counters, connection.is_local);
             let is_new_connection = connection.is_new;
 
-            let has_body = !request.body().is_end_stream();
-            if has_body {
+            if !request.body().is_end_stream() {
                 request.body_mut().meters = lease.meters.clone();
             }
-            let copy = copy_for_retry(&request);
+            attempts.start(&request);
 
-            let Failure { unsent, cause } =
-                match send_once(connection, lease, self.login.clone(), request).await {
-                    Ok(delivered) => return Ok(delivered),
-                    Err(failure) => *failure,
-                };
+            let failure = match send_once(connection, lease, self.login.clone(), request).await {
+                Ok(delivered) => return Ok(delivered),
+                Err(failure) => *failure,
+            };
             if let Some(visit) = &mut visit {
                 // A task may close an idle connection at any time.
-                visit.fail_attempt(is_new_connection && cause.as_ref().is_some_and(|it| !it.is_user()));
-            }
-            match cause {
-                Some(error) if error.is_user() && has_body => return Err(StatusCode::BAD_REQUEST),
-                Some(error) if error.is_parse() => return Err(StatusCode::BAD_GATEWAY),
-                _ => {}
+                visit.fail_attempt(is_new_connection && failure.server_error().is_some());
             }
 
             // The task is not marked as failed for other requests, because this one may be the
             // cause.
             if is_new_connection {
                 session = None;
-            } else {
+            } else if failure.is_disconnect() {
                 // Its other idle connections may be dead too, and would use up the only repetition.
                 shared.ingress.close_idle(|other| other == task);
             }
 
-            deliveries += usize::from(unsent.is_none());
-            if deliveries == DELIVERIES_MAX {
-                break;
-            }
+            request = attempts.retry(failure)?;
             add(&counters.retries, 1);
-            request = unsent.or(copy).ok_or(StatusCode::BAD_GATEWAY)?;
         }
-        Err(StatusCode::BAD_GATEWAY)
     }
 }
 
@@ -238,15 +214,10 @@ async fn send_once(
     let sent = tokio::select! {
         biased;
         sent = connection.sender.send(request) => sent,
-        () = cut => return Err(Box::new(Failure { unsent: None, cause: None })),
+        () = cut => return Err(Box::default()),
     };
 
-    let response = match sent {
-        Ok(response) => response,
-        Err(mut error) => {
-            return Err(Box::new(Failure { unsent: error.take_message(), cause: Some(error.into_error()) }));
-        }
-    };
+    let response = sent.map_err(|error| Box::new(Failure::from(error)))?;
 
     if let Some(task) = &lease.meters.task {
         task.first_byte.record(started.elapsed());
@@ -256,20 +227,6 @@ async fn send_once(
 
     lease.reusable = connection.key.map(|key| Reusable { key, sender: connection.sender, login });
     Ok(Delivered { response, lease })
-}
-
-/// Returns a copy of a request that a task may get twice: an idempotent one without a body.
-pub(super) fn copy_for_retry(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
-    if !request.method().is_idempotent() || !request.body().is_end_stream() {
-        return None;
-    }
-
-    let mut copy = Request::new(RequestBody::default());
-    *copy.method_mut() = request.method().clone();
-    *copy.uri_mut() = request.uri().clone();
-    *copy.version_mut() = request.version();
-    *copy.headers_mut() = request.headers().clone();
-    Some(copy)
 }
 
 fn session_of(headers: &HeaderMap, cookie: &StickyCookie) -> Option<TaskId> {
