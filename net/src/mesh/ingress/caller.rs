@@ -105,6 +105,11 @@ impl Caller {
         proxies
     }
 
+    /// Returns whether an allowlist admits the caller.
+    pub(super) fn is_listed(&self, ranges: &[IpNet], depth: usize, excluded: &[IpNet]) -> bool {
+        self.select(depth, excluded).is_some_and(|client| ranges.iter().any(|range| range.contains(&client)))
+    }
+
     /// Returns the identity that Traefik's `ipstrategy` selects, if the request has such a hop.
     pub(super) fn select(&self, depth: usize, excluded: &[IpNet]) -> Option<IpAddr> {
         if depth == 0 && excluded.is_empty() {

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use hyper::HeaderMap;
 use rustls::pki_types::DnsName;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -11,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::io::InspectReader;
 
+use super::caller::Caller;
 use super::downstream::Downstream;
 use super::handshake::{self, Secured};
 use super::{passthrough, tls};
@@ -48,8 +50,8 @@ pub(super) async fn accept(
         return Ok(None);
     }
 
-    let client = site.trust.identity(downstream.peer.addr.ip());
-    let route = name.and_then(|name| site.passthrough(name, client)).cloned();
+    let caller = Caller::of(&downstream.peer, &HeaderMap::new(), &site.trust);
+    let route = name.and_then(|name| site.passthrough(name, caller.identity)).cloned();
     let counters = route.as_ref().and_then(|route| site.counters_of(route));
     // A long connection must not keep an old configuration in memory.
     drop(site);
@@ -57,7 +59,7 @@ pub(super) async fn accept(
     if let Some(route) = route {
         drop(accepted);
         let counters = counters.unwrap_or_default();
-        Box::pin(passthrough::serve(downstream, &route, &counters, client, stream, received)).await?;
+        Box::pin(passthrough::serve(downstream, &route, &counters, &caller, stream, received)).await?;
         return Ok(None);
     }
 

@@ -1,7 +1,5 @@
 //! Runs a route's middlewares on a request, and in reverse order on its response.
 
-use std::net::IpAddr;
-
 use hyper::body::Body as _;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_REQUEST_METHOD, CONTENT_LENGTH, HeaderValue, LOCATION,
@@ -9,7 +7,6 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
-use ipnet::IpNet;
 use shoal_agent::mesh::Listeners;
 use shoal_model::ingress::{Cors, ErrorPages, Headers, Middleware, Work};
 use shoal_state::ingress::{HttpRoute, Upstream};
@@ -114,7 +111,7 @@ async fn run<'a>(
             steps.push(Step::Cookies(cookies));
         }
         Middleware::IpAllowList { ranges, depth, excluded } => {
-            if !exchange.caller.select(*depth, excluded).is_some_and(|client| contains(ranges, client)) {
+            if !exchange.caller.is_listed(ranges, *depth, excluded) {
                 return Err(reject(StatusCode::FORBIDDEN));
             }
         }
@@ -175,10 +172,6 @@ async fn run<'a>(
 
 fn is_dashboard(route: &HttpRoute) -> bool {
     route.action.as_ref().is_ok_and(|action| action.upstream == Upstream::Dashboard)
-}
-
-fn contains(ranges: &[IpNet], address: IpAddr) -> bool {
-    ranges.iter().any(|range| range.contains(&address))
 }
 
 fn redirect(exchange: &Exchange, location: &str, is_permanent: bool) -> Response {

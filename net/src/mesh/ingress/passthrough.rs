@@ -1,7 +1,6 @@
 //! Relays a TLS connection to a task without decrypting it.
 
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use shoal_agent::mesh::Route;
@@ -10,6 +9,7 @@ use shoal_model::ingress::Middleware;
 use shoal_state::ingress::{Action, HttpRoute, Upstream};
 use tokio::net::TcpStream;
 
+use super::caller::Caller;
 use super::downstream::Downstream;
 use super::socket::Traffic;
 use super::upstream::Target;
@@ -41,13 +41,13 @@ impl Connector for Dedicated<'_> {
 }
 
 /// Returns `None` if the route is invalid, or does not allow the client.
-fn admit<'a>(downstream: &'a Downstream, route: &'a HttpRoute, client: IpAddr) -> Option<Dedicated<'a>> {
+fn admit<'a>(downstream: &'a Downstream, route: &'a HttpRoute, caller: &Caller) -> Option<Dedicated<'a>> {
     let Ok(Action { middlewares, upstream: Upstream::Service(service, backend) }) = &route.action else {
         return None;
     };
 
     let allows = |middleware: &Middleware| match middleware {
-        Middleware::IpAllowList { ranges, .. } => ranges.iter().any(|range| range.contains(&client)),
+        Middleware::IpAllowList { ranges, depth, excluded } => caller.is_listed(ranges, *depth, excluded),
         _ => false,
     };
     let target = Target { downstream, service: *service, backend, is_http2: false, login: None };
@@ -59,12 +59,12 @@ pub(super) async fn serve(
     downstream: &Downstream,
     route: &HttpRoute,
     counters: &PortCounters,
-    identity: IpAddr,
+    caller: &Caller,
     mut stream: TcpStream,
     hello: Vec<u8>,
 ) -> io::Result<()> {
     let shared = &downstream.shared;
-    let target = admit(downstream, route, identity).ok_or(io::ErrorKind::PermissionDenied)?;
+    let target = admit(downstream, route, caller).ok_or(io::ErrorKind::PermissionDenied)?;
     add(&counters.accepted, 1);
     let _open = Open::new(counters);
 
