@@ -46,6 +46,7 @@ mod confinement;
 mod controller;
 mod describe;
 mod drills;
+mod durable;
 mod exec;
 mod files;
 mod freezer;

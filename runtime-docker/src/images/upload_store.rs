@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use super::archive::{ArchiveFilter, BLOCK_BYTES, Wanted, padding, write_header};
 use super::compression::{CHUNK_BYTES, Decompressed};
 use super::transfer::{QUEUE_CHUNKS, TransferError, forward, free_bytes};
+use crate::durable::sync_path;
 use crate::volume_data::reserve::Reserve;
 
 /// The subdirectory for files that are not verified yet.
@@ -176,7 +177,7 @@ impl UploadStore {
         let incoming = self.directory.join(INCOMING);
         if !incoming.exists() {
             DirBuilder::new().recursive(true).mode(0o700).create(&incoming)?;
-            sync(&self.directory.join(".."))?;
+            sync_path(self.directory.join(".."))?;
         }
         Ok((tempfile::tempdir_in(&incoming)?, free_bytes(&incoming)?))
     }
@@ -193,11 +194,11 @@ impl UploadStore {
         let draft = staging.join("manifest");
         fs::write(&draft, manifest(config, &content.layers))?;
         moves.insert(draft, self.manifest_path(image.manifest));
-        moves.keys().try_for_each(|file| sync(file))?;
+        moves.keys().try_for_each(sync_path)?;
 
         let _changing = self.changing.lock();
         moves.iter().try_for_each(|(from, to)| fs::rename(from, to))?;
-        sync(&self.directory)?;
+        sync_path(&self.directory)?;
 
         self.find(image).map(drop).ok_or_else(|| io::Error::other("an omitted layer is gone: try again"))
     }
@@ -235,10 +236,6 @@ impl UploadStore {
         let mut obsolete = self.list("")?.into_iter().filter(|blob| !needed.contains(blob));
         obsolete.try_for_each(|blob| fs::remove_file(self.blob_path(blob)))
     }
-}
-
-fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }
 
 fn zeros(count: usize) -> impl Read {

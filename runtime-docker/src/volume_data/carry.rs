@@ -22,6 +22,7 @@ use shoal_model::ProjectFiles;
 use super::entry::{Handle, NAMES_MAX, invalid};
 use super::tree::split;
 use super::walk::{Found, walk};
+use crate::durable::sync_path;
 use crate::id_map::IdMap;
 
 /// It is next to the volume's data, where no container can reach it.
@@ -148,7 +149,7 @@ impl CopyDirectory {
         draft.as_file().sync_all()?;
 
         draft.persist(parent.join(RECORD_FILE))?;
-        File::open(parent)?.sync_all()
+        sync_path(parent)
     }
 
     fn is_original(&self, key: &str, handle: &Handle) -> io::Result<bool> {

@@ -3,10 +3,12 @@
 //! Links are in `shoal-links` in the engine's data directory, where no prune finds them. Like a
 //! volume, each is a directory, so stamps and spools stay out of the user's directories.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
+
+use crate::durable::sync_path;
 
 const LINKS: &str = "shoal-links";
 /// The symbolic link to a host directory that has the volume's data.
@@ -97,7 +99,7 @@ impl Link {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         fs::rename(self.0.join(from), self.0.join(to))?;
-        self.0.ancestors().take(3).try_for_each(|directory| File::open(directory)?.sync_all())
+        self.0.ancestors().take(3).try_for_each(sync_path)
     }
 }
 

@@ -76,6 +76,7 @@ use self::record::{Header, Record};
 pub(crate) use self::replicas::Replicas;
 use self::send::Source;
 use crate::call::{CHANGE_TIMEOUT, Failure, within};
+use crate::durable::sync_path;
 use crate::freezer::Freezer;
 use crate::id_map::IdMap;
 use crate::labels;
@@ -441,7 +442,7 @@ fn rename_directory(from: &Path, to: &Path) -> io::Result<()> {
     [to.parent(), to.parent().and_then(Path::parent), from.parent()]
         .into_iter()
         .flatten()
-        .try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
+        .try_for_each(sync_path)
 }
 
 impl VolumeStore for VolumeData {

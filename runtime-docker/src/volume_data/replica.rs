@@ -25,6 +25,7 @@ use super::record::{Change, Header, Record, Summary};
 use super::reserve::{ENTRY_BYTES, Reserve};
 use super::tree::{Tree, split};
 use super::{Labels, owners};
+use crate::durable::sync_path;
 use crate::id_map::IdMap;
 
 const JOURNAL_PREFIX: &str = "journal-";
@@ -55,10 +56,6 @@ pub(super) struct JournaledPass {
 pub(super) struct Replica {
     dir: PathBuf,
     commits: PathBuf,
-}
-
-fn sync_directory(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 fn absent_is_ok(result: io::Result<()>) -> io::Result<()> {
@@ -130,7 +127,7 @@ impl Replica {
         match read_point(&next)? {
             Some(stored) if self.commits.join(&stored.commit).try_exists()? => {
                 fs::rename(&next, &point)?;
-                sync_directory(&self.dir)?;
+                sync_path(&self.dir)?;
             }
             _ => absent_is_ok(fs::remove_file(next))?,
         }
@@ -177,18 +174,18 @@ impl Replica {
         let Some((first, StoredPoint { commit, .. })) = points.first() else { return Ok(()) };
         for (replica, stored) in points {
             for number in replica.journals()?.into_iter().filter(|it| *it < stored.journals_end) {
-                File::open(replica.journal(number))?.sync_all()?;
+                sync_path(replica.journal(number))?;
             }
 
             let mut next = File::create(replica.dir.join("next"))?;
             next.write_all(&serde_json::to_vec(stored)?)?;
             next.sync_all()?;
-            sync_directory(&replica.dir)?;
+            sync_path(&replica.dir)?;
         }
 
         let marker = first.commits.join(commit);
         File::create(&marker)?.sync_all()?;
-        sync_directory(&first.commits)?;
+        sync_path(&first.commits)?;
 
         for (replica, _) in points {
             replica.recover()?;
@@ -207,7 +204,7 @@ impl Replica {
 
             fs::remove_file(self.journal(number))?;
             // A journal must not be repeated after the next one has begun.
-            sync_directory(&self.dir)?;
+            sync_path(&self.dir)?;
         }
 
         verify(&self.data(), ids, &stored.summary)
@@ -227,7 +224,7 @@ impl Replica {
     /// Gives up the point. The files stay, so that the next round only sends the differences.
     pub(super) fn discard_point(&self) -> io::Result<()> {
         absent_is_ok(fs::remove_file(self.dir.join("point")))?;
-        absent_is_ok(sync_directory(&self.dir))
+        absent_is_ok(sync_path(&self.dir))
     }
 
     pub(super) fn remove(&self) -> io::Result<()> {

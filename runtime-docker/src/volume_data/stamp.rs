@@ -15,6 +15,8 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::XattrFlags;
 use shoal_model::{FoundCopy, StampChange, Timestamp, VolumeId, VolumeStamp};
 
+use crate::durable::sync_path;
+
 /// Only processes with `CAP_SYS_ADMIN` can see the `trusted` namespace.
 pub(super) const XATTR: &str = "trusted.shoal";
 const FILE: &str = "shoal-stamp";
@@ -98,9 +100,9 @@ fn write_file(data: &Path, text: &str, is_only_copy: bool) -> io::Result<()> {
     }
     let temporary = path.with_added_extension("tmp");
     fs::write(&temporary, content)?;
-    File::open(&temporary)?.sync_all()?;
+    sync_path(&temporary)?;
     fs::rename(temporary, &path)?;
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    path.parent().map_or(Ok(()), sync_path)
 }
 
 /// Stores a stamp durably.
@@ -108,7 +110,7 @@ pub(super) fn write(data: &Path, stamp: VolumeStamp) -> io::Result<()> {
     let text = encode(stamp);
     match rustix::fs::setxattr(data, XATTR, text.as_bytes(), XattrFlags::empty()) {
         Ok(()) => {
-            File::open(data)?.sync_all()?;
+            sync_path(data)?;
             let _ =
                 if is_linked(data) { fs::remove_file(file_of(data)) } else { write_file(data, &text, false) };
             Ok(())
