@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::responses;
-use crate::object;
+use crate::{ServiceSpec, object};
 
 responses! {
     /// The settings of the HTTP ingress, and the nodes that serve it.
@@ -244,8 +244,24 @@ object! {
         /// The time for a DNS record to reach all name servers. Initially `10s`.
         #[serde(rename = "DNSDelay")]
         dns_delay: String,
+        /// A service that gives up its ports. Either both changes are stored, or neither is.
+        replaced_proxy: ReplacedProxy,
         /// Returns the result without changing anything.
         dry_run: bool,
+    }
+}
+
+object! {
+    /// Updates the service whose ports the ingress takes over. All fields are required.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    ReplacedProxy {
+        /// The service's name or ID.
+        service: String,
+        /// The version that the client has read.
+        version: u64,
+        /// The new spec, as in Docker's API.
+        #[cfg_attr(test, schema(value_type = Option<Object>))]
+        spec: Box<ServiceSpec>,
     }
 }
 

@@ -77,7 +77,7 @@ pub use explain::{
 pub use history::{Change, History, MetricPoint};
 pub use ingress::{
     Certificate, CertificateRequest, HttpRoute, Ingress, IngressNode, IngressRequest, IngressResponse,
-    TraefikEntryPoint, TraefikImport,
+    ReplacedProxy, TraefikEntryPoint, TraefikImport,
 };
 pub use logs::LogRecord;
 pub use managers::ManagersRequest;

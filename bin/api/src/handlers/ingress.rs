@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress};
+use shoal_control::admission::{Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
 use shoal_model::ingress::Imported;
 use shoal_model::units::format_duration;
 use shoal_model::{ObjectId, Secret};
@@ -13,6 +14,7 @@ use shoal_state::ingress::{self, DnsProvider, DnsSettings, IngressSettings, Ingr
 use shoal_state::store::State;
 
 use super::ingress_settings::{edit, middleware_name};
+use super::services;
 use crate::context::Context;
 use crate::convert::pem;
 use crate::http::error::HttpError;
@@ -34,12 +36,18 @@ pub(crate) async fn list_routes(context: &Context, _: ListRoutes) -> Handled<Vec
 
 pub(crate) async fn update(
     context: &Context,
-    UpdateIngress { request }: UpdateIngress,
+    UpdateIngress { mut request }: UpdateIngress,
 ) -> Handled<v1::IngressResponse> {
     let state = context.read().await?.state;
     let is_dry_run = request.dry_run == Some(true);
     let description = describe(&request);
     let removed = request.middlewares_remove.clone().unwrap_or_default();
+
+    let Admitted { expects, mut writes, .. } = match request.replaced_proxy.take() {
+        Some(proxy) => admit_proxy(context, &state, proxy)?,
+        None => Admitted::default(),
+    };
+    let state = if writes.is_empty() { state } else { state.assuming(writes.clone(), clock::now()) };
 
     let mut settings = match state.ingress().settings.as_deref() {
         Some(settings) => settings.clone(),
@@ -57,9 +65,9 @@ pub(crate) async fn update(
     }
 
     if !is_dry_run {
-        context
-            .propose_described(IngressWrite::Settings(settings).into(), ObjectId::Cluster, description)
-            .await?;
+        // With one command, the ports have a server whenever the client or this manager fails.
+        writes.push(IngressWrite::Settings(settings).into());
+        context.propose_described_if(expects, writes, ObjectId::Cluster, description).await?;
         after = context.api.state()?;
     }
 
@@ -69,6 +77,18 @@ pub(crate) async fn update(
         add_route_warnings(&mut warnings, &after, &routes);
     }
     Ok(Reply::json(&v1::IngressResponse { ingress, routes, warnings }))
+}
+
+/// Admits the update with which a service gives up its ports.
+fn admit_proxy(context: &Context, state: &State, proxy: v1::ReplacedProxy) -> Result<Admitted, HttpError> {
+    let v1::ReplacedProxy { service: Some(name), version: Some(version), spec: Some(json) } = proxy else {
+        return Err(HttpError::field("ReplacedProxy", "missing value: expected Service, Version and Spec"));
+    };
+
+    let target = Target { id: services::resolve(state, &name)?.id, version };
+    let (spec, _) = services::convert_spec(context, *json, None, state)?;
+    let facts = Facts { now: clock::now(), is_fresh: false, image: ImageFact::Skipped };
+    Ok(admit(state, None, ServiceRequest::Update { target, update: spec.into() }, &facts)?)
 }
 
 /// Requires that no route needs the middlewares that were removed from `settings`.

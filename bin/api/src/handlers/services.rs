@@ -34,7 +34,7 @@ use crate::http::query::Query;
 use crate::lookup::{self, pick};
 use crate::{clock, names};
 
-const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
+const FILTERS: [&str; 6] = ["id", "label", "mode", "name", "runtime", "tenant"];
 /// Maximum number of attempts to generate an unused service name.
 const NAME_ATTEMPTS_MAX: u32 = 16;
 
@@ -71,11 +71,13 @@ pub(crate) async fn list(context: &Context, query: &Query) -> Result<HttpRespons
         .services()
         .filter(is_listed)
         .filter(|service| {
+            let owner = snapshot.state.tenants().owner(ObjectId::Service(service.id));
             filters.any("id", |prefix| service.id.to_string().starts_with(prefix))
                 && filters.any("name", |prefix| service.spec.name.starts_with(prefix))
                 && filters.any("mode", |mode| mode == mode_name(&service.spec.mode))
                 && filters.labels("label", &redact::visible_labels(context, service))
                 && filters.any("runtime", |runtime| runtime == "container")
+                && filters.any("tenant", |name| name == owner.map_or("", |tenant| tenant.name.as_str()))
         })
         .cloned()
         .collect();

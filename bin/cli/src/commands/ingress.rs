@@ -98,6 +98,7 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
         dns_zones: list(flags.dns_zone),
         dns_secret: flags.dns_secret,
         dns_delay: flags.dns_delay,
+        replaced_proxy: None,
         dry_run: Some(flags.dry_run),
     })
 }

@@ -184,7 +184,7 @@ pub(super) fn migration(lab: &mut Lab, _: Peer) -> Result<()> {
         migration::file(cluster.lab, "acme.json", &json!({"le": {"Certificates": [entry]}}).to_string())?;
     shoal(&cluster, &format!("certificate import {file}"))?;
     let planned = cluster.try_shoal(1, &["ingress", "enable", "--traefik-labels", "--dry-run"])?.text();
-    ensure_contains(&planned, "already published by service edge_traefik")?;
+    ensure_contains(&planned, "takes over the ports of edge_traefik")?;
     ensure_contains(&planned, "traefik.http.middlewares.custom.plugin")?;
     shoal(&cluster, "ingress enable --traefik-labels")?;
     ensure_contains(&await_ok(client, 1, url, &["--cacert", &chain])?.body, "blog")?;

@@ -23,7 +23,7 @@ operations! {
         access: Administer,
         request: IngressRequest,
         response: IngressResponse,
-        errors: [INVALID, NOT_A_MANAGER],
+        errors: [INVALID, NO_OBJECT, NOT_A_MANAGER],
     }
 
     /// List the HTTP routes.

@@ -5,17 +5,17 @@ mod files;
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use shoal_api_types::v1::operations::{InspectIngress, ListTenants, UpdateIngress};
-use shoal_api_types::v1::{Ingress, IngressRequest, IngressResponse, TraefikImport};
+use shoal_api_types::v1::operations::{InspectIngress, UpdateIngress};
+use shoal_api_types::v1::{Ingress, IngressRequest, IngressResponse, ReplacedProxy, TraefikImport};
 use shoal_stack::json::number;
 use shoal_stack::traefik::{Input, Obstacle, Plan, Traefik, import};
 
 use self::files::Files;
 use super::certificate;
 use crate::args::TraefikSource;
-use crate::client::{Client, encode, filters};
+use crate::client::{Client, filters};
 use crate::error::{CliError, Outcome};
-use crate::objects::get_list;
+use crate::objects::{decode, get_list};
 use crate::output::{sanitize, text};
 
 /// Sends `flags` together with the settings of the cluster's Traefik, if it has one. Unless this is
@@ -34,8 +34,10 @@ pub(super) async fn switch(
 
     let traefik = Traefik { spec: &service["Spec"] };
     print_status!("Reading the configuration of {}", traefik.name());
-    let container = running_container(client, service).await?;
-    let files = Files { client, traefik, container: container.as_deref(), copies: &source.traefik_file };
+    let tasks = current_tasks(client, &service).await?;
+    let running = tasks.iter().find(|task| task["Status"]["State"] == "running");
+    let container = running.map(|task| text(task, "/Status/ContainerStatus/ContainerID"));
+    let files = Files { client, traefik, container, copies: &source.traefik_file };
     let specs = Vec::from_iter(services.iter().map(|service| &service["Spec"]));
     let input = Input {
         traefik,
@@ -48,37 +50,47 @@ pub(super) async fn switch(
     };
     let mut plan = plan(input, &files).await;
 
-    let request = plan.request(flags);
+    let mut request = plan.request(flags);
+    request.replaced_proxy = replaced_proxy(&service, &plan, &request, &ingress)?;
     let preview = preview(client, &request).await?;
-    let added = added_nodes(client, service, &preview.ingress).await?;
+    let added = added_nodes(client, &tasks, &preview.ingress).await?;
     plan.check_placement(traefik, &added, &source.traefik_ignore);
 
-    let freed =
-        traefik.without_ports([preview.ingress.http_port, preview.ingress.https_port], plan.is_still_needed);
-    let freed = freed.filter(|_| preview.ingress.enabled);
     print_notes(&plan, traefik, &preview.ingress);
+    if request.replaced_proxy.is_some() && plan.obstacles.is_empty() {
+        let name = traefik.name();
+        print_status!(
+            "The switch takes over the ports of {name}. To undo it, run `shoal ingress disable` and \
+             `shoal service rollback {name}`."
+        );
+    }
     if request.dry_run == Some(true) {
-        return Ok((without_conflict(preview, traefik), plan.obstacles));
+        return Ok((preview, plan.obstacles));
     }
     refuse(&plan.obstacles)?;
 
-    // The restrictions are stored first, so that they also apply after an interruption.
-    let rest = IngressRequest {
-        enabled: request.enabled,
-        http_port: request.http_port,
-        https_port: request.https_port,
-        ..IngressRequest::default()
-    };
-    let first = IngressRequest { enabled: None, http_port: None, https_port: None, ..request };
-    let first = if ingress.enabled {
-        first
-    } else {
-        IngressRequest { http_port: rest.http_port, https_port: rest.https_port, ..first }
-    };
-    client.call(UpdateIngress { request: first }).await?;
+    // Traefik serves until the last request, after which the cluster needs no client to finish.
     import_certificates(&plan, &files).await;
+    Ok((client.call(UpdateIngress { request }).await?, Vec::new()))
+}
 
-    Ok((take_over(client, service, freed, rest).await?, Vec::new()))
+/// Returns the update of Traefik's service, if it has ports that the ingress needs after `request`.
+fn replaced_proxy(
+    service: &Value,
+    plan: &Plan,
+    request: &IngressRequest,
+    ingress: &Ingress,
+) -> Outcome<Option<ReplacedProxy>> {
+    let ports =
+        [request.http_port.unwrap_or(ingress.http_port), request.https_port.unwrap_or(ingress.https_port)];
+    let freed = Traefik { spec: &service["Spec"] }.without_ports(ports, plan.is_still_needed);
+    let Some(spec) = freed.filter(|_| request.enabled.unwrap_or(ingress.enabled)) else { return Ok(None) };
+
+    Ok(Some(ReplacedProxy {
+        service: Some(text(service, "/ID").to_owned()),
+        version: number(service, "/Version/Index"),
+        spec: Some(decode(&spec)?),
+    }))
 }
 
 /// Fails if there is an obstacle.
@@ -100,34 +112,34 @@ pub(super) fn refuse(obstacles: &[Obstacle]) -> Outcome {
 }
 
 /// Returns the service to import.
-async fn find<'a>(
+async fn find(
     client: &Client,
     source: &TraefikSource,
-    services: &'a [Value],
+    services: &[Value],
     ingress: &Ingress,
-) -> Outcome<Option<&'a Value>> {
+) -> Outcome<Option<Value>> {
     if let Some(name) = source.traefik_service.as_deref() {
         let found = services.iter().find(|service| service["Spec"]["Name"] == name);
         if found.is_none() && !name.is_empty() {
             return Err(CliError::failed(format!("service {name} not found")));
         }
-        return Ok(found);
+        return Ok(found.cloned());
     }
 
-    // A tenant must not get to configure the ingress by running Traefik.
-    let tenants = client.call(ListTenants {}).await?;
-    let is_candidate = |traefik: Traefik<'_>| {
-        let name = traefik.name().to_ascii_lowercase();
-        let mut stacks = tenants.iter().flat_map(|tenant| &tenant.stacks);
-        let is_tenants = stacks.any(|stack| name.starts_with(&format!("{}_", stack.to_ascii_lowercase())));
-        let is_done = traefik.is_replaced() && traefik.name() == ingress.traefik_import.service;
-        !is_tenants && !is_done
+    let is_candidate = |service: &Value| {
+        Traefik::detect(&service["Spec"])
+            .is_some_and(|it| !it.is_replaced() || it.name() != ingress.traefik_import.service)
     };
 
-    let found =
-        Vec::from_iter(services.iter().filter(|it| Traefik::detect(&it["Spec"]).is_some_and(is_candidate)));
-    match found[..] {
-        [service] => Ok(Some(service)),
+    let mut found = Vec::new();
+    if services.iter().any(is_candidate) {
+        // A tenant must not get to configure the ingress by running Traefik.
+        found = get_list::<Value>(client, &format!("/services?{}", filters(&[("tenant", &[""])]))).await?;
+        found.retain(is_candidate);
+    }
+
+    match &found[..] {
+        [service] => Ok(Some(service.clone())),
         [] if source.traefik_file.is_empty() => {
             print_status!("No Traefik service to import. To name one, use --traefik-service.");
             Ok(None)
@@ -140,22 +152,18 @@ async fn find<'a>(
     }
 }
 
-async fn running_container(client: &Client, service: &Value) -> Outcome<Option<String>> {
+/// Returns the tasks of a service that should be running.
+async fn current_tasks(client: &Client, service: &Value) -> Outcome<Vec<Value>> {
     let path = format!("/tasks?{}", filters(&[("service", &[text(service, "/ID")])]));
-    let tasks = get_list::<Value>(client, &path).await?;
-    let running =
-        tasks.iter().find(|task| task["Status"]["State"] == "running" && task["DesiredState"] == "running");
-    Ok(running.map(|task| text(task, "/Status/ContainerStatus/ContainerID").to_owned()))
+    let mut tasks = get_list::<Value>(client, &path).await?;
+    tasks.retain(|task| task["DesiredState"] == "running");
+    Ok(tasks)
 }
 
-/// Returns the names of the ingress's nodes on which the service has no task.
-async fn added_nodes<'a>(client: &Client, service: &Value, ingress: &'a Ingress) -> Outcome<Vec<&'a str>> {
-    let path = format!("/tasks?{}", filters(&[("service", &[text(service, "/ID")])]));
-    let tasks = get_list::<Value>(client, &path).await?;
+/// Returns the names of the ingress's nodes that have none of the tasks.
+async fn added_nodes<'a>(client: &Client, tasks: &[Value], ingress: &'a Ingress) -> Outcome<Vec<&'a str>> {
     let mut nodes = get_list::<Value>(client, "/nodes").await?;
-    nodes.retain(|node| {
-        tasks.iter().any(|task| task["NodeID"] == node["ID"] && task["DesiredState"] == "running")
-    });
+    nodes.retain(|node| tasks.iter().any(|task| task["NodeID"] == node["ID"]));
 
     let has_task = |name: &str| {
         nodes.iter().any(|node| node["Spec"]["Name"] == name || node["Description"]["Hostname"] == name)
@@ -206,17 +214,6 @@ fn print_notes(plan: &Plan, traefik: Traefik<'_>, ingress: &Ingress) {
     }
 }
 
-/// Replaces the remedy in the warning about Traefik's ports, which the switch frees by itself.
-fn without_conflict(mut preview: IngressResponse, traefik: Traefik<'_>) -> IngressResponse {
-    let conflict = format!("already published by service {}:", traefik.name());
-    for warning in &mut preview.warnings {
-        if let Some((port, _)) = warning.split_once(&conflict) {
-            *warning = format!("{port}{conflict} the switch takes over its ports");
-        }
-    }
-    preview
-}
-
 /// A failure is only reported, because the ingress orders the certificates that it lacks.
 async fn import_certificates(plan: &Plan, files: &Files<'_>) {
     for path in plan.certificate_files.iter().map(|path| files.traefik.path(path)) {
@@ -231,37 +228,4 @@ async fn import_certificates(plan: &Plan, files: &Files<'_>) {
             print_status!("warning: {}; see `shoal certificate import`", sanitize(&error.to_string()));
         }
     }
-}
-
-/// Gives Traefik the spec `freed`, and starts the ingress. If that fails, Traefik is restored.
-async fn take_over(
-    client: &Client,
-    service: &Value,
-    freed: Option<Value>,
-    request: IngressRequest,
-) -> Outcome<IngressResponse> {
-    let Some(freed) = freed else { return client.call(UpdateIngress { request }).await };
-    let name = text(service, "/Spec/Name");
-
-    replace_spec(client, service, &freed).await?;
-    print_status!(
-        "Removed the ports of {name}. To go back, run `shoal ingress disable` and `shoal service rollback {name}`."
-    );
-
-    let result = client.call(UpdateIngress { request }).await;
-    if result.is_err() {
-        let current = client.get(&format!("/services/{}", encode(text(service, "/ID")))).await?;
-        replace_spec(client, &current, &service["Spec"]).await?;
-        print_status!("Restored {name}");
-    }
-    result
-}
-
-/// Fails if the service has changed since it was read.
-async fn replace_spec(client: &Client, service: &Value, spec: &Value) -> Outcome {
-    let version = number(service, "/Version/Index").unwrap_or_default();
-    client
-        .post(&format!("/services/{}/update?version={version}", encode(text(service, "/ID"))), spec)
-        .await?;
-    Ok(())
 }

@@ -122,3 +122,43 @@ async fn middleware_and_users_file_are_kept_while_a_route_needs_them() {
     assert_ok(&team.remove(ROOT, "/secrets/users").await);
     assert_ok(&team.call(ROOT, "POST", INGRESS, &removal).await);
 }
+
+#[tokio::test]
+async fn proxy_loses_its_ports_only_together_with_the_start_of_the_ingress() {
+    let team = Team::new().await;
+    team.create(ROOT, "services", &service_with("edge", "proxy", [port(80)])).await;
+    let version = team.fake.now().service_named("edge_proxy").unwrap().meta.spec_version;
+
+    for (version, new_port, is_dry_run, is_switched) in [
+        (version + 1, 81, false, false),
+        (version, 443, false, false),
+        (version, 81, true, false),
+        (version, 81, false, true),
+    ] {
+        let spec = service_with("edge", "proxy", [port(new_port)]);
+        let proxy = json!({"Service": "edge_proxy", "Version": version, "Spec": spec});
+        let request = json!({"Enabled": true, "DryRun": is_dry_run, "ReplacedProxy": proxy});
+        let reply = team.call(ROOT, "POST", INGRESS, &request).await;
+        assert_eq!(reply.json()["Warnings"] == json!([]), is_dry_run || is_switched, "{request}");
+
+        let state = team.fake.now();
+        let published = state.service_named("edge_proxy").unwrap().spec.endpoint.ports[0].published_port;
+        assert_eq!(published != 80, is_switched, "{request}");
+        assert_eq!(state.ingress().enabled().is_some(), is_switched, "{request}");
+    }
+}
+
+#[tokio::test]
+async fn tenant_filter_selects_services_by_their_owner() {
+    let team = Team::new().await;
+    for stack in ["shop", "edge"] {
+        team.create(ROOT, "services", &service(stack, "proxy")).await;
+    }
+
+    for (tenant, listed, omitted) in [("shop", "shop_proxy", "edge_proxy"), ("", "edge_proxy", "shop_proxy")]
+    {
+        let path = format!("/services?filters=%7B%22tenant%22:%5B%22{tenant}%22%5D%7D");
+        let list = team.get(ROOT, &path).await.json().to_string();
+        assert!(list.contains(listed) && !list.contains(omitted), "{list}");
+    }
+}
