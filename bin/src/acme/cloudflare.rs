@@ -38,11 +38,22 @@ fn find_record<'a>(records: &'a Value, value: &str) -> Option<&'a str> {
     records.as_array()?.iter().find(has_value)?["id"].as_str()
 }
 
+/// Returns the ID of the closest zone that contains `domain`.
+async fn find_zone(api: &str, mut domain: &str, token: &str) -> Result<String, UpdateError> {
+    while let Some((_, parent)) = domain.split_once('.') {
+        let zones = call(Method::GET, format!("{api}/zones?name={domain}"), token, None).await?;
+        if let Some(id) = zones[0]["id"].as_str() {
+            return Ok(id.to_owned());
+        }
+        domain = parent;
+    }
+    Err(UpdateError::ZoneHidden)
+}
+
 pub(super) async fn apply(api: &str, change: Change<'_>) -> Result<(), UpdateError> {
     let Change { zone, name, value, credentials: token, is_present } = change;
 
-    let zones = call(Method::GET, format!("{api}/zones?name={zone}"), token, None).await?;
-    let zone_id = zones[0]["id"].as_str().ok_or(UpdateError::ZoneHidden)?;
+    let zone_id = find_zone(api, zone, token).await?;
     let url = format!("{api}/zones/{zone_id}/dns_records");
 
     let records = call(Method::GET, format!("{url}?type=TXT&name={name}"), token, None).await?;
@@ -82,6 +93,7 @@ mod tests {
                         json!({"success": false, "errors": [{"message": "Invalid token"}]})
                     }
                     it if it.starts_with("GET /zones?name=a.test ") => json!({"result": [{"id": "z"}]}),
+                    it if it.starts_with("GET /zones?") => json!({"result": []}),
                     _ => json!({"result": records}),
                 };
                 stream
@@ -91,8 +103,8 @@ mod tests {
             }
         };
         let change = Change {
-            zone: "a.test",
-            name: "_acme-challenge.a.test",
+            zone: "www.a.test",
+            name: "_acme-challenge.www.a.test",
             value: "new",
             credentials: token,
             is_present,

@@ -72,11 +72,6 @@ fn convert_tls(input: &Input<'_>, files: &mut Options, plan: &mut Plan) {
             ));
         }
     }
-
-    if files.is_on("tls.certificates") || files.is_on("tls.stores") {
-        plan.notes.push("the certificates in files are not imported: see `shoal certificate add`".into());
-    }
-    files.discard(&["tls.certificates", "tls.stores"]);
 }
 
 fn groups_in(labels: Labels, section: &str) -> Groups {

@@ -4,6 +4,7 @@
 //! harmless. An option that is left, or a file that cannot be read, may restrict access, and
 //! becomes an [`Obstacle`].
 
+mod certificates;
 mod dynamic;
 mod entry_points;
 mod options;
@@ -14,8 +15,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-use options::Options;
-pub use plan::{Contents, Input, Obstacle, Plan};
+pub use plan::{Contents, Credential, DnsChallenge, Input, Obstacle, Plan};
 pub use service::{Origin, Traefik};
 use shoal_model::labels::ROUTE_VERIFY;
 pub use sources::is_configuration;
@@ -46,13 +46,14 @@ pub fn import(input: &Input<'_>) -> Plan {
     plan.import.service = input.traefik.name().to_owned();
 
     let mut options = sources::static_options(input, &mut plan);
-    let files = sources::dynamic_options(input, &mut options, &mut plan);
+    let mut files = sources::dynamic_options(input, &mut options, &mut plan);
 
+    certificates::convert_files(input, &mut files, &mut plan);
     dynamic::convert(input, files, &mut plan);
     providers::convert(input, &mut options, &mut plan);
     entry_points::convert(input, &mut options, &mut plan);
     dynamic::check_entry_points(input, &mut plan);
-    convert_resolvers(&mut options, &mut plan);
+    certificates::convert_resolvers(input, &mut options, &mut plan);
 
     if options.take_flag("serverstransport.insecureskipverify") {
         plan.import.routes.insert(ROUTE_VERIFY.key.into(), "false".into());
@@ -63,29 +64,4 @@ pub fn import(input: &Input<'_>) -> Plan {
 
     plan.accept(input);
     plan
-}
-
-fn convert_resolvers(options: &mut Options, plan: &mut Plan) {
-    let resolvers = options.take_groups("certificatesresolvers");
-    let is_only = resolvers.len() == 1;
-
-    for (name, mut resolver) in resolvers {
-        let email = resolver.take("acme.email").filter(|email| email.contains('@'));
-        plan.request.acme_email = plan.request.acme_email.take().or(email);
-
-        // Next to another resolver, one with its own server is usually for tests.
-        let server = resolver.take("acme.caserver").filter(|url| !url.contains("//acme-v02.api."));
-        if server.is_some() && (!is_only || resolver.is_on("acme.eab")) {
-            plan.notes.push(format!("the CA of resolver {name} is not used: see --acme-directory"));
-            continue;
-        }
-
-        plan.request.acme_directory = server;
-        plan.certificate_files.extend(resolver.take("acme.storage"));
-        if resolver.is_on("acme.dnschallenge") {
-            plan.notes.push(format!(
-                "resolver {name} uses DNS-01, whose credentials are not imported: see --dns-provider"
-            ));
-        }
-    }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 use shoal_api_types::v1::{Ingress, IngressRequest, TraefikImport};
+use shoal_model::Secret;
 
 use super::options::{Options, is_within};
 use super::service::Traefik;
@@ -50,6 +51,24 @@ impl fmt::Display for Obstacle {
     }
 }
 
+/// A certificate, key or token that the ingress reads from a secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Credential {
+    /// Holds the name of an existing secret.
+    Secret(String),
+    /// Holds the content of a new one.
+    Data(Secret),
+}
+
+/// The settings for DNS-01 challenges.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DnsChallenge {
+    /// In the notation of `--dns-provider`.
+    pub provider: String,
+    pub zones: BTreeSet<String>,
+    pub credential: Credential,
+}
+
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The settings that also have flags.
@@ -60,8 +79,11 @@ pub struct Plan {
     pub notes: Vec<String>,
     /// The paths that the input lacks. Each is also an obstacle.
     pub wanted: BTreeSet<String>,
-    /// The paths of Traefik's `acme.json` files.
-    pub certificate_files: BTreeSet<String>,
+    /// The contents of Traefik's `acme.json` files, by their paths.
+    pub acme_files: BTreeMap<String, Secret>,
+    /// The chain and the key of each other certificate, by the chain's path or option.
+    pub certificates: BTreeMap<String, [Credential; 2]>,
+    pub dns: Option<DnsChallenge>,
     /// Whether Traefik publishes entry points that the ingress does not replace.
     pub is_still_needed: bool,
 }

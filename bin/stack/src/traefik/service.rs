@@ -122,6 +122,13 @@ impl<'a> Traefik<'a> {
         mounts
     }
 
+    /// Returns the name of the secret that is mounted at `path`.
+    pub(super) fn secret_at(self, path: &str) -> Option<&'a str> {
+        let mut secrets = items(&self.container()["Secrets"]).iter();
+        let secret = secrets.find(|secret| absolute("/run/secrets", text(secret, "/File/Name")) == path)?;
+        Some(text(secret, "/SecretName"))
+    }
+
     pub(super) fn ports(self) -> &'a [Value] {
         items(&self.spec["EndpointSpec"]["Ports"])
     }

@@ -114,6 +114,12 @@ fn merge(all: &mut Options, mut file: Options) -> Result<(), SyntaxError> {
         }
     }
 
+    // The lists of certificates are concatenated.
+    let count = all.clone().take_groups("tls.certificates").len();
+    for (index, entry) in file.take_groups("tls.certificates").values().enumerate() {
+        all.values.extend(entry.labels(&format!("tls.certificates[{}]", count + index)));
+    }
+
     all.values.append(&mut file.values);
     Ok(())
 }

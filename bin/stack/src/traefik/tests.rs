@@ -3,12 +3,16 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use shoal_api_types::v1::{Ingress, IngressRequest};
+use shoal_model::Secret;
 
 use super::*;
 use crate::json::put;
 
 const USUAL: &str = "--providers.swarm --entryPoints.web.address=:80 --entrypoints.secure.address :443";
 const WITH_FILE: &str = "--providers.file.filename=/d.yml";
+const WITH_DNS: &str = "--certificatesresolvers.LE.acme.dnschallenge.provider";
+const ACME_JSON: &str =
+    r#"{"LE": {"Certificates": [{"domain": {"main": "*.a.test", "sans": ["x.a.test", "b.test"]}}]}}"#;
 const USER: &str = "a:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=";
 
 fn spec(arguments: &str) -> Value {
@@ -45,7 +49,8 @@ fn plan(services: &[&Value], files: &[(&str, &str)], ignored: &[String]) -> Plan
 
         let found = files.iter().filter(|(path, _)| path.starts_with(&wanted));
         let found = found.map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect();
-        input.files.insert(wanted, Ok(found));
+        let contents = if wanted.starts_with("/unreadable") { Err("denied".to_owned()) } else { Ok(found) };
+        input.files.insert(wanted, contents);
     }
 }
 
@@ -107,6 +112,8 @@ fn possible_restriction_prevents_the_switch_until_it_is_ignored() {
             "http: {middlewares: {login: {chain: {middlewares: [a]}}, a: {plugin: {b: c}}}}",
             "login@file",
         ),
+        ("--certificatesresolvers.le.acme.storage=/unreadable", "", "/unreadable"),
+        (WITH_FILE, "tls: {certificates: [{certFile: /d.yml, keyFile: /unreadable}]}", "/unreadable"),
         (WITH_FILE, "http: [", "/d.yml"),
         (WITH_FILE, "# {{ range $a }}", "/d.yml"),
         (WITH_FILE, "http: {routers: {a: {rule: 'Cookie(`a`)', service: b}}}", "http.routers.a"),
@@ -209,6 +216,57 @@ fn pinned_host_ports_prevent_a_switch_to_more_nodes() {
     assert!(!is_refused("host", "node.hostname==vpn", &[], &[]));
     assert!(!is_refused("host", "node.role == manager", &["public"], &[]));
     assert!(!is_refused("ingress", "node.hostname==vpn", &["public"], &[]));
+}
+
+fn data(text: &str) -> Credential {
+    Credential::Data(Secret(text.into()))
+}
+
+#[test]
+fn certificates_of_all_files_are_imported() {
+    let mut spec = spec("--providers.file.directory=/d");
+    put(
+        &mut spec,
+        "TaskTemplate/ContainerSpec/Secrets",
+        json!([{"SecretName": "key", "File": {"Name": "k"}}]),
+    );
+    let files = [
+        ("/d/a.yml", "tls: {certificates: [{certFile: /a, keyFile: /run/secrets/k}]}"),
+        ("/d/b.yml", "tls: {certificates: [{certFile: /b, keyFile: '-----BEGIN'}]}"),
+        ("/d/c.yml", "tls: {stores: {default: {defaultCertificate: {certFile: /c, keyFile: /a}}}}"),
+        ("/a", "A"),
+        ("/b", "B"),
+        ("/c", "C"),
+    ];
+
+    let plan = plan(&[&spec], &files, &[]);
+    assert!(plan.obstacles.is_empty(), "{plan:?}");
+    assert_eq!(plan.certificates["/a"], [data("A"), Credential::Secret("key".into())]);
+    assert_eq!(plan.certificates["/b"], [data("B"), data("-----BEGIN")]);
+    assert_eq!(plan.certificates["/c"], [data("C"), data("A")]);
+}
+
+#[test]
+fn cloudflare_token_is_imported_for_the_names_of_its_certificates() {
+    for variable in ["CF_DNS_API_TOKEN=token", "CLOUDFLARE_DNS_API_TOKEN_FILE=/token"] {
+        let mut spec = spec(&format!("{WITH_DNS}=cloudflare"));
+        put(&mut spec, "TaskTemplate/ContainerSpec/Env", vec![variable]);
+
+        let dns = plan(&[&spec], &[("/acme.json", ACME_JSON), ("/token", "token")], &[]).dns.unwrap();
+        assert_eq!(dns.credential, data("token"));
+        assert_eq!(Vec::from_iter(dns.zones), ["a.test", "b.test"]);
+    }
+}
+
+#[test]
+fn certificates_that_would_not_be_renewed_prevent_the_switch() {
+    for provider in ["cloudflare", "rfc2136", "route53"] {
+        let spec = spec(&format!("{WITH_DNS}={provider}"));
+        assert!(plan(&[&spec], &[], &[]).obstacles.is_empty(), "{provider}");
+
+        let plan = plan(&[&spec], &[("/acme.json", ACME_JSON)], &[]);
+        assert_eq!(subjects(&plan), ["certificatesresolvers.le.acme.dnschallenge"]);
+    }
 }
 
 proptest! {

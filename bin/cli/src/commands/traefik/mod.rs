@@ -1,5 +1,6 @@
 //! Replaces a Traefik service with the ingress, for `shoal ingress enable --traefik-labels`.
 
+mod certificates;
 mod files;
 
 use std::collections::BTreeMap;
@@ -11,7 +12,6 @@ use shoal_stack::json::number;
 use shoal_stack::traefik::{Input, Obstacle, Plan, Traefik, import};
 
 use self::files::Files;
-use super::certificate;
 use crate::args::TraefikSource;
 use crate::client::{Client, filters};
 use crate::error::{CliError, Outcome};
@@ -52,7 +52,7 @@ pub(super) async fn switch(
 
     let mut request = plan.request(flags);
     request.replaced_proxy = replaced_proxy(&service, &plan, &request, &ingress)?;
-    let preview = preview(client, &request).await?;
+    let preview = preview(client, &plan, &request).await?;
     let added = added_nodes(client, &tasks, &preview.ingress).await?;
     plan.check_placement(traefik, &added, &source.traefik_ignore);
 
@@ -70,7 +70,7 @@ pub(super) async fn switch(
     refuse(&plan.obstacles)?;
 
     // Traefik serves until the last request, after which the cluster needs no client to finish.
-    import_certificates(&plan, &files).await;
+    certificates::import(client, &plan, &mut request).await?;
     Ok((client.call(UpdateIngress { request }).await?, Vec::new()))
 }
 
@@ -99,7 +99,8 @@ pub(super) fn refuse(obstacles: &[Obstacle]) -> Outcome {
         return Ok(());
     }
 
-    let mut lines = vec!["cannot replace Traefik without losing a restriction or a route:".to_owned()];
+    let mut lines =
+        vec!["cannot replace Traefik without losing a restriction, a route or a certificate:".to_owned()];
     lines.extend(obstacles.iter().map(|obstacle| format!("  {}", sanitize(&obstacle.to_string()))));
     lines.push("Nothing was changed.".to_owned());
     if let Some(obstacle) = obstacles.iter().find(|it| it.can_be_ignored) {
@@ -186,8 +187,18 @@ async fn plan(mut input: Input<'_>, files: &Files<'_>) -> Plan {
     }
 }
 
-async fn preview(client: &Client, request: &IngressRequest) -> Outcome<IngressResponse> {
-    let request = IngressRequest { dry_run: Some(true), ..request.clone() };
+async fn preview(client: &Client, plan: &Plan, request: &IngressRequest) -> Outcome<IngressResponse> {
+    let mut request = IngressRequest { dry_run: Some(true), ..request.clone() };
+    if plan.dns.is_some() || !plan.obstacles.is_empty() {
+        // The flags may only complete an imported provider, whose secret does not exist yet.
+        request = IngressRequest {
+            dns_provider: None,
+            dns_zones: None,
+            dns_secret: None,
+            dns_delay: None,
+            ..request
+        };
+    }
     let response = client.call(UpdateIngress { request }).await?;
 
     // An older manager ignores the fields that it does not know.
@@ -200,6 +211,7 @@ async fn preview(client: &Client, request: &IngressRequest) -> Outcome<IngressRe
 }
 
 fn print_notes(plan: &Plan, traefik: Traefik<'_>, ingress: &Ingress) {
+    certificates::print_plan(plan);
     for note in &plan.notes {
         print_status!("warning: {}", sanitize(note));
     }
@@ -211,21 +223,5 @@ fn print_notes(plan: &Plan, traefik: Traefik<'_>, ingress: &Ingress) {
              nodes with the label shoal.ingress",
             sanitize(&nodes)
         );
-    }
-}
-
-/// A failure is only reported, because the ingress orders the certificates that it lacks.
-async fn import_certificates(plan: &Plan, files: &Files<'_>) {
-    for path in plan.certificate_files.iter().map(|path| files.traefik.path(path)) {
-        let result = match Box::pin(files.read(&path)).await.map(|mut texts| texts.remove(&path)) {
-            Ok(Some(json)) if !json.is_empty() => {
-                certificate::import(files.client, &path, json.as_bytes()).await
-            }
-            Ok(_) => Ok(()),
-            Err(cause) => Err(CliError::failed(format!("failed to read {path}: {cause}"))),
-        };
-        if let Err(error) = result {
-            print_status!("warning: {}; see `shoal certificate import`", sanitize(&error.to_string()));
-        }
     }
 }
