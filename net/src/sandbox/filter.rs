@@ -69,17 +69,12 @@ const UNRESTRICTED: &[c_long] = &[
 /// The options that may be set, by level. Others could redirect a socket, or load a kernel module.
 const SOCKET_OPTIONS: &[(c_int, c_int)] = &[
     (libc::SOL_SOCKET, libc::SO_KEEPALIVE),
+    // Resets a connection, so that a truncated response does not look complete.
     (libc::SOL_SOCKET, libc::SO_LINGER),
     (libc::SOL_SOCKET, libc::SO_RCVBUF),
-    (libc::SOL_SOCKET, libc::SO_RCVTIMEO),
-    (libc::SOL_SOCKET, libc::SO_SNDBUF),
-    (libc::SOL_SOCKET, libc::SO_SNDTIMEO),
-    (libc::IPPROTO_TCP, libc::TCP_KEEPCNT),
     (libc::IPPROTO_TCP, libc::TCP_KEEPIDLE),
-    (libc::IPPROTO_TCP, libc::TCP_KEEPINTVL),
     (libc::IPPROTO_TCP, libc::TCP_NODELAY),
     (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT),
-    (libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT),
 ];
 
 /// `F_SETOWN` is missing, because it would send signals to another process.

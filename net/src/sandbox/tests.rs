@@ -9,9 +9,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Resource, getppid, getrlimit, setrlimit, test_kill_process};
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{apply_landlock, enter, enter_empty_root, memory_limit, prepare, privileges};
@@ -71,6 +72,7 @@ fn enter_and_try_to_escape(dir: &Path) {
     assert_filtered(passed.connect(&address.into()));
     assert_filtered(passed.send_to_with_flags(b"x", &address.into(), libc::MSG_FASTOPEN));
     assert_filtered(passed.set_broadcast(true));
+    assert_filtered(passed.set_send_buffer_size(1));
     assert_filtered(test_kill_process(parent));
     assert_filtered(Command::new("/bin/true").status());
     assert_filtered(setrlimit(Resource::Data, getrlimit(Resource::Data)));
@@ -133,6 +135,24 @@ fn sandboxed_process_has_no_privileges_and_limited_memory() {
             |bytes: u64| std::hint::black_box(&mut Vec::<u8>::new()).try_reserve(bytes as usize).is_ok();
         assert!(can_allocate(memory_limit() / 8));
         assert!(!can_allocate(memory_limit()));
+    });
+}
+
+#[test]
+fn sandboxed_process_tunes_and_resets_a_connection() {
+    in_child(|_| {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let passed = Socket::from(listener.accept().unwrap().0);
+        enter().unwrap();
+
+        passed.set_tcp_keepalive(&TcpKeepalive::new().with_time(Duration::from_secs(60))).unwrap();
+        passed.set_tcp_notsent_lowat(4_096).unwrap();
+        passed.set_recv_buffer_size(4_096).unwrap();
+        passed.set_linger(Some(Duration::ZERO)).unwrap();
+        drop(passed);
+
+        assert_eq!(io::read_to_string(client).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     });
 }
 
