@@ -368,6 +368,8 @@ impl Counters {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use shoal_model::version::ShoalVersion;
+    use shoal_wire::codec;
 
     use super::*;
 
@@ -440,5 +442,21 @@ mod tests {
         sum.add(&older);
         assert_eq!(sum.ports, [PortStats { open: 1, ..port("web", 80, 3) }]);
         assert_eq!(sum.tasks, [(TaskId::from_u128(1), PortStats { open: 1, ..port("", 0, 3) })]);
+    }
+
+    /// A daemon also reads the statistics of other versions' proxies.
+    #[test]
+    fn format_of_each_version_is_unchanged() {
+        let old =
+            MeshStats { served: 1, served_rejected: 2, cut: 3, evicted: 4, kept: 5, ..MeshStats::default() };
+        let new = MeshStats { rejected: [6, 7, 8, 9, 10], restarts: 11, ..old.clone() };
+
+        for (version, bytes, decoded) in [
+            (ShoalVersion::BASE, vec![0u8, 0, 0, 1, 2, 3, 4, 5, 0], &old),
+            (ShoalVersion::from_number(4), vec![0, 0, 0, 0, 6, 7, 8, 9, 10, 11, 1, 2, 3, 4, 5, 0], &new),
+        ] {
+            assert_eq!(codec::encode_record(&new, version).unwrap(), bytes);
+            assert_eq!(&codec::decode_record::<MeshStats>(&bytes, version).unwrap(), decoded);
+        }
     }
 }

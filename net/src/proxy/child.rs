@@ -253,10 +253,15 @@ fn reply(link: &Link, number: u64, outcome: Outcome) {
 
 #[cfg(test)]
 mod tests {
-    use shoal_model::{ServiceId, TaskId};
+    use std::net::{Ipv4Addr, TcpListener};
+    use std::process::Command;
+
+    use shoal_agent::mesh::{IngressConfig, Listeners};
+    use shoal_model::{NodeId, ServiceId, TaskId};
 
     use super::*;
     use crate::mesh::messages::{Reply, Request};
+    use crate::proxy::session::Calls;
 
     /// Never answers a request that needs the leader.
     struct Leaderless;
@@ -294,5 +299,49 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_proxy_fails_its_probe() {
         assert_eq!(probe(&Link::new()).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    fn ingress_on_free_ports() -> IngressConfig {
+        let sockets = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [http_port, https_port] = sockets.map(|socket| socket.local_addr().unwrap().port());
+        let listeners = Listeners {
+            http_port,
+            https_port,
+            trusted_proxies: Vec::new(),
+            accepts_proxy_protocol: false,
+            has_access_log: false,
+            dashboard: None,
+        };
+        IngressConfig { listeners: Some(Arc::new(listeners)), ..IngressConfig::default() }
+    }
+
+    #[tokio::test]
+    async fn failed_starts_are_counted_and_fail_the_ports() {
+        let config = mesh::Config {
+            node: NodeId::from_u128(1),
+            addr: (Ipv4Addr::LOCALHOST, 0).into(),
+            addresses: Arc::new(Calls::default()),
+            leader: Arc::new(Calls::default()),
+            threads: 1,
+            at: vec![Ipv4Addr::LOCALHOST.into()],
+            overlay: None,
+            ingress: None,
+        };
+        let child = Child::start(config, Arc::new(|| Command::new("/nonexistent"))).unwrap();
+        child.broker.follow(&[]);
+        child.broker.set_ingress(&ingress_on_free_ports());
+
+        let failed_twice = async {
+            while child.stats().await.restarts < 2 {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(Duration::from_secs(30), failed_twice).await.unwrap();
+        let stats = child.stats().await;
+        child.stop().await;
+
+        assert!(stats.warning.starts_with("failed to start the proxy"), "{stats:?}");
+        assert_eq!(stats.ports.len(), 2);
+        assert!(stats.ports.iter().all(|port| !port.error.is_empty()), "{stats:?}");
     }
 }
