@@ -45,11 +45,11 @@ pub fn exchanges(data: &[u8]) {
     crate::mesh::http::fuzz(asked, responded, usize::from(*cut));
 }
 
-/// Fuzzes the ingress's checks of an HTTP/1 request's head. The first byte selects how the
+/// Fuzzes the ingress's handling of a client's bytes. The first byte selects the stage, and how the
 /// client has connected.
 pub fn ingress(data: &[u8]) {
-    let Some((flags, head)) = data.split_first() else { return };
-    crate::mesh::check_ingress_request(*flags, head);
+    let Some((flags, bytes)) = data.split_first() else { return };
+    crate::mesh::fuzz_ingress(*flags, bytes);
 }
 
 /// Fuzzes the DNS server's handling of one message.
@@ -61,4 +61,19 @@ pub fn names(data: &[u8], table: &NameTable) {
 pub fn packets(data: &[u8]) {
     let Some((cut, bytes)) = data.split_first() else { return };
     crate::overlay::fuzz(bytes, usize::from(*cut));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_accept_short_input() {
+        for data in [&b""[..], b"\x02GET / HTTP/1.1\r\nHost: a.test\r\n\r\n"] {
+            for target in [frames, certificate, gossip, exchanges, ingress, packets] {
+                target(data);
+            }
+            names(data, &NameTable::default());
+        }
+    }
 }

@@ -46,7 +46,7 @@
 
 pub mod dns;
 mod driver;
-#[cfg(fuzzing)]
+#[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 pub mod gossip;
 pub mod handover;

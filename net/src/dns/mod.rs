@@ -49,7 +49,7 @@ use crate::runtime::threads::EventThread;
 
 pub use stats::{AddressStats, DnsStats};
 
-#[cfg(fuzzing)]
+#[cfg(any(test, fuzzing))]
 pub(crate) use message::fuzz;
 
 const PORT: u16 = 53;

@@ -720,7 +720,7 @@ proptest! {
 
     #[test]
     fn arbitrary_messages_do_not_panic(bytes in any_bytes()) {
-        message::fuzz(&bytes, &example(29));
+        fuzz(&bytes, &example(29));
     }
 }
 

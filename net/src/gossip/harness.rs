@@ -169,7 +169,7 @@ impl Socket for ChannelSocket {
 }
 
 /// Feeds a node the messages in `data`, each with a two-byte length prefix.
-#[cfg(fuzzing)]
+#[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(mut data: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

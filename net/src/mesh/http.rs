@@ -384,7 +384,7 @@ fn response(bytes: &[u8]) -> Parsed<(u16, Length, bool)> {
 }
 
 /// Checks that parsing in chunks of `cut` bytes gives the same idle state as parsing in one piece.
-#[cfg(fuzzing)]
+#[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(on_request_bytes: &[u8], on_response: &[u8], cut: usize) {
     let (mut whole, mut pieces) = (Exchanges::default(), Exchanges::default());
     whole.on_request_bytes(on_request_bytes);

@@ -70,8 +70,8 @@ pub use broker::{Addresses, Broker, Config, Location};
 pub(crate) use client::RESTART_TIMEOUT;
 pub use in_process::LoadBalancer;
 pub use ingress::DASHBOARD_CLIENT_HEADER;
-#[cfg(fuzzing)]
-pub(crate) use ingress::invariants::check as check_ingress_request;
+#[cfg(any(test, fuzzing))]
+pub(crate) use ingress::fuzzing::fuzz as fuzz_ingress;
 pub(crate) use ingress::public_client;
 pub(crate) use stats::Report;
 pub use stats::{LATENCY_BUCKETS_US, LatencyHistogram, MeshStats, PortStats, REJECTION_REASONS};

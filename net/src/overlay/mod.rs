@@ -44,7 +44,7 @@ use tunnel::Shared;
 
 pub(crate) use host::{prepare, prepare_tunnel};
 pub use nodes::Members;
-#[cfg(fuzzing)]
+#[cfg(any(test, fuzzing))]
 pub(crate) use tunnel::fuzz;
 
 /// Interval between passes while nothing changes. They expire addresses and repeat conntrack scans.

@@ -401,7 +401,7 @@ async fn pass(shared: &Shared, counters: &PeerCounters, from: NodeId, packet: &[
 }
 
 /// Fuzz target that decodes `data` as a tunnel stream in chunks of `cut` bytes.
-#[cfg(fuzzing)]
+#[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(data: &[u8], cut: usize) {
     let mut packets = Packets::default();
     for mut bytes in data.chunks(cut.max(1)) {

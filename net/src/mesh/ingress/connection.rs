@@ -130,7 +130,7 @@ fn take_turn<F: Future + ?Sized>(
     output.map(Ok)
 }
 
-async fn serve_http(
+pub(super) async fn serve_http(
     downstream: Arc<Downstream>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> io::Result<()> {

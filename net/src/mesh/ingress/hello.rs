@@ -85,7 +85,7 @@ fn asks_for_challenge(accepted: &Accepted) -> bool {
 
 /// Returns the server name in a hello that rustls rejects but a task may accept, such as one of
 /// TLS 1.0. The name is empty if the hello has none.
-fn name_in_rejected(mut records: &[u8]) -> Option<String> {
+pub(super) fn name_in_rejected(mut records: &[u8]) -> Option<String> {
     let mut handshake = Vec::new();
     while records.first() == Some(&HANDSHAKE_RECORD) {
         handshake.extend_from_slice(take_vector(&mut records, 3, 2)?);

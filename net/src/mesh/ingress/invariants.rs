@@ -22,14 +22,13 @@ const CLIENT: &str = "192.0.2.7";
 
 /// Checks the exchange for the head of an HTTP/1 request, and returns whether there is one. The
 /// three lowest bits of `flags` select a trusted peer, TLS and HTTP/2.
-pub(crate) fn check(flags: u8, bytes: &[u8]) -> bool {
+pub(super) fn check(flags: u8, bytes: &[u8]) -> bool {
     let is_trusted = flags & 1 != 0;
     let is_tls = flags & 2 != 0;
     let version = if flags & 4 != 0 { Version::HTTP_2 } else { Version::HTTP_11 };
 
     let Some(sent) = parse(bytes, version) else { return false };
-    let server = SocketAddr::from(([198, 51, 100, 1], if is_tls { 443 } else { 80 }));
-    let peer = Peer::new(SocketAddr::from(([192, 0, 2, 7], 40_000)), server, is_tls);
+    let peer = peer([192, 0, 2, 7].into(), is_tls);
     let trust = if is_trusted { Trust::new(&[peer.addr.ip().into()], &[]) } else { Trust::default() };
     let Ok(exchange) = Exchange::new(sent.clone(), &peer, &trust) else { return false };
 
@@ -45,6 +44,11 @@ pub(crate) fn check(flags: u8, bytes: &[u8]) -> bool {
     check_caller(&sent, &peer, &trust, &exchange);
     check_selection(exchange, is_tls);
     true
+}
+
+pub(super) fn peer(client: IpAddr, is_tls: bool) -> Peer {
+    let server = SocketAddr::from(([198, 51, 100, 1], if is_tls { 443 } else { 80 }));
+    Peer::new(SocketAddr::new(client, 40_000), server, is_tls)
 }
 
 fn parse(bytes: &[u8], version: Version) -> Option<Parts> {
@@ -119,21 +123,25 @@ fn site(prefixes: &[String]) -> Site {
         ("api", Rule::PathPrefix("/api".into()), open(vec![Middleware::StripPrefix(prefixes.to_vec())])),
         ("rest", Rule::PathPrefix("/".into()), open(Vec::new())),
     ] {
-        site.add_route(Arc::new(HttpRoute {
-            service: None,
-            name: name.into(),
-            rule,
-            priority: 0,
-            is_tenants: false,
-            tenant: None,
-            is_https: true,
-            is_passthrough: false,
-            plain: Plain::Redirect,
-            wildcards: Vec::new(),
-            action,
-        }));
+        site.add_route(route(name, rule, action));
     }
     site
+}
+
+pub(super) fn route(name: &str, rule: Rule, action: Result<Action, String>) -> Arc<HttpRoute> {
+    Arc::new(HttpRoute {
+        service: None,
+        name: name.into(),
+        rule,
+        priority: 0,
+        is_tenants: false,
+        tenant: None,
+        is_https: true,
+        is_passthrough: false,
+        plain: Plain::Redirect,
+        wildcards: Vec::new(),
+        action,
+    })
 }
 
 /// No server may find a closed path in a request that an open route forwards.

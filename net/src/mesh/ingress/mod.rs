@@ -26,6 +26,8 @@ mod downstream;
 mod exchange;
 mod external;
 mod forwarding;
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzzing;
 mod handler;
 mod handshake;
 mod headers;
@@ -33,7 +35,7 @@ mod health;
 mod hello;
 mod hop;
 #[cfg(any(test, fuzzing))]
-pub(super) mod invariants;
+mod invariants;
 mod lease;
 mod ledger;
 mod login;

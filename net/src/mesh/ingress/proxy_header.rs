@@ -14,6 +14,7 @@ const V1_PREFIX: &[u8] = b"PROXY ";
 /// The interval at which an incomplete header is checked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct ProxiedClient {
     pub(super) addr: SocketAddr,
     /// Whether the client uses TLS. On the plain port, the proxy has then terminated it.
@@ -27,8 +28,9 @@ impl ProxiedClient {
     }
 }
 
-struct Header {
-    length: usize,
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    pub(super) length: usize,
     /// `None` for the proxy's own connections, such as health checks.
     client: Option<ProxiedClient>,
 }
@@ -54,7 +56,7 @@ pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Option<ProxiedCli
 }
 
 /// Returns `None` if more bytes may complete the header.
-fn parse(bytes: &[u8]) -> io::Result<Option<Header>> {
+pub(super) fn parse(bytes: &[u8]) -> io::Result<Option<Header>> {
     match HeaderResult::parse(bytes) {
         HeaderResult::V1(Ok(header)) => {
             let client = match header.addresses {
