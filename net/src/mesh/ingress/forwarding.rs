@@ -5,7 +5,7 @@ use hyper::header::{HeaderName, HeaderValue};
 
 use super::caller::{Caller, FORWARDED_FOR, FORWARDED_PROTO};
 use super::downstream::Peer;
-use super::headers::{remove_headers, value};
+use super::headers::{is_unusual, remove_headers, value};
 
 pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
@@ -20,7 +20,7 @@ fn remove_untrusted(headers: &mut HeaderMap, is_trusted: bool) {
     let mut kept = Vec::new();
     if is_trusted {
         for (name, value) in headers.iter() {
-            if is_forwarding(name.as_str()) && !name.as_str().contains(['_', '.']) {
+            if is_forwarding(name.as_str()) && !name.as_str().contains(is_unusual) {
                 kept.push((name.clone(), value.clone()));
             }
         }

@@ -19,12 +19,17 @@ pub(super) fn has_item(headers: &HeaderMap, name: HeaderName, item: &str) -> boo
     items(headers, name).any(|other| other.eq_ignore_ascii_case(item))
 }
 
+/// Returns whether a server may read this character of a name as `-`.
+pub(super) const fn is_unusual(character: char) -> bool {
+    !character.is_ascii_alphanumeric() && character != '-'
+}
+
 /// Removes the headers that `is_removed` selects. It gets each name with `-` for other punctuation,
 /// because many servers do not distinguish `X-User` from `X_User`.
 pub(super) fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&str) -> bool) {
-    let is_other = |it: char| !it.is_ascii_alphanumeric() && it != '-';
-    let is_selected =
-        |name: &str| is_removed(name) || name.contains(is_other) && is_removed(&name.replace(is_other, "-"));
+    let is_selected = |name: &str| {
+        is_removed(name) || name.contains(is_unusual) && is_removed(&name.replace(is_unusual, "-"))
+    };
 
     let names: Vec<_> = headers.keys().filter(|name| is_selected(name.as_str())).cloned().collect();
     for name in names {

@@ -72,6 +72,7 @@ async fn trusted_proxy_describes_its_own_client() {
         .header("x-forwarded-for", VISITOR)
         .header("x-forwarded-host", "public.test")
         .header("x-forwarded-proto", "https")
+        .header("x-forwarded-client~cert", "passed on from the visitor")
         .header("x_forwarded_for", "passed on from the visitor");
 
     let received = fixture.forward(request).await;
@@ -81,6 +82,7 @@ async fn trusted_proxy_describes_its_own_client() {
     assert_eq!(received.header("x-forwarded-proto"), "https");
     assert_eq!(received.header("x-forwarded-port"), "443");
     assert_eq!(received.header("x_forwarded_for"), "");
+    assert_eq!(received.header("x-forwarded-client~cert"), "");
 }
 
 #[tokio::test]
