@@ -72,7 +72,7 @@ impl Exchange {
         forwarding::describe(headers, &caller, peer, authority.clone());
 
         let normal_path = check_path(head.uri.path())?;
-        head.uri = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        head.uri = origin_form(&head.uri).ok_or(StatusCode::BAD_REQUEST)?;
 
         Ok(Self {
             head,
@@ -154,6 +154,16 @@ impl Exchange {
             let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             decode(key) == name && test(&decode(value))
         })
+    }
+}
+
+/// Removes the scheme and the authority, after which the path may be empty.
+fn origin_form(uri: &Uri) -> Option<Uri> {
+    let target = uri.path_and_query()?;
+    match target.as_str() {
+        "/" => Some(Uri::default()),
+        query if query.starts_with('?') => format!("/{query}").parse().ok(),
+        _ => Some(target.clone().into()),
     }
 }
 

@@ -79,6 +79,7 @@ fn check_target(sent: &Parts, exchange: &Exchange) {
     let uri = &exchange.head.uri;
     assert_ne!(exchange.head.method, Method::CONNECT);
     assert!(uri.authority().is_none() && uri.path().starts_with('/'), "{uri} should be in origin form");
+    assert!(exchange.target().starts_with('/'), "{} should have a path", exchange.target());
     assert_eq!(uri.query(), sent.uri.query());
     assert_eq!(uri.path(), sent.uri.path());
     check_segments(uri.path());
@@ -246,5 +247,12 @@ fn check_untrusted(peer: &Peer, exchange: &Exchange) {
             }
         };
         assert_eq!(value.as_bytes(), expected.as_bytes(), "{name}");
+    }
+}
+
+#[test]
+fn absolute_target_without_a_path_gets_the_root() {
+    for target in ["http://a.test", "http://a.test#/x", "http://a.test?x=1"] {
+        assert!(check(0, format!("GET {target} HTTP/1.1\r\nHost: a.test\r\n\r\n").as_bytes()), "{target}");
     }
 }
