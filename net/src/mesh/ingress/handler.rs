@@ -158,20 +158,38 @@ async fn maintenance_page(
     listeners: &Listeners,
     mut maintenance: Maintenance,
 ) -> Option<Response> {
+    let mut page = ask_catch_all(downstream, listeners, &mut maintenance).await?;
+
+    // A file server has its page only at the root.
+    if page.status() == StatusCode::NOT_FOUND
+        && let Some(mut root) = maintenance.at_root()
+        && let Some(index) = ask_catch_all(downstream, listeners, &mut root).await
+        && index.status() == StatusCode::OK
+    {
+        page = index;
+    }
+
+    match page.status().as_u16() {
+        200 if maintenance.is_asset => Some(pages::with_status(page, StatusCode::OK)),
+        200 | 404 | 503 => Some(pages::with_status(page, StatusCode::SERVICE_UNAVAILABLE)),
+        _ => None,
+    }
+}
+
+async fn ask_catch_all(
+    downstream: &Downstream,
+    listeners: &Listeners,
+    maintenance: &mut Maintenance,
+) -> Option<Response> {
     let route = maintenance.route(downstream).await?;
-    let Maintenance { mut request, credentials, is_asset, .. } = maintenance;
+    let Maintenance { mut request, credentials, .. } = maintenance.clone();
     credentials.lend(&mut request);
 
     let counters = downstream.shared.ingress.site().counters_of(&route);
     let mut visit = Visit::new(None, request.caller.ip, Instant::now());
     let body = RequestBody::default();
-    let page = serve_route(downstream, listeners, &route, counters.as_ref(), &mut visit, request, body).await;
-
-    match page.status().as_u16() {
-        200 if is_asset => Some(pages::with_status(page, StatusCode::OK)),
-        200 | 404 | 503 => Some(pages::with_status(page, StatusCode::SERVICE_UNAVAILABLE)),
-        _ => None,
-    }
+    let page = serve_route(downstream, listeners, &route, counters.as_ref(), &mut visit, request, body);
+    Some(Box::pin(page).await)
 }
 
 /// A request as the access log shows it. The query is omitted, because it often has credentials.

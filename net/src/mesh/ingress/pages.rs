@@ -149,6 +149,7 @@ impl Credentials {
 }
 
 /// The request for the maintenance page of a stopped service.
+#[derive(Clone)]
 pub(super) struct Maintenance {
     pub(super) request: Exchange,
     pub(super) credentials: Credentials,
@@ -181,6 +182,17 @@ impl Maintenance {
         let partial = is_partial(route).then(|| Arc::clone(route));
         let credentials = Credentials::of(exchange);
         Some(Box::new(Self { request, credentials, is_asset, is_tenants: route.is_tenants, partial }))
+    }
+
+    /// Returns the request for the page at `/`, unless this is that request or one for an asset.
+    pub(super) fn at_root(&self) -> Option<Self> {
+        if self.is_asset || self.request.path() == "/" {
+            return None;
+        }
+
+        let mut root = self.clone();
+        root.request.set_path("/").ok()?;
+        Some(root)
     }
 
     /// Returns the route that the request would have without the stopped services, if that is a

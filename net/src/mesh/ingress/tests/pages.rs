@@ -146,6 +146,21 @@ async fn pages_keep_the_cors_and_hsts_headers_of_their_route() {
 }
 
 #[tokio::test]
+async fn path_that_the_catch_all_lacks_gets_its_index() {
+    let mut fixture = Fixture::without_task();
+    fixture.deploy("page", CATCH_ALL);
+    let files = Stub::responding(|request| match request.target().as_str() {
+        "/" => response(200, &[], "sorry"),
+        _ => response(404, &[], "no such file"),
+    });
+    fixture.start_task("page", files);
+
+    let reply = fixture.send(get("http://a.test/cart")).await;
+    assert_eq!(reply.status, 503);
+    assert_eq!(reply.body, "sorry");
+}
+
+#[tokio::test]
 async fn missing_page_replaces_no_error() {
     let mut fixture = Fixture::without_task();
     fixture.deploy("page", "");
