@@ -58,7 +58,7 @@ pub(crate) async fn update(
     // A dry run shows the routes while the proxy that the ingress replaces still has the ports.
     let mut after = state.with_ingress(IngressSettings { changed_at: clock::now(), ..settings.clone() });
     require_unused(&state, &settings, &removed)?;
-    let mut warnings = Vec::new();
+    let mut warnings = dropped_defaults(&state, &settings);
     match ingress::check_settings(&state, &settings) {
         Err(error) if is_dry_run => warnings.push(error.to_string()),
         checked => checked?,
@@ -89,6 +89,18 @@ fn admit_proxy(context: &Context, state: &State, proxy: v1::ReplacedProxy) -> Re
     let (spec, _) = services::convert_spec(context, *json, None, state)?;
     let facts = Facts { now: clock::now(), is_fresh: false, image: ImageFact::Skipped };
     Ok(admit(state, None, ServiceRequest::Update { target, update: spec.into() }, &facts)?)
+}
+
+/// Returns a warning for each default middleware that `settings` lack. A user who means to add one
+/// replaces the list, which can open every route.
+fn dropped_defaults(state: &State, settings: &IngressSettings) -> Vec<String> {
+    let old = state.ingress().settings.iter().flat_map(|old| &old.default_middlewares);
+    let warning = |name: &String| {
+        format!(
+            "middleware {name} no longer applies to all routes: to keep it, add --default-middleware {name}"
+        )
+    };
+    old.filter(|name| !settings.default_middlewares.contains(name)).map(warning).collect()
 }
 
 /// Requires that no route needs the middlewares that were removed from `settings`.

@@ -102,6 +102,18 @@ async fn route_is_not_ready_with_missing_pages_or_an_unused_outside_server() {
 }
 
 #[tokio::test]
+async fn replaced_default_middleware_causes_a_warning() {
+    let team = Team::new().await;
+    let options = json!({"office.ipallowlist.sourcerange": "192.0.2.0/24", "zip.compress": "true"});
+
+    for (name, is_dropped) in [("office", false), ("office", false), ("zip", true)] {
+        let request = json!({"MiddlewaresAdd": options, "DefaultMiddlewares": [name]});
+        let reply = team.call(ROOT, "POST", INGRESS, &request).await.json();
+        assert_eq!(reply["Warnings"].to_string().contains("office no longer"), is_dropped, "{reply}");
+    }
+}
+
+#[tokio::test]
 async fn middleware_and_users_file_are_kept_while_a_route_needs_them() {
     let team = Team::new().await;
     let users = json!({"Name": "users", "Data": "YW5uOiRhcHIxJEg2dXNra2tXJElnWExQNmV3VHJTdUJrVHJxRTh3ai8="});
