@@ -133,11 +133,11 @@ impl Plan {
     }
 
     pub(super) fn refuse(&mut self, subject: &str, problem: impl fmt::Display) {
-        self.obstacles.push(Obstacle {
-            subject: subject.into(),
-            problem: problem.to_string(),
-            can_be_ignored: true,
-        });
+        let obstacle =
+            Obstacle { subject: subject.into(), problem: problem.to_string(), can_be_ignored: true };
+        if !self.obstacles.contains(&obstacle) {
+            self.obstacles.push(obstacle);
+        }
     }
 
     /// Refuses TLS options that apply to all routers, and may require client certificates.

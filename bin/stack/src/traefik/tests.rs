@@ -45,7 +45,7 @@ fn plan(services: &[&Value], files: &[(&str, &str)], ignored: &[String]) -> Plan
     loop {
         let plan = import(&input);
         let Some(wanted) = plan.wanted.first().cloned() else { return plan };
-        assert!(!plan.obstacles.is_empty());
+        assert!(!plan.obstacles.is_empty() || ignored.contains(&wanted));
 
         let found = files.iter().filter(|(path, _)| path.starts_with(&wanted));
         let found = found.map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect();
@@ -106,6 +106,7 @@ fn possible_restriction_prevents_the_switch_until_it_is_ignored() {
         ("--entrypoints.secure.proxyprotocol.trustedips=10.0.0.1", "", "entrypoints.web.proxyprotocol"),
         ("--providers.file.directory=/rules", "", "/rules"),
         ("--configFile=/missing.yml", "", "/missing.yml"),
+        ("--configFile=/traefik.yml", "", "/traefik.yml"),
         (login, "", "login@file"),
         (
             login,
