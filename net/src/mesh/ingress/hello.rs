@@ -9,12 +9,12 @@ use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
-use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_util::io::InspectReader;
 
 use super::caller::Caller;
 use super::downstream::Downstream;
-use super::handshake::{self, Secured};
 use super::{passthrough, tls};
 
 const HELLO_BYTES_MAX: u64 = 32 << 10;
@@ -28,7 +28,7 @@ pub(super) async fn accept(
     downstream: &Downstream,
     mut stream: TcpStream,
     limit: Duration,
-) -> io::Result<Option<Secured>> {
+) -> io::Result<Option<Box<TlsStream<TcpStream>>>> {
     let deadline = Instant::now() + limit;
     let (mut received, mut alert) = (Vec::new(), Vec::new());
     let accepted = timeout_at(deadline, read(&mut stream, &mut received, &mut alert)).await?;
@@ -45,7 +45,7 @@ pub(super) async fn accept(
         && accepted.as_ref().is_ok_and(asks_for_challenge)
     {
         let config = tls::challenge_server(name, response)?;
-        let handshake = handshake::complete(accepted?, stream, config);
+        let handshake = StartHandshake::from_parts(accepted?, stream).into_stream(config);
         timeout_at(deadline, Box::pin(async { handshake.await?.shutdown().await })).await??;
         return Ok(None);
     }
@@ -67,8 +67,8 @@ pub(super) async fn accept(
     timeout_at(deadline, stream.write_all(&alert)).await??;
 
     let config = ingress.tls_config().ok_or(io::ErrorKind::Unsupported)?;
-    let handshake = handshake::complete(accepted?, stream, config);
-    Ok(Some(timeout_at(deadline, handshake).await??))
+    let handshake = StartHandshake::from_parts(accepted?, stream).into_stream(config);
+    Ok(Some(Box::new(timeout_at(deadline, handshake).await??)))
 }
 
 /// Reads a hello of any number of packets and records, and copies all input to `received`.

@@ -29,7 +29,6 @@ mod forwarding;
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzzing;
 mod handler;
-mod handshake;
 mod headers;
 mod health;
 mod hello;
