@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use shoal_agent::overlay::OverlayTable;
+use shoal_agent::overlay::{OverlayTable, VirtualIp};
 use shoal_model::{BRIDGE_PREFIX, NetworkId, NetworkInfo, NodeId};
 
 use super::drop_counters::DropReason;
@@ -39,6 +39,13 @@ pub(super) struct LocalNetworks {
 impl LocalNetworks {
     fn bridges(&self) -> impl Iterator<Item = (String, &Arc<NetworkInfo>)> {
         self.networks.values().map(|network| (network.id.bridge(), network))
+    }
+
+    /// Returns the backends of `vip` that get new connections from this host.
+    fn targets(&self, vip: &VirtualIp) -> Vec<IpAddr> {
+        let is_local = |ip: &IpAddr| self.addresses.contains_key(ip);
+        let stays_local = vip.prefers_local && vip.backends.iter().any(is_local);
+        vip.backends.iter().copied().filter(|ip| !stays_local || is_local(ip)).collect()
     }
 }
 
@@ -139,8 +146,9 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
             }
             let name = format!("virtual_{}", address.to_string().replace(['.', ':'], "_"));
             leads.insert(address.to_string(), format!(" : goto {name}"));
-            let count = behind.backends.len();
-            let backends = behind.backends.iter().cycle().skip(usize::from(here.round_robin_offset) % count);
+            let targets = here.targets(behind);
+            let count = targets.len();
+            let backends = targets.iter().cycle().skip(usize::from(here.round_robin_offset) % count);
             let turns = backends.take(count).enumerate().map(|(turn, ip)| format!("{turn} : {ip}"));
             let rule = format!("dnat {keyword} to numgen inc mod {count} map {{ {} }}", list(turns));
             rules.chains.insert(name, rule);
@@ -301,7 +309,7 @@ pub(super) fn neighbours(here: &LocalNetworks, table: &OverlayTable) -> BTreeSet
 
 #[cfg(test)]
 mod tests {
-    use shoal_model::Pool;
+    use shoal_model::{Balance, Pool};
 
     use super::super::tests::{change, info, ip};
     use super::*;
@@ -342,6 +350,23 @@ mod tests {
         let text = rules(&LocalNetworks { round_robin_offset: 3, ..here(false) }, &table).whole();
         assert!(text.contains("map { 0 : 10.1.0.4, 1 : 10.1.0.3 }"), "{text}");
         assert!(text.contains("ct status dnat oifname \"shl-*\" masquerade"), "{text}");
+    }
+
+    #[test]
+    fn local_balancing_keeps_virtual_ip_on_a_host_that_has_a_backend() {
+        for (balance, first, expected) in [
+            (Balance::Local, "10.1.0.3", "mod 1 map { 0 : 10.1.0.3 }"),
+            (Balance::Local, "10.1.0.4", "mod 2 map { 0 : 10.1.0.4, 1 : 10.1.0.5 }"),
+            (Balance::PerRequest, "10.1.0.3", "mod 2 map { 0 : 10.1.0.3, 1 : 10.1.0.5 }"),
+        ] {
+            let mut added = change(1, "10.1.0.2", &[first, "10.1.0.5"]);
+            Arc::make_mut(added.after.as_mut().unwrap()).options.balance = balance;
+            let mut table = OverlayTable::default();
+            table.follow(&added);
+
+            let text = rules(&here(true), &table).whole();
+            assert!(text.contains(expected), "{text}");
+        }
     }
 
     #[test]

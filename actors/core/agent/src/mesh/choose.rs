@@ -43,9 +43,12 @@ pub fn choose(
     };
     let ranked = route.backends.iter().filter_map(|backend| {
         let load = load(backend);
-        let is_remote = balance == Balance::Local && backend.node != here;
+        let is_fallback = balance == Balance::Local && backend.node != here;
+        let loses_tie = balance == Balance::LeastConnections && backend.node != here;
         let leaves_session = matches!(turn, SelectionCause::Sticky(task, _) if task != backend.task);
-        let rank = (load.failed, leaves_session, is_remote, if counts_load { load.open } else { 0 });
+        let open = if counts_load { load.open } else { 0 };
+
+        let rank = (load.failed, leaves_session, is_fallback, open, loses_tie);
         (!load.tried).then_some((rank, &**backend))
     });
     let mut best: Vec<_> = ranked.collect();

@@ -315,6 +315,28 @@ fn backend_selection_follows_load_balancing_mode() {
 }
 
 #[test]
+fn least_connections_prefers_local_task_unless_it_is_busier() {
+    let mut followed = Followed::new();
+    followed.write(vec![Write::ServiceCreate(Box::new(service(1, 80)))]);
+    let mut route = Route::clone(followed.table.routes().next().unwrap());
+    route.backends = vec![backend(1, 1), backend(2, 2), backend(3, 3)].into();
+    route.options.balance = Balance::LeastConnections;
+
+    let here = NodeId::from_u128(2);
+    let equal = Load { open: 4, ..Load::default() };
+    let chosen = |local: Load, turn| {
+        let load = |backend: &Backend| if backend.node == here { local } else { equal };
+        choose(&route, load, here, turn).unwrap().task.as_u128()
+    };
+    let turns = |local| [0, 1, 2].map(|count| chosen(local, SelectionCause::New(count)));
+
+    assert_eq!(turns(equal), [2; 3]);
+    assert_eq!(turns(Load { open: 5, ..equal }), [1, 3, 1]);
+    assert_eq!(turns(Load { failed: true, ..equal }), [1, 3, 1]);
+    assert_eq!(chosen(equal, SelectionCause::Sticky(TaskId::from_u128(3), 0)), 3);
+}
+
+#[test]
 fn canary_rollout_forces_per_request_balancing_until_promotion() {
     let (mut followed, mut web) = (Followed::new(), service(1, 80));
     web.spec.labels.insert(BALANCE.key.into(), "local".into());

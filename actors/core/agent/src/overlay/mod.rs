@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use shoal_model::{NetworkId, NodeId, TaskId};
+use shoal_model::{Balance, NetworkId, NodeId, TaskId};
 
 use crate::mesh::{Backend, RouteChange, RouteOwner};
 
@@ -33,6 +33,8 @@ pub struct VirtualIp {
     pub backends: OrdSet<IpAddr>,
     /// Whether a backend is expected soon, so that new clients should wait for it.
     pub is_replacing: bool,
+    /// Whether a node that has backends uses only its own.
+    pub prefers_local: bool,
 }
 
 /// Time allowed for a container to exit after the stop signal, which is sent once its connections
@@ -122,7 +124,9 @@ impl OverlayTable {
                     backends.extend(after.backends.iter().flat_map(of));
                 }
                 let is_replacing = after.options.is_replacing;
-                self.vips.insert(*address, (after.owner, VirtualIp { network, backends, is_replacing }));
+                let prefers_local = after.options.balance == Balance::Local;
+                let vip = VirtualIp { network, backends, is_replacing, prefers_local };
+                self.vips.insert(*address, (after.owner, vip));
             }
         }
     }

@@ -146,7 +146,8 @@ registry! {
             Service, values::DEADLINE, default "10m";
     }
     "Networking" => {
-        /// How published ports distribute traffic over tasks.
+        /// How published ports and the ingress distribute traffic over tasks. `local` also applies
+        /// to virtual IPs.
         BALANCE: Balance = "shoal.balance",
             Service, values::BALANCE, default "round-robin";
         /// Resolves the service's names to a task's own address within that task, instead of the

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How published ports distribute traffic over tasks.
+/// How published ports and the ingress distribute traffic over tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Balance {
     /// Each new connection goes to the next task.
@@ -11,10 +11,11 @@ pub enum Balance {
     /// Round robin, with HTTP/1 keep-alive connections also moving to the next task after each
     /// response.
     PerRequest,
-    /// The task with the fewest connections from the node that accepted the client.
+    /// The task with the fewest connections from the node that accepted the client. A task on that
+    /// node wins a tie.
     LeastConnections,
     /// Round robin over the tasks on the node that accepted the client. Falls back to other nodes
-    /// if no local task accepts connections.
+    /// if no local task accepts connections. This is the only mode that also affects virtual IPs.
     Local,
 }
 
