@@ -8,7 +8,7 @@ use shoal_model::{NetworkId, PortConfig, TaskId};
 
 use super::parse::{self, PortName, TaskName};
 use super::table::{NameTable, Scope};
-use crate::mesh::{Backend, Route, RouteOwner};
+use crate::mesh::{Backend, Reach, Route, RouteOwner};
 
 /// Maximum number of addresses in an answer. More would not fit in a DNS message.
 const ADDRESSES_MAX: usize = 2048;
@@ -105,30 +105,60 @@ struct Found<'a> {
 }
 
 impl Found<'_> {
-    /// Returns the matching addresses. Clients inside the cluster get those of the first network
-    /// that has any, so that a task is not listed once per shared network.
+    /// Returns the matching addresses, preferring those that lead to a healthy task.
     fn addresses(&self, scope: &Scope, kind: QueryKind, turn: u64) -> Answer {
-        let (mut all, mut last) = (Vec::new(), None);
-        for (network, route) in &self.entries {
-            let is_next = last.replace(*network).is_some_and(|last| last != *network);
-            if is_next && !all.is_empty() && *scope != Scope::All {
-                break;
-            }
-            let tasks = route.backends.iter().filter(|backend| self.name_kind.takes(backend));
-            let healthy: Vec<IpAddr> = tasks.flat_map(|task| addresses(task, *network)).copied().collect();
-            let entry = route.networks.iter().find(|entry| entry.network.id == *network);
-            match entry
-                .filter(|entry| matches!(self.name_kind, NameKind::Service) && !entry.addresses.is_empty())
-            {
-                // Omit a virtual IP that has no healthy backends.
-                Some(_) if healthy.is_empty() && !route.options.is_replacing => {}
-                Some(entry) => all.extend_from_slice(&entry.addresses),
-                None => all.extend(healthy),
-            }
+        let mut all = self.gather(scope, |network, route| self.healthy(network, route));
+        if all.is_empty() {
+            all = self.gather(scope, |network, route| self.not_healthy(network, route));
+            // Two tasks of a slot can have the same address.
+            all.sort_unstable();
+            all.dedup();
         }
+
         all.retain(|address| kind.matches_family(address));
         rotate_and_truncate(&mut all, turn, ADDRESSES_MAX);
         if all.is_empty() { Answer::Empty } else { Answer::Addresses(all) }
+    }
+
+    /// Collects the addresses of the entries. Clients inside the cluster get those of the first
+    /// network that has any, so that a task is not listed once per shared network.
+    fn gather(&self, scope: &Scope, of: impl Fn(NetworkId, &Route) -> Vec<IpAddr>) -> Vec<IpAddr> {
+        let mut all = Vec::new();
+        for entries in self.entries.chunk_by(|one, next| one.0 == next.0) {
+            all.extend(entries.iter().flat_map(|(network, route)| of(*network, route)));
+            if !all.is_empty() && *scope != Scope::All {
+                break;
+            }
+        }
+        all
+    }
+
+    fn healthy(&self, network: NetworkId, route: &Route) -> Vec<IpAddr> {
+        let tasks = route.backends.iter().filter(|backend| self.name_kind.takes(backend));
+        let healthy: Vec<IpAddr> = tasks.flat_map(|task| addresses(task, network)).copied().collect();
+
+        let is_served = !healthy.is_empty() || route.options.is_replacing;
+        self.virtual_ips(network, route).filter(|_| is_served).unwrap_or(healthy)
+    }
+
+    /// Returns the addresses that do not depend on health: virtual IPs, and those of a task that is
+    /// asked for by its own name. The members of a quorum must find each other to become healthy.
+    fn not_healthy(&self, network: NetworkId, route: &Route) -> Vec<IpAddr> {
+        let names_task =
+            matches!(self.name_kind, NameKind::Task(_)) || matches!(route.owner, RouteOwner::Hostname(_));
+        if !names_task {
+            return self.virtual_ips(network, route).unwrap_or_default();
+        }
+
+        let tasks = route.others.iter().filter(|task| task.reach < Reach::Down && self.name_kind.takes(task));
+        tasks.flat_map(|task| addresses(task, network)).copied().collect()
+    }
+
+    /// Returns the route's virtual IPs, if it has any and the name refers to them.
+    fn virtual_ips(&self, network: NetworkId, route: &Route) -> Option<Vec<IpAddr>> {
+        let membership = route.networks.iter().find(|it| it.network.id == network)?;
+        let applies = matches!(self.name_kind, NameKind::Service) && !membership.addresses.is_empty();
+        applies.then(|| membership.addresses.clone())
     }
 
     /// Returns the SRV targets for a port, or `None` if there is no such port.

@@ -168,10 +168,31 @@ fn service_without_vip_resolves_to_task_addresses() {
 }
 
 #[test]
-fn service_without_healthy_tasks_gives_empty_answer() {
-    for name in ["idle", "tasks.idle", "idle.front", "idle.1"] {
-        assert_eq!(a(&[1], name), Answer::Empty, "{name}");
-    }
+fn service_without_healthy_tasks_resolves_only_to_its_virtual_ip() {
+    assert_eq!(a(&[1], "idle"), addresses([(1, 15)]));
+    assert_eq!(a(&[1], "tasks.idle"), Answer::Empty);
+
+    let mut db = route(1, "db", &[(2, 0)], &[]);
+    db.others = vec![task(21, Slot::Replica(1), &[2])].into();
+    assert_eq!(table([db]).answer(&scope(&[2]), "db", QueryKind::A, 0), Answer::Empty);
+}
+
+#[test]
+fn hostname_resolves_to_starting_task_unless_a_healthy_one_shares_it() {
+    let healthy = |id: u8| Route {
+        owner: RouteOwner::Hostname(TaskId::from_u128(id.into())),
+        ..attached(id, "etcd-1", &[2], &[])
+    };
+    let starting = |reach| Route {
+        backends: Backends::default(),
+        others: vec![Backend { reach, ..task(21, Slot::Replica(1), &[2]) }].into(),
+        ..healthy(21)
+    };
+    let resolve = |routes: Vec<Route>| table(routes).answer(&scope(&[2]), "etcd-1", QueryKind::A, 0);
+
+    assert_eq!(resolve(vec![starting(Reach::Up)]), addresses([(2, 21)]));
+    assert_eq!(resolve(vec![starting(Reach::Up), healthy(22)]), addresses([(2, 22)]));
+    assert_eq!(resolve(vec![starting(Reach::Down)]), Answer::Empty);
 }
 
 #[test]
@@ -224,8 +245,8 @@ fn task_name_resolves_to_address_of_that_task() {
     assert_eq!(a(&[3], &format!("agent.{node}")), addresses([(3, 51)]));
     assert_eq!(a(&[3], &format!("agent.{node}.{}", id(51))), addresses([(3, 51)]));
     // These tasks are starting or stopping.
-    assert_eq!(a(&[1], "web.3"), Answer::Empty);
-    assert_eq!(a(&[1], &format!("web.2.{}", id(23))), Answer::Empty);
+    assert_eq!(a(&[1], "web.3"), addresses([(1, 24)]));
+    assert_eq!(a(&[1], &format!("web.2.{}", id(23))), addresses([(1, 23)]));
     for name in
         ["web.4", "web.01", "web.+1", "www.1", &format!("web.1.{}", id(22)), &format!("web.{}", id(21))]
     {
@@ -445,10 +466,13 @@ fn any_scope() -> impl Strategy<Value = Scope> {
     ]
 }
 
-/// Returns the virtual IPs and healthy task addresses in `scope`.
-fn visible(routes: &BTreeMap<RouteOwner, Arc<Route>>, scope: &Scope) -> BTreeSet<IpAddr> {
+/// Returns the virtual IPs and healthy task addresses in `scope`. If `name` contains a slot, it may
+/// also resolve to other tasks.
+fn visible(routes: &BTreeMap<RouteOwner, Arc<Route>>, scope: &Scope, name: &str) -> BTreeSet<IpAddr> {
+    let has_slot = name.contains(".1") || name.contains(".2");
     let seen = |route: &Route| {
-        let tasks = route.backends.iter().flat_map(|task| task.addresses.clone());
+        let others = route.others.iter().filter(|_| has_slot);
+        let tasks = route.backends.iter().chain(others).flat_map(|task| task.addresses.clone());
         let virt = route.networks.iter().map(|entry| (entry.network.id, entry.addresses.clone()));
         let all = tasks.chain(virt).filter(|(network, _)| scope.has(*network));
         all.flat_map(|(_, addresses)| addresses).collect::<Vec<_>>()
@@ -489,7 +513,7 @@ proptest! {
         let table = NameTable::new(&routes);
         for (scope, name, kind, turn) in asked {
             let answer = table.answer(&scope, &name, kind, turn);
-            let visible = visible(&routes, &scope);
+            let visible = visible(&routes, &scope, &name);
             match &answer {
                 Answer::Addresses(found) => {
                     prop_assert!(!found.is_empty());
@@ -634,11 +658,14 @@ fn service_takes_precedence_over_container_with_same_name() {
 }
 
 #[test]
-fn virtual_ip_without_backends_resolves_only_during_a_replacement() {
-    for (is_replacing, expected) in [(false, Answer::Empty), (true, addresses([(2, 10)]))] {
-        let mut web = route(1, "web", &[(2, 10)], &[]);
-        web.options.is_replacing = is_replacing;
-        assert_eq!(table([web]).answer(&scope(&[2]), "web", QueryKind::A, 0), expected);
+fn shared_alias_omits_virtual_ip_without_backends_except_during_a_replacement() {
+    for (is_replacing, expected) in [(false, addresses([(2, 11)])), (true, addresses([(2, 10), (2, 11)]))] {
+        let mut blue = route(1, "blue", &[(2, 10)], &["web"]);
+        blue.options.is_replacing = is_replacing;
+        let mut green = route(2, "green", &[(2, 11)], &["web"]);
+        green.backends = vec![task(21, Slot::Replica(1), &[2])].into();
+
+        assert_eq!(table([blue, green]).answer(&scope(&[2]), "web", QueryKind::A, 0), expected);
     }
 }
 

@@ -475,7 +475,7 @@ fn large_route_sets_are_split_into_several_messages() {
 }
 
 #[test]
-fn task_hostname_resolves_while_task_receives_traffic() {
+fn task_hostname_resolves_from_assignment_while_its_node_is_up() {
     use crate::dns::{Answer, NameTable, QueryKind, Scope};
     let mut followed = Followed::new();
     let mut service = service(1, 0);
@@ -492,10 +492,10 @@ fn task_hostname_resolves_while_task_receives_traffic() {
         let routes = followed.table.routes().map(|route| (route.owner, route.clone()));
         NameTable::new(&routes.collect()).answer(&Scope::All, "s1-2-h1", QueryKind::A, 0)
     };
-    assert_eq!(answer(&followed), Answer::Empty);
+    let address = followed.cluster.state.task(id).unwrap().networks[0].addresses[0];
+    assert_eq!(answer(&followed), Answer::Addresses(vec![address]));
     let status = |state| Write::TaskStatus(id, TaskStatus { state, ..TaskStatus::default() });
     followed.write(vec![status(TaskState::Running)]);
-    let address = followed.cluster.state.task(id).unwrap().networks[0].addresses[0];
     assert_eq!(answer(&followed), Answer::Addresses(vec![address]));
     for (state, expected) in
         [(NodeState::Down, Answer::Empty), (NodeState::Ready, Answer::Addresses(vec![address]))]
