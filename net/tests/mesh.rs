@@ -141,6 +141,7 @@ impl Node {
             backends: Backends::default(),
             networks: Vec::new(),
             others: Backends::default(),
+            stack: None,
             http: Default::default(),
             next_version_field: false,
         });

@@ -56,6 +56,7 @@ mod tests {
             backends: Backends::default(),
             networks: Vec::new(),
             others: Backends::default(),
+            stack: None,
             http: Default::default(),
             next_version_field: false,
         })]

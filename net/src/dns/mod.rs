@@ -18,7 +18,7 @@ mod stats;
 mod tests;
 
 use parking_lot::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -178,14 +178,12 @@ impl ListenAddress {
     /// address.
     fn scope(&self, table: &NameTable, source: IpAddr) -> Option<Scope> {
         match self {
-            Self::Container(container) => Some(Scope::Networks(
-                container.endpoints.read().iter().map(|(network, _)| *network).collect(),
-            )),
+            Self::Container(container) => Some(table.container_scope(&container.endpoints.read())),
             Self::Gateway(network) => Some(table.scope(source, *network)),
             Self::Outside(address) | Self::Consul(address) if source != *address && !is_private(source) => {
                 None
             }
-            Self::Consul(_) => Some(Scope::Networks(BTreeSet::new())),
+            Self::Consul(_) => Some(Scope::of([])),
             Self::Outside(_) => Some(Scope::All),
         }
     }

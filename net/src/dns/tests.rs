@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,6 +73,7 @@ fn route(number: u8, name: &str, virt: Option<u8>, tasks: u8) -> Route {
             addresses: virt.map(|host| ip(number, host)).into_iter().collect(),
         }],
         others: Backends::default(),
+        stack: None,
         http: Default::default(),
         next_version_field: false,
     }

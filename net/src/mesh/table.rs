@@ -277,6 +277,7 @@ mod tests {
             backends: tasks.collect(),
             networks: Vec::new(),
             others: Backends::default(),
+            stack: None,
             http: Default::default(),
             next_version_field: false,
         })

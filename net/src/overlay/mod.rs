@@ -595,6 +595,7 @@ mod tests {
                 addresses: vec![ip(address)],
             }],
             others: Backends::default(),
+            stack: None,
             http: Default::default(),
             next_version_field: false,
         };

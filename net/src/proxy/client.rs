@@ -561,6 +561,7 @@ mod tests {
             backends: Default::default(),
             networks: Vec::new(),
             others: Default::default(),
+            stack: None,
             http: Default::default(),
             next_version_field: has_new_field,
         })

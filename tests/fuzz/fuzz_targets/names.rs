@@ -8,7 +8,9 @@ use std::sync::{Arc, LazyLock};
 use libfuzzer_sys::fuzz_target;
 use shoal_agent::dns::NameTable;
 use shoal_agent::mesh::{Backend, Options, Reach, Route, RouteNetwork, RouteOwner};
-use shoal_model::{NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId};
+use shoal_model::{
+    NetworkId, NetworkInfo, NodeId, Pool, PortConfig, PortMode, Protocol, ServiceId, Slot, TaskId,
+};
 
 static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
     let address = |text: &str| text.parse::<IpAddr>().expect("the IP address should be valid");
@@ -56,6 +58,7 @@ static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
         backends: vec![backend].into(),
         networks: vec![membership],
         others: Vec::new().into(),
+        stack: None,
         http: Default::default(),
         next_version_field: false,
     };

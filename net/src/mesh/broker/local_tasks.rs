@@ -217,6 +217,7 @@ mod tests {
             backends: vec![backend].into(),
             networks: vec![RouteNetwork { network, aliases: Vec::new(), addresses: Vec::new() }],
             others: Backends::default(),
+            stack: None,
             http: Default::default(),
             next_version_field: false,
         }

@@ -70,6 +70,7 @@ fn start(target_port: u16) -> (Broker, u16) {
         backends: only(LOCAL),
         networks: Vec::new(),
         others: only(REMOTE),
+        stack: None,
         http: Default::default(),
         next_version_field: false,
     };

@@ -180,6 +180,7 @@ pub(super) fn ports(config: &IngressConfig) -> Option<Arc<Route>> {
         backends: Backends::default(),
         networks: Vec::new(),
         others: Backends::default(),
+        stack: None,
         http: HttpTargets::default(),
         next_version_field: false,
     }))

@@ -56,6 +56,7 @@ pub(crate) fn route() -> Route {
             addresses: vec!["10.128.0.2".parse().unwrap()],
         }],
         others: vec![Backend { reach: Reach::Abandoned, ..backend(6) }].into(),
+        stack: None,
         http: Default::default(),
         next_version_field: false,
     }

@@ -89,6 +89,7 @@ fn own_names(state: &State, spec: &ServiceSpec) -> NameTable {
         backends: Backends::default(),
         networks: spec.task.networks.iter().filter_map(network).collect(),
         others: Backends::default(),
+        stack: None,
         http: Default::default(),
         next_version_field: false,
     };

@@ -132,7 +132,7 @@ impl ConsulZone {
     /// Resolves the `shoal.consul-host` name of a network in `scope` to that network's gateways.
     #[must_use]
     pub fn gateway(&self, scope: &Scope, name: &str, kind: QueryKind) -> Option<Answer> {
-        let Scope::Networks(networks) = scope else { return None };
+        let Scope::Networks { ids: networks, .. } = scope else { return None };
         let name = name.strip_suffix('.').unwrap_or(name);
         let mut granted = networks.iter().filter_map(|id| self.view.network(*id));
         let network =
@@ -149,7 +149,7 @@ impl ConsulZone {
             return match (query.kind, query.scope) {
                 (QueryKind::Soa, _) => Some(ConsulAnswer::Authority),
                 // In a network, this is often the name of the gateway, a service or a link.
-                (_, Scope::Networks(_)) => None,
+                (_, Scope::Networks { .. }) => None,
                 // NXDOMAIN would make resolvers assume that no name below this one exists either.
                 (_, Scope::All) => Some(ConsulAnswer::Addresses(Vec::new())),
             };

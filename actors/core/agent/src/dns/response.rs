@@ -224,6 +224,17 @@ fn remove_overriding_aliases(entries: &mut Vec<(NetworkId, &Arc<Route>)>, name: 
     }
 }
 
+/// Keeps only the client's own stack if that has the name. Health is ignored, so that a client
+/// does not reach another stack's database while its own is down.
+fn prefer_own_stack(entries: &mut Vec<(NetworkId, &Arc<Route>)>, scope: &Scope) {
+    let Some(stack) = scope.stack() else { return };
+    let is_own = |route: &Route| route.stack.as_deref() == Some(stack);
+
+    if entries.iter().any(|(_, route)| is_own(route)) {
+        entries.retain(|(_, route)| is_own(route));
+    }
+}
+
 /// Rotates `all` by `turn` for round-robin, then truncates it to `most` items.
 pub(super) fn rotate_and_truncate<T>(all: &mut Vec<T>, turn: u64, most: usize) {
     if let Some(first) = turn.checked_rem(all.len() as u64) {
@@ -322,7 +333,7 @@ impl NameTable {
             self.networks(scope).find_map(|(id, known)| {
                 let name = name.strip_suffix(&*known.name)?.strip_suffix('.')?;
                 let network_suffix = Some(Arc::clone(&known.info.name));
-                Some(Found { network_suffix, ..self.find_in(&Scope::one(id), name, has_containers)? })
+                Some(Found { network_suffix, ..self.find_in(&scope.narrowed(id), name, has_containers)? })
             })
         })
     }
@@ -330,7 +341,9 @@ impl NameTable {
     fn find_in(&self, scope: &Scope, name: &str, has_containers: bool) -> Option<Found<'_>> {
         let found = |name_kind, name: &str| {
             let mut entries: Vec<_> = self.named(scope, name).collect();
-            entries.retain(|(_, route)| has_containers || !route.is_container());
+            let is_tasks = matches!(name_kind, NameKind::Tasks);
+            entries.retain(|(_, route)| has_containers && !is_tasks || !route.is_container());
+            prefer_own_stack(&mut entries, scope);
             if *scope == Scope::All {
                 remove_overriding_aliases(&mut entries, name);
             }
@@ -338,9 +351,7 @@ impl NameTable {
             let services =
                 entries.iter().filter(|(_, route)| !route.is_container()).map(|(network, _)| *network);
             let services: BTreeSet<NetworkId> = services.collect();
-            let is_tasks = matches!(name_kind, NameKind::Tasks);
-            entries
-                .retain(|(network, route)| !route.is_container() || !is_tasks && !services.contains(network));
+            entries.retain(|(network, route)| !route.is_container() || !services.contains(network));
             if entries.iter().any(|(_, route)| !self.has_exited(route)) {
                 entries.retain(|(_, route)| !self.has_exited(route));
             }

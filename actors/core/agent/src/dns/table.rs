@@ -15,13 +15,35 @@ use crate::mesh::{Backend, Route, RouteChange, RouteOwner};
 pub enum Scope {
     /// All networks. Used for clients outside the cluster's networks.
     All,
-    Networks(BTreeSet<NetworkId>),
+    Networks {
+        ids: BTreeSet<NetworkId>,
+        /// The client's stack, whose names hide those of others.
+        stack: Option<String>,
+    },
 }
 
 impl Scope {
     #[must_use]
     pub fn one(network: NetworkId) -> Self {
-        Self::Networks(BTreeSet::from([network]))
+        Self::of([network])
+    }
+
+    /// Returns the scope of a client that belongs to no stack.
+    #[must_use]
+    pub fn of(networks: impl IntoIterator<Item = NetworkId>) -> Self {
+        Self::Networks { ids: networks.into_iter().collect(), stack: None }
+    }
+
+    /// Returns the same client's scope in only one network.
+    pub(super) fn narrowed(&self, network: NetworkId) -> Self {
+        Self::Networks { ids: BTreeSet::from([network]), stack: self.stack().map(str::to_owned) }
+    }
+
+    pub(super) fn stack(&self) -> Option<&str> {
+        match self {
+            Self::All => None,
+            Self::Networks { stack, .. } => stack.as_deref(),
+        }
     }
 
     /// Returns whether `network` is in scope.
@@ -29,7 +51,7 @@ impl Scope {
     pub fn has(&self, network: NetworkId) -> bool {
         match self {
             Self::All => true,
-            Self::Networks(networks) => networks.contains(&network),
+            Self::Networks { ids, .. } => ids.contains(&network),
         }
     }
 }
@@ -179,10 +201,25 @@ impl NameTable {
             let task = route.task(id);
             networks.extend(task.iter().flat_map(|task| &task.addresses).map(|(network, _)| *network));
         }
-        Scope::Networks(networks)
+        Scope::Networks { ids: networks, stack: self.stack_at(gateway, source) }
     }
 
-    /// Returns the routes in `scope` that have this name or alias.
+    /// Returns the scope of the container that has these addresses.
+    #[must_use]
+    pub fn container_scope(&self, endpoints: &[(NetworkId, IpAddr)]) -> Scope {
+        Scope::Networks {
+            ids: endpoints.iter().map(|(network, _)| *network).collect(),
+            stack: endpoints.iter().find_map(|(network, address)| self.stack_at(*network, *address)),
+        }
+    }
+
+    fn stack_at(&self, network: NetworkId, address: IpAddr) -> Option<String> {
+        let mut here = self.owners(address).filter(|owner| owner.network == network);
+        here.find_map(|owner| self.routes.get(&owner.route)?.stack.clone())
+    }
+
+    /// Returns the routes in `scope` that have this name or alias, in the order in which Docker
+    /// searches networks: by name, with internal ones last.
     pub(super) fn named<'a>(
         &'a self,
         scope: &Scope,
@@ -190,7 +227,12 @@ impl NameTable {
     ) -> impl Iterator<Item = (NetworkId, &'a Arc<Route>)> {
         let endpoints = self.names.get(name).into_iter().flatten();
         let seen = endpoints.filter(|(network, _)| scope.has(*network));
-        seen.filter_map(|(network, owner)| Some((*network, self.routes.get(owner)?)))
+        let mut routes: Vec<_> =
+            seen.filter_map(|(network, owner)| Some((*network, self.routes.get(owner)?))).collect();
+
+        routes
+            .sort_by_key(|(network, _)| self.network(*network).map(|it| (it.info.internal, &*it.info.name)));
+        routes.into_iter()
     }
 
     pub(super) fn owners(&self, address: IpAddr) -> impl Iterator<Item = &Owner> {

@@ -78,6 +78,7 @@ fn route(id: u8, name: &str, networks: &[(u8, u8)], aliases: &[&str]) -> Route {
         backends: Backends::default(),
         networks: networks.iter().map(entry).collect(),
         others: Backends::default(),
+        stack: None,
         http: Default::default(),
         next_version_field: false,
     }
@@ -115,7 +116,7 @@ fn example() -> NameTable {
 }
 
 fn scope(networks: &[u8]) -> Scope {
-    Scope::Networks(networks.iter().map(|number| network_id(*number)).collect())
+    Scope::of(networks.iter().map(|number| network_id(*number)))
 }
 
 fn addresses<const N: usize>(hosts: [(u8, u8); N]) -> Answer {
@@ -261,6 +262,45 @@ fn shared_alias_resolves_to_all_services_that_use_it() {
     assert_eq!(a(&[2], "data"), addresses([(2, 31), (2, 32), (2, 41)]));
     assert_eq!(a(&[2], "tasks.data.back"), addresses([(2, 31), (2, 32), (2, 41)]));
     assert_eq!(a(&[1], "data"), Answer::NotClusterName);
+}
+
+/// Builds the route of `STACK_NAME`, with one task in one network.
+fn in_stack(id: u8, stack: &str, name: &str, network: u8) -> Route {
+    Route {
+        stack: Some(stack.into()),
+        backends: vec![task(id, Slot::Replica(1), &[network])].into(),
+        ..route(id, &format!("{stack}_{name}"), &[(network, 0)], &[name])
+    }
+}
+
+#[test]
+fn own_stack_hides_others_even_without_healthy_tasks() {
+    let resolve = |own: Route, name: &str| {
+        let names = table([in_stack(21, "test", "app", 2), in_stack(22, "live", "db", 2), own]);
+        let scope = names.container_scope(&[(network_id(2), v4(2, 21)), (network_id(4), v4(4, 21))]);
+        names.answer(&scope, name, QueryKind::A, 0)
+    };
+    let db = |network| in_stack(23, "test", "db", network);
+
+    for name in ["db", "tasks.db", "db.back"] {
+        assert_eq!(resolve(db(2), name), addresses([(2, 23)]), "{name}");
+    }
+    assert_eq!(resolve(db(4), "db"), addresses([(4, 23)]));
+    assert_eq!(resolve(Route { backends: Backends::default(), ..db(4) }, "db"), Answer::Empty);
+    assert_eq!(resolve(db(2), "live_db"), addresses([(2, 22)]));
+    assert_eq!(resolve(db(5), "db"), addresses([(2, 22)]), "the client is not in network 5");
+}
+
+#[test]
+fn networks_are_searched_by_name_with_internal_ones_last() {
+    // `n10` sorts before `n9`, unlike their IDs.
+    for (is_internal, expected) in [(false, (10, 22)), (true, (9, 21))] {
+        let mut first = in_stack(22, "shop", "api", 10);
+        Arc::make_mut(&mut first.networks[0].network).internal = is_internal;
+        let names = table([in_stack(21, "blog", "api", 9), first]);
+
+        assert_eq!(names.answer(&scope(&[9, 10]), "api", QueryKind::A, 0), addresses([expected]));
+    }
 }
 
 #[test]
@@ -610,7 +650,7 @@ proptest! {
                     }
                 }
             }
-            let elsewhere = Scope::Networks(BTreeSet::new());
+            let elsewhere = Scope::of([]);
             prop_assert_eq!(table.answer(&elsewhere, &route.name, QueryKind::A, 0), Answer::NotClusterName);
         }
     }

@@ -109,6 +109,7 @@ fn route(
         backends: backends.into(),
         networks: memberships.iter().filter(|it| it.is_overlay()).map(network).collect(),
         others: others.into(),
+        stack: None,
         http: Default::default(),
         next_version_field: false,
     }

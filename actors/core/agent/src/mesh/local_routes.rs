@@ -136,6 +136,7 @@ mod tests {
             backends: tasks.into_iter().map(backend).collect(),
             networks: Vec::new(),
             others: Backends::default(),
+            stack: None,
             http: Default::default(),
             next_version_field: false,
         })

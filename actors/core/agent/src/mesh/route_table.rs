@@ -97,9 +97,9 @@ impl RouteTable {
         match object {
             ObjectId::Service(id) => {
                 dirty.insert(RouteOwner::Service(id), DirtySet::All);
-                if kind == EventKind::StatusChanged && state.rollout(id).is_some() {
-                    // Traffic may have switched to another revision, and hostname routes must
-                    // follow.
+                if kind != EventKind::StatusChanged || state.rollout(id).is_some() {
+                    // Hostname routes follow the service's labels, and a switch of its traffic to
+                    // another revision.
                     let named = state.tasks_of_service(id).filter(|task| has_hostname(task));
                     dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
                 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use shoal_model::fields::{InfoSince, NEXT, Since};
 use shoal_model::labels::{
     BALANCE, DNS_OWN_ADDRESS, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, PROXY_PROTOCOL, allows_domain_aliases,
+    stack_of,
 };
 use shoal_model::{
     AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, RolloutStage, Service, ServiceId,
@@ -130,6 +131,9 @@ pub struct Route {
     /// Tasks that have a node but receive no traffic, such as starting or stopping ones.
     pub others: Backends,
     pub http: HttpTargets,
+    /// The stack whose tasks prefer this route to others with the same name.
+    #[serde(default, with = "InfoSince::<4>")]
+    pub stack: Option<String>,
     /// Set only by the tests of upgrades. No format of this version has the field, so it is never
     /// stored or sent.
     #[serde(with = "Since::<NEXT>")]
@@ -176,6 +180,7 @@ impl Route {
             backends: Backends::default(),
             networks: networks(state, service),
             others: Backends::default(),
+            stack: stack_of(&service.spec.labels).map(str::to_owned),
             http: HttpTargets { ports: http_ports, previews: None },
             next_version_field: false,
         };
@@ -263,6 +268,11 @@ impl Route {
             aliases: Vec::new(),
             addresses: Vec::new(),
         };
+        // A name that a node can choose must not take precedence over another stack's service.
+        let template = &task.spec.container.hostname;
+        let service =
+            state.service(task.service_id).filter(|_| !template.is_empty() && !is_chosen_by_node(template));
+
         let it = vec![backend(id, node, task.slot, &memberships)];
         let (backends, others) =
             if receives_traffic(state, task, node) { (it, Vec::new()) } else { (Vec::new(), it) };
@@ -274,6 +284,7 @@ impl Route {
             backends: backends.into(),
             networks: memberships.iter().map(network).collect(),
             others: others.into(),
+            stack: service.and_then(|it| stack_of(&it.spec.labels)).map(str::to_owned),
             http: HttpTargets::default(),
             next_version_field: false,
         })
@@ -319,6 +330,7 @@ impl Route {
             owner: _,
             backends: _,
             others: _,
+            stack,
             name,
             ports,
             options,
@@ -326,8 +338,9 @@ impl Route {
             http,
             next_version_field,
         } = self;
-        (name, ports, options, networks, http, next_version_field)
+        (stack, name, ports, options, networks, http, next_version_field)
             == (
+                &other.stack,
                 &other.name,
                 &other.ports,
                 &other.options,
@@ -349,7 +362,10 @@ impl Route {
                 + (membership.addresses.len() + membership.network.pools.len() * 3) * 18
         });
         let tasks = self.tasks().map(|backend| backend.bytes());
-        FIXED + self.name.len() + ports.chain(networks).chain(tasks).sum::<usize>()
+        FIXED
+            + self.name.len()
+            + self.stack.as_ref().map_or(0, String::len)
+            + ports.chain(networks).chain(tasks).sum::<usize>()
     }
 
     /// Returns how long the stopping `task` must keep serving. It is zero if no other task receives

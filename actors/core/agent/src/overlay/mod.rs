@@ -230,6 +230,7 @@ mod tests {
                 addresses: vips.iter().map(|text| ip(text)).collect(),
             }],
             others: others.into(),
+            stack: None,
             http: Default::default(),
             next_version_field: false,
         })

@@ -155,7 +155,7 @@ pub(super) fn surroundings(state: &State) -> BTreeSet<String> {
     let networks = |task: &&Arc<Task>| BTreeSet::from_iter(task.networks.iter().map(|it| it.network.id));
     for networks in BTreeSet::from_iter(tasks.iter().filter(|task| task.occupies_node()).map(networks)) {
         let names = networks.iter().filter_map(|id| state.network(*id)).map(|it| it.spec.name.as_str());
-        let (client, scope) = (Vec::from_iter(names).join(" and "), Scope::Networks(networks));
+        let (client, scope) = (Vec::from_iter(names).join(" and "), Scope::of(networks));
         LOOKUPS.iter().for_each(|name| look_up(&client, &scope, name));
     }
     lines
