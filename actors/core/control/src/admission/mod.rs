@@ -7,6 +7,7 @@
 //! lookup, `admit` returns [`AdmissionError::NeedsImage`], and the caller repeats the call with the
 //! result. A lookup sends registry credentials, so it is requested only after authorization.
 
+mod ambiguous_names;
 mod error;
 mod request;
 mod rules;

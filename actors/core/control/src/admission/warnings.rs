@@ -10,6 +10,8 @@ use shoal_model::{EndpointMode, MountKind, Service, ServiceId, ServiceSpec, Task
 use shoal_state::store::State;
 use shoal_state::{ingress, protection, tenancy};
 
+use super::ambiguous_names;
+
 /// Returns the warnings that are specific to a request, followed by those that `spec` always gets.
 pub(super) fn collect<const N: usize>(
     state: &State,
@@ -33,6 +35,7 @@ pub(super) fn collect<const N: usize>(
         .into_iter()
         .chain(general)
         .flatten()
+        .chain(ambiguous_names::warnings(state, owner, spec))
         .chain(routes)
         .chain(protection::warnings(state, spec))
         .collect()
