@@ -39,6 +39,8 @@ const SANDBOX_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval for looking for new addresses of the host, while it has a tenant's task.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the addresses of deleted endpoints are collected before they leave the neighbor caches.
+const FORGET_DELAY: Duration = Duration::from_millis(500);
 
 /// The engine's ID of an endpoint, abbreviated so that it fits into a device name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -114,6 +116,8 @@ pub(super) struct Endpoints {
     surveyed_at: Instant,
     /// The sandboxes whose rules are from earlier surroundings.
     outdated: VecDeque<PathBuf>,
+    /// The addresses of recently deleted endpoints, and the time of the first deletion.
+    departed: Option<(BTreeSet<IpAddr>, Instant)>,
 }
 
 impl Endpoints {
@@ -145,6 +149,7 @@ impl Endpoints {
             surroundings: None,
             surveyed_at: Instant::now(),
             outdated: VecDeque::new(),
+            departed: None,
         })
     }
 
@@ -227,6 +232,8 @@ impl Endpoints {
         let _ = self.leave(id);
         let Some(endpoint) = self.all.remove(id) else { return Ok(()) };
         let _ = fs::remove_file(self.dir.join(&id.0));
+        let (departed, _) = self.departed.get_or_insert_with(|| (BTreeSet::new(), Instant::now()));
+        departed.extend(endpoint.addresses.iter().map(IpNet::addr));
         let kernel = self.overlay.enter(|| {
             let kernel = Rtnetlink::open()?;
             // The routes are missing if the endpoint's creation has failed.
@@ -328,10 +335,32 @@ impl Endpoints {
         Duration::ZERO
     }
 
+    /// Removes the addresses of deleted endpoints from the containers' neighbor caches, because an
+    /// address that moves to another host has the bridge's MAC address. Returns the time until the
+    /// next call.
+    fn forget_departed(&mut self) -> Duration {
+        let Some((addresses, _)) = self.departed.take_if(|(_, since)| since.elapsed() >= FORGET_DELAY) else {
+            return if self.departed.is_some() { FORGET_DELAY } else { SWEEP_INTERVAL };
+        };
+
+        let is_neighbor = |net: &IpNet| addresses.range(net.network()..=net.broadcast()).next().is_some();
+        let neighbors = self.all.values().filter(|it| it.addresses.iter().any(is_neighbor));
+        let sandboxes: BTreeSet<PathBuf> = neighbors.filter_map(|it| it.sandbox.clone()).collect();
+        tokio::task::spawn_blocking(move || {
+            for sandbox in sandboxes {
+                let kernel = Namespace::open(&sandbox).and_then(|it| it.enter(Rtnetlink::open));
+                if let Err(error) = kernel.and_then(|kernel| kernel.forget_neighbours(&addresses)) {
+                    tracing::debug!(%error, "failed to update the neighbor cache of a container");
+                }
+            }
+        });
+        SWEEP_INTERVAL
+    }
+
     /// Configures new containers, and cleans up if that is due. Returns the time until the next call.
     pub(super) fn maintain(&mut self) -> Duration {
         let is_due = self.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL);
-        let mut pause = self.follow_surroundings();
+        let mut pause = self.follow_surroundings().min(self.forget_departed());
         for (sandbox, since) in std::mem::take(&mut self.pending) {
             let Err(error) = self.configure(&sandbox) else { continue };
             // The container has disabled IPv6.

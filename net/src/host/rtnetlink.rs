@@ -315,6 +315,30 @@ impl Rtnetlink {
         Ok(proxied)
     }
 
+    /// Removes `addresses` from the neighbor cache.
+    pub(crate) fn forget_neighbours(&self, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+        let is_listed = |attribute: &NeighbourAttribute| match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => {
+                addresses.contains(&IpAddr::V4(*ip))
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
+                addresses.contains(&IpAddr::V6(*ip))
+            }
+            _ => false,
+        };
+
+        let mut stale = Vec::new();
+        self.request(Message::GetNeighbour(NeighbourMessage::default()), NLM_F_DUMP, |message| {
+            let Message::NewNeighbour(mut neighbour) = message else { return };
+            neighbour.attributes.retain(is_listed);
+            if !neighbour.attributes.is_empty() {
+                stale.push(neighbour);
+            }
+        })?;
+
+        stale.into_iter().try_for_each(|neighbour| self.change(Message::DelNeighbour(neighbour), 0))
+    }
+
     /// Adds a proxy NDP entry for `address` on `device`.
     pub(crate) fn add_proxied(&self, device: &str, address: IpAddr) -> io::Result<()> {
         self.change(Message::NewNeighbour(proxied(device, address)?), NLM_F_CREATE | NLM_F_EXCL)
