@@ -243,6 +243,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("log search", notifications::log_search()),
         ("stack releases", stack_releases::releases()),
         ("uploads", uploads::uploads()),
+        ("kept address", kept_address()),
         ("feed", feed()),
         ("own address option", own_address_option()),
         ("key-value store", key_value_store()),
@@ -276,4 +277,8 @@ fn layer_transfer() -> Vec<u8> {
     });
     let calls = (exports.map(ImageCall::Export), ImageCall::Find(vec![upload]), ImageCall::Fetch(upload));
     codec::encode(&(request, offer, calls), ImageExport::SINCE).unwrap()
+}
+
+fn kept_address() -> Vec<u8> {
+    bytes(&Record::KeptAddress([10, 0, 0, 3].into(), ServiceId::from_u128(1), Slot::Replica(2)))
 }

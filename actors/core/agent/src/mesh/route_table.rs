@@ -182,7 +182,7 @@ impl RouteTable {
         let after = match (&before, dirty, owner) {
             (Some(before), DirtySet::Some(tasks), RouteOwner::Service(id)) => {
                 let mut route = Route::clone(before);
-                tasks.iter().for_each(|task| route.set_task(state, *task));
+                tasks.iter().for_each(|task| route.update_task(state, *task));
                 if let Some(service) = state.service(id) {
                     route.set_replacing(state, service);
                 }

@@ -227,8 +227,21 @@ impl Route {
                 || tasks().any(|task| is_stopping(task) && is_reachable(task)));
     }
 
+    /// Updates a task that has changed, and those that gain or lose an address as a result.
+    pub(super) fn update_task(&mut self, state: &State, id: TaskId) {
+        let before = self.task(id).cloned();
+        self.set_task(state, id);
+        let after = self.task(id).cloned();
+
+        for (_, address) in before.iter().chain(&after).flat_map(|backend| backend.endpoints()) {
+            for other in state.tasks_at(address).filter(|other| other.id != id) {
+                self.set_task(state, other.id);
+            }
+        }
+    }
+
     /// Updates the route with the current state of one of its service's tasks.
-    pub(super) fn set_task(&mut self, state: &State, id: TaskId) {
+    fn set_task(&mut self, state: &State, id: TaskId) {
         let task = state.task(id).filter(|task| RouteOwner::Service(task.service_id) == self.owner);
         let here = task.and_then(|task| Some((task, state.node(task.node_id?)?)));
         let takes = here.is_some_and(|(task, node)| receives_traffic(state, task, node));
@@ -246,7 +259,11 @@ impl Route {
             match here.filter(|_| is_listed) {
                 Some((task, node)) => {
                     let reach = Reach::of(node, task.desired <= TaskState::Running);
-                    let backend = Backend { reach, ..backend(task.id, node, task.slot, &task.networks) };
+                    let mut backend = Backend { reach, ..backend(task.id, node, task.slot, &task.networks) };
+                    // The nodes' tables have one task for each address.
+                    backend
+                        .addresses
+                        .retain(|(_, all)| !all.iter().any(|it| state.yields_address(task, *it)));
                     if backends.get(id).is_none_or(|known| **known != backend) {
                         backends.insert(Arc::new(backend));
                     }

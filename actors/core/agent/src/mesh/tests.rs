@@ -706,3 +706,37 @@ fn keep_alive_connection_moves_only_to_healthy_less_loaded_backend() {
     assert_eq!([0, 2, 3, 4, 9].map(|open| should_move_to(4, with(open))), [true, true, false, false, false]);
     assert!(!should_move_to(4, Load { failed: true, ..with(0) }));
 }
+
+#[test]
+fn inherited_address_is_routed_to_one_task_at_a_time() {
+    let mut followed = Followed::new();
+    followed.cluster.state = followed.cluster.state.clone().needing(version::ShoalVersion::CURRENT);
+    let mut database = service(1, 0);
+    let spec = std::sync::Arc::make_mut(&mut database.spec.task);
+    spec.networks.push(NetworkAttachment::new(NetworkId::from_u128(5), Vec::new()));
+    spec.container.mounts.push(Mount { kind: MountKind::Volume, source: "data".into(), ..Mount::default() });
+    followed.write(vec![Write::ServiceCreate(Box::new(database))]);
+
+    let assign = |id| {
+        let (id, node) = (TaskId::from_u128(id), NodeId::from_u128(1));
+        vec![
+            Write::TaskCreate(shoal_state::store::NewTask::new(
+                id,
+                ServiceId::from_u128(1),
+                Slot::Replica(1),
+            )),
+            Write::TaskAssign { id, node, ports: Vec::new(), message: String::new(), at: Timestamp(0) },
+        ]
+    };
+    let addresses =
+        |followed: &Followed, id| followed.route().task(TaskId::from_u128(id)).unwrap().addresses.clone();
+
+    followed.write(assign(7));
+    followed.write(vec![task_status(7, TaskState::Running), stop(7)]);
+    followed.write(assign(8));
+    let first = addresses(&followed, 7);
+    assert_eq!((first.len(), addresses(&followed, 8).len()), (1, 0));
+
+    followed.write(vec![task_status(7, TaskState::Shutdown), Write::TaskRemove(TaskId::from_u128(7))]);
+    assert_eq!(addresses(&followed, 8), first);
+}

@@ -303,6 +303,7 @@ impl Applying<'_> {
                     self.state.attachments_of_node(id).map(|attachment| attachment.id).collect();
                 left.into_iter().for_each(|attachment| self.detach(attachment, None));
                 self.state.forget_bridges_of(id);
+                self.state.remove_kept_addresses(|(_, slot)| slot == Slot::Node(id));
                 self.state.drains.remove(&id);
                 self.forget_volumes_of(id);
                 self.forget_replicas_of(id);
@@ -317,6 +318,7 @@ impl Applying<'_> {
                     self.state.services.remove(&id).ok_or(ApplyError::NotFound(ObjectId::Service(id)))?;
                 self.state.services_by_name.remove(&service.spec.name);
                 self.state.release(vips_of(&service));
+                self.state.remove_kept_addresses(|(owner, _)| owner == id);
                 self.state.schedules.remove(&id);
                 self.state.scales.remove(&id);
                 self.state.manually_scaled_at.remove(&id);

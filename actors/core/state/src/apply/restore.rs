@@ -63,6 +63,8 @@ impl State {
         Arc::make_mut(&mut state.catalog).restart_at(epoch);
         state.peers.drop_invitations();
         state.preemptions.clear();
+        // Tasks that the backup does not know may have these addresses.
+        state.kept_addresses.clear();
         state.protection.disown_uploads(now);
         // A move may have completed since. Repeating it would replace the data with an older copy.
         state.volume_moves.clear();

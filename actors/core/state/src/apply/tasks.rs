@@ -12,7 +12,7 @@ use shoal_model::{
 
 use super::{ApplyError, Applying};
 use crate::storage::{is_task_held, set_claims};
-use crate::store::addresses::{addresses_of, holds};
+use crate::store::addresses::holds;
 use crate::store::{EventKind, InlineTask, NewTask, SpecSource};
 
 impl Applying<'_> {
@@ -158,14 +158,16 @@ impl Applying<'_> {
         if is_task_held(self.state, &task, node) {
             return Err(ApplyError::OutOfSequence(ObjectId::Task(id)));
         }
-        let networks = self.state.allocate_addresses(&[], &task.spec.networks, &[])?;
-        self.state.record_bridges(node, &networks);
         self.state.unindex_task(&task);
         let object = Arc::make_mut(&mut task);
-        object.networks = networks;
         object.node_id = Some(node);
         object.ports = ports;
         set_claims(self.state, object);
+
+        let inherited = self.state.inherit_addresses(object);
+        object.networks = self.state.allocate_addresses(&[], &object.spec.networks, &inherited)?;
+        self.state.record_bridges(node, &object.networks);
+
         object.status = TaskStatus { state: TaskState::Assigned, at, message, ..TaskStatus::default() };
         self.state.index_task(&task);
         if let Some(done) = self.state.preemptions.get_mut(&(task.service_id, task.slot)) {
@@ -195,6 +197,9 @@ impl Applying<'_> {
         let Some(mut task) = self.state.tasks.get(&id).cloned() else { return };
         if desired <= task.desired && !is_injected(Bug::DesiredStateRegresses) {
             return;
+        }
+        if holds(&task) && task.is_live() && desired > TaskState::Running {
+            self.state.keep_addresses(&task);
         }
         Arc::make_mut(&mut task).desired = desired;
         self.put_task(task, EventKind::SpecChanged);
@@ -228,7 +233,10 @@ impl Applying<'_> {
         let container = status.container.clone().or_else(|| object.status.container.take());
         object.status = TaskStatus { container, ..status };
         if held && !holds(&task) {
-            self.state.release(addresses_of(&task));
+            if task.desired <= TaskState::Running {
+                self.state.keep_addresses(&task);
+            }
+            self.state.release_task_addresses(&task);
         }
         self.put_task(Arc::clone(&task), EventKind::StatusChanged);
         self.name_mounts(task.service_id, Some(&task));

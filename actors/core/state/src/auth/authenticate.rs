@@ -193,7 +193,10 @@ impl Location {
     /// network in which it has no container.
     fn of_container(state: &State, node: NodeId, network: NetworkId, address: IpAddr) -> Option<Self> {
         let is_source = |it: &TaskNetwork| it.network.id == network && it.addresses.contains(&address);
-        let tasks = state.attached_on(node).map(|task| (task.id, &task.networks));
+        let tasks = state
+            .tasks_at(address)
+            .filter(|task| task.node_id == Some(node) && !state.yields_address(task, address))
+            .map(|task| (task.id, &task.networks));
         let standalone = state.attachments_of_node(node).map(|it| (it.id.as_task(), &it.networks));
         let (id, networks) = tasks.chain(standalone).find(|(_, networks)| networks.iter().any(is_source))?;
         let addresses = networks.iter().flat_map(|it| it.addresses.iter().copied()).collect();

@@ -154,7 +154,10 @@ impl State {
         };
         // The scan stops at the first free address, so its cost is bounded by the number of
         // allocated addresses, even in a huge subnet.
-        let place = (cursor..=last).chain(first..cursor).find(is_free)?;
+        let free = || (cursor..=last).chain(first..cursor).filter(is_free);
+        // A slot without a task loses its address only if the network is otherwise full.
+        let is_spare = |place: &u128| !self.kept_addresses.contains_key(&pool.address_at(*place));
+        let place = free().find(is_spare).or_else(|| free().next())?;
         Some((pool.address_at(place), if place >= last { first } else { place + 1 }))
     }
 
@@ -178,7 +181,10 @@ impl State {
             *cursor = next;
             taken.push(address);
         }
-        self.addresses.extend(taken.iter().copied());
+        for address in &taken {
+            self.addresses.insert(*address);
+            self.kept_addresses.remove(address);
+        }
         if let Some(network) = self.networks.get_mut(&id) {
             Arc::make_mut(network).cursors = cursors;
         }

@@ -1,11 +1,13 @@
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    AttachmentId, Node, NodeState, NodeStatus, ObjectId, ServiceId, TaskId, TaskStatus, Timestamp,
+    AttachmentId, Mount, MountKind, Node, NodeState, NodeStatus, ObjectId, ServiceId, Slot, TaskId,
+    TaskStatus, Timestamp,
 };
 
-use super::super::{Command, Write};
+use super::super::{Command, NewTask, Write};
 use super::*;
 use crate::testkit::check::check;
 use crate::testkit::{service, task};
@@ -38,7 +40,7 @@ fn place(state: &mut State, id: u128, service: u128) -> Result<Vec<IpAddr>, Appl
     let spec = Arc::clone(&state.service(ServiceId::from_u128(service)).unwrap().spec.task);
     let object = Arc::make_mut(&mut new);
     object.spec = spec;
-    object.slot = shoal_model::Slot::Replica(id.try_into().unwrap());
+    object.slot = Slot::Replica(id.try_into().unwrap());
     let (id, node) = (new.id, NodeId::from_u128(1));
     let assign =
         Write::TaskAssign { id, node, ports: vec![], message: String::new(), at: Timestamp::default() };
@@ -457,4 +459,95 @@ fn subnet_awaiting_cleanup_can_be_requested_and_is_freed_by_node_removal() {
     assert_eq!(state.retired_networks().len(), 1);
     apply(&mut state, vec![Write::NodeRemove(NodeId::from_u128(1))]).unwrap();
     assert_eq!(state.retired_networks().len(), 0);
+}
+
+/// Returns a state with two nodes and three free addresses, in which only service 1 has a volume.
+fn with_volume(version: ShoalVersion) -> State {
+    let mut state = with(vec![network(1, "a", &["10.0.9.0/29"])]).needing(version);
+    let mut database = in_networks(1, &[1]);
+    let mount = Mount { kind: MountKind::Volume, source: "data".into(), ..Mount::default() };
+    Arc::make_mut(&mut database.spec.task).container.mounts.push(mount);
+
+    let writes = vec![
+        Write::NodeCreate(Box::new(Node { id: NodeId::from_u128(2), ..Node::default() })),
+        Write::ServiceCreate(Box::new(database)),
+        Write::ServiceCreate(Box::new(in_networks(2, &[1]))),
+    ];
+    apply(&mut state, writes).unwrap();
+    state
+}
+
+/// Assigns a task in the first slot of a service, and returns its address.
+fn fill_slot(state: &mut State, id: u128, service: u128, node: u128) -> IpAddr {
+    let (id, node) = (TaskId::from_u128(id), NodeId::from_u128(node));
+    let writes = vec![
+        Write::TaskCreate(NewTask::new(id, ServiceId::from_u128(service), Slot::Replica(1))),
+        Write::TaskAssign { id, node, ports: vec![], message: String::new(), at: Timestamp::default() },
+    ];
+    state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() }).unwrap();
+    state.task(id).unwrap().networks[0].addresses[0]
+}
+
+fn stop(state: &mut State, id: u128) {
+    apply(state, vec![Write::TaskDesired(TaskId::from_u128(id), TaskState::Shutdown)]).unwrap();
+}
+
+#[test]
+fn only_slot_with_volume_in_upgraded_cluster_keeps_its_address() {
+    for (version, service, is_kept) in
+        [(ShoalVersion::CURRENT, 1, true), (ShoalVersion::CURRENT, 2, false), (ShoalVersion::BASE, 1, false)]
+    {
+        let mut state = with_volume(version);
+        let first = fill_slot(&mut state, 1, service, 1);
+        end(&mut state, 1);
+        apply(&mut state, vec![Write::TaskRemove(TaskId::from_u128(1))]).unwrap();
+
+        assert_eq!(fill_slot(&mut state, 2, service, 2) == first, is_kept, "{version}, service {service}");
+    }
+}
+
+#[test]
+fn inherited_address_stays_allocated_until_its_last_task_ends() {
+    let mut state = with_volume(ShoalVersion::CURRENT);
+    let first = fill_slot(&mut state, 1, 1, 1);
+    for id in [2, 3] {
+        stop(&mut state, id - 1);
+        assert_eq!(fill_slot(&mut state, id, 1, 1), first);
+    }
+
+    for id in [2, 1, 3] {
+        assert!(state.addresses.contains(&first));
+        end(&mut state, id);
+    }
+    assert!(!state.addresses.contains(&first));
+}
+
+#[test]
+fn task_that_may_overlap_its_predecessor_gets_another_address() {
+    let mut state = with_volume(ShoalVersion::CURRENT);
+    let first = fill_slot(&mut state, 1, 1, 1);
+    assert_ne!(fill_slot(&mut state.clone(), 2, 1, 1), first, "start-first");
+
+    stop(&mut state, 1);
+    assert_ne!(fill_slot(&mut state.clone(), 2, 1, 2), first, "stopping on another node");
+
+    let status = TaskStatus { state: TaskState::Orphaned, ..TaskStatus::default() };
+    apply(&mut state, vec![Write::TaskStatus(TaskId::from_u128(1), status)]).unwrap();
+    assert_ne!(fill_slot(&mut state, 2, 1, 2), first, "orphaned");
+}
+
+#[test]
+fn kept_address_is_taken_only_when_network_is_full() {
+    let mut state = with_volume(ShoalVersion::CURRENT);
+    let kept = fill_slot(&mut state, 1, 1, 1);
+    end(&mut state, 1);
+    for id in 2..8 {
+        assert_ne!(place(&mut state, id, 2).unwrap(), [kept]);
+        if id < 6 {
+            end(&mut state, id);
+        }
+    }
+
+    assert_eq!(place(&mut state, 8, 2).unwrap(), [kept]);
+    assert!(state.kept_addresses.is_empty());
 }

@@ -79,7 +79,9 @@ impl Sum {
             match &record {
                 // These also change without a successful command.
                 Record::Applied(_) | Record::Needs(_) => continue,
-                Record::Changes(..) | Record::Revision(..) | Record::Audit(_) => sum.history += bytes,
+                Record::Changes(..) | Record::Revision(..) | Record::Audit(_) | Record::KeptAddress(..) => {
+                    sum.history += bytes
+                }
                 Record::Service(service) => _ = services.insert(service.id),
                 Record::Task(task) => _ = services.insert(task.spec_key().0),
                 _ => {}

@@ -124,6 +124,7 @@ impl StateBuilder {
             Record::Tenant(record) => state.tenants.restore(record),
             Record::Ingress(record) => state.ingress.restore(record),
             Record::Protection(record) => state.protection.restore(record),
+            Record::KeptAddress(address, id, slot) => _ = state.kept_addresses.insert(address, (id, slot)),
             Record::Upload(upload) => state.uploads.put(upload),
             Record::Notification(record) => state.notifications.restore(record),
             Record::Release(record) => state.releases.restore(record).map_err(RecordError::Release)?,

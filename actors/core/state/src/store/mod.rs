@@ -14,6 +14,7 @@ pub(crate) mod ports;
 mod query;
 mod recovery;
 mod roots;
+mod slot_addresses;
 mod snapshot;
 mod state;
 pub(crate) mod task_specs;

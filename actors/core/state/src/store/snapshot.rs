@@ -1,6 +1,7 @@
 //! The state as a list of records. Snapshots and backups store this list, and the size of the state
 //! is measured on it. It omits the indexes and has each task spec once.
 
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use serde::{Deserialize, Serialize};
@@ -90,6 +91,8 @@ pub enum Record {
     Revision(ServiceId, u32, Arc<TaskSpec>),
     Release(ReleaseRecord),
     Upload(Arc<Upload>),
+    /// An address that awaits the next task of a slot.
+    KeptAddress(IpAddr, ServiceId, Slot),
 }
 
 impl State {
@@ -119,6 +122,7 @@ impl State {
             tasks,
             networks,
             attachments,
+            kept_addresses,
             bridges,
             retired,
             contents,
@@ -163,6 +167,7 @@ impl State {
             services_by_name: _,
             tasks_by_service: _,
             tasks_by_node: _,
+            tasks_by_address: _,
             addresses: _,
         } = self;
         let mut list = Difference::new();
@@ -216,6 +221,9 @@ impl State {
         list.nest(notifications.records_not_in(&other.notifications), Record::Notification);
         list.nest(releases.records_not_in(&other.releases), Record::Release);
         list.nest(uploads.records_not_in(&other.uploads), Record::Upload);
+        list.map(kept_addresses, &other.kept_addresses, |address, &(id, slot)| {
+            Record::KeptAddress(*address, id, slot)
+        });
         list
     }
 

@@ -42,6 +42,8 @@ pub struct State {
     pub(crate) tasks: OrdMap<TaskId, Arc<Task>>,
     pub(crate) networks: OrdMap<NetworkId, Arc<Network>>,
     pub(crate) attachments: OrdMap<AttachmentId, Arc<Attachment>>,
+    /// The addresses that await the next task of a slot. See the `slot_addresses` module.
+    pub(crate) kept_addresses: OrdMap<IpAddr, (ServiceId, Slot)>,
     /// Nodes that may have host resources for each network. See the `bridges` module.
     pub(crate) bridges: OrdMap<NetworkId, OrdSet<NodeId>>,
     /// Removed networks that some node has not cleaned up yet.
@@ -108,6 +110,7 @@ pub struct State {
     pub(crate) services_by_name: OrdMap<String, ServiceId>,
     pub(crate) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
     pub(crate) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
+    pub(crate) tasks_by_address: OrdSet<(IpAddr, TaskId)>,
     pub(crate) addresses: OrdSet<IpAddr>,
 }
 
@@ -236,13 +239,14 @@ impl State {
         }
         if holds(task) {
             self.addresses.extend(addresses_of(task));
+            self.tasks_by_address.extend(addresses_of(task).map(|address| (address, task.id)));
         }
     }
 
     pub(crate) fn unindex_task(&mut self, task: &Task) {
         task_specs::remove(&mut self.task_specs, task);
         if holds(task) {
-            self.release(addresses_of(task));
+            self.release_task_addresses(task);
         }
         if let Some(set) = self.tasks_by_service.get_mut(&task.service_id) {
             set.remove(&task.id);

@@ -4,10 +4,20 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use shoal_model::{NetworkId, Pool, TaskState};
+use shoal_model::{NetworkId, Pool, Task, TaskState};
 
 use super::Violation;
 use crate::store::State;
+
+/// Returns whether a stopping task shares `address` with a task of the same slot and node, which
+/// counts as the owner.
+fn is_handing_over(state: &State, task: &Task, address: IpAddr) -> bool {
+    let place = |task: &Task| (task.service_id, task.slot, task.node_id);
+    !task.is_live()
+        && state
+            .tasks_at(address)
+            .any(|other| place(other) == place(task) && (other.is_live() || other.id > task.id))
+}
 
 pub(super) fn check_unique_allocation(state: &State, found: &mut Vec<Violation>) {
     let mut owners: BTreeMap<IpAddr, Vec<String>> = BTreeMap::new();
@@ -40,6 +50,7 @@ pub(super) fn check_unique_allocation(state: &State, found: &mut Vec<Violation>)
             membership
                 .addresses
                 .iter()
+                .filter(|address| !is_handing_over(state, task, **address))
                 .for_each(|address| own(membership.network.id, *address, task.name(), is_leaving, false));
         }
     }

@@ -18,7 +18,9 @@ pub fn check_transition(before: &State, after: &State) -> Vec<Violation> {
     for task in before.tasks() {
         match after.task(task.id) {
             Some(later) => check_no_regression(task, later, &mut found),
-            None if may_run(after, task) => found.push(Violation::LiveTaskDeleted(task.id)),
+            None if may_run(after, task) && !is_displaced(after, task) => {
+                found.push(Violation::LiveTaskDeleted(task.id))
+            }
             None => {}
         }
     }
@@ -165,4 +167,11 @@ fn check_replica_count(before: &State, after: &State, found: &mut Vec<Violation>
             found.push(Violation::ExcessReplicas { service: id, slots, wanted: 0 });
         }
     }
+}
+
+/// Returns whether a restore has found the task's address on another task of its slot.
+fn is_displaced(state: &State, task: &Task) -> bool {
+    let addresses = task.networks.iter().flat_map(|network| &network.addresses);
+    let mut holders = addresses.flat_map(|address| state.tasks_at(*address));
+    state.recovery().is_some() && holders.any(|it| (it.service_id, it.slot) == (task.service_id, task.slot))
 }
