@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use shoal_agent::doctor::{
-    self, Finding, HostFacts, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port, Reachability,
-    Status,
+    self, BlockedPath, Finding, HostFacts, MemberFacts, Membership, NodeFacts, NodeReport, PeerFacts, Port,
+    Reachability, Status,
 };
 use shoal_agent::problems::{BackupFacts, Elections, HostStatus, LostPeer, MemberStatus};
 use shoal_control::problems::stale_entry;
@@ -27,6 +27,7 @@ use crate::agent_status::AgentStatus;
 use crate::api::{Local, LocalState};
 use crate::backup::schedule::ManagerBackups;
 use crate::clock::Clock;
+use crate::dial_back;
 use crate::identity::StoredMember;
 use crate::mesh::Mesh;
 use crate::metrics::port_errors;
@@ -194,7 +195,8 @@ impl MemberDoctor {
             .filter(|target| !target.is_stale)
             .filter_map(|target| Some(self.probe(target, target.addr?)));
         let probes: Vec<_> = probes.take(PEERS_MAX).collect();
-        let peers = futures_util::future::join_all(probes).await;
+        let (peers, blocked_path) =
+            tokio::join!(biased; futures_util::future::join_all(probes), self.blocked_path());
         let session = self.session.borrow().clone();
         let name = |id: NodeId| match targets.iter().find(|target| target.id == id) {
             Some(target) => target.name.clone(),
@@ -229,8 +231,19 @@ impl MemberDoctor {
                 .map_or_else(|| self.addresses.managers().len(), |raft| raft.voters().len()),
             ports,
             peers,
+            blocked_path,
             status,
         }
+    }
+
+    /// Looks for a firewall or NAT between this node and the managers. That takes a real host, whose
+    /// addresses can be listed.
+    pub(crate) async fn blocked_path(&self) -> Option<BlockedPath> {
+        if !self.has_host {
+            return None;
+        }
+
+        dial_back::blocked_path(&self.endpoint, self.addresses.other_managers(self.node)).await
     }
 
     /// Returns the names and IPv4 pools of the overlay networks. Empty on a worker.

@@ -53,6 +53,7 @@ pub mod backup;
 mod cache_file;
 pub mod clock;
 mod containers;
+mod dial_back;
 pub mod discovery;
 pub mod dispatcher;
 mod doctor;

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use shoal_agent::doctor::BlockedPath;
 use shoal_model::{Availability, NodeId, Timestamp};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::identity::{Credentials, NodeKey};
@@ -72,7 +73,7 @@ pub async fn join(
         addr: joining.addr.to_owned(),
         hostname: joining.hostname.to_owned(),
     };
-    let (mut failures, mut wrong_ca) = (Vec::new(), None);
+    let (mut failures, mut wrong_ca, mut silent) = (Vec::new(), None, None);
     for remote in remotes {
         match endpoint.join_call(*remote, pin, Kind::Join, &request, JOIN_TIMEOUT).await {
             Ok(response) => match decode(&response)? {
@@ -90,9 +91,13 @@ pub async fn join(
                 response => return accept(key, response?, clock()),
             },
             Err(CallError::UnknownCa(_)) => wrong_ca = Some(*remote),
+            Err(error) if error.is_dial_timeout() && silent.is_none() => silent = Some(*remote),
             Err(error) => failures.push(format!("{remote}: {error}")),
         }
     }
+
+    // The remedy appears once, at the end.
+    failures.extend(silent.map(|manager| BlockedPath::Outbound { manager }.to_string()));
     match wrong_ca.filter(|_| failures.is_empty()) {
         Some(remote) => Err(JoinError::WrongCa(remote)),
         None => Err(JoinError::Unreachable(failures.join("; "))),

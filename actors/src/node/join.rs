@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_agent::doctor::BlockedPath;
 use shoal_model::{NodeId, Role};
 use shoal_net::pki::identity::Credentials;
 use shoal_raft::RaftHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
 use super::{Member, Node, address, internal};
@@ -19,6 +20,9 @@ use crate::identity::{JoinError, JoinParams};
 const VOTER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a joining node's first session.
 pub(super) const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a path must stay blocked for a join to fail. A busy host also misses some handshakes.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(8);
+const BLOCKED_RETRY: Duration = Duration::from_secs(1);
 
 impl Node {
     pub(super) async fn join_inner(&self, options: JoinOptions) -> Result<NodeId, ApiError> {
@@ -36,6 +40,7 @@ impl Node {
         self.start_lifecycle(&member, Duration::ZERO);
         // From here on the managers may rely on this node's vote, so the node's Raft log must be
         // kept even if a later step fails.
+        self.check_paths(&member).await?;
         if let Some(raft) = raft {
             self.until_voter(&member, &raft).await?;
         }
@@ -135,6 +140,21 @@ impl Node {
         self.set_status(LocalState::Inactive, "");
     }
 
+    /// Fails if this node and the managers cannot connect in both directions. The node stays a member,
+    /// so that it recovers once they can.
+    async fn check_paths(&self, member: &Member) -> Result<(), ApiError> {
+        let blocked = tokio::select! {
+            biased;
+            blocked = Box::pin(member.persistently_blocked_path()) => blocked,
+            () = self.wait_for_stop() => return Err(ApiError::Internal("the node is stopping".into())),
+        };
+        let Some(path) = blocked else { return Ok(()) };
+
+        Err(ApiError::NotReady(format!(
+            "the node has joined, but {path}. The node then becomes ready without joining again"
+        )))
+    }
+
     /// Waits until this new manager is a voter. If the wait times out, the lifecycle loop keeps
     /// requesting that the node become a voter.
     async fn until_voter(&self, member: &Member, raft: &RaftHandle) -> Result<(), ApiError> {
@@ -144,9 +164,9 @@ impl Node {
             }
         };
         let late = |_| {
-            ApiError::NoLeader(
+            ApiError::NotReady(
                 "timed out waiting to become a voting manager; the node has joined and keeps \
-                 trying in the background: run \"docker info\" to see its status"
+                 trying in the background: run `shoal doctor` to find the cause"
                     .into(),
             )
         };
@@ -160,6 +180,17 @@ impl Node {
 }
 
 impl Member {
+    async fn persistently_blocked_path(&self) -> Option<BlockedPath> {
+        let started = Instant::now();
+        loop {
+            let path = self.components.doctor.blocked_path().await?;
+            if started.elapsed() >= BLOCKED_TIMEOUT {
+                return Some(path);
+            }
+            sleep(BLOCKED_RETRY).await;
+        }
+    }
+
     /// Waits for the first session, so that the node is ready when init or join returns.
     pub(super) async fn first_session(&self, most: Duration) {
         let mut status = self.agent.status.clone();
@@ -176,7 +207,7 @@ fn join_error(error: JoinError) -> ApiError {
         JoinError::Token(_) | JoinError::Rejected(_) | JoinError::WrongCa(_) => {
             ApiError::Invalid(error.to_string())
         }
-        JoinError::Unreachable(_) => ApiError::NoLeader(error.to_string()),
+        JoinError::Unreachable(_) => ApiError::NotReady(error.to_string()),
         JoinError::InvalidResponse(_) => ApiError::Internal(error.to_string()),
     }
 }

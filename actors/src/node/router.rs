@@ -1,6 +1,7 @@
 //! Routes incoming messages to the actors that handle them. `shoal-net` has already checked that
 //! the sender's certificate role may send them.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 
 use super::manager::Manager;
 use super::{Member, RoutedMember};
+use crate::dial_back;
 use crate::dispatcher::{NodeStopping, serve_session};
 use crate::inputs::serve_input;
 use crate::manager_client::SUSPENDED;
@@ -131,6 +133,17 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
         _ => manager.peers.verify_latest(node, &key, role).await,
     };
     result.map_err(|error| reject(error.to_string()))
+}
+
+/// Connects only to the caller's recorded address, which the managers probe in any case.
+async fn serve_dial_back(member: &Member, from: &Caller) -> Result<Vec<u8>, Rejection> {
+    let (manager, Identity { node_id, .. }) = require_manager_caller(member.manager(), from)?;
+    let addr: Option<SocketAddr> =
+        manager.raft.state().node(node_id).and_then(|node| node.description.as_ref()?.addr.parse().ok());
+    let addr = addr.ok_or_else(|| reject("the node has no address"))?;
+
+    let is_unreachable = dial_back::is_unreachable(&member.node.0.endpoint, node_id, addr).await;
+    from.encode(&is_unreachable.then(|| (addr, from.addr.ip().to_canonical())))
 }
 
 impl Handler for Router {
@@ -242,6 +255,10 @@ impl Handler for Router {
                     let overlays = from.decode(&body).unwrap_or_default();
                     let findings = Box::pin(member.node.doctor().findings(overlays)).await;
                     from.encode(&findings)
+                }
+                (Kind::DialBack, _) => {
+                    let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
+                    Box::pin(serve_dial_back(&member, &from)).await
                 }
                 (Kind::ImagesInUse, _) => {
                     let (manager, _) = require_manager_caller(manager, &from)?;

@@ -49,6 +49,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Instance
         | Kind::Clock
         | Kind::ImagesInUse
+        | Kind::DialBack
         | Kind::Restarting
         | Kind::VolumeData
         | Kind::Packets => role.is_some(),
@@ -112,6 +113,8 @@ pub const fn calls_max(kind: Kind) -> Option<usize> {
         Kind::Renew | Kind::Stopping | Kind::Restarting | Kind::Metrics | Kind::Problems => Some(20),
         // Each call reads all services and tasks, or runs the host's firewall tools.
         Kind::ImagesInUse | Kind::Diagnose => Some(20),
+        // Each call can cost a handshake.
+        Kind::DialBack => Some(20),
         // Each stream carries many requests, which managers limit per client.
         Kind::Discovery => Some(50),
         // Each stream starts with the whole catalog.

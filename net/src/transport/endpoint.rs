@@ -40,6 +40,7 @@ use crate::transport::{Closed, Connection, Dial, ExpectedPeer, Rx, Transport, Tx
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Dial timeout of a node that joins. It has no retry, and many nodes may join at once.
 const JOIN_DIAL_TIMEOUT: Duration = Duration::from_secs(4);
+const DIAL_TIMED_OUT: &str = "timed out connecting to";
 /// Maximum number of dials for one connection. A dial is repeated if this node's certificate was
 /// renewed while the dial was in progress.
 const DIALS_MAX: usize = 3;
@@ -373,7 +374,7 @@ impl EndpointState {
         let addr = dial.addr;
         let result = tokio::time::timeout(timeout, self.handshake(dial, us, window)).await;
         let result =
-            result.unwrap_or_else(|_| Err(CallError::Unreachable(format!("timed out connecting to {addr}"))));
+            result.unwrap_or_else(|_| Err(CallError::Unreachable(format!("{DIAL_TIMED_OUT} {addr}"))));
         count(if result.is_ok() { &self.counters.dialled_total } else { &self.counters.dial_failures_total });
         result
     }
@@ -429,6 +430,12 @@ impl EndpointState {
 }
 
 impl CallError {
+    /// Returns whether the last attempt to connect timed out, as it does if UDP is blocked.
+    #[must_use]
+    pub fn is_dial_timeout(&self) -> bool {
+        matches!(self, Self::Unreachable(why) if why.contains(DIAL_TIMED_OUT))
+    }
+
     /// Converts the peer's close code to an error.
     pub(crate) fn from_close(code: u32, why: String) -> Self {
         if code == close::REMOVED { Self::Removed } else { Self::NotAllowed(why) }
@@ -779,7 +786,7 @@ impl Endpoint {
         let started_at = Instant::now();
         let greeted = match tokio::time::timeout(timeout, self.0.connection(to, kind.protocol())).await {
             Ok(greeted) => greeted?,
-            Err(_) => return Err(CallError::Unreachable(format!("timed out connecting to {}", to.addr))),
+            Err(_) => return Err(CallError::Unreachable(format!("{DIAL_TIMED_OUT} {}", to.addr))),
         };
         let connection = &greeted.connection;
         let received = connection.heard();

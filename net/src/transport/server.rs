@@ -198,6 +198,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Clock
         | Kind::Diagnose
         | Kind::ImagesInUse
+        | Kind::DialBack
         | Kind::History => false,
         // The `peer` module serves these.
         Kind::PeerRedeem

@@ -176,6 +176,9 @@ kinds! {
     /// `BTreeSet<String>` → `BTreeSet<String>`. Returns the image digests and names in the request
     /// that the cluster uses. Served by any manager.
     ImagesInUse = 73 in Dispatch,
+    /// `()` → `Option<(SocketAddr, IpAddr)>`. Has a manager connect to the caller's recorded address.
+    /// If that fails, returns that address and the request's source. Managers before 0.4 ignore it.
+    DialBack = 78 in Dispatch,
     /// A stream that carries HTTP to and from the callee's container engine. Only managers may open
     /// it.
     Engine = 81 in Mesh,

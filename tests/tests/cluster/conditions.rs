@@ -66,7 +66,14 @@ fn unreachable_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 0)?;
     let closed_port = cluster.lab.host(2).address_with(9);
     cluster.lab.host_mut(2).start_node(&["--advertise", &closed_port])?;
-    cluster.join(2, Role::Worker, 1)?;
+
+    let token = cluster.token(1, Role::Worker)?;
+    let join = |via: &str| cluster.try_docker(2, &["swarm", "join", "--token", &token, via]);
+    ensure_contains(&join(&cluster.lab.host(1).address_with(9))?.text(), "UDP port 9 is blocked")?;
+    let inbound = "incoming traffic to UDP port 9 is blocked";
+    ensure_contains(&join(cluster.lab.host(1).address())?.text(), inbound)?;
+    ensure_contains(&cluster.try_shoal(2, &["doctor", "--format", "json"])?.stdout, inbound)?;
+
     cluster.create(1, "web", 2, &[])?;
     cluster.await_running("web", 2, &[2], START_MAX)?;
     eventually("the Unreachable condition in `node ls`", || {

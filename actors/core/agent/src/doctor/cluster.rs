@@ -5,7 +5,9 @@ use std::time::Duration;
 use shoal_model::units::format_duration;
 use shoal_model::{GATEWAY_BRIDGE, Pool};
 
-use super::{Check, Finding, MemberFacts, Membership, NodeFacts, PeerFacts, Reachability, Status};
+use super::{
+    BlockedPath, Check, Finding, MemberFacts, Membership, NodeFacts, PeerFacts, Reachability, Status,
+};
 
 const CLOCK_WARNING: Duration = Duration::from_secs(2);
 const CLOCK_ERROR: Duration = Duration::from_secs(300);
@@ -39,8 +41,12 @@ fn quorum(mut check: Check, member: &MemberFacts) -> Vec<Finding> {
             check.or_ok(format!("{role}, connected to the leader {leader}"))
         }
         Err(error) => {
+            let cause = match member.blocked_path {
+                Some(path @ BlockedPath::Outbound { .. }) => path.cause(),
+                _ => error.clone(),
+            };
             check.fail(
-                with_cause("the node has no connection to a leader", error),
+                with_cause("the node has no connection to a leader", &cause),
                 format!(
                     "Start or reconnect managers: a leader needs {} of {managers}. If they are lost, see \
                      operations/quorum-recovery.md in the documentation",
@@ -82,7 +88,13 @@ pub(super) fn networking(mut check: Check, facts: &NodeFacts) -> Vec<Finding> {
     check.or_ok("published ports, overlay networks and DNS report no errors")
 }
 
-pub(super) fn connectivity(mut check: Check, peers: &[PeerFacts]) -> Vec<Finding> {
+pub(super) fn connectivity(mut check: Check, facts: &NodeFacts) -> Vec<Finding> {
+    // The probes of the peers already show the outbound direction.
+    if let Some(path @ BlockedPath::Inbound { .. }) = facts.member().and_then(|member| member.blocked_path) {
+        check.fail(path.cause(), path.remedy());
+    }
+
+    let peers = facts.peers();
     let mut slowest = None;
     for PeerFacts { name, addr, reachability, .. } in peers {
         match reachability {
@@ -94,8 +106,8 @@ pub(super) fn connectivity(mut check: Check, peers: &[PeerFacts]) -> Vec<Finding
             Reachability::Unreachable(error) => check.fail(
                 format!("cannot reach {name} ({addr}): {error}"),
                 format!(
-                    "Start that node, or allow UDP port {} between the nodes in every firewall. If the node is \
-                     gone, run `shoal node rm`",
+                    "Start that node, or allow UDP port {} in both directions in every firewall. If it is \
+                     behind NAT, forward that port and set --advertise. If it is gone, run `shoal node rm`",
                     addr.port()
                 ),
             ),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use shoal_model::{NodeId, Pool, Protocol, Timestamp};
 
+use super::blocked::BlockedPath;
 use crate::problems::{HostStatus, MemberStatus};
 
 /// Everything that a running daemon observes.
@@ -58,6 +59,7 @@ pub struct MemberFacts {
     /// The `ingress` ports.
     pub ports: Vec<Port>,
     pub peers: Vec<PeerFacts>,
+    pub blocked_path: Option<BlockedPath>,
     pub status: MemberStatus,
 }
 

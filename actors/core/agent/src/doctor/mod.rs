@@ -2,6 +2,7 @@
 //! are too expensive to run all the time. The daemon gathers the facts, and the functions here turn
 //! them into findings with remedies.
 
+mod blocked;
 mod cluster;
 mod facts;
 mod firewall;
@@ -16,6 +17,7 @@ use shoal_model::problems::Problem;
 
 use crate::problems;
 
+pub use blocked::BlockedPath;
 pub use facts::{
     EngineDetails, EngineSwarm, FirewallRules, HostFacts, KernelFacts, Link, MemberFacts, Membership,
     NodeFacts, PeerFacts, Port, Reachability, TaskContainer,
@@ -169,7 +171,7 @@ pub fn evaluate(facts: &NodeFacts) -> Vec<Finding> {
     }
 
     findings.extend(cluster::networking(check("networking"), facts));
-    findings.extend(cluster::connectivity(check("connectivity"), facts.peers()));
+    findings.extend(cluster::connectivity(check("connectivity"), facts));
     findings.extend(cluster::clock(check("clock"), facts.peers()));
     findings.extend(cluster::certificates(check("certificates"), facts));
     findings.extend(cluster::backups(check("backups"), facts));

@@ -74,6 +74,7 @@ fn findings(change: impl FnOnce(&mut HostFacts, &mut MemberFacts)) -> Vec<Findin
         managers: 3,
         ports: vec![web],
         peers: vec![peer(responding(1, 0))],
+        blocked_path: None,
         status: MemberStatus {
             recent_elections: 3,
             certificate_expiry: NOW.plus(DAY * 20),
@@ -186,6 +187,33 @@ fn each_fault_causes_one_problem_with_a_remedy() {
             "{text}: {found:?}"
         );
     }
+}
+
+#[test]
+fn blocked_inbound_path_distinguishes_firewall_nat_and_wrong_address() {
+    for (source, is_behind_nat, cause, remedy) in [
+        ("10.0.0.1", false, "incoming traffic to UDP port 2400", "Allow incoming UDP port 2400"),
+        ("10.0.0.1", true, "behind NAT", "Forward UDP port 2400 of 10.0.0.1 to this host, and allow"),
+        ("192.0.2.1", true, "behind NAT", "and restart the daemon with --advertise 192.0.2.1:2400"),
+        ("192.0.2.1", false, "address is wrong", "or restart the daemon with --advertise 192.0.2.1:2400"),
+    ] {
+        let (advertised, source) = ("10.0.0.1:2400".parse().unwrap(), source.parse().unwrap());
+        let path = BlockedPath::Inbound { advertised, source, is_behind_nat };
+
+        let found = problems(findings(|_, member| member.blocked_path = Some(path)));
+
+        assert!(matches!(&found[..], [one] if one.contains(cause) && one.contains(remedy)), "{found:?}");
+    }
+}
+
+#[test]
+fn silent_managers_explain_missing_leader() {
+    let found = problems(findings(|_, member| {
+        member.leader = Err("timed out".into());
+        member.blocked_path = Some(BlockedPath::Outbound { manager: member.peers[0].addr });
+    }));
+
+    assert!(matches!(&found[..], [one] if one.contains("UDP port 2377 is blocked")), "{found:?}");
 }
 
 #[test]
