@@ -3,6 +3,7 @@
 
 pub mod access;
 pub(crate) mod arrivals;
+mod congestion;
 pub(crate) mod endpoint;
 pub(crate) mod frame;
 pub(crate) mod inbox;
@@ -121,6 +122,10 @@ pub trait Tx: fmt::Debug + Send {
     /// peer reads the stream to its end.
     fn stopped(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
+    }
+    /// Returns how many bytes all streams of the connection may have in flight.
+    fn congestion_window(&self) -> usize {
+        usize::MAX
     }
 }
 

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::congestion::BbrConfig;
 use quinn::{
-    AckFrequencyConfig, AsyncUdpSocket, ClientConfig, ConnectionError, ServerConfig, TransportConfig,
-    TransportErrorCode, VarInt,
+    AckFrequencyConfig, AsyncUdpSocket, ClientConfig, ConnectionError, MtuDiscoveryConfig, ServerConfig,
+    TransportConfig, TransportErrorCode, VarInt,
 };
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
@@ -33,7 +32,7 @@ use crate::transport::endpoint::{BindError, CallError, RESET_KEY_BYTES, udp_sock
 use crate::transport::keep_alive::{self, KeepAlive};
 use crate::transport::{
     Closed, Connection, Dial, IncomingConnection, PresentedCertificate, Rx, Stream, Transport, Tx, Window,
-    access,
+    access, congestion,
 };
 
 const INITIAL_RTT: Duration = Duration::from_millis(50);
@@ -62,9 +61,9 @@ const INITIAL_STREAMS: usize = 256;
 /// hello and a certificate request.
 const UNAUTHENTICATED_BYTES: u32 = 64 << 10;
 const UNAUTHENTICATED_STREAMS: usize = access::allowance(None, Protocol::Join).streams;
-/// Number of packets per acknowledgement on bulk connections, with `BULK_ACK_DELAY_MAX` as the maximum
-/// delay. An acknowledgement costs both ends about as much as a data packet.
-const BULK_ACK_THRESHOLD: u32 = 24;
+/// The largest UDP payload, for paths with jumbo frames. quinn passes ten packets to the kernel at
+/// once, which must fit into 64 KiB.
+const PAYLOAD_BYTES_MAX: u16 = 6_500;
 const BULK_ACK_DELAY_MAX: Duration = Duration::from_millis(2);
 /// Receive window per stream. Bounds both buffered data and throughput (125 MB/s at a 10 ms round
 /// trip).
@@ -84,16 +83,16 @@ const CHUNKS_MAX: usize = 64;
 enum Congestion {
     /// quinn's default.
     Standard,
-    /// BBR, about a third faster for bulk transfers. Its random number generator cannot be seeded.
+    /// Keeps queues short. See [`congestion`].
     Bulk,
 }
 
 fn transport(idle: Duration, keep_alive: Option<Duration>, control: Congestion) -> TransportConfig {
     let mut config = TransportConfig::default();
     if control == Congestion::Bulk {
-        config.congestion_controller_factory(Arc::new(BbrConfig::default()));
+        config.congestion_controller_factory(Arc::new(congestion::Factory));
         let mut acks = AckFrequencyConfig::default();
-        acks.ack_eliciting_threshold(VarInt::from_u32(BULK_ACK_THRESHOLD))
+        acks.ack_eliciting_threshold(VarInt::from_u32(congestion::ACK_THRESHOLD))
             .max_ack_delay(Some(BULK_ACK_DELAY_MAX));
         config.ack_frequency_config(Some(acks));
     }
@@ -170,7 +169,15 @@ fn client_config(
             config.stream_receive_window(VarInt::from_u32(SMALL_STREAM_BYTES));
             config
         }
-        Protocol::Mesh | Protocol::Overlay => transport(IDLE_TIMEOUT, Some(KEEP_ALIVE), bulk),
+        Protocol::Mesh => transport(IDLE_TIMEOUT, Some(KEEP_ALIVE), bulk),
+        Protocol::Overlay => {
+            let mut discovery = MtuDiscoveryConfig::default();
+            discovery.upper_bound(PAYLOAD_BYTES_MAX);
+
+            let mut config = transport(IDLE_TIMEOUT, Some(KEEP_ALIVE), bulk);
+            config.mtu_discovery_config(Some(discovery));
+            config
+        }
     }));
     config
 }
@@ -208,14 +215,18 @@ impl Quic {
     ) -> io::Result<Self> {
         let mut quic = reset_key.map_or_else(quinn::EndpointConfig::default, endpoint_config_with_reset_key);
         quic.rng_seed(rng_seed);
+
+        // Simulated endpoints keep quinn's defaults.
+        let bulk = if rng_seed.is_some() { Congestion::Standard } else { Congestion::Bulk };
+        if bulk == Congestion::Bulk {
+            quic.max_udp_payload_size(PAYLOAD_BYTES_MAX).map_err(io::Error::other)?;
+        }
+
         let on = thread.as_ref().map(|thread| thread.next().clone());
         let runtime = Arc::new(ScopedRuntime { scope: scope.clone(), thread });
         let arrivals = Arc::<Arrivals>::default();
         let socket = Arc::new(ArrivalSocket { socket, arrivals: Arc::clone(&arrivals) });
         let endpoint = quinn::Endpoint::new_with_abstract_socket(quic, None, socket, runtime.clone())?;
-        // Simulator runs must be deterministic. That rules out BBR, whose random number generator
-        // cannot be seeded.
-        let bulk = if rng_seed.is_some() { Congestion::Standard } else { Congestion::Bulk };
         Ok(Self { endpoint, arrivals, runtime, clock, bulk, thread: on })
     }
 
@@ -374,14 +385,20 @@ impl QuicConnection {
         streams: usize,
     ) -> Self {
         let arrival = Arrival::of(arrivals, connection.remote_address());
-        Self {
+        let wrapped = Self {
             connection,
             arrival,
             runtime,
             theirs: Half::default(),
             ours: Half::default(),
             stream_limit: Mutex::new(StreamLimit { now: streams, most: streams }),
+        };
+
+        // This protocol carries the copies of images and volumes.
+        if wrapped.protocol() == Some(Protocol::Mesh) {
+            congestion::move_to_background(&wrapped.connection);
         }
+        wrapped
     }
 
     fn set_stream_limit(&self, stream_limit: StreamLimit) {
@@ -396,13 +413,13 @@ impl QuicConnection {
             *stream_limit = grown;
         }
     }
-}
 
-fn stream((tx, rx): (quinn::SendStream, quinn::RecvStream), half: &Half) -> Stream {
-    (
-        Box::new(QuicTx { stream: tx, _half: half.clone() }),
-        Box::new(QuicRx { stream: rx, _half: half.clone() }),
-    )
+    fn stream(&self, (tx, rx): (quinn::SendStream, quinn::RecvStream), half: &Half) -> Stream {
+        (
+            Box::new(QuicTx { stream: tx, connection: self.connection.clone(), _half: half.clone() }),
+            Box::new(QuicRx { stream: rx, _half: half.clone() }),
+        )
+    }
 }
 
 impl Connection for QuicConnection {
@@ -449,12 +466,12 @@ impl Connection for QuicConnection {
     }
 
     fn open(&self) -> BoxFuture<'_, Result<Stream, Closed>> {
-        Box::pin(async move { Ok(stream(self.connection.open_bi().await.map_err(closed)?, &self.ours)) })
+        Box::pin(async move { Ok(self.stream(self.connection.open_bi().await.map_err(closed)?, &self.ours)) })
     }
 
     fn accept(&self) -> BoxFuture<'_, Result<Stream, Closed>> {
         Box::pin(async move {
-            let stream = stream(self.connection.accept_bi().await.map_err(closed)?, &self.theirs);
+            let stream = self.stream(self.connection.accept_bi().await.map_err(closed)?, &self.theirs);
             self.raise_stream_limit();
             Ok(stream)
         })
@@ -509,6 +526,7 @@ impl Connection for QuicConnection {
 #[derive(Debug)]
 struct QuicTx {
     stream: quinn::SendStream,
+    connection: quinn::Connection,
     _half: Half,
 }
 
@@ -524,6 +542,10 @@ impl Tx for QuicTx {
     fn reset(&mut self) {
         // Fails only if the stream is already finished or reset.
         let _ = self.stream.reset(VarInt::from_u32(0));
+    }
+
+    fn congestion_window(&self) -> usize {
+        self.connection.congestion_state().window().try_into().unwrap_or(usize::MAX)
     }
 
     fn stopped(&self) -> BoxFuture<'static, ()> {
