@@ -7,12 +7,15 @@
 //! tunnel also carries the connections between the nodes' proxies. It has no connection state, and
 //! the rules and routes persist, so a daemon restart is only a pause.
 
+mod codel;
 mod device;
 mod drop_counters;
 mod host;
 mod nft_rules;
 mod nodes;
+mod outbox;
 mod packet;
+mod queues;
 mod tunnel;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -81,7 +84,7 @@ pub struct PeerStats {
     pub packets_in: u64,
     /// Bytes received from the node and delivered.
     pub bytes_in: u64,
-    /// Packets dropped because the queue was full or the node was unreachable.
+    /// Packets dropped because the link was congested or the node was unreachable.
     pub lost: u64,
 }
 

@@ -1,61 +1,41 @@
 //! The overlay tunnel, which forwards packets between the TUN device and streams to other nodes.
 //!
 //! Packets can be up to 64 KiB, because segmentation and checksumming are deferred to the receiving
-//! host. Each flow is hashed to one of a few streams, which preserves packet order and limits
-//! head-of-line blocking.
+//! host. [`super::queues`] decides which stream carries a flow.
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
 use shoal_agent::overlay::{Dropped, OverlayTable};
 use shoal_model::{Backoff, NodeId};
 use shoal_wire::Kind;
-use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::task::JoinSet;
 
 use super::device::Device;
 use super::nodes::Nodes;
+use super::outbox::{Outbox, PeerCounters};
 use super::packet::{LENGTH, PACKET_MAX, VIRTIO_HEADER, ends};
+use super::queues::STREAMS;
 use crate::handover::Inheritable;
 use crate::limits::{ConcurrencyLimit, LogLimit};
 use crate::transport::stats::{add, count};
-use crate::transport::{Rx, Tx};
 use crate::{Endpoint, FrameReceiver, FrameSender, Peer};
 
-/// Number of outgoing streams per peer.
-const STREAMS: usize = 8;
 /// Maximum number of incoming streams per peer. Each stream can buffer a partial packet. The limit
 /// is higher than `STREAMS`, because abandoned streams may still be open alongside their
 /// replacements.
-const STREAMS_MAX: usize = 4 * STREAMS;
-/// Maximum number of queued batches per stream. Further packets are dropped.
-const WAITING_MAX: usize = 64;
-/// Approximate maximum size of a batch.
-const BATCH_BYTES: usize = 256 << 10;
+const STREAMS_MAX: usize = 2 * STREAMS;
 /// Maximum number of packets read from the device before yielding.
-const BATCH_PACKETS: usize = 256;
+const BATCH_PACKETS: usize = 64;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// A stream that ends sooner counts as a failed attempt.
+const STABLE_AFTER: Duration = Duration::from_millis(100);
 /// Initial and maximum backoff between connection attempts.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
-/// Idle time after which a stream is closed.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-
-/// Counters of the tunnel to one node.
-#[derive(Debug, Default)]
-pub(super) struct PeerCounters {
-    pub(super) packets_out: AtomicU64,
-    pub(super) bytes_out: AtomicU64,
-    pub(super) packets_in: AtomicU64,
-    pub(super) bytes_in: AtomicU64,
-    /// Packets dropped because the queue was full or the node was unreachable.
-    pub(super) lost: AtomicU64,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Counters {
@@ -84,7 +64,7 @@ pub(super) struct Shared {
     pub(super) nodes: Nodes,
     /// The TUN device. `None` until the proxy has provided the namespace.
     pub(super) device: RwLock<Option<Arc<Inheritable<Device>>>>,
-    peers: Mutex<BTreeMap<NodeId, Arc<PeerTunnel>>>,
+    peers: Mutex<BTreeMap<NodeId, PeerTunnel>>,
     /// Limits the incoming streams per node.
     streams: Arc<ConcurrencyLimit<NodeId>>,
     refused: LogLimit,
@@ -92,9 +72,9 @@ pub(super) struct Shared {
 
 /// The outgoing tunnel to one node.
 struct PeerTunnel {
-    addr: Mutex<SocketAddr>,
-    streams: Vec<mpsc::Sender<(u64, Bytes)>>,
-    counters: Arc<PeerCounters>,
+    addr: SocketAddr,
+    outbox: Arc<Outbox>,
+    _senders: JoinSet<()>,
 }
 
 impl Shared {
@@ -116,25 +96,28 @@ impl Shared {
         self.table.read().clone()
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<PeerTunnel>>> {
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerTunnel>> {
         self.peers.lock()
     }
 
-    fn peer(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Arc<PeerTunnel> {
+    fn outbox(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Arc<Outbox> {
         let mut peers = self.peers();
         let tunnel = peers.entry(node).or_insert_with(|| {
-            let counters = self.counters.peer(node);
-            let (senders, receivers): (Vec<_>, Vec<_>) =
-                (0..STREAMS).map(|_| mpsc::channel(WAITING_MAX)).unzip();
-            let tunnel = Arc::new(PeerTunnel { addr: Mutex::new(addr), streams: senders, counters });
-            for receiver in receivers {
-                let sending = send(Arc::downgrade(self), node, Arc::downgrade(&tunnel), receiver);
-                Handle::current().spawn(sending);
-            }
-            tunnel
+            let outbox = Outbox::new(self.counters.peer(node));
+            let sender = |stream| send(Arc::downgrade(self), node, Arc::clone(&outbox), stream);
+            PeerTunnel { addr, _senders: (0..STREAMS).map(sender).collect(), outbox }
         });
-        *tunnel.addr.lock() = addr;
-        Arc::clone(tunnel)
+
+        tunnel.addr = addr;
+        Arc::clone(&tunnel.outbox)
+    }
+
+    /// Returns where to open a stream. A node behind NAT can only be reached at the address from
+    /// which it has connected, so failed attempts alternate between that and the advertised one.
+    fn peer(&self, node: NodeId, uses_advertised: bool) -> Option<Peer> {
+        let advertised = self.peers().get(&node)?.addr;
+        let addr = self.nodes.seen_at(node).filter(|_| !uses_advertised).unwrap_or(advertised);
+        Some(Peer { node_id: Some(node), addr })
     }
 
     /// Drops the tunnels and counters of nodes that have neither addresses in `table` nor a proxy
@@ -152,50 +135,22 @@ impl Shared {
 /// Forwards packets from the device to other nodes until a read fails. Returns the error.
 pub(super) async fn egress(shared: Arc<Shared>, device: Arc<Inheritable<Device>>) -> std::io::Error {
     let mut buffer = vec![0; PACKET_MAX];
-    let mut batches: Vec<Batch> = Vec::new();
     loop {
-        let mut length = match device.recv(&mut buffer).await {
+        let length = match device.recv(&mut buffer).await {
             Ok(length) => length,
             Err(error) => return error,
         };
+
         let table = shared.table();
-        for _ in 0..BATCH_PACKETS {
-            if let Some(packet) = buffer.get(..length) {
-                pack(&shared, &table, packet, &mut batches);
-            }
-            match device.try_recv(&mut buffer) {
-                Ok(next) => length = next,
-                // No more packets are ready. A real error will surface again in the next `recv`.
-                Err(_) => break,
-            }
+        let now = Instant::now();
+        enqueue(&shared, &table, now, buffer.get(..length).unwrap_or_default());
+        for _ in 1..BATCH_PACKETS {
+            // No more packets are ready. A real error will surface again in the next `recv`.
+            let Ok(length) = device.try_recv(&mut buffer) else { break };
+            enqueue(&shared, &table, now, buffer.get(..length).unwrap_or_default());
         }
-        for batch in batches.drain(..) {
-            batch.pass();
-        }
+
         tokio::task::yield_now().await;
-    }
-}
-
-/// Length-prefixed packets to be sent on one stream.
-struct Batch {
-    tunnel: Arc<PeerTunnel>,
-    node: NodeId,
-    stream: usize,
-    packets: u64,
-    bytes: BytesMut,
-}
-
-impl Batch {
-    fn pass(self) {
-        let Self { tunnel, stream, packets, bytes, .. } = self;
-        let (length, bytes) = (bytes.len() as u64, bytes.freeze());
-        match tunnel.streams[stream].try_send((packets, bytes)) {
-            Ok(()) => {
-                add(&tunnel.counters.packets_out, packets);
-                add(&tunnel.counters.bytes_out, length);
-            }
-            Err(_) => add(&tunnel.counters.lost, packets),
-        }
     }
 }
 
@@ -213,88 +168,48 @@ fn destination(
     Ok((endpoint.node, endpoint.addr.parse().map_err(|_| Dropped::Unassigned)?))
 }
 
-fn pack(shared: &Arc<Shared>, table: &OverlayTable, packet: &[u8], batches: &mut Vec<Batch>) {
+fn enqueue(shared: &Arc<Shared>, table: &OverlayTable, now: Instant, packet: &[u8]) {
     let Some(ends) = ends(packet) else { return count(&shared.counters.malformed) };
-    let (node, addr) = match destination(shared, table, ends.from, ends.to) {
-        Ok(destination) => destination,
-        Err(why) => return shared.counters.drop(why),
-    };
-    let stream = ends.flow as usize % STREAMS;
-    let open = batches.iter().position(|batch| batch.node == node && batch.stream == stream);
-    let at = open.filter(|at| batches[*at].bytes.len() + packet.len() < BATCH_BYTES);
-    let at = match (at, open) {
-        (Some(at), _) => at,
-        (None, full) => {
-            if let Some(full) = full {
-                batches.swap_remove(full).pass();
-            }
-            let tunnel = shared.peer(node, addr);
-            batches.push(Batch { tunnel, node, stream, packets: 0, bytes: BytesMut::new() });
-            batches.len() - 1
-        }
-    };
-    let batch = &mut batches[at];
-    // Cannot overflow, because the packet fit into the read buffer.
-    let length = u32::try_from(packet.len()).unwrap_or_default();
-    batch.bytes.extend_from_slice(&length.to_be_bytes());
-    batch.bytes.extend_from_slice(packet);
-    batch.packets += 1;
+    match destination(shared, table, ends.from, ends.to) {
+        Ok((node, addr)) => shared.outbox(node, addr).push(now, ends.flow, packet),
+        Err(why) => shared.counters.drop(why),
+    }
 }
 
-/// Sends queued batches to `node` on one stream, which is opened on demand.
-async fn send(
-    shared: std::sync::Weak<Shared>,
-    node: NodeId,
-    tunnel: std::sync::Weak<PeerTunnel>,
-    mut batches: mpsc::Receiver<(u64, Bytes)>,
-) {
-    let mut stream: Option<(Box<dyn Tx>, Box<dyn Rx>)> = None;
-    let (mut backoff, mut is_retry) = (RETRY, false);
+/// Sends one queue's packets to `node` on a stream, which is opened on demand.
+async fn send(shared: Weak<Shared>, node: NodeId, outbox: Arc<Outbox>, stream: usize) {
+    let mut backoff = RETRY;
+    let mut uses_advertised = false;
     loop {
-        let (packets, bytes) = match timeout(IDLE_MAX, batches.recv()).await {
-            Ok(Some(batch)) => batch,
-            Ok(None) => return,
-            Err(_) => {
-                stream = None;
-                continue;
-            }
-        };
-        let (Some(shared), Some(tunnel)) = (shared.upgrade(), tunnel.upgrade()) else { return };
-        if let Some((tx, _)) = &mut stream {
-            // If the node's daemon has restarted since the last batch, this one needs a new stream.
-            if tx.write(bytes.clone()).await.is_ok() {
-                continue;
-            }
-            stream = None;
-        }
+        outbox.wait_for_packets(stream).await;
 
-        // A node behind NAT can only be reached at the address from which it has connected.
-        let addr = shared.nodes.seen_at(node).filter(|_| !is_retry).unwrap_or_else(|| *tunnel.addr.lock());
-        let peer = Peer { node_id: Some(node), addr };
-        match shared.endpoint.open_raw(&peer, Kind::Packets, &(), CONNECT_TIMEOUT).await {
-            Ok((tx, rx, _)) => {
-                backoff.reset();
-                stream = Some((tx, rx));
+        let Some(shared) = shared.upgrade() else { return };
+        let Some(peer) = shared.peer(node, uses_advertised) else { return };
+        let opened = shared.endpoint.open_raw(&peer, Kind::Packets, &(), CONNECT_TIMEOUT).await;
+        drop(shared);
+
+        let failure = match opened {
+            Ok((mut tx, _rx, _)) => {
+                let opened_at = Instant::now();
+                match outbox.forward(stream, &mut *tx).await {
+                    Err(why) if opened_at.elapsed() < STABLE_AFTER => why,
+                    ended => {
+                        tracing::debug!(%node, ?ended, "tunnel stream ended");
+                        backoff.reset();
+                        continue;
+                    }
+                }
             }
             Err(error) => {
-                tracing::debug!(%node, %error, "failed to open tunnel to node");
-                add(&tunnel.counters.lost, packets);
-                is_retry = !is_retry;
-                // Batches queued during the backoff are stale, so drop them too.
-                tokio::time::sleep(backoff.next_delay()).await;
-                while let Ok((packets, _)) = batches.try_recv() {
-                    add(&tunnel.counters.lost, packets);
-                }
-                continue;
+                uses_advertised = !uses_advertised;
+                error.to_string()
             }
-        }
-        if let Some((tx, _)) = &mut stream
-            && let Err(why) = tx.write(bytes).await
-        {
-            tracing::debug!(%node, why, "lost tunnel to node");
-            add(&tunnel.counters.lost, packets);
-            stream = None;
-        }
+        };
+
+        tracing::debug!(%node, failure, "failed to open tunnel to node");
+        tokio::time::sleep(backoff.next_delay()).await;
+        // These packets are stale by now.
+        outbox.clear(stream);
     }
 }
 
