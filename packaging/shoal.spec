@@ -43,7 +43,7 @@ fi
 
 %preun
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
-  systemctl disable --now shoal-node.service shoal-node.socket
+  systemctl disable --now shoal-node.service shoal-node.socket shoal-docker-socket.service
   systemctl stop shoal-network.service
 fi
 

@@ -3,8 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use shoal_model::labels::{ENGINE_SOCKETS, HostAccess};
+use shoal_model::labels::{ENGINE_SOCKETS, HostAccess, MOVED_ENGINE_EXTENSION};
 use shoal_model::{ContainerSpec, MountKind};
+
+/// Added to the path of the engine's socket for the second link to the relay's socket.
+pub const RELAY_EXTENSION: &str = "shoal";
+/// Added to the path of the API's socket for the one that receives connections from the relay.
+pub const RELAYED_EXTENSION: &str = "fd";
 
 /// Absolute paths of the unix sockets on which a node serves Docker's API.
 #[derive(Debug, Clone)]
@@ -81,7 +86,17 @@ impl ApiSockets {
         }
         // The kernel ignores the read-only flag for sockets, so a read-only mount of any socket
         // with write access must get the read-only API socket instead.
-        let mut others = self.full.iter().chain(&self.cluster).chain([&self.engine]);
+        let engine_aliases =
+            [MOVED_ENGINE_EXTENSION, RELAY_EXTENSION].map(|it| self.engine.with_added_extension(it));
+        let relayed: Vec<_> = self.full.iter().map(|it| it.with_added_extension(RELAYED_EXTENSION)).collect();
+
+        let mut others = self
+            .full
+            .iter()
+            .chain(&self.cluster)
+            .chain([&self.engine])
+            .chain(&engine_aliases)
+            .chain(&relayed);
         (is_well_known || others.any(|socket| is_same_file(source, socket))).then_some(&self.read_only)
     }
 }
@@ -121,6 +136,15 @@ mod tests {
             cluster: vec!["/s/cluster.sock".into()],
             read_only: "/s/ro.sock".into(),
             engine: engine.into(),
+        }
+    }
+
+    #[test]
+    fn read_only_mount_of_a_relay_socket_is_replaced() {
+        let sockets = sockets(Path::new("/e.sock"));
+        let relayed = sockets.full.iter().map(|it| it.with_added_extension("fd"));
+        for path in relayed.chain(["/e.sock.engine".into(), "/e.sock.shoal".into()]) {
+            assert_eq!(sockets.replacement(&path, true, false), Some(&sockets.read_only), "{path:?}");
         }
     }
 

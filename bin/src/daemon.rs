@@ -407,6 +407,12 @@ async fn listeners(config: &NodeConfig) -> anyhow::Result<Vec<ApiListener>> {
             retry_while_disk_full(directory, |_| {}, || ApiListener::bind(&addr, None)).await?.read_only(),
         );
     }
+    if let Some(path) = crate::docker_socket::daemon_socket(config) {
+        let directory = path.parent().unwrap_or(&path);
+        listeners.push(
+            retry_while_disk_full(directory, |_| {}, || ApiListener::bind_relayed(path.clone())).await?,
+        );
+    }
     if let Some(addr) = config.ui {
         listeners.push(ApiListener::bind_dashboard(addr, tls.as_ref())?);
     }

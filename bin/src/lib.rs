@@ -4,6 +4,7 @@
 
 mod acme;
 pub mod daemon;
+pub mod docker_socket;
 mod doctor;
 mod engine;
 mod heap;

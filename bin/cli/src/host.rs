@@ -22,6 +22,17 @@ pub enum Host {
     Ssh(SshHost),
 }
 
+#[cfg(target_os = "linux")]
+impl Host {
+    /// Returns the engine's own socket if Shoal serves this one in its place.
+    pub(crate) fn moved_engine(&self) -> Option<Self> {
+        let Self::Unix(path) = self else { return None };
+        let moved =
+            path.canonicalize().ok()?.with_added_extension(shoal_model::labels::MOVED_ENGINE_EXTENSION);
+        moved.exists().then_some(Self::Unix(moved))
+    }
+}
+
 impl FromStr for Host {
     type Err = String;
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use shoal::daemon::{HOLD_SOCKETS, WATCH_PAUSE, WRITE_LOGS, watch_pause, write_logs};
-use shoal::task_cache;
+use shoal::{docker_socket, task_cache};
 use shoal_config::{ConfigError, NodeConfig};
 use shoal_dashboard::{EMULATE_TERMINAL, emulate_terminal};
 
@@ -15,7 +15,7 @@ use shoal_dashboard::{EMULATE_TERMINAL, emulate_terminal};
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
-    let args: Vec<_> = std::env::args_os().collect();
+    let mut args: Vec<_> = std::env::args_os().collect();
     if let Some(code) = shoal::proxy::run(&args) {
         return code;
     }
@@ -46,11 +46,17 @@ fn main() -> ExitCode {
         let ended = emulate_terminal(&rows.to_string_lossy(), &columns.to_string_lossy());
         return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    let is_relay = args.get(1).is_some_and(|subcommand| subcommand == docker_socket::SUBCOMMAND);
+    if is_relay {
+        args.remove(1);
+    }
+
     shoal_api::inherit();
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     match NodeConfig::load(&args, &environment) {
+        Ok(config) if is_relay => docker_socket::run(&config),
         Ok(config) => shoal::run(config),
         Err(error) => reject(&error),
     }

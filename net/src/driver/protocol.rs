@@ -13,8 +13,9 @@ use super::endpoints::{EndpointId, Endpoints};
 use crate::host::links::mac_address;
 
 const NOT_ATTACHED: &str = "the cluster has not attached this container, because the request went to \
-    the engine's socket instead of Shoal's: run `export DOCKER_HOST=unix:///run/shoal/shoal.sock` (the \
-    default path), remove the container if the command created it, and repeat the command";
+    the engine's socket instead of Shoal's: run `systemctl enable --now shoal-docker-socket` or \
+    `export DOCKER_HOST=unix:///run/shoal/shoal.sock` (the default path), remove the container if \
+    the command created it, and repeat the command";
 
 /// The fields of all requests about an endpoint.
 #[derive(Deserialize)]

@@ -13,6 +13,7 @@
 //!
 //! Different Shoal versions exchange these names, so a name must keep its meaning.
 
+mod connection;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, UdpSocket, UnixListener};
 
+pub use connection::{receive_connection, send_connection};
 pub use transfer::hold;
 pub(crate) use transfer::require_same_user;
 

@@ -131,7 +131,7 @@ impl<'host> Systemd<'host> {
 
     fn without_units(host: &'host Host, units: &Path, package: Option<&Path>) -> Result<Self> {
         requirements::command("dpkg", "dpkg")?;
-        for unit in [NAME, "shoal-node.socket", "shoal-network.service"] {
+        for unit in [NAME, "shoal-node.socket", "shoal-network.service", "shoal-docker-socket.service"] {
             std::os::unix::fs::symlink(Path::new("/lib/systemd/system").join(unit), units.join(unit))?;
         }
         std::fs::write(units.join("default.target"), "[Unit]\n")?;

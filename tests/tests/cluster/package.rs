@@ -17,12 +17,13 @@ pub(crate) const SCENARIOS: &[Scenario] =
 
 pub(super) const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
 pub(super) const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "/usr/bin/shoal",
     "/usr/lib/shoal/node",
     "/etc/shoal/node.toml",
     "/usr/lib/systemd/system/shoal-node.service",
     "/usr/lib/systemd/system/shoal-node.socket",
+    "/usr/lib/systemd/system/shoal-docker-socket.service",
     "/usr/lib/systemd/system/shoal-network.service",
     "/usr/share/bash-completion/completions/shoal",
     "/usr/share/man/man8/shoal-node.8.gz",

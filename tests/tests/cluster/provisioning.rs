@@ -135,6 +135,7 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
     println!("three hosts became a cluster in {:.1?}", created.took);
     check(laptop, "shoal --context lab info", 0, &["3 (3 managers)"])?;
     check(laptop, "docker context ls", 0, &["lab", "/run/shoal/shoal.sock"])?;
+    ensure_contains(&hosts[0].run(&["docker", "--host=unix:///run/docker.sock", "node", "ls"])?, "Leader")?;
     let daemons = |count: usize| hosts[..count].iter().map(Systemd::node).collect::<Result<Vec<_>>>();
     let before = daemons(3)?;
     check(laptop, &create, 0, &["already in the cluster", "The cluster has 3 nodes"])?;
@@ -145,7 +146,12 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
     let install = "cat >/tmp/shoal.deb && dpkg --install /tmp/shoal.deb";
     check(laptop, &format!("cat current/*.deb | ssh {h4} '{install}'"), 0, &[])?;
     let add = format!("shoal --context lab node add --package current --yes {h4}");
-    check(laptop, &add, 0, &[format!("{h4}: start shoal-node, join").as_str(), "Node h4 is a worker"])?;
+    check(
+        laptop,
+        &add,
+        0,
+        &[format!("{h4}: serve docker.sock, start shoal-node, join").as_str(), "Node h4 is a worker"],
+    )?;
     check(laptop, &add, 0, &["already in the cluster"])?;
 
     let upgrade = "shoal --context lab cluster upgrade --package next --yes";

@@ -84,6 +84,11 @@ pub(crate) enum Socket {
     },
     /// A socket from systemd, which owns the file and keeps the socket open.
     Activated(UnixListener),
+    /// A socket whose clients each pass a connection that they have accepted.
+    Relayed {
+        listener: UnixListener,
+        path: PathBuf,
+    },
     Tls {
         listener: Inheritable<TcpListener>,
         acceptor: tokio_rustls::TlsAcceptor,
@@ -147,6 +152,19 @@ impl ApiListener {
             }
             ListenAddr::Tcp(at) => Self::bind_tls(*at, tls, Access::Full),
         }
+    }
+
+    /// Binds a listener for connections from [`handover::send_connection`]. The next daemon does not
+    /// inherit it, so that a sender can tell whether a daemon runs, and which process it is.
+    ///
+    /// # Errors
+    /// Fails if the path cannot be bound.
+    pub async fn bind_relayed(path: PathBuf) -> Result<Self, BindError> {
+        let addr = ListenAddr::Unix(path.clone());
+        clear_stale(&path, &addr).await?;
+
+        let listener = bind_unix(&path).map_err(|source| BindError::Io { addr: addr.clone(), source })?;
+        Ok(Self { socket: Socket::Relayed { listener, path }, access: Access::Full, addr })
     }
 
     /// Binds a listener that serves only the dashboard. Clients without a certificate can log in.
@@ -217,6 +235,9 @@ impl ApiListener {
 
 impl Drop for Socket {
     fn drop(&mut self) {
+        if let Self::Relayed { path, .. } = self {
+            let _ = fs::remove_file(path);
+        }
         if let Self::Unix { path, inode, .. } = self
             && !handover::has_begun()
             && fs::metadata(&*path).is_ok_and(|found| found.ino() == *inode)

@@ -19,10 +19,12 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal_actors::api::NodeApi;
+use shoal_net::handover::receive_connection;
 use shoal_net::limits::LogLimit;
 use shoal_net::limits::admission::{Admission, AdmissionPermit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
@@ -188,7 +190,10 @@ impl Server {
             }
             Accepted::Tls(client) => {
                 let ticket = clients.admit(client.peer.ip())?;
-                Some(Either::Right(Arc::clone(&clients).serve_tls(client, ticket)))
+                Some(Either::Right(Either::Left(Arc::clone(&clients).serve_tls(client, ticket))))
+            }
+            Accepted::Relayed(relay, permit) => {
+                Some(Either::Right(Either::Right(Arc::clone(&clients).serve_relayed(relay, permit))))
             }
         })
         .await;
@@ -221,6 +226,15 @@ impl Clients {
             self.admission.expect(from);
             self.admission.enter(from)
         })
+    }
+
+    /// Serves the connection that `relay` passes. It passes none if the client is this process.
+    async fn serve_relayed(self: Arc<Self>, relay: UnixStream, permit: OwnedSemaphorePermit) {
+        let Ok(stream) = receive_connection(relay).await else { return };
+        let Ok(peer) = stream.peer_cred() else { return };
+
+        let context = Arc::new(self.server.context.for_client(Caller::Local(peer.uid()), None, self.access));
+        connection(Box::new(stream), context, Arc::new(permit.into()), self.server.grace).await;
     }
 
     /// Serves a TLS connection. Until the client has authenticated, with a certificate from the
@@ -264,6 +278,7 @@ impl Clients {
 enum Accepted {
     Plain(Box<dyn Io>, Caller, OwnedSemaphorePermit),
     Tls(TlsClient),
+    Relayed(UnixStream, OwnedSemaphorePermit),
 }
 
 struct TlsClient {
@@ -287,6 +302,9 @@ impl Listener for LimitedListener {
         let (stream, _) = match &self.listener.socket {
             Socket::Unix { listener, .. } => listener.accept().await?,
             Socket::Activated(listener) => listener.accept().await?,
+            Socket::Relayed { listener, .. } => {
+                return Ok(Accepted::Relayed(listener.accept().await?.0, permit));
+            }
             &Socket::Tls { ref listener, ref acceptor, verifies_clients } => {
                 let (stream, peer) = listener.accept().await?;
                 stream.set_nodelay(true)?;

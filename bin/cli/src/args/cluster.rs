@@ -56,6 +56,10 @@ pub struct SetupArgs {
     /// Accept hosts that are in a Docker Swarm, for example to run `shoal migrate` afterwards.
     #[arg(long)]
     pub allow_swarm: bool,
+    /// Leave /var/run/docker.sock to the engine. By default, Shoal serves it on hosts that are not in
+    /// a Swarm, so that `docker` on them reaches the cluster.
+    #[arg(long)]
+    pub keep_docker_socket: bool,
     /// Installation options.
     #[command(flatten)]
     pub install: InstallArgs,

@@ -33,6 +33,8 @@ pub enum Gpus {
 
 /// Paths at which tools expect the engine's socket.
 pub const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+/// The extension that the engine's socket gets while Shoal serves its original path.
+pub const MOVED_ENGINE_EXTENSION: &str = "engine";
 
 /// Returns a warning if a read-only bind mount of `source` gets the read-only API. In Docker, the
 /// flag has no effect on a socket, so tools that make changes are often documented with it.

@@ -39,8 +39,8 @@ pub use bind_addresses::{
 pub use failure::{FailureDelay, SINGLE_DELAY, lease, start_first_warning};
 pub use failure::{overlap_conflict, starts_first};
 pub use host_access::{
-    Device, ENGINE_SOCKETS, Gpus, HostAccess, LOCAL_URLS, NotAllowed, PERMISSIONS, Permissions,
-    read_only_socket_warning,
+    Device, ENGINE_SOCKETS, Gpus, HostAccess, LOCAL_URLS, MOVED_ENGINE_EXTENSION, NotAllowed, PERMISSIONS,
+    Permissions, read_only_socket_warning,
 };
 pub use job::COUNTED_MAX;
 pub use job::{JobOptions, Overlap, Schedule};

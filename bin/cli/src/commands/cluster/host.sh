@@ -14,7 +14,9 @@ api() { timeout "$api_timeout" "$programs/shoal" --host unix:///run/shoal/shoal.
 json() { api "$@" --format json 2>/dev/null | tr -d '\n'; }
 
 engine() {
-  timeout 10 docker --host unix:///var/run/docker.sock info --format "$1" 2>/dev/null || true
+  socket=$(realpath --canonicalize-missing /var/run/docker.sock)
+  [ ! -S "$socket.engine" ] || socket=$socket.engine
+  timeout 10 docker --host "unix://$socket" info --format "$1" 2>/dev/null || true
 }
 
 # Prints a command's output only if it fails. A lost connection therefore cannot interrupt it.
@@ -126,6 +128,10 @@ open_firewall() {
 grant_access() {
   groupadd --force --system docker
   usermod --append --groups docker "$1"
+}
+
+serve_docker_socket() {
+  quietly systemctl enable --now shoal-docker-socket.service
 }
 
 start_node() {

@@ -51,6 +51,7 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
         new_managers: managers.saturating_sub(existing),
         may_extend: false,
         allow_swarm: setup.allow_swarm,
+        keep_docker_socket: setup.keep_docker_socket,
         has_interface: setup.advertise_interface.is_some(),
     };
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
@@ -96,6 +97,7 @@ pub(crate) async fn add(client: &Client, setup: &SetupArgs, role: Role) -> Outco
         new_managers: if role == Role::Manager { sessions.len() } else { 0 },
         may_extend: true,
         allow_swarm: setup.allow_swarm,
+        keep_docker_socket: setup.keep_docker_socket,
         has_interface: setup.advertise_interface.is_some(),
     };
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;

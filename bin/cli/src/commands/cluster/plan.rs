@@ -16,6 +16,8 @@ use crate::output::sanitize;
 /// `packaging/build` rejects a release that needs a newer version.
 const GLIBC_MIN: &str = "2.35";
 const ENGINE_MIN: &str = "20.10";
+/// The first version that can serve the engine's socket.
+const DOCKER_SOCKET_MIN: &str = "0.4";
 /// The prefix and the suffix of a package's file name, and its format and architecture.
 const PACKAGE_NAMES: [[&str; 4]; 4] = [
     ["shoal_", "_amd64.deb", "deb", "x86_64"],
@@ -68,6 +70,7 @@ pub(super) enum Step {
     OpenFirewall(String, String),
     /// Lets a user other than root reach the API socket, as the saved context does.
     GrantAccess(String),
+    ServeDockerSocket,
     Start,
 }
 
@@ -78,6 +81,7 @@ impl fmt::Display for Step {
             Self::Install(package) => write!(f, "install Shoal {}", package.version),
             Self::OpenFirewall(firewall, _) => write!(f, "open UDP port 2377 in {firewall}"),
             Self::GrantAccess(user) => write!(f, "add {user} to the docker group"),
+            Self::ServeDockerSocket => f.write_str("serve docker.sock"),
             Self::Start => f.write_str("start shoal-node"),
         }
     }
@@ -117,6 +121,7 @@ pub(super) struct Goal<'a> {
     /// Whether hosts may join a cluster that has nodes other than these hosts.
     pub(super) may_extend: bool,
     pub(super) allow_swarm: bool,
+    pub(super) keep_docker_socket: bool,
     /// Whether the user has named the interface to advertise.
     pub(super) has_interface: bool,
 }
@@ -238,15 +243,21 @@ fn installation(facts: &Facts, goal: &Goal<'_>) -> Checked<Vec<Step>> {
         }
         Some(_) => {}
     }
+    let mut version = &facts.installed;
     // A manual installation is used if there is no package to compare it with.
     if facts.installed.is_empty() || !(goal.packages.is_empty() || facts.format.is_empty()) {
         let package = package(facts, goal.packages)?;
+        version = &package.version;
         steps.extend((package.version != facts.installed).then(|| Step::Install(package.clone())));
     }
     steps.extend(
         (!facts.firewall.is_empty())
             .then(|| Step::OpenFirewall(facts.firewall.clone(), facts.address.clone())),
     );
+    // The scripts that manage a Swarm still need the engine.
+    if !(goal.keep_docker_socket || facts.is_in_swarm || is_older(version, DOCKER_SOCKET_MIN)) {
+        steps.push(Step::ServeDockerSocket);
+    }
     Ok(steps)
 }
 

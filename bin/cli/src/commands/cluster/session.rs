@@ -71,6 +71,7 @@ impl Session {
                     self.host.stop_sharing().await;
                     facts
                 }
+                Step::ServeDockerSocket => self.change(step, &["serve_docker_socket"]).await?,
                 Step::Start => self.change(step, &["start_node"]).await?,
                 Step::Install(package) => {
                     let file = files.get(&package.name).ok_or_else(|| self.failed(step, "no package"))?;

@@ -50,6 +50,7 @@ fn create(hosts: &[Checked<Facts>], nodes: &[Node], new_managers: usize) -> Vec<
         new_managers,
         may_extend: false,
         allow_swarm: false,
+        keep_docker_socket: true,
         has_interface: true,
     };
     let describe = |setup: plan::Setup| {
@@ -71,6 +72,27 @@ fn first_hosts_become_managers_and_get_only_missing_steps() {
         "install Shoal 0.4.0, start shoal-node, join as a worker at 10.0.0.4",
     ];
     assert_eq!(create(&hosts, &[], 3), expected);
+}
+
+#[test]
+fn docker_socket_is_served_except_in_a_swarm_or_by_an_old_version() {
+    let goal = Goal {
+        nodes: &[],
+        packages: &[],
+        new_managers: 1,
+        may_extend: false,
+        allow_swarm: true,
+        keep_docker_socket: false,
+        has_interface: false,
+    };
+    let is_served = |changes: &str| {
+        let setup = plan::setup(&[host(1, changes)], &goal).remove(0).unwrap();
+        setup.steps.contains(&Step::ServeDockerSocket)
+    };
+
+    assert!(is_served("installed=0.4.0-dev"));
+    assert!(!is_served("installed=0.4.0\nswarm=active"));
+    assert!(!is_served("installed=0.3.0"));
 }
 
 #[test]

@@ -144,13 +144,13 @@ async fn connect_swarm(host: &Host) -> Outcome<Client> {
             "invalid --swarm-host {host}: {problem}; expected the Docker engine of a Swarm manager"
         ))
     };
-    let client = Client::new(host.clone());
+    let client = Client::new(host.moved_engine().unwrap_or_else(|| host.clone()));
     let info = match client.get("/info").await {
         Err(ClientError::Unreachable { why, .. }) => return Err(invalid(&why)),
         info => info?,
     };
     if client.get_as::<SystemVersion>("/version").await?.is_shoal() {
-        return Err(invalid("this is a Shoal node"));
+        return Err(invalid("this is a Shoal node (if it serves docker.sock, use docker.sock.engine)"));
     }
     if info["Swarm"]["ControlAvailable"] != true {
         return Err(invalid("this engine is not an unlocked manager"));

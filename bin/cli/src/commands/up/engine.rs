@@ -52,6 +52,9 @@ pub(crate) async fn choose(requested: Option<&str>, root: &Path) -> Outcome<Choi
             };
             let docker_host = std::env::var("DOCKER_HOST").ok().filter(is_engine);
             let engine = docker_host.unwrap_or_else(|| SOCKET.to_owned());
+            let moved =
+                engine.strip_prefix("unix://").and_then(|path| Host::Unix(path.into()).moved_engine());
+            let engine = moved.map_or(engine, |host| host.to_string());
             Ok(match ping(&engine).await {
                 Ok(()) => Choice { engine, no_engine: None },
                 Err(why) => Choice { engine: PROCESS.into(), no_engine: Some(format!("{engine}: {why}")) },

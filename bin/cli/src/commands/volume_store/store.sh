@@ -28,9 +28,11 @@ systemd_runs_engine() {
 }
 
 find_paths() {
+  socket=$(realpath --canonicalize-missing /var/run/docker.sock)
+  [ ! -S "$socket.engine" ] || socket=$socket.engine
   # The user's Docker context can be another host.
   [ -n "$root" ] ||
-    root=$(timeout 20 docker --host unix:///var/run/docker.sock info --format '{{.DockerRootDir}}' 2>/dev/null) ||
+    root=$(timeout 20 docker --host "unix://$socket" info --format '{{.DockerRootDir}}' 2>/dev/null) ||
     true
   root=$(realpath --canonicalize-missing -- "${root:-/var/lib/docker}")
   case $root in
