@@ -71,6 +71,7 @@ fn route(number: u8, name: &str, virt: Option<u8>, tasks: u8) -> Route {
             network: network(number),
             aliases: Vec::new(),
             addresses: virt.map(|host| ip(number, host)).into_iter().collect(),
+            gateway_subnets: Vec::new(),
         }],
         others: Backends::default(),
         stack: None,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use shoal_model::EndpointOption;
 
 use super::endpoints::{EndpointId, Endpoints};
-use crate::host::links::mac_address;
+use crate::host::links::mac_address_text;
 
 const NOT_ATTACHED: &str = "the cluster has not attached this container, because the request went to \
     the engine's socket instead of Shoal's: run `systemctl enable --now shoal-docker-socket` or \
@@ -74,7 +74,7 @@ fn create(endpoints: &mut Endpoints, request: Request) -> io::Result<Value> {
         .filter_map(|address| address.parse().ok())
         .collect();
     let first = addresses.first().ok_or_else(|| io::Error::other("the endpoint has no address"))?;
-    let mac = mac_address(first.addr()).map(|byte| format!("{byte:02x}")).join(":");
+    let mac = mac_address_text(first.addr());
     endpoints.create(request.id, option, addresses)?;
     // The engine rejects a response with a value that it has set itself.
     Ok(if interface.mac_address.is_empty() { json!({"Interface": {"MacAddress": mac}}) } else { json!({}) })

@@ -50,6 +50,11 @@ pub(crate) fn mac_address(address: IpAddr) -> [u8; 6] {
     [0x02, 0x42, a, b, c, d]
 }
 
+/// Returns [`mac_address`] in its usual notation.
+pub(crate) fn mac_address_text(address: IpAddr) -> String {
+    mac_address(address).map(|byte| format!("{byte:02x}")).join(":")
+}
+
 fn link(attributes: Vec<LinkAttribute>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes = attributes;

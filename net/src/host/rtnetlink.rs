@@ -30,9 +30,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Above the kernel's default of 1024, which the engine's routes have.
 const FALLBACK_METRIC: u32 = 4096;
 
+/// The priority of the last policy rule that the kernel creates.
+const DEFAULT_RULE_PRIORITY: u32 = 32_767;
+
 /// The packet mark of replies to transparent sockets, and the number of their routing table.
 pub(crate) const TRANSPARENT_MARK: u32 = 5301;
 pub(crate) const MAIN_TABLE: u32 = 254;
+pub(crate) const LOCAL_TABLE: u32 = 255;
 pub(crate) const FAMILIES: [AddressFamily; 2] = [AddressFamily::Inet, AddressFamily::Inet6];
 
 /// A route in one of Shoal's routing tables.
@@ -285,7 +289,22 @@ impl Rtnetlink {
         Ok(true)
     }
 
-    /// Undoes [`Self::deliver_marked`].
+    /// Routes the IPv4 packets with the mark `number` through the table with that number, unless the
+    /// main table has a route. The number is also the rule's priority, so it must be above those of
+    /// the kernel's rules.
+    pub(crate) fn add_fallback_table(&self, number: u32) -> io::Result<()> {
+        let mut rule = mark_rule(AddressFamily::Inet, number, number);
+        rule.attributes.push(RuleAttribute::Table(number));
+        self.change(Message::NewRule(rule), NLM_F_CREATE)
+    }
+
+    /// Lists the tables that [`Self::add_fallback_table`] has added.
+    pub(crate) fn fallback_tables(&self) -> io::Result<BTreeSet<u32>> {
+        let priorities = self.rules(AddressFamily::Inet, 0)?.into_iter().map(|(priority, _)| priority);
+        Ok(priorities.filter(|priority| *priority > DEFAULT_RULE_PRIORITY).collect())
+    }
+
+    /// Undoes [`Self::deliver_marked`] or [`Self::add_fallback_table`].
     pub(crate) fn clear_table(&self, family: AddressFamily, number: u32) {
         for (priority, _) in self.rules(family, number).unwrap_or_default().into_iter().filter(|rule| rule.1)
         {

@@ -1,6 +1,6 @@
 //! Configures the overlay namespace. All functions must be called inside it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::nft_rules::Rules;
 use crate::host::addresses::networks_of;
 use crate::host::links;
 use crate::host::namespace::set_sysctl;
-use crate::host::rtnetlink::{FAMILIES, MAIN_TABLE, Route, Rtnetlink, TRANSPARENT_MARK, Target};
+use crate::host::rtnetlink::{FAMILIES, LOCAL_TABLE, MAIN_TABLE, Route, Rtnetlink, TRANSPARENT_MARK, Target};
 use crate::host::tools::run;
 
 /// Settings of a new namespace, which would otherwise inherit some from the host. Those of IPv6 are
@@ -89,6 +89,8 @@ pub(super) struct Kernel {
     /// `None` if unknown.
     rules: Option<Rules>,
     routes: Option<BTreeSet<Route>>,
+    /// Whether the namespace has ever had routes to gateway tasks.
+    has_had_gateways: Option<bool>,
 }
 
 impl Kernel {
@@ -137,6 +139,64 @@ impl Kernel {
         self.routes = Some(wanted);
         Ok(())
     }
+
+    /// Sets the routes to gateway tasks, by table. They are not cached, because they disappear with
+    /// their bridge.
+    pub(super) fn set_gateway_routes(&mut self, wanted: &BTreeMap<u32, Vec<Route>>) -> io::Result<()> {
+        if self.has_had_gateways == Some(false) && wanted.is_empty() {
+            return Ok(());
+        }
+
+        let kernel = Rtnetlink::open()?;
+        let known = kernel.fallback_tables()?;
+        let copies = kernel.routes(AddressFamily::Inet, LOCAL_TABLE)?;
+        if self.has_had_gateways.is_none() && wanted.is_empty() && known.is_empty() && copies.is_empty() {
+            self.has_had_gateways = Some(false);
+            return Ok(());
+        }
+        self.has_had_gateways = Some(true);
+
+        for table in known.iter().filter(|table| !wanted.contains_key(*table)) {
+            kernel.clear_table(AddressFamily::Inet, *table);
+        }
+
+        for (table, routes) in wanted {
+            if !known.contains(table) {
+                kernel.add_fallback_table(*table)?;
+            }
+            fill_table(&kernel, *table, routes)?;
+        }
+
+        self.copy_virtual_ips(&kernel, &copies)
+    }
+
+    /// Repeats the routes to virtual IPs in the local table, which has `copies` so far. The first
+    /// policy rule permanently separates it from the main table, and a virtual IP without backends
+    /// could then no longer send the ICMP error that rejects a datagram.
+    fn copy_virtual_ips(&self, kernel: &Rtnetlink, copies: &BTreeSet<Route>) -> io::Result<()> {
+        let is_virtual = |route: &&Route| route.target == Target::Local && route.destination.addr().is_ipv4();
+        let wanted: BTreeSet<Route> = self.routes.iter().flatten().filter(is_virtual).cloned().collect();
+
+        copies.difference(&wanted).try_for_each(|route| kernel.delete_route(route, LOCAL_TABLE))?;
+        wanted.difference(copies).try_for_each(|route| kernel.replace_route(route, LOCAL_TABLE))
+    }
+}
+
+/// Makes `wanted` the only IPv4 routes in `table`. Skips bridges that are missing or not up yet.
+fn fill_table(kernel: &Rtnetlink, table: u32, wanted: &[Route]) -> io::Result<()> {
+    for route in wanted {
+        match kernel.replace_route(route, table) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENETDOWN)) => {}
+            replaced => replaced?,
+        }
+    }
+
+    for route in kernel.routes(AddressFamily::Inet, table)? {
+        if wanted.iter().all(|it| it.destination != route.destination) {
+            kernel.delete_route(&route, table)?;
+        }
+    }
+    Ok(())
 }
 
 /// Sets the proxy NDP entries to the `wanted` bridge and address pairs. Skips missing bridges, which
@@ -183,6 +243,33 @@ mod tests {
                 daemons[daemon].set_routes(BTreeSet::from([wanted.clone()]))?;
                 let expected = BTreeSet::from([wanted.clone(), container.clone()]);
                 assert_eq!(netlink.routes(AddressFamily::Inet, MAIN_TABLE)?, expected);
+            }
+            Ok(())
+        };
+        namespace.enter(test).unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn local_table_follows_virtual_ips_once_a_gateway_has_existed() {
+        let namespace = Namespace::create().expect("creating a network namespace needs root");
+        let (none, one) = (BTreeMap::new(), BTreeMap::from([(0x0a01_0001, Vec::new())]));
+
+        let test = || {
+            prepare()?;
+            let netlink = Rtnetlink::open()?;
+
+            for (vip, gateways, is_copied) in
+                [("10.1.0.2/32", &none, false), ("10.1.0.3/32", &one, true), ("10.1.0.4/32", &none, true)]
+            {
+                let routes =
+                    BTreeSet::from([Route { destination: vip.parse().unwrap(), target: Target::Local }]);
+                let mut restarted = Kernel::default();
+                restarted.set_routes(routes.clone())?;
+                restarted.set_gateway_routes(gateways)?;
+
+                assert_eq!(netlink.fallback_tables()?.len(), gateways.len());
+                assert_eq!(netlink.routes(AddressFamily::Inet, LOCAL_TABLE)? == routes, is_copied, "{vip}");
             }
             Ok(())
         };

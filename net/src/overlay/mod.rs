@@ -449,6 +449,7 @@ impl Keeper {
         here.bridge_filter = host::bridge_filter();
         self.kernel.set_rules(nft_rules::rules(&here, table))?;
         self.kernel.set_routes(nft_rules::routes(&here, table))?;
+        self.kernel.set_gateway_routes(&nft_rules::gateway_routes(&here, table))?;
         if here.networks.values().any(|network| network.has_ipv6()) {
             host::set_neighbours(&nft_rules::neighbours(&here, table))?;
         }
@@ -596,6 +597,7 @@ mod tests {
                 network: Arc::clone(&network),
                 aliases: Vec::new(),
                 addresses: vec![ip(address)],
+                gateway_subnets: Vec::new(),
             }],
             others: Backends::default(),
             stack: None,

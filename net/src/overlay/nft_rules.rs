@@ -6,11 +6,13 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use shoal_agent::overlay::{OverlayTable, VirtualIp};
+use ipnet::IpNet;
+use shoal_agent::overlay::{GatewaySubnets, OverlayTable, VirtualIp};
 use shoal_model::{BRIDGE_PREFIX, NetworkId, NetworkInfo, NodeId};
 
 use super::drop_counters::DropReason;
 
+use crate::host::links::mac_address_text;
 use crate::host::rtnetlink::{Route, TRANSPARENT_MARK, Target};
 
 /// Name of the TUN device that carries packets to other nodes.
@@ -161,9 +163,14 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
         set(format!("set {keyword}_self"), format!("{kind} . {kind}"), plain(own.collect()));
         set(format!("set {keyword}_waiting"), (*kind).to_owned(), waiting);
     }
-    rules.base =
-        [counters(), source_rules(here), prerouting_rules(), postrouting_rules(here), filter_rules(here)]
-            .concat();
+    rules.base = [
+        counters(),
+        source_rules(here, table),
+        prerouting_rules(),
+        postrouting_rules(here),
+        filter_rules(here),
+    ]
+    .concat();
     // Drop ICMP redirects, which would reveal the backend behind a virtual IP to the sender.
     let _ = write!(
         rules.base,
@@ -183,7 +190,7 @@ fn reject(why: DropReason) -> String {
 }
 
 /// Builds the rules that drop packets with a spoofed source address.
-fn source_rules(here: &LocalNetworks) -> String {
+fn source_rules(here: &LocalNetworks, table: &OverlayTable) -> String {
     let mut text =
         "  chain sources {\n    type filter hook prerouting priority -300; policy accept;\n".to_owned();
     // Outside clients cause the connections between proxies, and must not fill the conntrack table.
@@ -194,6 +201,7 @@ fn source_rules(here: &LocalNetworks) -> String {
         text,
         "    meta nfproto ipv6 iifname \"{BRIDGE_PREFIX}*\" socket transparent 1 meta mark set {TRANSPARENT_MARK} accept"
     );
+    text.push_str(&gateway_rules(here, table));
     let foreign = reject(DropReason::Foreign);
     for (bridge, network) in here.bridges() {
         for Family { keyword, v4, .. } in &FAMILIES {
@@ -215,6 +223,76 @@ fn source_rules(here: &LocalNetworks) -> String {
     }
     text.push_str("  }\n  chain untracked {\n    type filter hook output priority -300; policy accept;\n");
     text + &format!("    oifname \"{DEVICE}\" ip daddr {nodes}/{length} notrack\n  }}\n")
+}
+
+/// A local network for which gateway tasks route other subnets.
+struct RoutedNetwork<'a> {
+    bridge: String,
+    /// The network's own IPv4 subnet.
+    subnet: IpNet,
+    /// The mark of its packets, and the number of its routing table. Each network has its own,
+    /// because several can have a gateway for the same subnet.
+    mark: u32,
+    gateways: &'a GatewaySubnets,
+}
+
+fn routed_networks<'a>(
+    here: &'a LocalNetworks,
+    table: &'a OverlayTable,
+) -> impl Iterator<Item = RoutedNetwork<'a>> {
+    here.networks.values().filter_map(move |network| {
+        let gateways = table.gateway_subnets(network.id)?;
+        let (subnet, mark) = network.pools.iter().find_map(|pool| match pool.gateway {
+            // The address is unique and survives restarts. Small numbers belong to other tables.
+            IpAddr::V4(address) if address.octets()[0] != 0 => Some((pool.subnet, address.to_bits())),
+            _ => None,
+        })?;
+        Some(RoutedNetwork { bridge: network.id.bridge(), subnet, mark, gateways })
+    })
+}
+
+/// Builds the rules that select a network's routing table, and let local gateway tasks send from
+/// their subnets.
+///
+/// ARP requests have no mark, so proxy ARP does not cover these subnets. A tenant's task, which cannot
+/// add a route, would otherwise reach them by binding a socket to its overlay interface.
+fn gateway_rules(here: &LocalNetworks, table: &OverlayTable) -> String {
+    let pools = here.networks.values().flat_map(|network| &network.pools);
+    let subnets: Vec<IpNet> = pools.filter(|pool| pool.gateway.is_ipv4()).map(|pool| pool.subnet).collect();
+    // A set must not have overlapping ranges.
+    let overlays = list(IpNet::aggregate(&subnets));
+    let external = format!("ip saddr < {} ip saddr != {{ {overlays} }}", NodeId::TUNNEL_RANGE.0);
+
+    let mut text = String::new();
+    for RoutedNetwork { bridge, subnet, mark, gateways } in routed_networks(here, table) {
+        let _ = writeln!(text, "    ip saddr {subnet} meta mark set {mark}");
+
+        for (routed, tasks) in gateways {
+            for task in tasks.iter().filter(|task| here.addresses.contains_key(*task)) {
+                let mac = mac_address_text(*task);
+                let sender = format!("iifname \"{bridge}\" ether saddr {mac}");
+                let _ = writeln!(text, "    {sender} ip saddr {routed} {external} ip daddr {subnet} accept");
+            }
+        }
+    }
+    text
+}
+
+/// Computes the routes to gateway tasks, by table. Without a local task, the tunnel chooses one.
+pub(super) fn gateway_routes(here: &LocalNetworks, table: &OverlayTable) -> BTreeMap<u32, Vec<Route>> {
+    let mut tables = BTreeMap::<u32, Vec<Route>>::new();
+
+    for network in routed_networks(here, table) {
+        for (routed, tasks) in network.gateways {
+            let target = match tasks.iter().find(|task| here.addresses.contains_key(*task)) {
+                Some(task) => Target::Gateway(network.bridge.clone(), *task),
+                None if here.device => Target::Device(DEVICE.to_owned()),
+                None => continue,
+            };
+            tables.entry(network.mark).or_default().push(Route { destination: *routed, target });
+        }
+    }
+    tables
 }
 
 fn prerouting_rules() -> String {
@@ -253,6 +331,8 @@ fn filter_rules(here: &LocalNetworks) -> String {
     }
     // The kernel accepts packets for any local address on every interface, and the Consul API grants
     // access by the gateway that a client connects to.
+    let (entering, (nodes, length)) = (reject(DropReason::Entering), NodeId::TUNNEL_RANGE);
+    let _ = writeln!(text, "    iifname \"{DEVICE}\" ip daddr != {nodes}/{length} {entering}");
     text.push_str("    ct state established,related accept\n");
     for (bridge, network) in here.bridges() {
         for gateway in network.pools.iter().map(|pool| pool.gateway) {
@@ -260,7 +340,6 @@ fn filter_rules(here: &LocalNetworks) -> String {
             let _ = writeln!(text, "    iifname \"{bridge}\" {keyword} daddr {gateway} accept");
         }
     }
-    let entering = reject(DropReason::Entering);
     let _ = writeln!(
         text,
         "    iifname \"{BRIDGE_PREFIX}*\" meta l4proto {{ tcp, udp }} th dport {{ 8500, 8600 }} {entering}"
@@ -269,7 +348,6 @@ fn filter_rules(here: &LocalNetworks) -> String {
     // The tunnel checks the networks of the packets that it carries.
     let _ = writeln!(text, "    iifname \"{DEVICE}\" oifname \"{BRIDGE_PREFIX}*\" accept");
     let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" oifname \"{DEVICE}\" meta nfproto ipv6 accept");
-    let (nodes, length) = NodeId::TUNNEL_RANGE;
     let _ = writeln!(
         text,
         "    iifname \"{BRIDGE_PREFIX}*\" oifname \"{DEVICE}\" ip daddr != {nodes}/{length} accept"
@@ -450,7 +528,7 @@ mod tests {
 
     #[test]
     fn spoofed_sources_are_dropped_before_routing() {
-        let text = source_rules(&here(true));
+        let text = source_rules(&here(true), &OverlayTable::default());
         let (from, foreign) = (format!("iifname \"{}\"", info(1).id.bridge()), reject(DropReason::Foreign));
         for rule in [
             "hook prerouting".to_owned(),
@@ -460,12 +538,38 @@ mod tests {
         ] {
             assert!(text.contains(&rule), "{rule}: {text}");
         }
-        let text = source_rules(&dual_stack());
+        let text = source_rules(&dual_stack(), &OverlayTable::default());
         for rule in [
             format!("{from} ip6 saddr != fd00::/64 ip6 saddr != fe80::/10 ip6 saddr != :: {foreign}"),
             format!("{from} ip6 saddr fd00::/64 ip6 saddr . ip6 saddr != @ip6_self {foreign}"),
         ] {
             assert!(text.contains(&rule), "{rule}: {text}");
+        }
+    }
+
+    #[test]
+    fn only_a_local_gateway_task_sends_from_its_subnet() {
+        let (here, bridge) = (here(true), info(1).id.bridge());
+        let destination: IpNet = "10.63.0.0/24".parse().unwrap();
+        let exception = "ether saddr 02:42:0a:01:00:03 ip saddr 10.63.0.0/24 ip saddr < 240.0.0.0 \
+                         ip saddr != { 10.1.0.0/16 } ip daddr 10.1.0.0/16 accept";
+
+        for (task, target, is_local) in [
+            ("10.1.0.3", Target::Gateway(bridge, ip("10.1.0.3")), true),
+            ("10.1.0.4", Target::Device(DEVICE.to_owned()), false),
+        ] {
+            let (mut table, mut vpn) = (OverlayTable::default(), change(1, "10.1.0.2", &[task]));
+            Arc::make_mut(vpn.after.as_mut().unwrap()).networks[0].gateway_subnets.push(destination);
+            table.follow(&vpn);
+
+            let text = source_rules(&here, &table);
+            assert_eq!(
+                (text.contains("10.63.0.0"), text.contains(exception)),
+                (is_local, is_local),
+                "{text}"
+            );
+            let expected = BTreeMap::from([(0x0a01_0001, vec![Route { destination, target }])]);
+            assert_eq!(gateway_routes(&here, &table), expected);
         }
     }
 

@@ -49,6 +49,7 @@ static TABLE: LazyLock<NameTable> = LazyLock::new(|| {
         network: Arc::new(network),
         aliases: vec!["www.example.com".into()],
         addresses: vec![address("10.0.0.2"), address("fd00::2")],
+        gateway_subnets: Vec::new(),
     };
     let route = Route {
         owner,

@@ -215,7 +215,12 @@ mod tests {
             ports: Vec::new(),
             options: Options::default(),
             backends: vec![backend].into(),
-            networks: vec![RouteNetwork { network, aliases: Vec::new(), addresses: Vec::new() }],
+            networks: vec![RouteNetwork {
+                network,
+                aliases: Vec::new(),
+                addresses: Vec::new(),
+                gateway_subnets: Vec::new(),
+            }],
             others: Backends::default(),
             stack: None,
             http: Default::default(),

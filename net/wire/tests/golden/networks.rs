@@ -54,6 +54,7 @@ pub(crate) fn route() -> Route {
             network: Arc::new(network().info()),
             aliases: vec!["www".into()],
             addresses: vec!["10.128.0.2".parse().unwrap()],
+            gateway_subnets: Vec::new(),
         }],
         others: vec![Backend { reach: Reach::Abandoned, ..backend(6) }].into(),
         stack: None,
@@ -65,6 +66,12 @@ pub(crate) fn route() -> Route {
 pub(crate) fn own_address_option() -> Vec<u8> {
     let options = Options { resolves_own_address: true, ..route().options };
     codec::encode(&options, ShoalVersion::new(0, 4)).unwrap()
+}
+
+pub(crate) fn gateway_subnets() -> Vec<u8> {
+    let mut membership = route().networks.remove(0);
+    membership.gateway_subnets.push("10.63.0.0/24".parse().unwrap());
+    codec::encode(&membership, ShoalVersion::new(0, 4)).unwrap()
 }
 
 pub(crate) fn networks_of_new_kinds() -> [Network; 3] {

@@ -244,6 +244,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("stack releases", stack_releases::releases()),
         ("uploads", uploads::uploads()),
         ("kept address", kept_address()),
+        ("gateway subnets", gateway_subnets()),
         ("feed", feed()),
         ("own address option", own_address_option()),
         ("key-value store", key_value_store()),

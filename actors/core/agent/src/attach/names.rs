@@ -78,7 +78,12 @@ pub fn takeover_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
 fn own_names(state: &State, spec: &ServiceSpec) -> NameTable {
     let network = |wanted: &NetworkAttachment| {
         let network = Arc::new(state.network(wanted.network).filter(|it| it.spec.kind.is_overlay())?.info());
-        Some(RouteNetwork { network, aliases: wanted.aliases.clone(), addresses: Vec::new() })
+        Some(RouteNetwork {
+            network,
+            aliases: wanted.aliases.clone(),
+            addresses: Vec::new(),
+            gateway_subnets: Vec::new(),
+        })
     };
     let owner = RouteOwner::Service(ServiceId::from_u128(0));
     let route = Route {

@@ -69,6 +69,7 @@ fn route(id: u8, name: &str, networks: &[(u8, u8)], aliases: &[&str]) -> Route {
         network: network(*number),
         aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
         addresses: if *host == 0 { Vec::new() } else { both(*number, *host) },
+        gateway_subnets: Vec::new(),
     };
     Route {
         owner: RouteOwner::Service(ServiceId::from_u128(id.into())),

@@ -95,6 +95,7 @@ fn route(
             network: Arc::clone(&membership.network),
             aliases: names.map(str::to_owned).collect(),
             addresses: Vec::new(),
+            gateway_subnets: Vec::new(),
         }
     };
     let it = vec![backend(id.as_task(), node, Slot::Replica(1), memberships)];

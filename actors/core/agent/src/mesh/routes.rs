@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use shoal_model::fields::{InfoSince, NEXT, Since};
 use shoal_model::labels::{
-    BALANCE, DNS_OWN_ADDRESS, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, PROXY_PROTOCOL, allows_domain_aliases,
-    stack_of,
+    BALANCE, DNS_OWN_ADDRESS, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, GATEWAY, PROXY_PROTOCOL,
+    allows_domain_aliases, stack_of,
 };
 use shoal_model::{
     AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, RolloutStage, Service, ServiceId,
@@ -35,6 +36,9 @@ pub struct RouteNetwork {
     pub aliases: Vec<String>,
     /// Virtual IPs in this network. Empty if the name resolves directly to task addresses.
     pub addresses: Vec<IpAddr>,
+    /// The subnets that the backends route for the other members of this network.
+    #[serde(default, with = "Since::<4>")]
+    pub gateway_subnets: Vec<IpNet>,
 }
 
 /// A service's traffic settings, parsed from its labels.
@@ -284,6 +288,7 @@ impl Route {
             network: Arc::clone(&membership.network),
             aliases: Vec::new(),
             addresses: Vec::new(),
+            gateway_subnets: Vec::new(),
         };
         // A name that a node can choose must not take precedence over another stack's service.
         let template = &task.spec.container.hostname;
@@ -376,6 +381,7 @@ impl Route {
             FIXED
                 + membership.network.name.len()
                 + aliases
+                + membership.gateway_subnets.len() * 18
                 + (membership.addresses.len() + membership.network.pools.len() * 3) * 18
         });
         let tasks = self.tasks().map(|backend| backend.bytes());
@@ -433,6 +439,7 @@ fn networks(state: &State, service: &Service) -> Vec<RouteNetwork> {
             network: Arc::new(network.info()),
             aliases: wanted.flat_map(|attachment| attachment.aliases.iter().cloned()).collect(),
             addresses: membership.addresses.clone(),
+            gateway_subnets: GATEWAY.stored(&service.spec.labels).unwrap_or_default(),
         })
     };
     service.networks.iter().filter_map(membership).collect()

@@ -1,6 +1,7 @@
 //! One node's view of the overlay networks: the location of each address, the packet filter, and
 //! the backends of each virtual IP. Derived entirely from the routes.
 
+mod gateways;
 mod packet_filter;
 
 use std::net::IpAddr;
@@ -12,7 +13,9 @@ use imbl::{OrdMap, OrdSet};
 use shoal_model::{Balance, NetworkId, NodeId, TaskId};
 
 use crate::mesh::{Backend, RouteChange, RouteOwner};
+use gateways::Gateways;
 
+pub use gateways::GatewaySubnets;
 pub use packet_filter::Dropped;
 
 /// The network, task and node that an overlay address belongs to.
@@ -53,6 +56,7 @@ pub struct OverlayTable {
     /// service may still be finishing requests, and its peers must see its connections close.
     past: OrdMap<IpAddr, (OverlayEndpoint, Duration)>,
     now: Duration,
+    gateways: Gateways,
 }
 
 impl OverlayTable {
@@ -90,6 +94,7 @@ impl OverlayTable {
             }
         }
         self.update_vips(change);
+        self.gateways.follow(change);
     }
 
     fn update_vips(&mut self, change: &RouteChange) {
@@ -140,6 +145,12 @@ impl OverlayTable {
     /// Returns the location of a current or recently released address.
     fn known(&self, address: IpAddr) -> Option<&OverlayEndpoint> {
         self.endpoints.get(&address).or_else(|| self.past.get(&address).map(|(endpoint, _)| endpoint))
+    }
+
+    /// Returns the subnets that gateway services route for `network`, if there are any.
+    #[must_use]
+    pub fn gateway_subnets(&self, network: NetworkId) -> Option<&GatewaySubnets> {
+        self.gateways.of(network)
     }
 
     pub fn vips(&self) -> impl Iterator<Item = (IpAddr, &VirtualIp)> {
@@ -228,6 +239,7 @@ mod tests {
                 network: Arc::new(info),
                 aliases: Vec::new(),
                 addresses: vips.iter().map(|text| ip(text)).collect(),
+                gateway_subnets: Vec::new(),
             }],
             others: others.into(),
             stack: None,
@@ -261,6 +273,54 @@ mod tests {
         assert_eq!(into(NodeId::from_u128(3), "10.1.0.2", "10.1.0.1"), Err(Dropped::Spoofed));
         assert_eq!(into(THERE, "10.2.0.3", "10.1.0.1"), Err(Dropped::CrossNetwork));
         assert_eq!(into(THERE, "10.1.0.2", "10.1.0.2"), Err(Dropped::Elsewhere));
+    }
+
+    /// Returns the route of a service that routes `subnet` for network 1.
+    fn gateway(service: u128, subnet: &str, backends: Vec<Backend>) -> Arc<Route> {
+        let mut gateway = Route::clone(&route(1, &[], backends, vec![]));
+        gateway.owner = RouteOwner::Service(ServiceId::from_u128(service));
+        gateway.networks[0].gateway_subnets.push(subnet.parse().unwrap());
+        Arc::new(gateway)
+    }
+
+    #[test]
+    fn gateway_routes_its_subnet_until_the_grant_ends() {
+        let vpn = gateway(7, "10.63.0.0/24", vec![backend(2, THERE, 1, "10.1.0.2")]);
+        let clients = route(1, &[], vec![backend(1, HERE, 1, "10.1.0.1")], vec![]);
+        let mut table = table(&[clients, Arc::clone(&vpn)]);
+        let (client, remote) = (ip("10.1.0.1"), ip("10.63.0.9"));
+
+        assert_eq!(table.egress(HERE, client, remote).map(|it| it.node), Ok(THERE));
+        assert_eq!(table.ingress(THERE, HERE, client, remote), Ok(()));
+        assert_eq!(table.egress(THERE, remote, client).map(|it| it.node), Ok(HERE));
+        assert_eq!(table.ingress(HERE, THERE, remote, client), Ok(()));
+        assert_eq!(table.ingress(HERE, THERE, ip("10.63.1.9"), client), Err(Dropped::Spoofed));
+
+        table.follow(&RouteChange { before: Some(vpn), after: None });
+        assert_eq!(table.egress(HERE, client, remote), Err(Dropped::Unassigned));
+        assert_eq!(table.ingress(HERE, THERE, remote, client), Err(Dropped::Spoofed));
+    }
+
+    #[test]
+    fn default_gateway_gains_nothing_inside_the_cluster() {
+        let table = table(&[
+            route(1, &["10.1.9.9"], vec![backend(1, HERE, 1, "10.1.0.1")], vec![]),
+            route(2, &[], vec![backend(3, HERE, 2, "10.2.0.3")], vec![]),
+            gateway(7, "0.0.0.0/0", vec![backend(2, THERE, 1, "10.1.0.2")]),
+            gateway(8, "10.63.0.0/24", vec![]),
+        ]);
+        let (client, stranger, remote) = (ip("10.1.0.1"), ip("10.2.0.3"), ip("198.51.100.1"));
+        assert_eq!(table.ingress(HERE, THERE, remote, client), Ok(()));
+
+        for address in ["10.1.0.1", "10.1.9.9", "10.2.0.3", "10.2.0.1", "10.63.0.9", "240.0.0.9", "127.0.0.1"]
+        {
+            assert_eq!(table.ingress(HERE, THERE, ip(address), client), Err(Dropped::Spoofed), "{address}");
+            assert!(table.ingress(THERE, HERE, client, ip(address)).is_err(), "{address}");
+        }
+
+        assert_eq!(table.ingress(HERE, NodeId::from_u128(3), remote, client), Err(Dropped::Spoofed));
+        assert_eq!(table.ingress(HERE, THERE, remote, stranger), Err(Dropped::Spoofed));
+        assert_eq!(table.ingress(THERE, HERE, stranger, remote), Err(Dropped::Unassigned));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use shoal_model::NodeId;
+use shoal_model::{NetworkId, NodeId};
 
 use super::{OverlayEndpoint, OverlayTable};
 
@@ -42,11 +42,7 @@ impl OverlayTable {
     /// # Errors
     /// Returns the reason if the packet must be dropped.
     pub fn egress(&self, here: NodeId, from: IpAddr, to: IpAddr) -> Result<&OverlayEndpoint, Dropped> {
-        let sender = self.known(from).filter(|endpoint| endpoint.node == here).ok_or(Dropped::Spoofed)?;
-        let endpoint = self.known(to).ok_or(Dropped::Unassigned)?;
-        if endpoint.network != sender.network {
-            return Err(Dropped::CrossNetwork);
-        }
+        let endpoint = self.receiver(here, here, from, to)?;
         // Local tasks are reached through the bridge, not the overlay.
         if endpoint.node == here { Err(Dropped::Elsewhere) } else { Ok(endpoint) }
     }
@@ -59,11 +55,31 @@ impl OverlayTable {
         if to == here.tunnel_address() {
             return if from == node.tunnel_address() { Ok(()) } else { Err(Dropped::Spoofed) };
         }
-        let sender = self.known(from).filter(|endpoint| endpoint.node == node).ok_or(Dropped::Spoofed)?;
-        let endpoint = self.known(to).ok_or(Dropped::Unassigned)?;
-        if endpoint.network != sender.network {
-            return Err(Dropped::CrossNetwork);
-        }
+        let endpoint = self.receiver(here, node, from, to)?;
         if endpoint.node == here { Ok(()) } else { Err(Dropped::Elsewhere) }
+    }
+
+    /// Returns the task that gets a packet from `node`. One of the two addresses can be behind a
+    /// gateway in the network of the other.
+    fn receiver(
+        &self,
+        here: NodeId,
+        node: NodeId,
+        from: IpAddr,
+        to: IpAddr,
+    ) -> Result<&OverlayEndpoint, Dropped> {
+        let receiver = self.known(to);
+        let sender = self.known(from).or_else(|| self.gateway(receiver?.network, from, node));
+        let sender = sender.filter(|endpoint| endpoint.node == node).ok_or(Dropped::Spoofed)?;
+
+        let receiver =
+            receiver.or_else(|| self.gateway(sender.network, to, here)).ok_or(Dropped::Unassigned)?;
+        if receiver.network == sender.network { Ok(receiver) } else { Err(Dropped::CrossNetwork) }
+    }
+
+    /// Returns a task that routes `address` for `network`: one on `preferred`, or else the first.
+    fn gateway(&self, network: NetworkId, address: IpAddr, preferred: NodeId) -> Option<&OverlayEndpoint> {
+        let tasks = self.gateways.tasks(network, address)?.iter().filter_map(|task| self.endpoint(*task));
+        tasks.min_by_key(|endpoint| endpoint.node != preferred)
     }
 }

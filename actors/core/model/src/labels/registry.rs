@@ -169,6 +169,10 @@ registry! {
         /// such as `8080` or `53/udp`.
         PUBLISH: Vec<IpNet> = "shoal.publish.",
             Service, values::ADDRESSES;
+        /// The subnets that the service's tasks route for the other members of its overlay
+        /// networks. Not for tenants.
+        GATEWAY: Vec<IpNet> = "shoal.gateway",
+            Service, values::SUBNETS;
         /// Permits container names and aliases that contain a dot, like public domain names.
         DOMAIN_ALIASES: bool = "shoal.domain-aliases",
             Network, values::ALLOW;

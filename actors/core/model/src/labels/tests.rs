@@ -132,3 +132,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn gateway_subnets_are_exact_ipv4_ranges() {
+    assert_eq!(super::GATEWAY.parse("10.63.0.0/24, 0.0.0.0/0").unwrap().len(), 2);
+
+    for text in ["", "true", "10.63.0.9", "10.63.0.9/2", "fd00::/8"] {
+        assert!(super::GATEWAY.parse(text).is_err(), "{text}");
+    }
+}

@@ -25,6 +25,7 @@ use crate::version::ShoalVersion;
 
 /// Maximum number of bind addresses and ranges per port.
 const ADDRESSES_MAX: usize = 16;
+const SUBNETS_MAX: usize = 64;
 const FAILOVER_MAX: usize = 8;
 const NANOSECOND: Duration = Duration::from_nanos(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -217,6 +218,10 @@ pub(super) const ADDRESSES: ValueType<Vec<IpNet>> =
     detailed("up to 16 IP addresses or subnets, such as 10.0.0.0/8,::1", |text| {
         list(text, "addresses", ADDRESSES_MAX, bind_address)
     });
+pub(super) const SUBNETS: ValueType<Vec<IpNet>> =
+    detailed("up to 64 IPv4 subnets, such as 192.168.7.0/24,10.63.0.0/16", |text| {
+        list(text, "subnets", SUBNETS_MAX, subnet)
+    });
 pub(super) const DEVICES: ValueType<Vec<Device>> =
     detailed("a list such as /dev/fuse,/dev/sda:/dev/xvda:r", |text| {
         list(text, "devices", PLACEMENTS_MAX, device)
@@ -315,6 +320,14 @@ fn check_words(text: &str, noun: &str, known: &[&str]) -> Result<(), String> {
     match text.split(',').map(str::trim).find(|word| !word.is_empty() && !known.contains(word)) {
         Some(word) => Err(format!("invalid {noun} {word:?}: expected one or more of {}", known.join(", "))),
         None => Ok(()),
+    }
+}
+
+fn subnet(text: &str) -> Result<IpNet, String> {
+    match text.parse::<IpNet>() {
+        Ok(IpNet::V4(subnet)) if subnet == subnet.trunc() => Ok(subnet.into()),
+        Ok(IpNet::V4(subnet)) => Err(format!("invalid subnet {text:?}: expected {}", subnet.trunc())),
+        _ => Err(format!("invalid subnet {text:?}: expected an IPv4 subnet, such as 192.168.7.0/24")),
     }
 }
 

@@ -4,8 +4,8 @@
 
 use shoal_model::fields::{Needs, SetField};
 use shoal_model::labels::{
-    DNS_OWN_ADDRESS, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE, ROUTE_MAX_BODY, ROUTE_RATE_LIMIT,
-    ROUTE_SERVERS, VOLUME_SINGLE_HOST,
+    DNS_OWN_ADDRESS, GATEWAY, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE, ROUTE_MAX_BODY,
+    ROUTE_RATE_LIMIT, ROUTE_SERVERS, VOLUME_SINGLE_HOST,
 };
 use shoal_model::version::{ShoalVersion, TooOld};
 use shoal_model::{Node, NodeId, Role};
@@ -71,8 +71,17 @@ impl Requirement {
     }
 }
 
-/// A manager of 0.3 rejects these labels in a tenant's service, so its state would diverge.
 fn label_requirement(labels: &Labels) -> Option<Requirement> {
+    // A node of 0.3 could not read the service's route.
+    if GATEWAY.is_set(labels) {
+        return Some(Requirement {
+            subject: GATEWAY.key,
+            since: ShoalVersion::new(0, 4),
+            readers: Readers::Nodes,
+        });
+    }
+
+    // A manager of 0.3 rejects these labels in a tenant's service, so its state would diverge.
     let keys = [
         VOLUME_SINGLE_HOST.key,
         PLACEMENT_CONSTRAINT.key,
@@ -387,6 +396,7 @@ mod tests {
 
         for (key, is_allowed) in [
             ("a", true),
+            (GATEWAY.key, false),
             (VOLUME_SINGLE_HOST.key, false),
             (PLACEMENT_CONSTRAINT.key, false),
             (DNS_OWN_ADDRESS.key, false),

@@ -273,6 +273,9 @@ impl Check<'_> {
                 if !names_own_stack {
                     self.forbid(&field, "the label", &object.undo(key));
                 }
+            } else if key == keys::GATEWAY.key {
+                // A grant of the key would let the tenant choose any subnet.
+                self.forbid(&field, "the label", &format!("--label-rm {key}"));
             } else if !tenant.has_label(key) && !self.keeps_own_port_private(tenant, key, value) {
                 let pattern = if is_ours { key.clone() } else { format!("{prefix}*") };
                 self.require(TenantGrant::Label(pattern), &field, "the label");

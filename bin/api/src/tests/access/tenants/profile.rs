@@ -89,6 +89,7 @@ async fn settings_that_reach_outside_the_tenant_are_denied_to_everyone() {
         ("this tag", log_option("tag", "{{pad .Name 100000000000 0}}")),
         ("this tag", log_option("tag", &"{{.Name}}".repeat(100))),
         ("shoal.priority", label("shoal.priority", "100")),
+        ("shoal.gateway", label("shoal.gateway", "0.0.0.0/0")),
         ("shoal.heal.webhook", label("shoal.heal.webhook", "http://10.0.0.1/")),
         ("port:2376", port(2376)),
         ("port:8500", port(8500)),
