@@ -9,10 +9,10 @@ use std::net::Ipv4Addr;
 use super::rules::IPV6_CLIENT_MARK;
 use crate::host::tools::run;
 
-const COMMENT: &str = "-m comment --comment shoal-ingress";
+pub(super) const COMMENT: &str = "-m comment --comment shoal-ingress";
 const USER_CHAIN: &str = "DOCKER-USER";
 
-fn list(tool: &str) -> Result<String, String> {
+pub(super) fn list(tool: &str) -> Result<String, String> {
     run(tool, &["-w", "5", "-S"], "")
 }
 
@@ -119,9 +119,13 @@ impl Firewall {
         self.was_restricted && !is_restricted
     }
 
-    /// Puts the rules in place.
-    pub(super) fn sync(&mut self, ingress: Option<Ipv4Addr>) -> Result<Accepted, String> {
-        let v4 = match list("iptables") {
+    /// Puts the rules in place, given the result of listing those for IPv4.
+    pub(super) fn sync(
+        &mut self,
+        v4: Result<String, String>,
+        ingress: Option<Ipv4Addr>,
+    ) -> Result<Accepted, String> {
+        let v4 = match v4 {
             Err(_) if ingress.is_none() => String::new(),
             listed => listed?,
         };

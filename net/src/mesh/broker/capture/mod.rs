@@ -8,6 +8,7 @@
 //! A thread keeps the rules in place. They outlive the proxy's connections to the daemon.
 
 mod conflicts;
+mod engine;
 mod ingress;
 mod iptables;
 mod reservations;
@@ -35,6 +36,7 @@ use crate::host::rtnetlink::{FAMILIES, Rtnetlink, TRANSPARENT_MARK};
 use crate::host::tools::run;
 use crate::mesh::table::BindAddress;
 use conflicts::Conflict;
+use engine::Engine;
 use iptables::{Accepted, Firewall};
 use reservations::Reservations;
 use rules::{Ipv4Clients, Rules, TABLE};
@@ -131,6 +133,7 @@ impl Capture {
             conflicts,
             reservations: Reservations::new(advertised),
             firewall,
+            engine: Engine::default(),
             written,
         };
         let control = Arc::<Control>::default();
@@ -179,6 +182,7 @@ struct Keeper {
     /// The installed rules, and how `nft` lists them.
     written: Option<(Rules, String)>,
     firewall: Firewall,
+    engine: Engine,
 }
 
 impl Keeper {
@@ -235,9 +239,8 @@ impl Keeper {
         let is_free = |port: &&BindAddress| !self.conflicts.contains_key(port);
         self.reservations.set(self.ports.reserved.iter().filter(is_free).collect());
         let replies = self.route_replies();
-        // This backend of the engine has no DOCKER-USER chain, and drops packets that others forward.
-        let is_forwarded =
-            !run("nft", &["list", "tables"], "").is_ok_and(|tables| tables.contains(" docker-bridges"));
+        let listing = iptables::list("iptables");
+        let is_forwarded = self.follow_engine(listing.as_deref().ok());
         let address = is_forwarded.then(|| ingress::connect(&self.ingress)).transpose();
         let address = address.map_err(|error| format!("failed to connect to {GATEWAY_BRIDGE}: {error}"));
         let ipv4 = match (&address, &self.written) {
@@ -247,7 +250,7 @@ impl Keeper {
             (Err(_), Some((rules, _))) if rules.ipv4 != Ipv4Clients::Local => rules.ipv4,
             (Err(_), _) => Ipv4Clients::Refused,
         };
-        let accepted = self.firewall.sync(ipv4.address());
+        let accepted = self.firewall.sync(listing, ipv4.address());
         let rules = Rules {
             ports: self.ports.all.clone(),
             conflicts: self.conflicts.clone(),
@@ -266,6 +269,22 @@ impl Keeper {
         let flushed = (accepted == Ok(Accepted::None)).then(|| FLUSHED.to_owned());
         let error = written.and(address).and(accepted).err().or(flushed);
         Status { error, conflicts: self.conflicts.clone(), warning }
+    }
+
+    /// Returns whether IPv4 clients are forwarded. If the engine does not use iptables, they pass the
+    /// host's input rules instead.
+    fn follow_engine(&mut self, listing: Option<&str>) -> bool {
+        if let Some(listing) = listing {
+            self.engine.inspect(listing);
+        }
+        if self.engine.has_iptables_off {
+            // This engine will never restore a DOCKER-USER chain that was flushed.
+            self.firewall = Firewall::default();
+            return false;
+        }
+
+        // This backend of the engine has no DOCKER-USER chain, and drops packets that others forward.
+        !run("nft", &["list", "tables"], "").is_ok_and(|tables| tables.contains(" docker-bridges"))
     }
 
     /// Makes the replies to transparent sockets reach the proxy.
