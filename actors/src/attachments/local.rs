@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_agent::attach::{AttachRequest, AttachmentTracker, StandaloneContainer, Step};
+use shoal_agent::attach::{AttachRequest, AttachmentTracker, StandaloneContainer, Step, state_reports};
 use shoal_agent::task::Controller;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Attachment, AttachmentId, Network, NetworkId, NodeId};
@@ -88,7 +88,7 @@ impl Attachments {
         }
         let updated = self.request(&request).await?;
         match &request {
-            AttachRequest::List => {}
+            AttachRequest::List | AttachRequest::States(_) => {}
             AttachRequest::Attach { container, .. } => {
                 for attachment in &updated {
                     if let Err(why) = self.hold(attachment).await {
@@ -235,6 +235,9 @@ impl Attachments {
             // before the daemon restarted, or an earlier setup failed.
             if let Err(why) = self.hold(attachment).await {
                 tracing::warn!(container = attachment.title(), why, "failed to set up container networks");
+            } else {
+                // The container's events were ignored until now, so the listing may be outdated.
+                self.attached.changed(&attachment.container);
             }
         }
         for step in steps {
@@ -245,6 +248,10 @@ impl Attachments {
                 Step::Gone(id) => leave(id),
             };
             self.attach(request).await?;
+        }
+        // These come last, because a manager of 0.3 cannot receive them.
+        for report in state_reports(&attachments, &containers) {
+            self.request(&report).await?;
         }
         Ok(self.next_poll(tracker, true))
     }

@@ -158,6 +158,10 @@ fn connected_later(lab: &mut Lab, peer: Peer) -> Result<()> {
     };
     cluster.docker(1, &["network", "connect", "front", "proxy"])?;
     resolves(&cluster, &[("far", 1), ("web", 2), ("neighbor", 1), ("db", 0)])?;
+    cluster.docker(2, &["stop", "-t", "0", "far"])?;
+    resolves(&cluster, &[("far", 0), ("web", 1)])?;
+    cluster.docker(2, &["start", "far"])?;
+    resolves(&cluster, &[("far", 1), ("web", 2)])?;
     cluster.docker(1, &["network", "connect", "--link", "db:database", "back", "proxy"])?;
     await_response(&cluster, (1, "proxy"), "http://database:80/")?;
     cluster.docker(1, &["network", "disconnect", "front", "proxy"])?;

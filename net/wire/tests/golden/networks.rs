@@ -101,7 +101,15 @@ pub(crate) fn attachment() -> Attachment {
         container: "c0ffee".into(),
         name: "box".into(),
         networks: task().networks,
+        has_exited: false,
     }
+}
+
+pub(crate) fn stopped_container() -> Vec<u8> {
+    let stopped = Attachment { has_exited: true, ..attachment() };
+    let report = AttachRequest::States(vec![(stopped.id, true)]);
+    let write = Write::AttachmentState { id: stopped.id, has_exited: true };
+    codec::encode(&(report, write, stopped), ShoalVersion::new(0, 4)).unwrap()
 }
 
 pub(crate) fn attach_request() -> AttachRequest {

@@ -229,6 +229,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("oom kills", oom_kills()),
         ("implicit volumes", mounts::implicit()),
         ("one-off jobs", one_offs::one_offs()),
+        ("stopped container", stopped_container()),
         ("writable mounts", mounts::reported()),
         ("takeovers of 0.4", takeovers::takeovers()),
         ("volume protection", protection::protection()),

@@ -12,4 +12,4 @@ mod tracker;
 
 pub use names::{takeover_warning, warnings};
 pub use request::{AttachError, AttachRequest, Plan, plan};
-pub use tracker::{AttachmentTracker, CREATION_TIMEOUT, StandaloneContainer, Step};
+pub use tracker::{AttachmentTracker, CREATION_TIMEOUT, StandaloneContainer, Step, state_reports};

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::VariantSince;
 use shoal_model::limits::ALIASES_BYTES_MAX;
 use shoal_model::{
     Attachment, AttachmentId, ContainerId, Network, NetworkAttachment, NetworkId, NetworkRequest, NodeId,
@@ -15,6 +16,8 @@ use shoal_state::tenancy;
 
 /// Maximum number of attached containers per node.
 const CONTAINERS_MAX: usize = 4096;
+/// Maximum number of containers in one report of their states.
+pub(super) const STATES_MAX: usize = 256;
 /// Maximum number of networks per container.
 const NETWORKS_MAX: usize = 64;
 /// Maximum number of static addresses in a request: one per network and address family.
@@ -60,14 +63,20 @@ pub enum AttachRequest {
         /// The network to leave, or `None` for all networks.
         network: Option<NetworkId>,
     },
+    /// Reports for each of these containers whether it has exited.
+    States(#[serde(with = "VariantSince::<4>")] Vec<(AttachmentId, bool)>),
 }
 
 impl AttachRequest {
     /// Checks the limits that bound the size of the request in memory.
     ///
     /// # Errors
-    /// Returns an error if the request has too many networks, aliases or addresses.
+    /// Returns an error if the request has too many containers, networks, aliases or addresses.
     pub fn check_size(&self) -> Result<(), AttachError> {
+        if matches!(self, Self::States(states) if states.len() > STATES_MAX) {
+            let reason = format!("too many containers: expected at most {STATES_MAX}");
+            return Err(AttachError::LimitExceeded(reason));
+        }
         let Self::Attach { networks, addresses, .. } = self else { return Ok(()) };
         if addresses.len() > ADDRESSES_MAX {
             let reason = format!("too many static addresses: expected at most {ADDRESSES_MAX}");
@@ -154,7 +163,20 @@ pub fn plan(state: &State, node: NodeId, request: &AttachRequest) -> Result<Plan
                 response_ids: vec![*id],
             })
         }
+        AttachRequest::States(states) => {
+            Ok(Plan { writes: set_states(state, node, states), response_ids: Vec::new() })
+        }
     }
+}
+
+/// Returns the writes for the reported states of `node`'s own containers.
+fn set_states(state: &State, node: NodeId, states: &[(AttachmentId, bool)]) -> Vec<Write> {
+    let write = |&(id, has_exited): &(AttachmentId, bool)| {
+        let known = state.attachment(id).filter(|known| known.node == node)?;
+        (known.has_exited != has_exited).then_some(Write::AttachmentState { id, has_exited })
+    };
+    // Stopping a container must not raise the cluster's minimum version.
+    states.iter().filter_map(write).filter(|write| !write.is_newer_than(state)).collect()
 }
 
 /// Returns whether `node` must not use this attachment ID, because it belongs to a cluster

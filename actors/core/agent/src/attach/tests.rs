@@ -242,6 +242,51 @@ fn attachment_is_released_a_minute_after_container_leaves_network() {
     assert_eq!(tracker.reconcile(&attachments, &there, seconds(62)), []);
 }
 
+/// Raises the cluster's minimum version to one that stores the states of containers.
+fn finalize_upgrade(state: &mut State) {
+    apply(state, vec![Write::AttachmentState { id: id(0), has_exited: false }]).unwrap();
+}
+
+#[test]
+fn stopped_container_loses_its_backend_and_keeps_its_address() {
+    let mut state = state();
+    finalize_upgrade(&mut state);
+    let created = submit(&mut state, HERE, &enter(7, "box", &["open"])).unwrap();
+
+    for (now, report_count, backend_count) in [
+        (ContainerState::Created, 0, 1),
+        (ContainerState::Exited, 1, 0),
+        (ContainerState::Exited, 0, 0),
+        (ContainerState::Running, 1, 1),
+    ] {
+        let listed = [StandaloneContainer { state: now, ..container("box", "box", None, &["open"]) }];
+        let reports = state_reports(&submit(&mut state, HERE, &AttachRequest::List).unwrap(), &listed);
+        for report in &reports {
+            submit(&mut state, HERE, report).unwrap();
+        }
+
+        let attachment = state.attachment(id(7)).unwrap();
+        let route = Route::from_attachment(&state, attachment).unwrap();
+        assert_eq!((reports.len(), route.backends.len()), (report_count, backend_count), "{now:?}");
+        assert_eq!(attachment.networks, created[0].networks);
+    }
+}
+
+#[test]
+fn states_are_stored_only_for_own_containers_in_a_finalized_cluster() {
+    let mut state = state();
+    submit(&mut state, HERE, &enter(7, "box", &["open"])).unwrap();
+    let report = AttachRequest::States(vec![(id(6), true), (id(7), true)]);
+    assert_eq!(plan(&state, HERE, &report).unwrap().writes.len(), 0);
+
+    finalize_upgrade(&mut state);
+    assert_eq!(plan(&state, THERE, &report).unwrap().writes.len(), 0);
+    assert_eq!(plan(&state, HERE, &report).unwrap().writes.len(), 1);
+
+    let flood = AttachRequest::States(vec![(id(7), true); request::STATES_MAX + 1]);
+    assert!(matches!(plan(&state, HERE, &flood), Err(AttachError::LimitExceeded(_))));
+}
+
 /// Creates a service in the network `open` with the alias `www`.
 fn serve(state: &mut State, name: &str) {
     let service = Service::new(ServiceId::from_u128(9), spec(name, 1));

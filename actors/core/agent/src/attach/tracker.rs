@@ -1,10 +1,12 @@
-//! Detects network attachments whose containers no longer exist.
+//! Detects network attachments whose containers have changed or no longer exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_model::{Attachment, AttachmentId, ContainerHealth, ContainerId, ContainerState, NetworkId};
+
+use super::request::{AttachRequest, STATES_MAX};
 
 /// Time allowed for a container to be created or to join a network after its attachment is
 /// committed.
@@ -99,4 +101,25 @@ impl AttachmentTracker {
         let since = self.missing.values().min()?;
         Some((*since + CREATION_TIMEOUT).saturating_sub(now))
     }
+}
+
+/// Returns the requests that report the standalone containers that have stopped or started again.
+///
+/// A container that has never run does not count as stopped, so that its names already resolve when
+/// it starts.
+#[must_use]
+pub fn state_reports(
+    attachments: &[Arc<Attachment>],
+    containers: &[StandaloneContainer],
+) -> Vec<AttachRequest> {
+    let change = |attachment: &Arc<Attachment>| {
+        let container = containers.iter().find(|container| container.id == attachment.container)?;
+        // The state of a cluster container is in its own record.
+        let is_standalone = container.owner.is_none_or(|(id, _)| id.as_attachment() != attachment.id);
+        let has_exited = container.state == ContainerState::Exited;
+        (is_standalone && has_exited != attachment.has_exited).then_some((attachment.id, has_exited))
+    };
+
+    let changes: Vec<_> = attachments.iter().filter_map(change).collect();
+    changes.chunks(STATES_MAX).map(|chunk| AttachRequest::States(chunk.to_vec())).collect()
 }

@@ -51,10 +51,11 @@ impl NameTable {
         self.named(scope, &alias).all(|(_, route)| route.owner != owner).then_some(target)
     }
 
-    /// Returns whether the route belongs to a container on this host that has exited. This is
-    /// tracked locally, because managers only know the state of cluster containers.
+    /// Returns whether the route belongs to a container that does not run, according to the
+    /// managers or to this host. Its names are left to the engine, which resolves a container of
+    /// this host as soon as it starts again, even without managers.
     pub(super) fn has_exited(&self, route: &Route) -> bool {
         let RouteOwner::Container(id) = route.owner else { return false };
-        self.resolvers.get(&id).is_some_and(|resolver| resolver.has_exited)
+        route.backends.is_empty() || self.resolvers.get(&id).is_some_and(|resolver| resolver.has_exited)
     }
 }

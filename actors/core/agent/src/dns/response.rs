@@ -343,6 +343,7 @@ impl NameTable {
             let mut entries: Vec<_> = self.named(scope, name).collect();
             let is_tasks = matches!(name_kind, NameKind::Tasks);
             entries.retain(|(_, route)| has_containers && !is_tasks || !route.is_container());
+            entries.retain(|(_, route)| !self.has_exited(route));
             prefer_own_stack(&mut entries, scope);
             if *scope == Scope::All {
                 remove_overriding_aliases(&mut entries, name);
@@ -352,9 +353,6 @@ impl NameTable {
                 entries.iter().filter(|(_, route)| !route.is_container()).map(|(network, _)| *network);
             let services: BTreeSet<NetworkId> = services.collect();
             entries.retain(|(network, route)| !route.is_container() || !services.contains(network));
-            if entries.iter().any(|(_, route)| !self.has_exited(route)) {
-                entries.retain(|(_, route)| !self.has_exited(route));
-            }
             (!entries.is_empty()).then_some(Found { name_kind, entries, network_suffix: None })
         };
         let task = |name: TaskName<'_>| {

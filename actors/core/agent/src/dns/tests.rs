@@ -740,6 +740,9 @@ fn shared_alias_does_not_resolve_to_stopped_containers() {
     let exited = ContainerResolver { has_exited: true, ..ContainerResolver::default() };
     table.set_resolver(table.container_at(v4(1, 71), network_id(1)).unwrap(), Some(exited));
     assert_eq!(table.answer(&scope(&[1]), "db", QueryKind::A, 0), addresses([(1, 72)]));
+    for name in ["db-1", "db-3"] {
+        assert_eq!(table.answer(&scope(&[1]), name, QueryKind::A, 0), Answer::NotClusterName);
+    }
 }
 
 #[test]

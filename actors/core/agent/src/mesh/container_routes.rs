@@ -29,7 +29,7 @@ impl Route {
     pub fn from_attachment(state: &State, attachment: &Attachment) -> Option<Self> {
         let node = state.node(attachment.node).filter(|_| !attachment.container.is_empty())?;
         let names = (attachment.name.as_str(), attachment.short_id());
-        Some(route(state, attachment.id, names, node, &attachment.networks, true))
+        Some(route(state, attachment.id, names, node, &attachment.networks, !attachment.has_exited))
     }
 
     /// Builds a cluster container's route. Returns `None` if the container has no node, or if it

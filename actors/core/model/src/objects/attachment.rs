@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{AttachmentId, Meta, NodeId, SHORT_ID_LEN, TaskId, TaskNetwork};
+use crate::fields::InfoSince;
 
 /// A user-created container and its memberships in overlay networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +17,10 @@ pub struct Attachment {
     pub name: String,
     /// The container's networks. Never empty.
     pub networks: Vec<TaskNetwork>,
+    /// Whether the standalone container has run and is now stopped. It keeps its addresses, but its
+    /// names do not resolve.
+    #[serde(default, with = "InfoSince::<4>")]
+    pub has_exited: bool,
 }
 
 impl Attachment {

@@ -385,6 +385,10 @@ impl Applying<'_> {
                 self.put_attachment(attachment, EventKind::StatusChanged);
                 Ok(())
             }
+            Write::AttachmentState { id, has_exited } => {
+                self.attachment_state(id, has_exited);
+                Ok(())
+            }
             Write::Detach { id, network } => {
                 self.detach(id, network);
                 Ok(())

@@ -88,6 +88,12 @@ impl Applying<'_> {
         Ok(())
     }
 
+    pub(super) fn attachment_state(&mut self, id: AttachmentId, has_exited: bool) {
+        let Ok(mut attachment) = self.attachment(id) else { return };
+        Arc::make_mut(&mut attachment).has_exited = has_exited;
+        self.put_attachment(attachment, EventKind::StatusChanged);
+    }
+
     pub(super) fn put_attachment(&mut self, mut attachment: Arc<Attachment>, kind: EventKind) {
         let id = attachment.id;
         self.touch(&mut Arc::make_mut(&mut attachment).meta, kind != EventKind::StatusChanged);

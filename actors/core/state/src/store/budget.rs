@@ -199,6 +199,7 @@ impl State {
             | Write::NetworkRemove(_)
             | Write::NetworkCleared { .. }
             | Write::AttachmentContainer { .. }
+            | Write::AttachmentState { .. }
             | Write::Detach { .. }
             | Write::ContentRemove(_)
             | Write::ClusterVolumeRemove(_)

@@ -227,6 +227,12 @@ pub enum Write {
     },
     /// Records or expires uploads, or changes their holders.
     Upload(Box<UploadWrite>),
+    /// Records that a standalone container has stopped or started again. A missing attachment is
+    /// ignored.
+    AttachmentState {
+        id: AttachmentId,
+        has_exited: bool,
+    },
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -271,6 +277,7 @@ impl Write {
             | Self::NodeKeysReset
             | Self::JobRerun(_)
             | Self::RunRenew { .. }
+            | Self::AttachmentState { .. }
             | Self::Detach { .. }
             | Self::Rollout(..) => FIXED,
             Self::TaskCreate(task) => FIXED + task.text_bytes()?,

@@ -147,6 +147,11 @@ impl Write {
                 since: ShoalVersion::new(0, 4),
                 readers: Readers::Managers,
             }),
+            Self::AttachmentState { .. } => Some(Requirement {
+                subject: "the state of a standalone container",
+                since: ShoalVersion::new(0, 4),
+                readers: Readers::Managers,
+            }),
             Self::Upload(_) => {
                 Some(Requirement { subject: "an upload", since: Uploads::SINCE, readers: Readers::Managers })
             }
