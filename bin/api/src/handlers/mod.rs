@@ -38,6 +38,7 @@ pub(super) mod schedules;
 pub(super) mod services;
 mod set_edit;
 mod socket_mounts;
+mod stale_attachments;
 pub(super) mod swarm;
 pub(super) mod system;
 pub(super) mod task_containers;

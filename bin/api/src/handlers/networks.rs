@@ -14,7 +14,7 @@ use shoal_model::{
 use shoal_runtime_docker::BRIDGE_LABEL;
 use shoal_state::store::{Expect, State, Write};
 
-use super::network_instances as instances;
+use super::{network_instances as instances, stale_attachments};
 use crate::context::{Context, Snapshot};
 use crate::convert::network::{
     DRIVER, INGRESS, SCOPE, containers_json, custom_ingress, driver_of, engine_network_json,
@@ -396,6 +396,7 @@ pub(crate) async fn remove_cluster_network(
         predefined_ingress_removal(&snapshot.state)?
     } else {
         let Some((snapshot, network)) = named(context, wanted).await? else { return Ok(None) };
+        stale_attachments::release(context, &snapshot.state, network.id).await;
         let (mut expects, mut writes) = match network.spec.kind {
             // The predefined network must not reappear in its place.
             NetworkKind::Ingress => predefined_ingress_removal(&snapshot.state)?,

@@ -14,6 +14,7 @@ use shoal_state::releases;
 use shoal_state::store::{Expect, Write};
 
 use super::networks::{is_used, query_engine, read};
+use super::stale_attachments;
 use crate::clock;
 use crate::context::{Context, Snapshot};
 use crate::http::body::{self, HttpResponse};
@@ -124,7 +125,11 @@ pub(crate) async fn cluster_networks(
         let fits = filter.takes(&network.spec.labels, Some(network.meta.created_at));
         let is_retained =
             snapshot.state.releases().iter().any(|it| releases::uses(it, ObjectId::Network(network.id)));
-        if !fits || is_retained || is_used(&snapshot.state, network.id) {
+        if !fits || is_retained {
+            continue;
+        }
+        stale_attachments::release(context, &snapshot.state, network.id).await;
+        if is_used(&context.api.state()?, network.id) {
             continue;
         }
         let there = Expect::Exists(ObjectId::Network(network.id));

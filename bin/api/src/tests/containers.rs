@@ -94,9 +94,26 @@ async fn container_is_created_with_allocated_address() {
         tokio::join!(fixture.server.call("GET", "/networks/back", ""), fixture.engine.respond(&instance));
     let network = network.json();
     assert_eq!(network["Containers"], json!({"c0ffee": shown}));
-    let kept = fixture.server.call("DELETE", "/networks/back", "").await;
-    assert_eq!(kept.status, 403);
-    assert_eq!(kept.message(), "network 'back' is in use by container 'box' on node host1");
+}
+
+#[tokio::test]
+async fn network_is_removable_as_soon_as_the_engine_has_removed_its_container() {
+    let mut fixture = Fixture::new().await;
+    fixture.make().await;
+
+    for response in [described("box", "{}"), http_response("500 Internal Server Error", "{}")] {
+        let (kept, _) = tokio::join!(
+            fixture.server.call("DELETE", "/networks/back", ""),
+            fixture.engine.respond(&response)
+        );
+        assert_eq!(kept.status, 403);
+        assert_eq!(kept.message(), "network 'back' is in use by container 'box' on node host1");
+    }
+
+    let gone = http_response("404 Not Found", "{}");
+    let (removed, _) =
+        tokio::join!(fixture.server.call("DELETE", "/networks/back", ""), fixture.engine.respond(&gone));
+    assert_eq!((removed.status, fixture.attachments().len()), (204, 0));
 }
 
 #[tokio::test]
