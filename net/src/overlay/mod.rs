@@ -195,7 +195,7 @@ impl Overlay {
     /// Returns an error if a thread cannot be spawned.
     pub fn start(config: Config) -> io::Result<Self> {
         let quic = config.endpoint.thread();
-        let own = if quic.is_none() { Some(Threads::start("networks", 1)?) } else { None };
+        let own = if quic.is_none() { Some(Threads::start_for_packets("networks")?) } else { None };
         let thread = quic.or_else(|| own.as_ref().map(|own| own.next().clone()));
         let inner = Arc::new(OverlayState {
             shared: Arc::new(Shared::new(config.node, config.endpoint, Nodes::new(config.members))),

@@ -63,8 +63,17 @@ pub struct Threads {
 impl Threads {
     /// Starts `count` threads, and always at least one.
     pub(crate) fn start(name: &str, count: usize) -> io::Result<Self> {
+        Self::start_with(name, count, &mut Builder::new_current_thread())
+    }
+
+    /// Starts one thread that notices new packets quickly while it is busy.
+    pub(crate) fn start_for_packets(name: &str) -> io::Result<Self> {
+        Self::start_with(name, 1, Builder::new_current_thread().event_interval(PACKET_EVENT_INTERVAL))
+    }
+
+    fn start_with(name: &str, count: usize, builder: &mut Builder) -> io::Result<Self> {
         let start = |number| {
-            let runtime = Builder::new_current_thread().enable_all().on_thread_park(gather).build()?;
+            let runtime = builder.enable_all().on_thread_park(gather).build()?;
             EventThread::run(format!("{name}-{number}"), runtime, use_batch_scheduling)
         };
         let threads = (0..count.max(1)).map(start).collect::<io::Result<_>>()?;
@@ -96,6 +105,9 @@ impl Threads {
     }
 }
 
+/// The number of tasks that run between checks for I/O. With tokio's default of 61, a packet would wait
+/// for milliseconds of encryption.
+const PACKET_EVENT_INTERVAL: u32 = 2;
 /// A thread counts as busy if it last parked less than this long ago.
 const BUSY: Duration = Duration::from_millis(1);
 

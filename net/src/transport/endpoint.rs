@@ -117,7 +117,7 @@ pub enum BindError {
 /// # Errors
 /// Fails if the address cannot be bound.
 pub fn bind_udp(addr: SocketAddr) -> Result<Wire, BindError> {
-    let thread = Threads::start("quic", 1).map_err(|source| BindError::Socket { addr, source })?;
+    let thread = Threads::start_for_packets("quic").map_err(|source| BindError::Socket { addr, source })?;
     let _on = thread.next().enter();
     let socket = Arc::new(udp_socket(addr)?);
     Ok(Wire::Udp { socket, rng_seed: None, thread: Some(thread) })

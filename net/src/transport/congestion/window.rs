@@ -18,6 +18,9 @@ const GROWTH_MIN: f64 = 0.04;
 const GROWTH_MAX: f64 = 1.0;
 /// The response to explicit congestion notification, from RFC 8511.
 const MARKED_FACTOR: f64 = 0.85;
+const TARGET_MIN: Duration = Duration::from_micros(300);
+const SAMPLE_TIME_MIN: Duration = Duration::from_millis(1);
+const SAMPLE_TIME_MAX: Duration = Duration::from_millis(20);
 const DRAIN_SAMPLE_TIME: Duration = Duration::from_millis(5);
 
 /// How a connection competes with others.
@@ -31,7 +34,7 @@ pub(super) enum Priority {
 impl Priority {
     /// Returns the intended queuing delay on a path with the round trip `base`.
     fn target(self, base: Duration) -> Duration {
-        let normal = (base / 4).max(Duration::from_millis(2));
+        let normal = (base / 4).max(TARGET_MIN);
         match self {
             Self::Normal => normal,
             Self::Background => normal / 2,
@@ -39,10 +42,11 @@ impl Priority {
     }
 
     /// Returns for how long a round samples. A lower target needs a longer filter against noise.
-    fn sample_time(self) -> Duration {
+    fn sample_time(self, base: Duration) -> Duration {
+        let normal = base.clamp(SAMPLE_TIME_MIN, SAMPLE_TIME_MAX);
         match self {
-            Self::Normal => Duration::from_millis(20),
-            Self::Background => Duration::from_millis(100),
+            Self::Normal => normal,
+            Self::Background => 5 * normal,
         }
     }
 
@@ -176,7 +180,10 @@ impl CongestionWindow {
         let in_flight = in_flight + std::mem::take(&mut self.just_acknowledged);
         self.round.peak_in_flight = self.round.peak_in_flight.max(in_flight);
 
-        let sample_time = self.drain_bytes.map_or_else(|| priority.sample_time(), |_| DRAIN_SAMPLE_TIME);
+        let sample_time = match self.drain_bytes {
+            Some(_) => DRAIN_SAMPLE_TIME,
+            None => priority.sample_time(self.base.round_trip),
+        };
         if self.round.newest < self.round.start + sample_time {
             return;
         }
