@@ -4,8 +4,7 @@
 //! descriptor. Different Shoal versions exchange this format.
 
 use std::fs::{self, File};
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -13,14 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::io::retry_on_intr;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
-};
 use socket2::SockRef;
 
 use super::Named;
+use crate::host::descriptors::{receive_with_fds, send_with_fds};
 
 /// Name of the helper's socket in the data directory.
 const SOCKET_FILE: &str = "handover.sock";
@@ -116,12 +111,8 @@ pub(super) fn send(to: &UnixStream, descriptors: &[Named]) -> io::Result<()> {
         // A truncated name could match another socket, so skip the descriptor.
         let Some(start) = record.get_mut(..name.len()) else { continue };
         start.copy_from_slice(name.as_bytes());
-        let (fds, mut space) = ([fd.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&fds));
-        let sent =
-            retry_on_intr(|| sendmsg(to, &[IoSlice::new(&record)], &mut control, SendFlags::NOSIGNAL))?;
-        if sent < RECORD_BYTES {
+
+        if send_with_fds(to, &record, &[fd])? < RECORD_BYTES {
             return Err(io::ErrorKind::WriteZero.into());
         }
     }
@@ -134,22 +125,14 @@ pub(super) fn receive(from: &UnixStream, timeout: Duration) -> io::Result<Vec<Na
     let mut descriptors = Vec::new();
     loop {
         let mut record = [0; RECORD_BYTES];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let received = retry_on_intr(|| {
-            recvmsg(from, &mut [IoSliceMut::new(&mut record)], &mut control, RecvFlags::CMSG_CLOEXEC)
-        })?;
-        match received.bytes {
+        let (count, fds) = receive_with_fds(from, &mut record)?;
+        match count {
             0 => return Ok(descriptors),
             RECORD_BYTES => {}
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "incomplete record")),
         }
         let name = String::from_utf8_lossy(&record);
-        for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(fds) = message {
-                descriptors.extend(fds.map(|fd| (name.trim_end_matches('\0').to_owned(), fd)));
-            }
-        }
+        descriptors.extend(fds.into_iter().map(|fd| (name.trim_end_matches('\0').to_owned(), fd)));
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 pub(crate) mod bind;
 pub(crate) mod changes;
 pub(crate) mod conntrack;
+pub(crate) mod descriptors;
 pub(crate) mod generation;
 pub mod inspect;
 pub(crate) mod links;

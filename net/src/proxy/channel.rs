@@ -5,16 +5,11 @@
 //! some, the last messages of that frame lack theirs, and no message gets another's.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recvmsg, sendmsg,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::OpenConnections;
@@ -26,11 +21,12 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{ReadHalf, WriteHalf};
 use tokio::sync::{oneshot, watch};
 
+use crate::host::descriptors::{FDS_MAX, receive_with_fds, send_with_fds};
 use crate::mesh::Report;
 use crate::mesh::messages::{Event, Refusal, Reply, Request};
 
 /// Maximum number of messages in a frame.
-const BATCH_MAX: usize = 64;
+const BATCH_MAX: usize = FDS_MAX;
 /// Size at which a frame takes no further message.
 const BATCH_BYTES: usize = 64 << 10;
 /// Number of unsent messages at which senders wait.
@@ -141,7 +137,7 @@ impl<M: Serialize, R> Outbox<M, R> {
                 let (frame, sockets) = encode_frame(&mut batch)?;
                 let stream: &UnixStream = to.as_ref();
                 let sent =
-                    stream.async_io(Interest::WRITABLE, || send_start(stream, &frame, &sockets)).await?;
+                    stream.async_io(Interest::WRITABLE, || send_with_fds(stream, &frame, &sockets)).await?;
                 drop(sockets);
                 to.write_all(&frame[sent..]).await?;
             }
@@ -171,34 +167,12 @@ fn encode_frame<M: Serialize>(batch: &mut VecDeque<Parcel<M>>) -> io::Result<(Ve
     Ok((frame, sockets))
 }
 
-fn send_start(to: &UnixStream, frame: &[u8], sockets: &[OwnedFd]) -> io::Result<usize> {
-    let sockets: Vec<_> = sockets.iter().map(|socket| socket.as_fd()).collect();
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH_MAX))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !sockets.is_empty() {
-        control.push(SendAncillaryMessage::ScmRights(&sockets));
-    }
-    Ok(sendmsg(to, &[IoSlice::new(frame)], &mut control, SendFlags::NOSIGNAL)?)
-}
-
-fn receive_start(from: &UnixStream, length: &mut [u8], sockets: &mut Vec<OwnedFd>) -> io::Result<usize> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH_MAX))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(from, &mut [IoSliceMut::new(length)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(fds) = message {
-            sockets.extend(fds);
-        }
-    }
-    Ok(received.bytes)
-}
-
 /// Reads a frame of the supervisor.
 pub(super) async fn receive<T: DeserializeOwned>(from: &mut ReadHalf<'_>) -> io::Result<Vec<Parcel<T>>> {
-    let (mut length, mut sockets) = ([0; LENGTH_BYTES], Vec::new());
+    let mut length = [0; LENGTH_BYTES];
     let stream: &UnixStream = from.as_ref();
-    let count =
-        stream.async_io(Interest::READABLE, || receive_start(stream, &mut length, &mut sockets)).await?;
+    let (count, sockets) =
+        stream.async_io(Interest::READABLE, || receive_with_fds(stream, &mut length)).await?;
     from.read_exact(&mut length[count..]).await?;
 
     let mut body = vec![0; u32::from_be_bytes(length) as usize];
