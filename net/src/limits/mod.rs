@@ -1,8 +1,8 @@
 //! Concurrency limits, rate limits and eviction that keep one source from starving others.
 //!
-//! What a source holds is counted in [`Shares`]. When a budget is used up, [`ConcurrencyLimit`]
-//! refuses the request, and [`shares::FairLimit`] evicts from the largest source. What a source
-//! spends over time is counted in [`rate::TokenBuckets`].
+//! [`Shares`] counts the resources of each source. When a budget is used up, [`ConcurrencyLimit`]
+//! refuses the request, and [`shares::FairLimit`] evicts from the largest source.
+//! [`rate::TokenBuckets`] and [`RateLimiter`] limit usage over time.
 
 pub mod admission;
 pub mod open_files;

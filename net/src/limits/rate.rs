@@ -1,4 +1,4 @@
-//! Token buckets, and a limit for events that is built on them.
+//! Token buckets, and a limit for the events in a time window.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -106,49 +106,54 @@ impl<K: Ord + Clone, O: Ord + Clone> TokenBuckets<K, O> {
     }
 }
 
-/// Limits the events in a window, in total and for each source. The buckets are refilled only
+/// Limits the events in a window, in total and for each source. The counts are reset only
 /// between windows, because busy sources would otherwise keep using the reserve of the others.
 #[derive(Debug)]
 pub struct RateLimiter<K> {
     window: Duration,
     all: usize,
-    each: u32,
+    each: usize,
     /// Start of the current window.
     since: Option<Instant>,
     count: usize,
-    sources: TokenBuckets<K>,
+    sources: BTreeMap<K, usize>,
 }
 
-impl<K: Ord + Clone> RateLimiter<K> {
+impl<K: Ord> RateLimiter<K> {
     #[must_use]
     pub fn new(window: Duration, (all, each): (usize, usize)) -> Self {
-        let each = u32::try_from(each).unwrap_or(u32::MAX);
-        Self { window, all, each, since: None, count: 0, sources: TokenBuckets::default() }
+        Self { window, all, each, since: None, count: 0, sources: BTreeMap::new() }
     }
 
     /// Returns whether `source` is allowed another event, and counts the event if so.
     pub fn allows(&mut self, source: K, now: Instant) -> bool {
         if self.is_over(now) {
-            *self = Self { since: None, count: 0, sources: TokenBuckets::default(), ..*self };
+            self.since = Some(now);
+            self.count = 0;
+            self.sources.clear();
         }
 
-        let since = *self.since.get_or_insert(now);
-        let cost = (self.window / self.each.max(1)).max(Duration::from_nanos(1));
-        if self.sources.backlog(&source, since) >= cost * self.burst() {
+        let used = self.sources.get(&source).copied().unwrap_or_default();
+        if used >= self.burst() {
             return false;
         }
 
-        self.sources.spend(source, cost, since);
+        // Rejecting new sources instead would let a flood of them lock out all others.
+        if used == 0 && self.sources.len() >= KEYS_MAX {
+            self.sources.pop_first();
+        }
+
+        self.sources.insert(source, used + 1);
         self.count += 1;
         true
     }
 
     /// Returns the number of events that one source may have, which falls as the total rises.
-    fn burst(&self) -> u32 {
+    fn burst(&self) -> usize {
         if self.count < self.all {
             self.each
         } else if self.count < self.all.saturating_mul(RESERVE_FACTOR) {
-            self.each.min(RESERVED_PER_SOURCE as u32)
+            self.each.min(RESERVED_PER_SOURCE)
         } else {
             0
         }
@@ -210,6 +215,17 @@ mod tests {
     }
 
     #[test]
+    fn full_table_admits_new_sources_without_growing() {
+        let (mut rate, now) = (RateLimiter::new(SECOND, (usize::MAX, 1)), Instant::now());
+
+        for source in 0..KEYS_MAX + 100 {
+            assert_eq!([rate.allows(source, now), rate.allows(source, now)], [true, false]);
+        }
+
+        assert_eq!(rate.sources.len(), KEYS_MAX);
+    }
+
+    #[test]
     fn heavy_source_does_not_lock_out_others() {
         let (window, started) = (Duration::from_secs(10), Instant::now());
         let mut rate = RateLimiter::new(window, (50, 20));
@@ -222,6 +238,6 @@ mod tests {
         let rare = (5..1_000).filter(|source| allowed(*source, started) > 0).count();
         assert_eq!(rare, (50 * RESERVE_FACTOR - 50 - RESERVED_PER_SOURCE) / RESERVED_PER_SOURCE);
         assert_eq!(allowed(1, started + window), 20);
-        assert_eq!(rate.sources.by_key.len(), 1, "sources from the previous window should be forgotten");
+        assert_eq!(rate.sources.len(), 1, "sources from the previous window should be forgotten");
     }
 }
