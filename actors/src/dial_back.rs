@@ -21,8 +21,8 @@ pub(crate) async fn is_unreachable(endpoint: &Endpoint, node: NodeId, addr: Sock
     matches!(response, Err(CallError::Unreachable(_) | CallError::Timeout(_) | CallError::UnknownCa(_)))
 }
 
-/// Returns what separates this node from all `managers`. Returns `None` if one of them connects back,
-/// or gives no result, for example because it is too old.
+/// Returns the blocked path between this node and all `managers`. Returns `None` if one of them
+/// connects back, or gives no result, for example because it is too old.
 pub(crate) async fn blocked_path(endpoint: &Endpoint, managers: Vec<Peer>) -> Option<BlockedPath> {
     let requests: Vec<_> = managers.into_iter().map(|manager| ask(endpoint, manager)).collect();
     let mut results = stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS);

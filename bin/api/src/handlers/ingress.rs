@@ -91,8 +91,8 @@ fn admit_proxy(context: &Context, state: &State, proxy: v1::ReplacedProxy) -> Re
     Ok(admit(state, None, ServiceRequest::Update { target, update: spec.into() }, &facts)?)
 }
 
-/// Returns a warning for each default middleware that `settings` lack. A user who means to add one
-/// replaces the list, which can open every route.
+/// Returns a warning for each default middleware that `settings` lack. Setting one middleware
+/// replaces the whole list, which can open every route.
 fn dropped_defaults(state: &State, settings: &IngressSettings) -> Vec<String> {
     let old = state.ingress().settings.iter().flat_map(|old| &old.default_middlewares);
     let warning = |name: &String| {

@@ -155,7 +155,7 @@ impl ApiListener {
     }
 
     /// Binds a listener for connections from [`handover::send_connection`]. The next daemon does not
-    /// inherit it, so that a sender can tell whether a daemon runs, and which process it is.
+    /// inherit it, so that a sender can detect a running daemon and identify its process.
     ///
     /// # Errors
     /// Fails if the path cannot be bound.

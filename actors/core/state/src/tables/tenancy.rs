@@ -380,7 +380,7 @@ impl Quota {
             Self::TaskMemory => QuotaDefinition { name: "task-memory", default_limit: 2 << 30 },
             Self::TaskPids => QuotaDefinition { name: "task-pids", default_limit: 4096 },
             Self::Uploads => QuotaDefinition { name: "uploads", default_limit: 20 << 30 },
-            // This is what the defaults of `tasks` and `task-memory` allow.
+            // The product of the defaults of `tasks` and `task-memory`.
             Self::TotalMemory => QuotaDefinition { name: "total-memory", default_limit: 200 << 30 },
         }
     }
