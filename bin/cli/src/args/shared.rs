@@ -191,4 +191,7 @@ pub struct SharedArgs {
     /// Send your registry credentials to the cluster.
     #[arg(long)]
     pub with_registry_auth: bool,
+    /// Accepted for compatibility with Docker. Only the manager resolves images.
+    #[arg(long, hide = true)]
+    pub no_resolve_image: bool,
 }

@@ -405,3 +405,11 @@ fn clap_definitions_are_valid() {
     Cli::command().debug_assert();
     shoal_config::command().debug_assert();
 }
+
+#[test]
+fn no_resolve_image_flag_is_accepted() {
+    for command in ["create", "update"] {
+        let parsed = Cli::try_parse_from(["shoal", "service", command, "--no-resolve-image", "web"]);
+        assert_eq!(parsed.err().map(|error| error.to_string()), None);
+    }
+}
