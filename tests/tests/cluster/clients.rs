@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{Lab, address};
-use shoal_tests::runner::Scenario;
+use shoal_tests::runner::{Scenario, runs_long};
 use shoal_tests::{requirements, sh, wait, web};
 
 use super::{START_MAX, both, ensure_contains, metrics, ours};
@@ -198,7 +198,10 @@ fn python(lab: &mut Lab, peer: Peer) -> Result<()> {
     let first = interpreters.first();
     first.ok_or_else(|| requirements::absent("Python's docker", "python3-docker"))?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
-    for python in &interpreters {
+
+    // The distribution's older SDK also runs in the scenario with docker-compose.
+    let count = if runs_long() { interpreters.len() } else { 1 };
+    for python in interpreters.iter().rev().take(count) {
         let socket = format!("unix://{}", cluster.socket(1).display());
         println!(
             "{}",

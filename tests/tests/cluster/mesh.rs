@@ -218,7 +218,7 @@ fn rolling_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
         &cluster,
         "web",
         3,
-        &["--publish", "8080:80", "--update-delay", "0s", "--update-monitor", "500ms"],
+        &["--publish=8080:80", "--update-delay=0s", "--update-monitor=500ms", "--rollback-monitor=500ms"],
     )?;
     cluster.await_running("web", 3, &[], START_MAX)?;
     await_response(&cluster, 4, 4, 8080)?;

@@ -81,10 +81,9 @@ fn changes_with_unreachable_proxy(lab: &mut Lab, peer: Peer) -> Result<()> {
         let stats = other.end()?;
         ensure!(lost(&stats) == 0, "{what} lost requests through h4: {stats}");
         cluster.await_ready(1, 5)?;
-        println!("{what}, through h5: {}", kept.end()?);
         // Do not wait for these clients. Their resets were lost during the outage, so they would
         // block on read.
-        drop(slow);
+        drop((kept, slow));
     }
     Ok(())
 }

@@ -81,7 +81,7 @@ fn is_completed(status: &Value) -> bool {
 fn canaries(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     deploy_first_revision(&cluster, &["shoal.update.canary=1,50%"])?;
-    let asking = request(&cluster, 2, &at(1, 8080), &["clients=4", "each"])?;
+    let asking = request(&cluster, 2, &at(1, 8080), &["clients=4", "pause=20", "each"])?;
     // The Docker CLI must return successfully while the rollout waits for promotion.
     cluster.docker(1, &[&UPDATE[..], &["--hostname", "green", "web"]].concat())?;
     await_status(&cluster, awaits_promotion)?;
@@ -127,8 +127,8 @@ fn canaries(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn blue_green(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     deploy_first_revision(&cluster, &["shoal.update.strategy=blue-green", "shoal.update.keep=600s"])?;
-    let kept = request(&cluster, 2, &at(1, 8080), &["clients=4", "each", "keep"])?;
-    let new = request(&cluster, 1, &at(2, 8080), &["clients=4", "each"])?;
+    let kept = request(&cluster, 2, &at(1, 8080), &["clients=4", "pause=20", "each", "keep"])?;
+    let new = request(&cluster, 1, &at(2, 8080), &["clients=4", "pause=20", "each"])?;
     cluster.docker(1, &[&UPDATE[..], &["--hostname", "green", "web"]].concat())?;
     await_status(&cluster, awaits_promotion)?;
     cluster.await_running("web", 6, &[], START_MAX)?;
