@@ -23,13 +23,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("networks_are_isolated", network_isolation),
     ours("internal_network_reaches_only_its_members", internal_network),
     ours("invalid_network_requests_are_rejected", rejections).long(),
-    ours("prune_removes_only_unused_networks", prune_networks),
+    ours("prune_removes_only_unused_networks", prune_networks).long(),
     ours("running_service_can_add_and_remove_networks", add_and_remove_network).long(),
     ours("network_survives_rule_flush_and_daemon_crash", rule_flush_and_daemon_crash).long(),
     ours("exhausted_subnet_is_reported_on_pending_tasks", exhausted_subnet).long(),
     ours("nat_randomizes_only_the_source_ports_of_untrusted_tasks", source_ports),
     ours("dual_stack_network_carries_ipv6", dual_stack),
-    ours("subnets_come_from_default_address_pools", address_pools),
+    ours("subnets_come_from_default_address_pools", address_pools).long(),
 ];
 
 pub(super) const POLL: Duration = Duration::from_millis(100);

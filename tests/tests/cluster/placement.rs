@@ -12,12 +12,12 @@ use shoal_tests::wait;
 use super::{START_MAX, STOP_MAX, both, ensure_contains};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("global_service_runs_once_on_every_node", global),
-    both("constraints_restrict_placement", constraints),
+    both("global_service_runs_once_on_every_node", global).long(),
+    both("constraints_restrict_placement", constraints).long(),
     both("spread_preference_balances_across_label_values", spread).long(),
     both("unsatisfiable_reservation_is_pending_with_reason", reservations).long(),
     both("max_replicas_per_node_is_enforced", max_per_node).long(),
-    both("host_port_allows_one_task_per_node", host_ports),
+    both("host_port_allows_one_task_per_node", host_ports).long(),
     both("drain_moves_tasks_and_pause_blocks_new_ones", availability),
 ];
 

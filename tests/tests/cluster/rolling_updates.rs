@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("failed_rollout_rolls_back_automatically", automatic_rollback).light(),
     both("failed_rollout_pauses_until_spec_is_fixed", pause_on_failure).light().long(),
     ours("rollout_honors_update_delay", update_delay).light().long(),
-    ours("updates_that_keep_the_container_spec_restart_no_tasks", changes_without_restart).light(),
+    ours("updates_that_keep_the_container_spec_restart_no_tasks", changes_without_restart).light().long(),
 ];
 
 const POLL: Duration = Duration::from_millis(100);

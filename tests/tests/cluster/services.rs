@@ -13,7 +13,7 @@ use shoal_tests::wait;
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("docker_cli_manages_service_lifecycle", through_docker),
+    both("docker_cli_manages_service_lifecycle", through_docker).long(),
     ours("shoal_cli_manages_service_lifecycle", through_shoal),
     both("scaling_up_and_down_never_overshoots", scaling).long(),
     both("failed_task_is_restarted_and_kept_in_history", restart_on_failure).light(),
