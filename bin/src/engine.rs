@@ -13,6 +13,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_actors::engine::{EngineConnection, EngineConnector, ForwardRequest, InspectedImage};
 use shoal_model::{BoxFuture, NodeId};
 use shoal_runtime_docker::raw::Request;
+use shoal_runtime_docker::socket::connect_engine;
 use shoal_state::storage::DataReader;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::UnixStream;
@@ -28,7 +29,7 @@ pub(crate) struct DockerConnector(pub(crate) PathBuf);
 impl EngineConnector for DockerConnector {
     fn open(&self) -> BoxFuture<'_, io::Result<EngineConnection>> {
         Box::pin(async {
-            let engine = ConnectionTarget::Engine(UnixStream::connect(&self.0).await?);
+            let engine = ConnectionTarget::Engine(connect_engine(&self.0).await?);
             Ok(Box::new(Connection { target: engine, socket: self.0.clone(), is_new: true, reader: None })
                 as EngineConnection)
         })

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use bollard::Docker;
 use bollard::models::{ContainerCreateBody, ContainerCreateResponse, ContainerInspectResponse};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, InspectContainerOptions, ListContainersOptionsBuilder,
     RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
 };
-use bollard::{API_DEFAULT_VERSION, Docker};
 use shoal_agent::image::{ImageSource, ImageStore};
 use shoal_agent::logs::LogSink;
 use shoal_agent::task::{
@@ -39,6 +39,7 @@ use crate::logs::Collector;
 use crate::mounts::{self, EngineDirectory};
 use crate::probe::Prober;
 use crate::processes::Processes;
+use crate::socket::EngineClient;
 use crate::volume_data::{FilesRequest, Replicas, VolumeData, series_of};
 use crate::volumes::{self, VolumeEvents};
 use crate::{config, confinement, describe, labels, networks, state, wait};
@@ -73,7 +74,7 @@ pub struct DockerController {
     pub(crate) socket: String,
     pub(crate) node: NodeId,
     started_at: SystemTime,
-    docker: OnceLock<Docker>,
+    docker: OnceLock<Arc<EngineClient>>,
     known: Mutex<BTreeMap<TaskId, Known>>,
     pub(crate) bridges: Arc<Bridges>,
     gateway: networks::Gateway,
@@ -146,10 +147,14 @@ impl DockerController {
     }
 
     pub(crate) fn volume_stores(&self) -> Option<&(Arc<VolumeData>, Arc<Replicas>)> {
-        let docker = self.docker().ok()?;
+        let docker = self.client().ok()?;
         Some(self.volume_data.get_or_init(|| {
-            let data =
-                VolumeData::new(docker.clone(), self.node, Arc::clone(&self.restamped), self.freezer.clone());
+            let data = VolumeData::new(
+                Arc::clone(docker),
+                self.node,
+                Arc::clone(&self.restamped),
+                self.freezer.clone(),
+            );
             (Arc::new(data.clone()), Arc::new(Replicas::new(data)))
         }))
     }
@@ -215,12 +220,16 @@ impl DockerController {
     }
 
     pub(crate) fn docker(&self) -> Result<&Docker, ControllerError> {
+        self.client().map(|client| -> &Docker { client })
+    }
+
+    fn client(&self) -> Result<&Arc<EngineClient>, ControllerError> {
         if let Some(docker) = self.docker.get() {
             return Ok(docker);
         }
-        let docker = Docker::connect_with_unix(&self.socket, CLIENT_TIMEOUT_SECS, API_DEFAULT_VERSION)
+        let docker = EngineClient::new(&self.socket, CLIENT_TIMEOUT_SECS)
             .map_err(|error| Failure::Engine(error).unavailable())?;
-        Ok(self.docker.get_or_init(|| docker))
+        Ok(self.docker.get_or_init(|| Arc::new(docker)))
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<TaskId, Known>> {

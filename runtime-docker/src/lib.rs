@@ -69,6 +69,7 @@ pub mod raw;
 #[path = "../../tests/releases/released.rs"]
 mod released;
 mod resolver;
+pub mod socket;
 mod standalone;
 mod state;
 mod volume_data;

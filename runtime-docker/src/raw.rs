@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use crate::call::CHANGE_TIMEOUT;
+use crate::socket::connect_engine;
 
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const HEADERS_MAX: usize = 64;
@@ -94,7 +95,7 @@ impl<'a> Request<'a> {
         if !target.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Error::InvalidTarget);
         }
-        let mut engine = UnixStream::connect(socket).await.map_err(Error::Connect)?;
+        let mut engine = connect_engine(socket).await.map_err(Error::Connect)?;
         let body = self.body.map(Value::to_string).unwrap_or_default();
         let content_type = if body.is_empty() { "" } else { "Content-Type: application/json\r\n" };
         let request = format!(

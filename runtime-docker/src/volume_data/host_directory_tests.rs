@@ -65,7 +65,7 @@ impl Host {
         fs::create_dir_all(dir.path().join("engine/volumes")).unwrap();
         tokio::spawn(serve(UnixListener::bind(&socket).unwrap(), dir.path().join("engine")));
 
-        let docker = Docker::connect_with_unix(&socket, 60, bollard::API_DEFAULT_VERSION).unwrap();
+        let docker = Arc::new(EngineClient::new(&socket, 60).unwrap());
         Self { data: VolumeData::new(docker, NodeId::default(), Arc::default(), None), dir }
     }
 

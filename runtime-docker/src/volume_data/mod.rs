@@ -81,6 +81,7 @@ use crate::freezer::Freezer;
 use crate::id_map::IdMap;
 use crate::labels;
 use crate::mounts::EngineDirectory;
+use crate::socket::EngineClient;
 
 /// Prefix of the volumes that hold incomplete data. They are not reported to the cluster.
 pub(crate) const STAGING_PREFIX: &str = "shoal-staging-";
@@ -105,7 +106,7 @@ type Staged = BTreeMap<(MoveId, String), (Received, bool)>;
 /// The local volumes of an engine.
 #[derive(Clone)]
 pub(crate) struct VolumeData {
-    docker: Docker,
+    docker: Arc<EngineClient>,
     node: NodeId,
     sending: Arc<Mutex<Sending>>,
     /// Locked by the thread that writes to a staging volume, even after it has been cancelled.
@@ -208,7 +209,7 @@ fn without_own_labels(mut labels: Labels) -> Labels {
 
 impl VolumeData {
     pub(crate) fn new(
-        docker: Docker,
+        docker: Arc<EngineClient>,
         node: NodeId,
         restamped: Arc<Notify>,
         freezer: Option<Arc<Freezer>>,

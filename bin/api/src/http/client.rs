@@ -12,6 +12,7 @@ use hyper::header::HOST;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use shoal_runtime_docker::socket::connect_engine;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
@@ -67,7 +68,7 @@ impl Engine {
                  Swarm endpoints are available",
             ));
         };
-        match tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket)).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, connect_engine(socket)).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(error)) => Err(self.away(error)),
             Err(_) => Err(self.away("connection timed out after 5 s")),

@@ -52,9 +52,6 @@ pub(crate) async fn choose(requested: Option<&str>, root: &Path) -> Outcome<Choi
             };
             let docker_host = std::env::var("DOCKER_HOST").ok().filter(is_engine);
             let engine = docker_host.unwrap_or_else(|| SOCKET.to_owned());
-            let moved =
-                engine.strip_prefix("unix://").and_then(|path| Host::Unix(path.into()).moved_engine());
-            let engine = moved.map_or(engine, |host| host.to_string());
             Ok(match ping(&engine).await {
                 Ok(()) => Choice { engine, no_engine: None },
                 Err(why) => Choice { engine: PROCESS.into(), no_engine: Some(format!("{engine}: {why}")) },
@@ -65,8 +62,8 @@ pub(crate) async fn choose(requested: Option<&str>, root: &Path) -> Outcome<Choi
 
 /// Returns a client for the engine, or `None` if tasks run as host processes, without an engine.
 pub(crate) fn client(engine: &str) -> Option<Client> {
-    let path = engine.strip_prefix("unix://")?;
-    Some(Client::new(Host::Unix(PathBuf::from(path))))
+    let host = Host::Unix(PathBuf::from(engine.strip_prefix("unix://")?));
+    Some(Client::new(host.moved_engine().unwrap_or(host)))
 }
 
 async fn ping(engine: &str) -> Result<(), String> {
@@ -181,4 +178,25 @@ pub(crate) async fn remove_networks(engine: &Client) -> Outcome {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::ping;
+
+    #[tokio::test]
+    async fn recorded_engine_is_reached_after_the_relay_has_moved_it() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("s"), "").unwrap();
+        let engine = UnixListener::bind(dir.path().join("s.engine")).unwrap();
+        let recorded = format!("unix://{}/s", dir.path().display());
+
+        tokio::select! {
+            biased;
+            _ = engine.accept() => {}
+            result = ping(&recorded) => panic!("the request missed the engine: {result:?}"),
+        }
+    }
 }
