@@ -79,7 +79,7 @@ mod released;
 pub mod repository;
 mod role;
 pub mod routing;
-pub mod socket_mounts;
+mod socket_mounts;
 pub mod task_runner;
 mod uploads;
 mod volumes;

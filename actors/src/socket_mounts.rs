@@ -3,13 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use shoal_model::labels::{ENGINE_SOCKETS, HostAccess, MOVED_ENGINE_EXTENSION};
+use shoal_model::labels::{ENGINE_SOCKETS, HostAccess};
 use shoal_model::{ContainerSpec, MountKind};
-
-/// Added to the path of the engine's socket for the second link to the relay's socket.
-pub const RELAY_EXTENSION: &str = "shoal";
-/// Added to the path of the API's socket for the one that receives connections from the relay.
-pub const RELAYED_EXTENSION: &str = "fd";
 
 /// Absolute paths of the unix sockets on which a node serves Docker's API.
 #[derive(Debug, Clone)]
@@ -86,18 +81,22 @@ impl ApiSockets {
         }
         // The kernel ignores the read-only flag for sockets, so a read-only mount of any socket
         // with write access must get the read-only API socket instead.
-        let engine_aliases =
-            [MOVED_ENGINE_EXTENSION, RELAY_EXTENSION].map(|it| self.engine.with_added_extension(it));
-        let relayed: Vec<_> = self.full.iter().map(|it| it.with_added_extension(RELAYED_EXTENSION)).collect();
+        let is_writable = is_well_known || self.is_listed(source) || self.is_alias(source);
+        is_writable.then_some(&self.read_only)
+    }
 
-        let mut others = self
-            .full
-            .iter()
-            .chain(&self.cluster)
-            .chain([&self.engine])
-            .chain(&engine_aliases)
-            .chain(&relayed);
-        (is_well_known || others.any(|socket| is_same_file(source, socket))).then_some(&self.read_only)
+    fn is_listed(&self, source: &Path) -> bool {
+        self.full.iter().chain(&self.cluster).chain([&self.engine]).any(|socket| is_same_file(source, socket))
+    }
+
+    /// Returns whether `source` is a listed socket's path with an added extension, which is how the
+    /// relay names its sockets. They may not exist yet.
+    fn is_alias(&self, source: &Path) -> bool {
+        let source = normalize(source);
+        let source = source.canonicalize().unwrap_or(source);
+
+        self.is_listed(&source.with_extension(""))
+            && !(source.is_file() || source.is_dir() || is_same_file(&source, &self.read_only))
     }
 }
 
@@ -141,11 +140,17 @@ mod tests {
 
     #[test]
     fn read_only_mount_of_a_relay_socket_is_replaced() {
-        let sockets = sockets(Path::new("/e.sock"));
-        let relayed = sockets.full.iter().map(|it| it.with_added_extension("fd"));
-        for path in relayed.chain(["/e.sock.engine".into(), "/e.sock.shoal".into()]) {
-            assert_eq!(sockets.replacement(&path, true, false), Some(&sockets.read_only), "{path:?}");
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let _moved = std::os::unix::net::UnixListener::bind(path("e.sock.engine")).unwrap();
+        std::os::unix::fs::symlink(path("e.sock.engine"), path("link")).unwrap();
+        std::fs::write(path("e.sock.log"), "").unwrap();
+
+        let sockets = sockets(&path("e.sock"));
+        for source in [path("e.sock.engine"), path("e.sock.other"), path("link"), "/s/api.sock.fd".into()] {
+            assert_eq!(sockets.replacement(&source, true, false), Some(&sockets.read_only), "{source:?}");
         }
+        assert_eq!(sockets.replacement(&path("e.sock.log"), true, false), None);
     }
 
     #[test]

@@ -68,5 +68,6 @@ pub use http::listen::{ApiListener, BindError, ListenAddr, ParseListenError, inh
 pub use http::rejections::Rejections;
 pub use http::tls::{TlsError, TlsFiles, server_only_acceptor};
 pub use http::{accept, shutdown};
+pub use route::is_own_path;
 pub use server::metrics::serve_metrics;
 pub use server::{ServeOptions, serve};

@@ -46,6 +46,13 @@ fn main() -> ExitCode {
         let ended = emulate_terminal(&rows.to_string_lossy(), &columns.to_string_lossy());
         return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    if let [_, subcommand, engine, device, inode] = &args[..]
+        && subcommand == docker_socket::DRAIN_SOCKET
+    {
+        let ended =
+            docker_socket::drain_socket(engine.as_ref(), &device.to_string_lossy(), &inode.to_string_lossy());
+        return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     let is_relay = args.get(1).is_some_and(|subcommand| subcommand == docker_socket::SUBCOMMAND);
     if is_relay {
         args.remove(1);

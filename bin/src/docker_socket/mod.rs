@@ -1,31 +1,35 @@
 //! The relay that serves the node's API on the engine's socket.
 //!
-//! It is a process of its own, so that Docker works while the daemon is down. It parses no
-//! requests: it passes each connection to the daemon, or else forwards its bytes to the engine.
+//! It is a process of its own, so that Docker works while the daemon is down. It passes each
+//! connection to the daemon, or else forwards it to the engine.
 
+mod drain;
+mod engine;
+mod routes;
 mod takeover;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use shoal_actors::socket_mounts::RELAYED_EXTENSION;
 use shoal_config::{ApiListen, Engine, NodeConfig};
-use shoal_net::handover::send_connection;
 use shoal_net::limits::LogLimit;
-use tokio::io::AsyncWriteExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::takeover::{Takeover, file_id};
+pub use self::drain::{DRAIN_SOCKET, drain_socket};
+use self::routes::Routes;
+use self::takeover::Takeover;
 
 /// The subcommand that runs the relay. It takes the daemon's flags.
 pub const SUBCOMMAND: &str = "docker-socket";
+/// Added to the path of the API's socket for the one that receives connections from the relay.
+const RELAYED_EXTENSION: &str = "fd";
 /// The interval at which the relay checks whether the engine has created a new socket.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -62,18 +66,29 @@ async fn serve(config: &NodeConfig) -> anyhow::Result<()> {
 
     let (mut takeover, listener) =
         Takeover::start(path).with_context(|| format!("failed to replace {}", path.display()))?;
-    let routes = Routes { daemon, engine: takeover.engine().to_owned() };
+    let routes = Routes::new(daemon, takeover.engine().to_owned());
+    let route = |client: UnixStream| {
+        let pid = client.peer_cred().ok().and_then(|peer| peer.pid());
+        routes.clone().serve(client, pid)
+    };
     notify_systemd().context("failed to notify systemd")?;
 
     tokio::select! {
-        () = accept(&listener, &routes) => {}
+        () = accept(&listener, route) => {}
         error = follow_engine(&mut takeover) => {
             return Err(error).context("failed to replace the engine's new socket");
         }
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
-    takeover.restore().with_context(|| format!("failed to restore {}", path.display()))
+
+    let file = takeover.own_file();
+    takeover.restore().with_context(|| format!("failed to restore {}", path.display()))?;
+    // Dropping it after the scan for mounts could remove the files of the next relay.
+    drop(takeover);
+
+    let Some(file) = file else { return Ok(()) };
+    drain::start_if_mounted(listener, file, path).context("failed to keep the socket open for containers")
 }
 
 fn notify_systemd() -> io::Result<()> {
@@ -90,12 +105,20 @@ async fn follow_engine(takeover: &mut Takeover) -> io::Error {
     }
 }
 
-async fn accept(listener: &UnixListener, routes: &Routes) {
+async fn accept<F>(listener: &UnixListener, serve: impl Fn(UnixStream) -> F)
+where
+    F: Future<Output = io::Result<()>> + 'static,
+{
     let log = LogLimit::default();
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
-                tokio::spawn(routes.clone().serve(client));
+                let serving = serve(client);
+                actix_rt::spawn(async move {
+                    if let Err(error) = serving.await {
+                        tracing::debug!(%error, "failed to relay a connection");
+                    }
+                });
             }
             Err(error) => {
                 if let Some(times) = log.should_log() {
@@ -105,62 +128,4 @@ async fn accept(listener: &UnixListener, routes: &Routes) {
             }
         }
     }
-}
-
-/// The sockets that can serve a client.
-#[derive(Clone)]
-struct Routes {
-    daemon: PathBuf,
-    engine: PathBuf,
-}
-
-impl Routes {
-    async fn serve(self, client: UnixStream) {
-        if let Some(daemon) = self.daemon_for(&client).await
-            && send_connection(daemon, &client).await.is_ok()
-        {
-            return;
-        }
-        if let Err(error) = forward(client, &self.engine).await {
-            tracing::debug!(%error, "failed to forward a connection to the engine");
-        }
-    }
-
-    /// Connects to the daemon, unless it is down or the client needs the engine.
-    async fn daemon_for(&self, client: &UnixStream) -> Option<UnixStream> {
-        let pid = client.peer_cred().ok()?.pid()?;
-        // Shoal mounts its own sockets in containers. One that has this socket has asked for the
-        // engine, or is not Shoal's, such as a task of a Swarm.
-        if is_in_container(pid) {
-            return None;
-        }
-
-        // The daemon's own requests to the engine also arrive here.
-        let daemon = UnixStream::connect(&self.daemon).await.ok()?;
-        (daemon.peer_cred().ok()?.pid()? != pid).then_some(daemon)
-    }
-}
-
-/// Compares root directories, because systemd units can also have namespaces of their own.
-fn is_in_container(pid: i32) -> bool {
-    let root = file_id(Path::new(&format!("/proc/{pid}/root")));
-    root.is_some() && root != file_id(Path::new("/"))
-}
-
-async fn forward(mut client: UnixStream, engine: &Path) -> io::Result<()> {
-    let mut engine = UnixStream::connect(engine).await?;
-    let (mut from_client, mut to_client) = client.split();
-    let (mut from_engine, mut to_engine) = engine.split();
-
-    let requests = async {
-        // If the engine rejects an upload halfway, the client must still get the response.
-        let _ = tokio::io::copy(&mut from_client, &mut to_engine).await;
-        let _ = to_engine.shutdown().await;
-        io::Result::Ok(())
-    };
-    let responses = async {
-        tokio::io::copy(&mut from_engine, &mut to_client).await?;
-        to_client.shutdown().await
-    };
-    tokio::try_join!(requests, responses).map(drop)
 }

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, XattrFlags, getxattr, removexattr, renameat_with, setxattr};
 use rustix::io::Errno;
-use shoal_actors::socket_mounts::RELAY_EXTENSION;
 use shoal_model::labels::MOVED_ENGINE_EXTENSION;
+use shoal_runtime_docker::socket::{RELAY_EXTENSION, file_id};
 use tokio::net::UnixListener;
 
 const ACL: &str = "system.posix_acl_access";
@@ -54,6 +54,10 @@ impl Takeover {
 
     pub(super) fn engine(&self) -> &Path {
         &self.engine
+    }
+
+    pub(super) fn own_file(&self) -> Option<(u64, u64)> {
+        file_id(&self.own)
     }
 
     /// Replaces a new socket of the engine once it is unchanged since the previous call, because
@@ -104,11 +108,6 @@ impl Drop for Takeover {
             tracing::error!(%error, "failed to restore the engine's socket; restart the engine");
         }
     }
-}
-
-/// Returns the device and the inode of a file.
-pub(super) fn file_id(path: &Path) -> Option<(u64, u64)> {
-    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
 fn copy_permissions(from: &Path, to: &Path) -> io::Result<()> {

@@ -2,12 +2,14 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use shoal_runtime_docker::socket::file_id;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::Routes;
-use super::takeover::{Takeover, file_id};
+use super::drain::is_mounted;
+use super::routes::Routes;
+use super::takeover::Takeover;
 
 fn engine() -> (TempDir, PathBuf, UnixListener) {
     let dir = tempfile::tempdir().unwrap();
@@ -67,26 +69,88 @@ async fn socket_of_a_killed_relay_is_not_taken_for_the_engines() {
     assert_eq!(file_id(takeover.engine()), original);
 }
 
-#[tokio::test]
-async fn daemon_does_not_get_its_own_connections() {
-    let (dir, path, _engine) = engine();
-    let routes = Routes { daemon: dir.path().join("daemon"), engine: path };
-    let _daemon = UnixListener::bind(&routes.daemon).unwrap();
-    let (_client, accepted) = UnixStream::pair().unwrap();
+const LIST_SERVICES: &str = "GET /v1.47/services?status=true HTTP/1.1\r\n\r\n";
 
-    assert!(routes.daemon_for(&accepted).await.is_none());
+/// Sends `request` from the process `pid`, and closes the sending half.
+async fn send(routes: &Routes, pid: Option<i32>, request: &str) -> UnixStream {
+    let (mut client, accepted) = UnixStream::pair().unwrap();
+    client.write_all(request.as_bytes()).await.unwrap();
+    client.shutdown().await.unwrap();
+    accepted.readable().await.unwrap();
+
+    tokio::spawn(routes.clone().serve(accepted, pid));
+    client
+}
+
+async fn read(stream: &mut UnixStream) -> String {
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    text
 }
 
 #[tokio::test]
-async fn engine_answers_a_half_closed_client_while_the_daemon_is_down() {
+async fn daemon_does_not_get_its_own_connections() {
     let (dir, path, listener) = engine();
-    let (mut client, accepted) = UnixStream::pair().unwrap();
-    tokio::spawn(Routes { daemon: dir.path().join("daemon"), engine: path }.serve(accepted));
-    client.write_u8(1).await.unwrap();
-    client.shutdown().await.unwrap();
+    let routes = Routes::new(dir.path().join("daemon"), path);
+    let _daemon = UnixListener::bind(dir.path().join("daemon")).unwrap();
 
-    let (mut served, _) = listener.accept().await.unwrap();
-    assert_eq!(served.read_to_end(&mut Vec::new()).await.unwrap(), 1);
-    served.write_u8(2).await.unwrap();
-    assert_eq!(client.read_u8().await.unwrap(), 2);
+    let request = "GET /info HTTP/1.1\r\n\r\n";
+    let _client = send(&routes, i32::try_from(std::process::id()).ok(), request).await;
+    assert_eq!(read(&mut listener.accept().await.unwrap().0).await, request);
+}
+
+#[tokio::test]
+async fn engine_serves_one_request_per_connection_while_the_daemon_is_down() {
+    let (dir, path, listener) = engine();
+    let routes = Routes::new(dir.path().join("daemon"), path);
+
+    for (head, added) in [
+        ("POST /containers/swarm/exec HTTP/1.1\r\nContent-Length: 2\r\n", "Connection: close\r\n"),
+        ("POST /exec/1/start HTTP/1.1\r\nUpgrade: tcp\r\n", ""),
+        ("PRI * HTTP/2.0\r\n", ""),
+    ] {
+        let mut client = send(&routes, None, &format!("{head}\r\n[]")).await;
+        let (mut served, _) = listener.accept().await.unwrap();
+        assert_eq!(read(&mut served).await, format!("{head}{added}\r\n[]"));
+
+        served.write_u8(2).await.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), 2);
+    }
+}
+
+#[tokio::test]
+async fn swarm_requests_are_rejected_while_the_daemon_is_down() {
+    let routes = Routes::new("/nonexistent/daemon".into(), "/nonexistent/engine".into());
+
+    for request in [LIST_SERVICES, "POST http://docker/swarm/init HTTP/1.1\nContent-Length: 2\n\n{}"] {
+        let response = read(&mut send(&routes, None, request).await).await;
+        assert!(response.starts_with("HTTP/1.1 503") && response.contains("daemon is down"), "{response}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_daemon_is_skipped_until_it_responds() {
+    let (dir, path, _engine) = engine();
+    let routes = Routes::new(dir.path().join("daemon"), path);
+    let daemon = UnixListener::bind(dir.path().join("daemon")).unwrap();
+
+    assert!(read(&mut send(&routes, None, LIST_SERVICES).await).await.contains("503"));
+    assert!(routes.connect_daemon().await.is_none());
+
+    let _timed_out = daemon.accept().await.unwrap();
+    let (mut probe, _) = daemon.accept().await.unwrap();
+    probe.write_u8(0).await.unwrap();
+    read(&mut probe).await;
+    assert!(routes.connect_daemon().await.is_some());
+}
+
+#[test]
+fn mount_of_an_unlinked_socket_is_found_by_its_inode() {
+    let proc = tempfile::tempdir().unwrap();
+    let (socket, mounts) = (proc.path().join("7/root/s"), proc.path().join("7/mountinfo"));
+    fs::create_dir_all(&socket).unwrap();
+    fs::write(&mounts, "9 8 0:25 /docker.sock//deleted /s rw - tmpfs tmpfs rw\n").unwrap();
+
+    assert!(is_mounted(proc.path(), file_id(&socket).unwrap()));
+    assert!(!is_mounted(proc.path(), file_id(&mounts).unwrap()));
 }

@@ -158,6 +158,7 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
     hosts[3].run(&["systemctl", "stop", "shoal-node.socket", "shoal-node"])?;
     eventually("h4 to be down", || check(laptop, "shoal --context lab node ls", 0, &[" down "]))?;
     check(laptop, upgrade, 1, &["failed to start the upgrade", "h4 is not ready"])?;
+    check_relay_without_daemon(&hosts[3])?;
     hosts[3].run(&["systemctl", "start", "shoal-node"])?;
     let ready = "shoal --context lab node ls | grep -c ' ready '";
     eventually("h4 to be ready", || check(laptop, ready, 0, &["4"]))?;
@@ -172,6 +173,20 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
         ensure_contains(&host.run(&["shoal", "version"])?, &format!("Node    {next}"))?;
     }
     check(laptop, "shoal --context lab cluster upgrade --package current --yes", 1, &["newer than"]).map(drop)
+}
+
+/// Checks that the default socket creates no Swarm, and that a mount of it outlives the relay.
+fn check_relay_without_daemon(host: &Systemd<'_>) -> Result<()> {
+    let script = "export DOCKER_HOST=unix:///run/docker.sock
+        docker swarm init 2>&1 | grep 'daemon is down'
+        touch /run/mounted.sock
+        mount --bind /run/docker.sock /run/mounted.sock
+        for action in restart stop start; do
+          systemctl $action shoal-docker-socket
+          docker ps
+          docker --host unix:///run/mounted.sock ps
+        done";
+    host.run(&["sh", "-exc", script]).map(drop)
 }
 
 /// Returns the commands and the stack file of the tutorial, after these replacements.

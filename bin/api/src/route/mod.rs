@@ -26,6 +26,7 @@ use tower::{ServiceBuilder, ServiceExt as _};
 
 #[cfg(test)]
 pub(crate) use self::table::api as all_routes;
+pub use self::table::is_own_path;
 use crate::cluster;
 use crate::context::Routers;
 use crate::context::extract::Ctx;
@@ -64,9 +65,7 @@ async fn select_endpoint(
     static ROUTES: LazyLock<Router> = LazyLock::new(|| {
         finish(cluster::routes::all().into_router().layer(from_fn(middleware::reject_cross_site)))
     });
-    let first = path.segment(0);
-    let is_shared = matches!(first, "swarm" | "shoal" | "ui") || table::OBJECTS.contains(&first);
-    if context.identity.access != Access::Cluster || is_shared {
+    if context.identity.access != Access::Cluster || is_own_path(&path) {
         return Ok(next.run(request).await);
     }
     if let Err(error) = context.api.state() {

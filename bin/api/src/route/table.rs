@@ -24,7 +24,14 @@ use crate::http::query::Query;
 use crate::http::routes::{Routes, delete, get, post};
 
 /// First path segments of the endpoints in [`object_routes`].
-pub(super) const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", "configs"];
+const OBJECTS: [&str; 5] = ["nodes", "services", "tasks", "secrets", "configs"];
+
+/// Returns whether only Shoal serves `path`, so that the request must never reach an engine.
+#[must_use]
+pub fn is_own_path(path: &RequestPath) -> bool {
+    let first = path.segment(0);
+    matches!(first, "swarm" | "shoal" | "ui") || OBJECTS.contains(&first)
+}
 
 /// Returns all routes of the API.
 pub(crate) fn api() -> Routes {
@@ -190,8 +197,7 @@ async fn unmatched(context: Ctx, path: RequestPath, request: Request) -> Result<
             forward::container(&context, request, id, action).await
         }
         ["exec", id, ..] => forward::exec(&context, request, id).await,
-        ["swarm" | "shoal" | "ui", ..] => not_found(request).await,
-        [first, ..] if OBJECTS.contains(first) => not_found(request).await,
+        _ if is_own_path(&path) => not_found(request).await,
         _ => proxy::forward(&context, request).await,
     }
 }

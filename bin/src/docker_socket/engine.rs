@@ -1,0 +1,108 @@
+//! Serves the connections that the daemon does not get.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use shoal_api::extension::RequestPath;
+use shoal_runtime_docker::socket::connect_engine;
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+/// Timeout for a request's headers, and for discarding the body of a rejected request.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+/// The engine's own limit for a request line and its headers.
+const HEAD_BYTES_MAX: u64 = 1 << 20;
+const DAEMON_DOWN: &str = "Shoal's daemon is down or not responding: run `shoal doctor` on this host \
+    (to manage a Docker Swarm instead, use docker.sock.engine)";
+
+/// Forwards all bytes unchanged.
+pub(super) async fn forward(mut client: UnixStream, socket: &Path) -> io::Result<()> {
+    let (from_client, to_client) = client.split();
+    pipe(from_client, to_client, socket).await
+}
+
+/// Serves one request in place of the daemon. The client must connect again for the next one, and
+/// so reaches the daemon as soon as that is back.
+pub(super) async fn fall_back(mut client: UnixStream, socket: &Path) -> io::Result<()> {
+    let (from_client, mut to_client) = client.split();
+    let mut from_client = BufReader::new(from_client);
+    let mut head = timeout(REQUEST_TIMEOUT, read_head(&mut from_client)).await??;
+    let text = String::from_utf8_lossy(&head).into_owned();
+
+    // The engine would create a Swarm, or apply the request to one that is being migrated.
+    if needs_daemon(&text) {
+        to_client.write_all(daemon_down().as_bytes()).await?;
+        to_client.shutdown().await?;
+
+        // A client that is still sending would otherwise report a broken pipe.
+        let mut sink = tokio::io::sink();
+        timeout(REQUEST_TIMEOUT, tokio::io::copy(&mut from_client, &mut sink)).await??;
+        return Ok(());
+    }
+
+    if !switches_protocol(&text) {
+        head.extend_from_slice(b"Connection: close\r\n");
+    }
+    head.extend_from_slice(b"\r\n");
+    pipe(head.as_slice().chain(from_client), to_client, socket).await
+}
+
+/// Returns the request line and the headers, without the empty line that ends them.
+async fn read_head(client: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+    let mut client = client.take(HEAD_BYTES_MAX);
+    let mut head = Vec::new();
+
+    loop {
+        let start = head.len();
+        if client.read_until(b'\n', &mut head).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if head[start..].trim_ascii().is_empty() {
+            head.truncate(start);
+            return Ok(head);
+        }
+    }
+}
+
+fn needs_daemon(head: &str) -> bool {
+    let uri = head.split(' ').nth(1).and_then(|target| target.parse::<hyper::Uri>().ok());
+    uri.and_then(|uri| RequestPath::parse(uri.path()).ok()).is_some_and(|path| shoal_api::is_own_path(&path))
+}
+
+fn switches_protocol(head: &str) -> bool {
+    head.starts_with("PRI * HTTP/2.0") || head.to_ascii_lowercase().contains("\nupgrade:")
+}
+
+fn daemon_down() -> String {
+    let body = serde_json::json!({ "message": DAEMON_DOWN }).to_string();
+    format!(
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
+         Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+async fn pipe(
+    mut from_client: impl AsyncRead + Unpin,
+    mut to_client: impl AsyncWrite + Unpin,
+    socket: &Path,
+) -> io::Result<()> {
+    let mut engine = connect_engine(socket).await?;
+    let (mut from_engine, mut to_engine) = engine.split();
+
+    let requests = async {
+        // If the engine rejects an upload halfway, the client must still get the response.
+        let _ = tokio::io::copy(&mut from_client, &mut to_engine).await;
+        let _ = to_engine.shutdown().await;
+        io::Result::Ok(())
+    };
+    let responses = async {
+        tokio::io::copy(&mut from_engine, &mut to_client).await?;
+        to_client.shutdown().await
+    };
+    tokio::try_join!(requests, responses).map(drop)
+}

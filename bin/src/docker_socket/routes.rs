@@ -1,0 +1,83 @@
+//! Selects the daemon or the engine for each connection.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use shoal_net::handover::send_connection;
+use shoal_runtime_docker::socket::file_id;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::engine::{REQUEST_TIMEOUT, fall_back, forward};
+
+/// The sockets that can serve a client.
+#[derive(Clone)]
+pub(super) struct Routes {
+    daemon: PathBuf,
+    engine: PathBuf,
+    /// Set from a timeout until the daemon responds or exits, so that later clients do not wait.
+    is_hung: Arc<AtomicBool>,
+}
+
+impl Routes {
+    pub(super) fn new(daemon: PathBuf, engine: PathBuf) -> Self {
+        Self { daemon, engine, is_hung: Arc::default() }
+    }
+
+    /// Serves a connection from the process `pid`.
+    pub(super) async fn serve(self, client: UnixStream, pid: Option<i32>) -> io::Result<()> {
+        // Shoal mounts its own sockets in containers. One that has this socket has asked for the
+        // engine, or is not Shoal's, such as a task of a Swarm.
+        if pid.is_some_and(is_in_container) {
+            return forward(client, &self.engine).await;
+        }
+
+        // A pool can open a connection long before it sends a request.
+        timeout(REQUEST_TIMEOUT, client.readable()).await??;
+
+        if let Some(daemon) = self.connect_daemon().await {
+            // The daemon bypasses the relay, except in operations that began before the takeover.
+            if daemon.peer_cred()?.pid() == pid {
+                drop(daemon);
+                return forward(client, &self.engine).await;
+            }
+            match send_connection(daemon, &client).await {
+                Ok(()) => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => self.skip_hung_daemon(),
+                Err(_) => {}
+            }
+        }
+        fall_back(client, &self.engine).await
+    }
+
+    pub(super) async fn connect_daemon(&self) -> Option<UnixStream> {
+        if self.is_hung.load(Ordering::Relaxed) {
+            return None;
+        }
+        UnixStream::connect(&self.daemon).await.ok()
+    }
+
+    fn skip_hung_daemon(&self) {
+        if self.is_hung.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        tracing::warn!("the daemon is not responding; using the engine until it does");
+
+        let routes = self.clone();
+        tokio::spawn(async move {
+            if let Ok(mut daemon) = UnixStream::connect(&routes.daemon).await {
+                let _ = daemon.read_u8().await;
+            }
+            routes.is_hung.store(false, Ordering::Relaxed);
+        });
+    }
+}
+
+/// Compares root directories, because systemd units can also have namespaces of their own.
+fn is_in_container(pid: i32) -> bool {
+    let root = file_id(Path::new(&format!("/proc/{pid}/root")));
+    root.is_some() && root != file_id(Path::new("/"))
+}
