@@ -153,7 +153,12 @@ impl Question {
         let target = container.and_then(|container| table.link_target(container, scope, &name));
         let special =
             consul.gateway(scope, &name, kind).or_else(|| table.own_address(client, scope, &name, kind));
-        match special.unwrap_or_else(|| table.answer(scope, target.unwrap_or(&name), kind, turn)) {
+        let answer =
+            special.unwrap_or_else(|| match table.answer(scope, target.unwrap_or(&name), kind, turn) {
+                Answer::Empty => table.starting_peers(client, scope, &name, kind).unwrap_or(Answer::Empty),
+                answer => answer,
+            });
+        match answer {
             Answer::NotClusterName => return Reply::Forward,
             Answer::NoSuchName => code = ResponseCode::NXDomain,
             Answer::Empty => {}

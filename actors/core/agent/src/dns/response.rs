@@ -299,6 +299,38 @@ impl NameTable {
         Some(if own.is_empty() { Answer::Empty } else { Answer::Addresses(own) })
     }
 
+    /// Answers a task that asks for a group to which it belongs, such as `tasks.<service>`, while no
+    /// member is healthy. A task without peers gets `None`: on Swarm, an empty result makes the
+    /// first member start a new cluster.
+    #[must_use]
+    pub fn starting_peers(
+        &self,
+        client: &[(NetworkId, IpAddr)],
+        scope: &Scope,
+        name: &str,
+        kind: QueryKind,
+    ) -> Option<Answer> {
+        let found = self.find(scope, &parse::normalized(name)?)?;
+        let is_starting = found.entries.iter().all(|(_, route)| route.backends.is_empty());
+        if !is_starting || matches!(found.name_kind, NameKind::Task(_)) {
+            return None;
+        }
+
+        let network = found.entries.first()?.0;
+        let (mut slots, mut members) = (BTreeSet::new(), BTreeSet::<IpAddr>::new());
+        for (_, route) in found.entries.iter().filter(|(id, _)| *id == network) {
+            for task in route.others.iter().filter(|task| task.reach < Reach::Down) {
+                slots.insert((route.owner, task.slot));
+                members.extend(addresses(task, network));
+            }
+        }
+
+        let is_member = client.iter().any(|(_, address)| members.contains(address));
+        let all: Vec<IpAddr> =
+            members.into_iter().filter(|it| kind.matches_family(it)).take(ADDRESSES_MAX).collect();
+        (is_member && slots.len() > 1 && !all.is_empty()).then_some(Answer::Addresses(all))
+    }
+
     /// Returns the addresses of `name` in a network. For a service, they include those of its
     /// tasks.
     #[must_use]

@@ -227,6 +227,25 @@ fn tasks_prefix_resolves_to_healthy_tasks_in_rotating_order() {
 }
 
 #[test]
+fn starting_tasks_resolve_only_for_their_peers_until_one_is_healthy() {
+    let replica = |id, slot| task(id, Slot::Replica(slot), &[2]);
+    let resolve = |client, name: &str, healthy: Vec<Backend>, second: Backend| {
+        let mut db = route(1, "db", &[(2, 0)], &[]);
+        db.backends = healthy.into();
+        db.others = vec![replica(21, 1), second].into();
+        table([db]).starting_peers(&[(network_id(2), v4(2, client))], &scope(&[2]), name, QueryKind::A)
+    };
+
+    for name in ["db", "tasks.db"] {
+        assert_eq!(resolve(21, name, vec![], replica(22, 2)), Some(addresses([(2, 21), (2, 22)])));
+        assert_eq!(resolve(31, name, vec![], replica(22, 2)), None, "the client is not a member");
+        assert_eq!(resolve(21, name, vec![], replica(22, 1)), None, "a predecessor is not a peer");
+        assert_eq!(resolve(21, name, vec![], Backend { reach: Reach::Down, ..replica(22, 2) }), None);
+        assert_eq!(resolve(21, name, vec![replica(23, 3)], replica(22, 2)), None);
+    }
+}
+
+#[test]
 fn name_with_network_suffix_resolves_only_in_that_network() {
     assert_eq!(a(&[1, 2], "web.front"), addresses([(1, 10)]));
     assert_eq!(a(&[1, 2], "web.BACK."), addresses([(2, 10)]));
