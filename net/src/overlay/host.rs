@@ -43,12 +43,15 @@ const SETTINGS: [(&str, &str); 12] = [
 ];
 
 /// Settings that apply once the rules exist.
-const FORWARDING: [(&str, &str); 3] = [
+const FORWARDING: [(&str, &str); 4] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
     // After the default of 60 s, a late response on a half-closed connection would no longer be
     // translated back to the virtual IP. kube-proxy sets the same value.
     ("netfilter/nf_conntrack_tcp_timeout_close_wait", "3600"),
+    // A segment outside the TCP window would otherwise bypass NAT. The client does not know the
+    // backend's address, and its reset would end the connection.
+    ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
 ];
 
 fn set_all(settings: &[(&str, &str)]) -> io::Result<()> {
@@ -221,6 +224,9 @@ pub(super) fn bridge_filter() -> bool {
 
 #[cfg(test)]
 mod tests {
+    use shoal_agent::overlay::OverlayTable;
+
+    use super::super::nft_rules::{LocalNetworks, rules};
     use super::*;
     use crate::host::namespace::Namespace;
 
@@ -247,6 +253,18 @@ mod tests {
             Ok(())
         };
         namespace.enter(test).unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn conntrack_accepts_segments_outside_the_window() {
+        let namespace = Namespace::create().expect("creating a network namespace needs root");
+        let test = || {
+            Kernel::default().set_rules(rules(&LocalNetworks::default(), &OverlayTable::default()))?;
+            std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal")
+        };
+
+        assert_eq!(namespace.enter(test).unwrap().trim(), "1");
     }
 
     #[test]
