@@ -267,12 +267,15 @@ fn gateway_rules(here: &LocalNetworks, table: &OverlayTable) -> String {
     for RoutedNetwork { bridge, subnet, mark, gateways } in routed_networks(here, table) {
         let _ = writeln!(text, "    ip saddr {subnet} meta mark set {mark}");
 
-        for (routed, tasks) in gateways {
-            for task in tasks.iter().filter(|task| here.addresses.contains_key(*task)) {
-                let mac = mac_address_text(*task);
-                let sender = format!("iifname \"{bridge}\" ether saddr {mac}");
+        let tasks: BTreeSet<IpAddr> = gateways.values().flatten().copied().collect();
+        for task in tasks.into_iter().filter(|task| here.addresses.contains_key(task)) {
+            let sender = format!("iifname \"{bridge}\" ether saddr {}", mac_address_text(task));
+            for (routed, _) in gateways.iter().filter(|(_, tasks)| tasks.contains(&task)) {
                 let _ = writeln!(text, "    {sender} ip saddr {routed} {external} ip daddr {subnet} accept");
             }
+
+            // Path MTU discovery needs the errors of routers on the way, whose addresses are not granted.
+            let _ = writeln!(text, "    {sender} icmp type destination-unreachable ip saddr set {task}");
         }
     }
     text
@@ -568,6 +571,9 @@ mod tests {
                 (is_local, is_local),
                 "{text}"
             );
+            let errors = format!("icmp type destination-unreachable ip saddr set {task}\n");
+            assert_eq!(text.contains(&errors), is_local, "{text}");
+
             let expected = BTreeMap::from([(0x0a01_0001, vec![Route { destination, target }])]);
             assert_eq!(gateway_routes(&here, &table), expected);
         }
