@@ -51,6 +51,12 @@ impl NameTable {
         self.named(scope, &alias).all(|(_, route)| route.owner != owner).then_some(target)
     }
 
+    /// Returns the DNS settings of the route's container, if that is on this host.
+    pub(super) fn local_resolver(&self, route: &Route) -> Option<&Arc<ContainerResolver>> {
+        let RouteOwner::Container(id) = route.owner else { return None };
+        self.resolvers.get(&id)
+    }
+
     /// Returns whether the route belongs to a container that does not run, according to the
     /// managers or to this host. Its names are left to the engine, which resolves a container of
     /// this host as soon as it starts again, even without managers.

@@ -380,11 +380,7 @@ impl NameTable {
             if *scope == Scope::All {
                 remove_overriding_aliases(&mut entries, name);
             }
-            // A service takes precedence over a standalone container with the same name.
-            let services =
-                entries.iter().filter(|(_, route)| !route.is_container()).map(|(network, _)| *network);
-            let services: BTreeSet<NetworkId> = services.collect();
-            entries.retain(|(network, route)| !route.is_container() || !services.contains(network));
+            self.prefer_services(&mut entries);
             (!entries.is_empty()).then_some(Found { name_kind, entries, network_suffix: None })
         };
         let task = |name: TaskName<'_>| {
@@ -403,6 +399,19 @@ impl NameTable {
             .or_else(|| found(NameKind::Tasks, name.strip_prefix("tasks.")?))
             .or_else(|| task(TaskName::short(name)?))
             .or_else(|| task(TaskName::long(name)?))
+    }
+
+    /// Removes the containers whose name a service has, because their nodes choose their names. Only
+    /// a container on this host competes with the services of other networks, as it does in Swarm.
+    fn prefer_services(&self, entries: &mut Vec<(NetworkId, &Arc<Route>)>) {
+        let services = entries.iter().filter(|(_, route)| !route.is_container());
+        let networks: BTreeSet<NetworkId> = services.map(|(network, _)| *network).collect();
+
+        if !networks.is_empty() {
+            entries.retain(|(network, route)| {
+                !route.is_container() || self.local_resolver(route).is_some() && !networks.contains(network)
+            });
+        }
     }
 
     fn reverse(&self, scope: &Scope, address: IpAddr, kind: QueryKind) -> Answer {

@@ -777,3 +777,17 @@ fn link_alias_resolves_only_for_the_linking_container_within_its_networks() {
     assert_eq!(target(web, "Database."), Some("db-1"));
     assert_eq!([target(db, "database"), target(web, "db"), target(web, "other")], [None; 3]);
 }
+
+#[test]
+fn container_of_another_node_hides_no_service_in_another_network() {
+    let healthy = in_stack(21, "shop", "db", 5);
+    let down = Route { backends: Backends::default(), ..healthy.clone() };
+
+    for (service, expected) in [(healthy, addresses([(5, 21)])), (down, Answer::Empty)] {
+        let mut names = table([service, attached(71, "db", &[4], &[])]);
+        assert_eq!(names.answer(&scope(&[4, 5]), "db", QueryKind::A, 0), expected);
+
+        names.set_resolver(AttachmentId::from_u128(71), Some(ContainerResolver::default()));
+        assert_eq!(names.answer(&scope(&[4, 5]), "db", QueryKind::A, 0), addresses([(4, 71)]));
+    }
+}
