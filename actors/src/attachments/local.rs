@@ -196,6 +196,11 @@ impl Attachments {
         self.attached.resolvers.run(Arc::clone(&self.controller), self.mesh.clone()).await;
     }
 
+    /// Returns whether this host has no attached containers.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.attached.held().is_empty()
+    }
+
     /// Asks the managers for this node's attachments.
     pub(crate) async fn fetch(&self) -> Result<Granted, ApiError> {
         let held = self.attached.held().keys().copied().collect();

@@ -19,7 +19,7 @@ use crate::error::ApiError;
 /// Delay after a wake-up, to batch events that arrive together.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// Maximum delay after a failed pass while the node has cluster containers.
+/// Maximum delay after a failed pass while the node has attached or cluster containers.
 const ACTIVE_RETRY_MAX: Duration = Duration::from_secs(8);
 
 /// Compares the engine's containers with the managers' attachments and records, after each relevant
@@ -74,7 +74,8 @@ impl Monitor {
             let mut wait = results.iter().flatten().copied().min().unwrap_or(Duration::MAX);
             if let [Err(error), _] | [_, Err(error)] = &results {
                 tracing::debug!(%error, "failed to compare the containers with the managers' state");
-                let max = if self.reporter.is_idle() { RETRY.max_delay() } else { ACTIVE_RETRY_MAX };
+                let is_idle = self.reporter.is_idle() && self.attachments.is_idle();
+                let max = if is_idle { RETRY.max_delay() } else { ACTIVE_RETRY_MAX };
                 backoff = backoff.with_max(max);
                 wait = wait.min(backoff.grow());
             } else {

@@ -49,6 +49,8 @@ impl Routing {
         if let Some(cached) = cache.load().await {
             tracing::info!(routes = cached.len(), "serving cached routes");
             mesh.set_routes(routes.update(Routes::Complete(cached)));
+            // A proxy that has outlived the previous daemon may still assume a leader.
+            mesh.set_exclusions(routes.exclusions());
         }
         Arc::new(Self {
             mesh,

@@ -159,15 +159,10 @@ impl Session<'_> {
             }
             ToProxy::Exclusions(exclusions) => {
                 self.broker.iter().for_each(|it| it.set_silent_nodes(exclusions.silent_without_leader()));
+                self.update_names(|names| names.set_has_leader(exclusions.has_leader));
                 self.names.update_consul(|zone| zone.exclusions = exclusions);
             }
-            ToProxy::Resolver(id, resolver) => {
-                let mut tables = self.tables.borrow_mut();
-                tables.names.set_resolver(id, resolver);
-                if tables.has_routes {
-                    self.names.set_table(Arc::new(tables.names.clone()));
-                }
-            }
+            ToProxy::Resolver(id, resolver) => self.update_names(|names| names.set_resolver(id, resolver)),
             ToProxy::Perimeter(perimeter) => {
                 if let Some(driver) = &*self.driver.borrow() {
                     driver.set_perimeter(perimeter);
@@ -201,5 +196,14 @@ impl Session<'_> {
         // Hostname routes are only for DNS. Their tasks are also covered by their service's route.
         changes.retain(|change| !change.is_hostname_route());
         self.broker.iter().for_each(|broker| broker.follow(&changes));
+    }
+
+    fn update_names(&self, change: impl FnOnce(&mut NameTable)) {
+        let mut tables = self.tables.borrow_mut();
+        change(&mut tables.names);
+
+        if tables.has_routes {
+            self.names.set_table(Arc::new(tables.names.clone()));
+        }
     }
 }

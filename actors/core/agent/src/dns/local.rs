@@ -11,7 +11,7 @@ use shoal_model::{AttachmentId, NetworkId};
 
 use super::parse;
 use super::table::{NameTable, Scope};
-use crate::mesh::{Route, RouteOwner};
+use crate::mesh::{Reach, Route, RouteOwner};
 
 /// What an engine reports about the name resolution of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,11 +57,21 @@ impl NameTable {
         self.resolvers.get(&id)
     }
 
-    /// Returns whether the route belongs to a container that does not run, according to the
-    /// managers or to this host. Its names are left to the engine, which resolves a container of
-    /// this host as soon as it starts again, even without managers.
+    /// Records whether this node has a leader, without which it does not learn that a container on
+    /// another node has started.
+    pub fn set_has_leader(&mut self, has_leader: bool) {
+        self.is_leaderless = !has_leader;
+    }
+
+    /// Returns whether the route belongs to a container that does not run, according to this host or
+    /// to a leader that reaches its node. Its names are left to the engine, which resolves a container
+    /// of this host as soon as it starts again, even without managers.
     pub(super) fn has_exited(&self, route: &Route) -> bool {
-        let RouteOwner::Container(id) = route.owner else { return false };
-        route.backends.is_empty() || self.resolvers.get(&id).is_some_and(|resolver| resolver.has_exited)
+        let Some(container) = route.container() else { return false };
+
+        match self.local_resolver(route) {
+            Some(resolver) => resolver.has_exited || route.backends.is_empty(),
+            None => route.backends.is_empty() && container.reach < Reach::Down && !self.is_leaderless,
+        }
     }
 }

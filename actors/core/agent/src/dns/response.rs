@@ -143,9 +143,9 @@ impl Found<'_> {
 
     /// Returns the addresses that do not depend on health: virtual IPs, and those of a task that is
     /// asked for by its own name. The members of a quorum must find each other to become healthy.
+    /// The same applies to a stopped container that may have started again.
     fn not_healthy(&self, network: NetworkId, route: &Route) -> Vec<IpAddr> {
-        let names_task =
-            matches!(self.name_kind, NameKind::Task(_)) || matches!(route.owner, RouteOwner::Hostname(_));
+        let names_task = matches!(self.name_kind, NameKind::Task(_)) || route.is_container();
         if !names_task {
             return self.virtual_ips(network, route).unwrap_or_default();
         }

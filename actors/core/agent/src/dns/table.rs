@@ -93,6 +93,7 @@ pub struct NameTable {
     networks: OrdMap<NetworkId, KnownNetwork>,
     /// The standalone containers on this host.
     pub(super) resolvers: OrdMap<AttachmentId, Arc<ContainerResolver>>,
+    pub(super) is_leaderless: bool,
 }
 
 /// The table entries of one route.

@@ -791,3 +791,33 @@ fn container_of_another_node_hides_no_service_in_another_network() {
         assert_eq!(names.answer(&scope(&[4, 5]), "db", QueryKind::A, 0), addresses([(4, 71)]));
     }
 }
+
+/// Returns `route` with tasks that receive no traffic.
+fn without_traffic(route: Route, reach: Reach) -> Route {
+    let others = route.backends.iter().map(|task| Backend { reach, ..Backend::clone(task) }).collect();
+    Route { backends: Backends::default(), others, ..route }
+}
+
+#[test]
+fn stopped_container_resolves_as_a_last_resort_without_a_leader() {
+    let stopped = without_traffic(attached(71, "db-1", &[2], &["db"]), Reach::Up);
+    let mut names = table([stopped, attached(72, "db-2", &[2], &["db"])]);
+
+    for (has_leader, expected) in [(false, addresses([(2, 71)])), (true, Answer::NotClusterName)] {
+        names.set_has_leader(has_leader);
+        assert_eq!(names.answer(&scope(&[2]), "db-1", QueryKind::A, 0), expected);
+        assert_eq!(names.answer(&scope(&[2]), "db", QueryKind::A, 0), addresses([(2, 72)]));
+    }
+}
+
+#[test]
+fn names_on_a_down_node_are_not_forwarded() {
+    for reach in [Reach::Down, Reach::Abandoned] {
+        let routes = [attached(71, "box", &[2], &[]), in_stack(21, "shop", "db", 2)];
+        let names = table(routes.map(|route| without_traffic(route, reach)));
+
+        for name in ["box", "box.back", "db", "tasks.db", "shop_db.1"] {
+            assert_eq!(names.answer(&scope(&[2]), name, QueryKind::A, 0), Answer::Empty, "{name}");
+        }
+    }
+}
