@@ -149,16 +149,8 @@ impl Question {
         if let Some(answer) = consul.answer(&name, ConsulQuery { kind, scope, names: table, turn }) {
             return Reply::Known(super::consul::response(self, answer));
         }
-        let container = client.iter().find_map(|(network, address)| table.container_at(*address, *network));
-        let target = container.and_then(|container| table.link_target(container, scope, &name));
-        let special =
-            consul.gateway(scope, &name, kind).or_else(|| table.own_address(client, scope, &name, kind));
-        let answer =
-            special.unwrap_or_else(|| match table.answer(scope, target.unwrap_or(&name), kind, turn) {
-                Answer::Empty => table.starting_peers(client, scope, &name, kind).unwrap_or(Answer::Empty),
-                answer => answer,
-            });
-        match answer {
+        let gateway = consul.gateway(scope, &name, kind);
+        match gateway.unwrap_or_else(|| table.answer_client(client, scope, &name, kind, turn)) {
             Answer::NotClusterName => return Reply::Forward,
             Answer::NoSuchName => code = ResponseCode::NXDomain,
             Answer::Empty => {}

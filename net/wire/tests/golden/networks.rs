@@ -48,6 +48,7 @@ pub(crate) fn route() -> Route {
             balance: Balance::RoundRobin,
             is_replacing: true,
             resolves_own_address: false,
+            peer_group: None,
         },
         backends: vec![backend(5)].into(),
         networks: vec![RouteNetwork {
@@ -64,7 +65,7 @@ pub(crate) fn route() -> Route {
 }
 
 pub(crate) fn own_address_option() -> Vec<u8> {
-    let options = Options { resolves_own_address: true, ..route().options };
+    let options = Options { resolves_own_address: true, peer_group: Some(7), ..route().options };
     codec::encode(&options, ShoalVersion::new(0, 4)).unwrap()
 }
 

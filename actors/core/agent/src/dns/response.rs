@@ -269,10 +269,33 @@ impl NameTable {
         }
     }
 
+    /// Answers a query of the container with the addresses `client`. Unlike [`Self::answer`], it
+    /// considers the container's links, its own service and its peers.
+    #[must_use]
+    pub fn answer_client(
+        &self,
+        client: &[(NetworkId, IpAddr)],
+        scope: &Scope,
+        name: &str,
+        kind: QueryKind,
+        turn: u64,
+    ) -> Answer {
+        let own = self.own_address(client, scope, name, kind);
+        if let Some(answer) = own.or_else(|| self.peer_address(client, scope, name, kind)) {
+            return answer;
+        }
+
+        let container = client.iter().find_map(|(network, address)| self.container_at(*address, *network));
+        let target = container.and_then(|container| self.link_target(container, scope, name));
+        match self.answer(scope, target.unwrap_or(name), kind, turn) {
+            Answer::Empty => self.starting_peers(client, scope, name, kind).unwrap_or(Answer::Empty),
+            answer => answer,
+        }
+    }
+
     /// Answers a task that asks for its own service, if that has the label `shoal.dns.own-address`.
     /// A server cannot listen on a virtual IP, and a health check cannot reach its task through one.
-    #[must_use]
-    pub fn own_address(
+    pub(super) fn own_address(
         &self,
         client: &[(NetworkId, IpAddr)],
         scope: &Scope,
@@ -302,8 +325,7 @@ impl NameTable {
     /// Answers a task that asks for a group to which it belongs, such as `tasks.<service>`, while no
     /// member is healthy. A task without peers gets `None`: on Swarm, an empty result makes the
     /// first member start a new cluster.
-    #[must_use]
-    pub fn starting_peers(
+    pub(super) fn starting_peers(
         &self,
         client: &[(NetworkId, IpAddr)],
         scope: &Scope,
@@ -329,6 +351,38 @@ impl NameTable {
         let all: Vec<IpAddr> =
             members.into_iter().filter(|it| kind.matches_family(it)).take(ADDRESSES_MAX).collect();
         (is_member && slots.len() > 1 && !all.is_empty()).then_some(Answer::Addresses(all))
+    }
+
+    /// Answers a task that asks for a peer whose hostname is also a name of its service, while that
+    /// has no healthy task. Other clients get the virtual IP, because a proxy may keep it forever.
+    pub(super) fn peer_address(
+        &self,
+        client: &[(NetworkId, IpAddr)],
+        scope: &Scope,
+        name: &str,
+        kind: QueryKind,
+    ) -> Option<Answer> {
+        let hostname_of = |task: TaskId| self.route(RouteOwner::Hostname(task));
+        let &(network, address) = client.first()?;
+        let caller = self.owners(address).find(|owner| owner.network == network)?.task?;
+        let group = hostname_of(caller)?.options.peer_group?;
+
+        let name = parse::normalized(name)?;
+        let found = self.find(scope, &name)?;
+        if found.entries.iter().any(|(_, route)| route.is_container() || !route.backends.is_empty()) {
+            return None;
+        }
+
+        let mut entries = Vec::new();
+        for (network, service) in &found.entries {
+            let hostnames = service.others.iter().filter_map(|task| hostname_of(task.task));
+            let peers = hostnames
+                .filter(|it| it.options.peer_group == Some(group) && it.name.eq_ignore_ascii_case(&name));
+            entries.extend(peers.map(|peer| (*network, peer)));
+        }
+
+        let peers = Found { entries, ..found };
+        Some(peers.addresses(scope, kind, 0)).filter(|answer| *answer != Answer::Empty)
     }
 
     /// Returns the addresses of `name` in a network. For a service, they include those of its

@@ -821,3 +821,27 @@ fn names_on_a_down_node_are_not_forwarded() {
         }
     }
 }
+
+#[test]
+fn only_peers_resolve_a_starting_task_that_is_named_like_its_service() {
+    let member = |id: u8, name: &str, group: u32| {
+        let hostname = Route {
+            owner: RouteOwner::Hostname(TaskId::from_u128(id.into())),
+            options: Options { peer_group: Some(group), ..Options::default() },
+            ..attached(id, name, &[2], &[])
+        };
+        let service = route(id, &format!("kv_{name}"), &[(2, id + 100)], &[name]);
+        [Route { backends: hostname.backends.clone(), ..service }, hostname]
+    };
+    let starting = member(21, "etcd1", 1).map(|route| without_traffic(route, Reach::Up));
+    let names = table([starting, member(22, "etcd2", 1), member(23, "nginx", 2)].concat());
+    let ask = |host: u8, name: &str| {
+        names.peer_address(&[(network_id(2), v4(2, host))], &scope(&[2]), name, QueryKind::A)
+    };
+
+    assert_eq!(ask(22, "Etcd1."), Some(addresses([(2, 21)])));
+    for (host, name) in [(23, "etcd1"), (22, "kv_etcd1"), (22, "tasks.etcd1"), (21, "etcd2")] {
+        assert_eq!(ask(host, name), None, "{name}");
+    }
+    assert_eq!(names.answer(&scope(&[2]), "etcd1", QueryKind::A, 0), addresses([(2, 121)]));
+}

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use shoal_model::checksum::fnv1a;
 use shoal_model::fields::{InfoSince, NEXT, Since};
 use shoal_model::labels::{
     BALANCE, DNS_OWN_ADDRESS, DOMAIN_ALIASES, DRAIN, DRAIN_DELAY, GATEWAY, PROXY_PROTOCOL,
     allows_domain_aliases, stack_of,
 };
 use shoal_model::{
-    AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, RolloutStage, Service, ServiceId,
-    ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork, TaskState,
+    AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, Reference, RolloutStage, Service,
+    ServiceId, ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork, TaskState,
 };
 use shoal_state::store::State;
 use shoal_state::traffic::{
@@ -60,6 +61,10 @@ pub struct Options {
     /// Whether a task resolves the service's names to its own address.
     #[serde(default, with = "InfoSince::<4>")]
     pub resolves_own_address: bool,
+    /// In the route of a configured hostname, a hash of the name of the task's image, without the tag.
+    /// Tasks with the same value count as members of one clustered application.
+    #[serde(default, with = "InfoSince::<4>")]
+    pub peer_group: Option<u32>,
 }
 
 impl Default for Options {
@@ -72,6 +77,7 @@ impl Default for Options {
             balance: Balance::default(),
             is_replacing: false,
             resolves_own_address: false,
+            peer_group: None,
         }
     }
 }
@@ -92,6 +98,7 @@ impl Options {
             balance: BALANCE.stored_or_default(labels),
             is_replacing: false,
             resolves_own_address: DNS_OWN_ADDRESS.stored_or_default(labels),
+            peer_group: None,
         }
     }
 }
@@ -295,6 +302,9 @@ impl Route {
         let service =
             state.service(task.service_id).filter(|_| !template.is_empty() && !is_chosen_by_node(template));
 
+        let image = Reference::parse(&task.spec.container.image).repository;
+        let peer_group = (!template.is_empty()).then(|| fnv1a(image.as_bytes()));
+
         let it = vec![backend(id, node, task.slot, &memberships)];
         let (backends, others) =
             if receives_traffic(state, task, node) { (it, Vec::new()) } else { (Vec::new(), it) };
@@ -302,7 +312,7 @@ impl Route {
             owner: RouteOwner::Hostname(id),
             name,
             ports: Vec::new(),
-            options: Options::default(),
+            options: Options { peer_group, ..Options::default() },
             backends: backends.into(),
             networks: memberships.iter().map(network).collect(),
             others: others.into(),
