@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use shoal_model::ObjectId;
+use shoal_model::version::ShoalVersion;
 use shoal_model::*;
 use shoal_state::store::{ApplyError, Command, State, Write};
 use shoal_state::testkit::check::check;
@@ -260,7 +261,10 @@ fn stopped_container_loses_its_backend_and_keeps_its_address() {
         (ContainerState::Running, 1, 1),
     ] {
         let listed = [StandaloneContainer { state: now, ..container("box", "box", None, &["open"]) }];
-        let reports = state_reports(&submit(&mut state, HERE, &AttachRequest::List).unwrap(), &listed);
+        let attachments = submit(&mut state, HERE, &AttachRequest::List).unwrap();
+        assert!(state_reports(&attachments, &listed, ShoalVersion::BASE).is_empty());
+
+        let reports = state_reports(&attachments, &listed, ShoalVersion::CURRENT);
         for report in &reports {
             submit(&mut state, HERE, report).unwrap();
         }
