@@ -301,7 +301,7 @@ impl StandaloneContainers for DockerController {
                 Ok(docker) => docker,
                 Err(error) => return error,
             };
-            let actions = vec!["start", "die", "health_status", "destroy", "rename", "disconnect"];
+            let actions = vec!["start", "die", "health_status", "destroy", "rename", "connect", "disconnect"];
             let filters = [("type", vec!["container", "network"]), ("event", actions)];
             let text = |values: Vec<&str>| values.into_iter().map(ToOwned::to_owned).collect::<Vec<_>>();
             let filters: HashMap<String, Vec<String>> =

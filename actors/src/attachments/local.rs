@@ -40,6 +40,8 @@ pub(crate) struct Attachments {
     managers: ManagerClient,
     server: WhileManager<AttachmentServer>,
     attached: Attached,
+    /// Locked until a comparison is reported, so that its result cannot undo a later attach request.
+    tracker: tokio::sync::Mutex<AttachmentTracker>,
     /// The networks that the managers have described. A network never changes.
     networks: Mutex<BTreeMap<NetworkId, Arc<Network>>>,
     started_at: Instant,
@@ -73,6 +75,7 @@ impl Attachments {
             managers,
             server,
             attached: Attached::new(wake),
+            tracker: tokio::sync::Mutex::default(),
             networks: Mutex::default(),
             started_at: Instant::now(),
         }
@@ -81,11 +84,15 @@ impl Attachments {
     /// Sends an attachment request to the managers and updates host networking to match the
     /// response.
     pub(crate) async fn attach(&self, request: AttachRequest) -> Result<Vec<Arc<Attachment>>, ApiError> {
-        if matches!(request, AttachRequest::Attach { .. }) {
+        if let AttachRequest::Attach { container: (engine_id, _), .. } = &request {
             // Poll more often, so that unused attachments are found and released. The managers may
             // grant the request after the caller has given up, or the container may never be
             // created.
             self.attached.start_fast_poll();
+
+            if !engine_id.is_empty() {
+                self.tracker.lock().await.expect_connect(engine_id);
+            }
         }
         let updated = self.request(&request).await?;
         match &request {
@@ -214,20 +221,22 @@ impl Attachments {
     pub(crate) async fn reconcile(
         &self,
         Granted { attachments, held }: Granted,
-        tracker: &mut AttachmentTracker,
         listing: impl Future<Output = Result<Vec<StandaloneContainer>, ApiError>>,
     ) -> Result<Duration, ApiError> {
         for gone in held.iter().filter(|id| attachments.iter().all(|attachment| attachment.id != **id)) {
             self.release(*gone).await;
         }
         if attachments.is_empty() {
+            let mut tracker = self.tracker.lock().await;
             *tracker = AttachmentTracker::default();
-            return Ok(self.next_poll(tracker, self.attached.is_uncertain()));
+            return Ok(self.next_poll(&tracker, self.attached.is_uncertain()));
         }
         let containers = match listing.await {
             Err(_) if is_injected(Bug::UnresponsiveEngineTreatedAsEmpty) => Vec::new(),
             containers => containers?,
         };
+
+        let mut tracker = self.tracker.lock().await;
         let mut steps = tracker.reconcile(&attachments, &containers, self.started_at.elapsed());
         if is_injected(Bug::AttachmentsNotReleased) {
             steps.retain(|step| !matches!(step, Step::Gone(_)));
@@ -261,7 +270,7 @@ impl Attachments {
         for report in state_reports(&attachments, &containers, version) {
             self.request(&report).await?;
         }
-        Ok(self.next_poll(tracker, true))
+        Ok(self.next_poll(&tracker, true))
     }
 
     fn next_poll(&self, tracker: &AttachmentTracker, is_active: bool) -> Duration {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use shoal_agent::attach::AttachmentTracker;
 use shoal_agent::task::Controller;
 use shoal_model::Backoff;
 use shoal_net::runtime::task_scope::Scope;
@@ -68,9 +67,9 @@ impl Monitor {
     }
 
     async fn run(self) {
-        let (mut tracker, mut backoff) = (AttachmentTracker::default(), RETRY);
+        let mut backoff = RETRY;
         loop {
-            let results = Box::pin(self.pass(&mut tracker)).await;
+            let results = Box::pin(self.pass()).await;
             let mut wait = results.iter().flatten().copied().min().unwrap_or(Duration::MAX);
             if let [Err(error), _] | [_, Err(error)] = &results {
                 tracing::debug!(%error, "failed to compare the containers with the managers' state");
@@ -88,7 +87,7 @@ impl Monitor {
 
     /// Runs both comparisons, with at most one listing. Each can fail on its own, and otherwise
     /// returns the time until it is due again.
-    async fn pass(&self, tracker: &mut AttachmentTracker) -> [Result<Duration, ApiError>; 2] {
+    async fn pass(&self) -> [Result<Duration, ApiError>; 2] {
         // Ask the managers first. Otherwise, a container that is created in between would seem to
         // have been removed.
         let (granted, records) = tokio::join!(biased; self.attachments.fetch(), self.reporter.fetch());
@@ -96,7 +95,7 @@ impl Monitor {
         let (for_attachments, for_records) = (listing.clone(), listing);
         let (attachments, reports) = tokio::join!(
             biased;
-            async { self.attachments.reconcile(granted?, tracker, for_attachments).await },
+            async { self.attachments.reconcile(granted?, for_attachments).await },
             async { self.reporter.report(records?, for_records).await },
         );
         [attachments, reports]

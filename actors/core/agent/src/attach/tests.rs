@@ -228,7 +228,7 @@ fn attachment_tracker_reports_created_renamed_and_missing_containers() {
 }
 
 #[test]
-fn attachment_is_released_a_minute_after_container_leaves_network() {
+fn attachment_is_released_after_a_minute_if_container_does_not_join_network() {
     let mut state = state();
     let mut tracker = AttachmentTracker::default();
     let attachments = submit(&mut state, HERE, &enter(7, "c0ffee", &["open", "more"])).unwrap();
@@ -241,6 +241,25 @@ fn attachment_is_released_a_minute_after_container_leaves_network() {
     let back = [container("c0ffee", "c0ffee", None, &["open", "more"])];
     assert_eq!(tracker.reconcile(&attachments, &back, seconds(61)), []);
     assert_eq!(tracker.reconcile(&attachments, &there, seconds(62)), []);
+}
+
+#[test]
+fn disconnected_container_is_released_early_unless_it_connects_again() {
+    let attachments = submit(&mut state(), HERE, &enter(7, "box", &["open"])).unwrap();
+    let listed = |networks: &[&str]| {
+        [StandaloneContainer { state: ContainerState::Running, ..container("box", "box", None, networks) }]
+    };
+    let mut tracker = AttachmentTracker::default();
+    assert_eq!(tracker.reconcile(&attachments, &listed(&["open"]), seconds(0)), []);
+    assert_eq!(tracker.reconcile(&attachments, &listed(&[]), seconds(1)), []);
+    assert_eq!(tracker.next(seconds(1)), Some(seconds(2)));
+
+    let mut connecting = tracker.clone();
+    connecting.expect_connect("box");
+    assert_eq!(connecting.reconcile(&attachments, &listed(&[]), seconds(3)), []);
+
+    let left = Step::Left(id(7), NetworkId::from_u128(1));
+    assert_eq!(tracker.reconcile(&attachments, &listed(&[]), seconds(3)), [left]);
 }
 
 /// Raises the cluster's minimum version to one that stores the states of containers.

@@ -12,6 +12,9 @@ use super::request::{AttachRequest, STATES_MAX};
 /// Time allowed for a container to be created or to join a network after its attachment is
 /// committed.
 pub const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a running container must be missing from a network that it has been in. One
+/// outdated listing must not release its address.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A container on the local engine that may be attached to cluster networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -47,10 +50,23 @@ pub enum Step {
 /// as removed.
 #[derive(Debug, Clone, Default)]
 pub struct AttachmentTracker {
-    missing: BTreeMap<(AttachmentId, Option<NetworkId>), Duration>,
+    missing: BTreeMap<(AttachmentId, Option<NetworkId>), Absence>,
+    /// The networks in which each container has been seen since its last attach request.
+    joined: BTreeSet<(String, NetworkId)>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Absence {
+    since: Duration,
+    timeout: Duration,
 }
 
 impl AttachmentTracker {
+    /// Allows [`CREATION_TIMEOUT`] again for a container that is about to join a network.
+    pub fn expect_connect(&mut self, container: &str) {
+        self.joined.retain(|(id, _)| id != container);
+    }
+
     /// Returns the changes to report to the managers.
     ///
     /// `attachments` must be read *before* `containers`. Otherwise a container created in between
@@ -63,10 +79,11 @@ impl AttachmentTracker {
     ) -> Vec<Step> {
         let mut missing = BTreeMap::new();
         let mut steps = Vec::new();
-        let mut is_due = |membership: (AttachmentId, Option<NetworkId>)| {
-            let since = self.missing.get(&membership).copied().unwrap_or(now);
-            missing.insert(membership, since);
-            now.saturating_sub(since) >= CREATION_TIMEOUT
+        let mut joined = BTreeSet::new();
+        let mut is_due = |membership: (AttachmentId, Option<NetworkId>), timeout: Duration| {
+            let since = self.missing.get(&membership).map_or(now, |absence| absence.since);
+            missing.insert(membership, Absence { since, timeout });
+            now.saturating_sub(since) >= timeout
         };
         for attachment in attachments {
             let id = attachment.id;
@@ -76,7 +93,7 @@ impl AttachmentTracker {
                 if made { container.id == attachment.container } else { container.attachment == Some(id) }
             };
             let Some(container) = containers.iter().find(is_match) else {
-                if !attachment.container.is_empty() || is_due((id, None)) {
+                if !attachment.container.is_empty() || is_due((id, None), CREATION_TIMEOUT) {
                     steps.push(Step::Gone(id));
                 }
                 continue;
@@ -86,21 +103,27 @@ impl AttachmentTracker {
             }
             for membership in &attachment.networks {
                 let network = &membership.network;
-                if !container.networks.contains(&*network.name) && is_due((id, Some(network.id))) {
+                let endpoint = (container.id.clone(), network.id);
+                let is_connected = container.networks.contains(&*network.name);
+                let has_joined = is_connected || self.joined.contains(&endpoint);
+                joined.extend(has_joined.then_some(endpoint));
+
+                let is_running = container.state == ContainerState::Running;
+                let timeout = if has_joined && is_running { DISCONNECT_TIMEOUT } else { CREATION_TIMEOUT };
+                if !is_connected && is_due((id, Some(network.id)), timeout) {
                     steps.push(Step::Left(id, network.id));
                 }
             }
         }
-        self.missing = missing;
+        *self = Self { missing, joined };
         steps
     }
 
-    /// Returns the time until the next [`CREATION_TIMEOUT`] expires and `reconcile` must be called
-    /// again, or `None` if no timeout is running.
+    /// Returns the time until the next timeout expires and `reconcile` must be called again, or
+    /// `None` if no timeout is running.
     #[must_use]
     pub fn next(&self, now: Duration) -> Option<Duration> {
-        let since = self.missing.values().min()?;
-        Some((*since + CREATION_TIMEOUT).saturating_sub(now))
+        self.missing.values().map(|absence| (absence.since + absence.timeout).saturating_sub(now)).min()
     }
 }
 
