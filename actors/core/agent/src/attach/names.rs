@@ -48,8 +48,8 @@ pub fn warnings(state: &State, container: &Attachment) -> Vec<String> {
 
 /// Builds a name table that contains only the services in `network`.
 fn service_names(state: &State, network: NetworkId) -> NameTable {
-    let there = state.services().filter(|service| service.networks.iter().any(|at| at.network == network));
-    let routes = there
+    let routes = state
+        .services_of_network(network)
         .filter_map(|service| Some((RouteOwner::Service(service.id), Arc::new(Route::of(state, service)?))));
     NameTable::new(&routes.collect())
 }

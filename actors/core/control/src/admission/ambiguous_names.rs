@@ -17,17 +17,21 @@ type Holders<'a> = Vec<(NetworkId, &'a ServiceSpec)>;
 /// same owner count, so that a tenant learns nothing about others.
 pub(super) fn warnings(state: &State, owner: Option<&Tenant>, spec: &ServiceSpec) -> Vec<String> {
     let is_overlay = |id: NetworkId| state.network(id).is_some_and(|it| it.spec.kind.is_overlay());
-    if !networks(spec).any(is_overlay) {
-        return Vec::new();
-    }
-
     let owner = owner.map(|it| &it.name);
-    let others: Vec<&ServiceSpec> = state
-        .regular_services()
-        .filter(|it| state.tenants().owner(ObjectId::Service(it.id)).map(|it| &it.name) == owner)
-        .map(|it| &it.spec)
-        .filter(|it| it.name != spec.name)
-        .collect();
+    let members = |ids: BTreeSet<NetworkId>| {
+        let services: BTreeMap<&str, &ServiceSpec> = ids
+            .into_iter()
+            .filter(|id| is_overlay(*id))
+            .flat_map(|id| state.services_of_network(id))
+            .filter(|it| it.one_off.is_none() && it.spec.name != spec.name)
+            .filter(|it| state.tenants().owner(ObjectId::Service(it.id)).map(|it| &it.name) == owner)
+            .map(|it| (it.spec.name.as_str(), &it.spec))
+            .collect();
+        Vec::from_iter(services.into_values())
+    };
+
+    let clients = members(networks(spec).collect());
+    let others = members(clients.into_iter().flat_map(networks).collect());
 
     let conflicts = conflicts(spec, &others, is_overlay).into_iter();
     conflicts

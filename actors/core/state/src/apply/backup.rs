@@ -288,11 +288,11 @@ impl Applying<'_> {
         }
         self.renew(object, &mut service.meta, changed_at);
         if let Some(old) = self.state.services.remove(&id) {
-            self.state.services_by_name.remove(&old.spec.name);
+            self.state.unindex_service(&old);
             self.state.release(vips_of(&old));
         }
         self.state.addresses.extend(vips_of(&service));
-        self.state.services_by_name.insert(service.spec.name.clone(), id);
+        self.state.index_service(&service);
         self.state.services.insert(id, Arc::new(service));
         self.restore_owner(object);
         self.change_recovery(|recovery| _ = recovery.held.insert(id));

@@ -316,7 +316,7 @@ impl Applying<'_> {
             Write::ServiceRemove(id) => {
                 let service =
                     self.state.services.remove(&id).ok_or(ApplyError::NotFound(ObjectId::Service(id)))?;
-                self.state.services_by_name.remove(&service.spec.name);
+                self.state.unindex_service(&service);
                 self.state.release(vips_of(&service));
                 self.state.remove_kept_addresses(|(owner, _)| owner == id);
                 self.state.schedules.remove(&id);

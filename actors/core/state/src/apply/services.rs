@@ -136,7 +136,7 @@ impl Applying<'_> {
         service.networks = self.state.allocate_vips(&[], &service.spec)?;
         service.meta = self.fresh();
         service.task_spec_version = self.index;
-        self.state.services_by_name.insert(name, id);
+        self.state.index_service(&service);
         self.state.services.insert(id, Arc::new(service));
         tenancy::assign_owner(self.state, ObjectId::Service(id));
         self.event(ObjectId::Service(id), EventKind::Created);
@@ -153,12 +153,8 @@ impl Applying<'_> {
         set_lease(&mut spec);
         self.state.allocate_ports(Some(id), &mut spec.endpoint.ports)?;
         let networks = self.state.allocate_vips(&service.networks, &spec)?;
-        if service.spec.name != spec.name {
-            if self.state.services_by_name.contains_key(&spec.name) {
-                return Err(ApplyError::NameTaken(spec.name));
-            }
-            self.state.services_by_name.remove(&service.spec.name);
-            self.state.services_by_name.insert(spec.name.clone(), id);
+        if service.spec.name != spec.name && self.state.services_by_name.contains_key(&spec.name) {
+            return Err(ApplyError::NameTaken(spec.name));
         }
         let object = Arc::make_mut(&mut service);
         // Ingress ports do not affect tasks, and a scheduled job picks up changes on its next run.
@@ -181,7 +177,10 @@ impl Applying<'_> {
             rollback_target(self.state.rollouts.get(&id), former, before, &object.spec)
         };
         self.touch(&mut object.meta, true);
-        self.state.services.insert(id, service);
+        if let Some(old) = self.state.services.insert(id, Arc::clone(&service)) {
+            self.state.unindex_service(&old);
+        }
+        self.state.index_service(&service);
         self.event(ObjectId::Service(id), EventKind::SpecChanged);
         self.name_mounts(id, None);
         Ok(())

@@ -239,6 +239,22 @@ fn service_keeps_virtual_ip_across_updates() {
 }
 
 #[test]
+fn services_of_a_network_follow_updates_and_removals() {
+    let mut state = with(vec![network(1, "a", &[]), network(2, "b", &[])]);
+    let id = ServiceId::from_u128(1);
+
+    for (write, expected) in [
+        (Write::ServiceCreate(Box::new(in_networks(1, &[1]))), [1, 0]),
+        (Write::ServiceSpec(id, in_networks(1, &[2]).spec), [0, 1]),
+        (Write::ServiceRemove(id), [0, 0]),
+    ] {
+        apply(&mut state, vec![write]).unwrap();
+        assert_eq!([1, 2].map(|it| state.services_of_network(NetworkId::from_u128(it)).count()), expected);
+    }
+    assert!(state.services_by_network.is_empty());
+}
+
+#[test]
 fn network_cannot_be_removed_until_its_services_are_removed() {
     let mut state = with(vec![network(1, "a", &[])]);
     apply(&mut state, vec![Write::ServiceCreate(Box::new(in_networks(1, &[1])))]).unwrap();

@@ -67,9 +67,10 @@ impl StateBuilder {
             Record::RemovedNode(node, at) => _ = state.removed_nodes.insert(node, at),
             Record::Service(service) => {
                 let id = service.id;
-                if let Some(other) = state.services_by_name.insert(service.spec.name.clone(), id) {
+                if let Some(&other) = state.services_by_name.get(&service.spec.name) {
                     return Err(RecordError::Name(other, id));
                 }
+                state.index_service(&service);
                 state.addresses.extend(vips_of(&service));
                 state.services.insert(id, shared(service, known.services.get(&id)));
             }

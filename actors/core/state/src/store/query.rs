@@ -195,6 +195,12 @@ impl State {
         self.services().filter(|service| service.one_off.is_none())
     }
 
+    /// Iterates over the services that are attached to a network, including one-off jobs.
+    pub fn services_of_network(&self, id: NetworkId) -> impl Iterator<Item = &Arc<Service>> {
+        let from = self.services_by_network.range((id, ServiceId::from_u128(0))..);
+        from.take_while(move |(network, _)| *network == id).filter_map(|(_, service)| self.service(*service))
+    }
+
     #[must_use]
     pub fn service_named(&self, name: &str) -> Option<&Arc<Service>> {
         self.services_by_name.get(name).and_then(|id| self.services.get(id))

@@ -165,6 +165,7 @@ impl State {
             size: _,
             contents_by_name: _,
             services_by_name: _,
+            services_by_network: _,
             tasks_by_service: _,
             tasks_by_node: _,
             tasks_by_address: _,

@@ -108,6 +108,7 @@ pub struct State {
     pub(crate) task_specs: TaskSpecs,
     pub(crate) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(crate) services_by_name: OrdMap<String, ServiceId>,
+    pub(crate) services_by_network: OrdSet<(NetworkId, ServiceId)>,
     pub(crate) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
     pub(crate) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
     pub(crate) tasks_by_address: OrdSet<(IpAddr, TaskId)>,
@@ -229,6 +230,18 @@ impl State {
     #[must_use]
     pub fn kv(&self) -> &Kv {
         &self.kv
+    }
+
+    pub(crate) fn index_service(&mut self, service: &Service) {
+        self.services_by_name.insert(service.spec.name.clone(), service.id);
+        self.services_by_network.extend(service.networks.iter().map(|it| (it.network, service.id)));
+    }
+
+    pub(crate) fn unindex_service(&mut self, service: &Service) {
+        self.services_by_name.remove(&service.spec.name);
+        for membership in &service.networks {
+            self.services_by_network.remove(&(membership.network, service.id));
+        }
     }
 
     pub(crate) fn index_task(&mut self, task: &Task) {

@@ -140,7 +140,7 @@ impl State {
             self.revisions.insert((id, number), Arc::clone(spec));
         }
         if let Some(service) = all.service(id) {
-            self.services_by_name.insert(service.spec.name.clone(), id);
+            self.index_service(service);
             self.addresses.extend(vips_of(service));
         }
 
