@@ -44,6 +44,33 @@ pub(super) fn warnings(state: &State, owner: Option<&Tenant>, spec: &ServiceSpec
         .collect()
 }
 
+/// Returns the names that some service finds in several stacks, each with two of its services.
+#[must_use]
+pub fn all_ambiguous_names(state: &State) -> Vec<(String, [&str; 2])> {
+    let specs: Vec<&ServiceSpec> = state.regular_services().map(|it| &it.spec).collect();
+    let overlays = state.networks().filter(|it| it.spec.kind.is_overlay()).map(|it| it.id).collect();
+    all_conflicts(&specs, &overlays)
+}
+
+fn all_conflicts<'a>(
+    specs: &[&'a ServiceSpec],
+    overlays: &BTreeSet<NetworkId>,
+) -> Vec<(String, [&'a str; 2])> {
+    let scopes: BTreeSet<BTreeSet<NetworkId>> = specs.iter().map(|spec| networks(spec).collect()).collect();
+    let mut names = holders_by_name(specs.iter().copied(), overlays);
+    names.retain(|_, holders| of_different_stacks(holders).is_some());
+
+    let mut found = Vec::new();
+    for (name, holders) in names {
+        let conflict = scopes.iter().find_map(|scope| {
+            let visible: Holders<'a> = holders.iter().filter(|(id, _)| scope.contains(id)).copied().collect();
+            of_different_stacks(&visible)
+        });
+        found.extend(conflict.map(|services| (name, services)));
+    }
+    found
+}
+
 /// Returns ambiguous names, each with two of its services. Those of `spec` itself come first.
 fn conflicts<'a>(
     spec: &'a ServiceSpec,
@@ -124,6 +151,10 @@ mod tests {
         assert_eq!(conflicts(&shop, &[&blog, &client], |_| true), expected);
         assert_eq!(conflicts(&client, &[&shop, &blog], |_| true), expected);
         assert!(conflicts(&client, &[&shop, &blog], |_| false).is_empty());
+
+        let overlays = BTreeSet::from([1, 2].map(NetworkId::from_u128));
+        assert!(all_conflicts(&[&shop, &blog], &overlays).is_empty());
+        assert_eq!(all_conflicts(&[&shop, &blog, &client], &overlays), expected);
     }
 
     #[test]

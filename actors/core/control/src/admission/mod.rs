@@ -18,6 +18,7 @@ mod warnings;
 
 use std::sync::Arc;
 
+pub use self::ambiguous_names::all_ambiguous_names;
 pub use self::error::AdmissionError;
 pub use self::request::{Base, Facts, ImageFact, ImageLookup, ServiceRequest, Target, Update};
 use shoal_agent::image::{self, Refresh};

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use shoal_agent::doctor::{Finding, NodeReport, Status};
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::Diagnose;
+use shoal_control::admission::all_ambiguous_names;
 use shoal_model::Timestamp;
 use shoal_model::problems::{Form, Problem, ProblemKind, Severity, Source, Subject};
 use shoal_model::units::format_duration;
@@ -46,7 +47,28 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
         own.findings.extend(names.unwrap_or_default());
     }
 
-    Ok(Reply::json(&diagnosis(&reports, &problems)))
+    let mut diagnosis = diagnosis(&reports, &problems);
+    if let Some(own) = diagnosis.nodes.first_mut() {
+        own.findings.extend(whole_cluster.into_iter().flat_map(ambiguous_names));
+    }
+
+    Ok(Reply::json(&diagnosis))
+}
+
+/// Returns a notice for each ambiguous name, because `docker stack deploy` discards the warnings of
+/// the services that it creates.
+fn ambiguous_names(state: &State) -> Vec<v1::Finding> {
+    let names = all_ambiguous_names(state).into_iter().take(PROBLEMS_PER_KIND_MAX);
+    names
+        .map(|(name, [one, other])| v1::Finding {
+            check: "service-names".to_owned(),
+            status: Severity::Notice.as_str().to_owned(),
+            message: format!(
+                "the name {name:?} is ambiguous, because services {one} and {other} both have it"
+            ),
+            remedy: "Use a service's full name outside its own stack".to_owned(),
+        })
+        .collect()
 }
 
 /// Returns whether `problem` comes from a check that a node has just repeated, with a newer result.
