@@ -18,7 +18,13 @@ pub(crate) async fn is_unreachable(endpoint: &Endpoint, node: NodeId, addr: Sock
     let peer = Peer { node_id: Some(node), addr };
     let response = endpoint.call(&peer, Kind::Clock, &(), DIAL_BACK_TIMEOUT).await;
 
-    matches!(response, Err(CallError::Unreachable(_) | CallError::Timeout(_) | CallError::UnknownCa(_)))
+    matches!(
+        response,
+        Err(CallError::Unreachable(_)
+            | CallError::DialTimeout(_)
+            | CallError::Timeout(_)
+            | CallError::UnknownCa(_))
+    )
 }
 
 /// Returns the blocked path between this node and all `managers`. Returns `None` if one of them
@@ -39,9 +45,8 @@ pub(crate) async fn blocked_path(endpoint: &Endpoint, managers: Vec<Peer>) -> Op
 async fn ask(endpoint: &Endpoint, manager: Peer) -> Option<BlockedPath> {
     let response = match endpoint.call(&manager, Kind::DialBack, &(), REQUEST_TIMEOUT).await {
         Ok(response) => response,
-        Err(error) => {
-            return error.is_dial_timeout().then_some(BlockedPath::Outbound { manager: manager.addr });
-        }
+        Err(CallError::DialTimeout(manager)) => return Some(BlockedPath::Outbound { manager }),
+        Err(_) => return None,
     };
 
     let (advertised, source) = response.decode::<Option<(SocketAddr, IpAddr)>>().ok()??;

@@ -91,7 +91,7 @@ pub async fn join(
                 response => return accept(key, response?, clock()),
             },
             Err(CallError::UnknownCa(_)) => wrong_ca = Some(*remote),
-            Err(error) if error.is_dial_timeout() && silent.is_none() => silent = Some(*remote),
+            Err(CallError::DialTimeout(_)) if silent.is_none() => silent = Some(*remote),
             Err(error) => failures.push(format!("{remote}: {error}")),
         }
     }

@@ -468,6 +468,9 @@ impl RaftTransport for RaftOverEndpoint {
 fn transport_error(error: CallError) -> TransportError {
     match error {
         CallError::Unreachable(why) => TransportError::Unreachable(why),
+        CallError::DialTimeout(addr) => {
+            TransportError::Unreachable(format!("timed out connecting to {addr}"))
+        }
         CallError::Timeout(after) => TransportError::Timeout(after),
         CallError::Lost(why) => TransportError::Failed(why),
         CallError::Rejected(why) | CallError::NotAllowed(why) => TransportError::Rejected(why),

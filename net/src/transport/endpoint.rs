@@ -30,7 +30,7 @@ use crate::transport::frame::{self, FrameReceiver, FrameSender};
 use crate::transport::inbox::Inbox;
 use crate::transport::keep_alive::KeepAlive;
 use crate::transport::manager_keys::{Account, Attempts};
-use crate::transport::pool::{Greeted, Key, Opened, PacketWatch, Pool, Proven, Slot, Tracked};
+use crate::transport::pool::{DialFailure, Greeted, Key, Opened, PacketWatch, Pool, Proven, Slot, Tracked};
 use crate::transport::quic::{KEEP_ALIVE, Quic};
 use crate::transport::server::{self, Handler, close, response};
 use crate::transport::socket::Socket;
@@ -40,7 +40,6 @@ use crate::transport::{Closed, Connection, Dial, ExpectedPeer, Rx, Transport, Tx
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Dial timeout of a node that joins. It has no retry, and many nodes may join at once.
 const JOIN_DIAL_TIMEOUT: Duration = Duration::from_secs(4);
-const DIAL_TIMED_OUT: &str = "timed out connecting to";
 /// Maximum number of dials for one connection. A dial is repeated if this node's certificate was
 /// renewed while the dial was in progress.
 const DIALS_MAX: usize = 3;
@@ -154,6 +153,9 @@ pub enum CallError {
     /// The message was definitely not delivered.
     #[error("unreachable: {0}")]
     Unreachable(String),
+    /// The last attempt to connect timed out, as it does if UDP is blocked. Nothing was delivered.
+    #[error("unreachable: timed out connecting to {0}")]
+    DialTimeout(SocketAddr),
     /// The call timed out. The message may have been delivered.
     #[error("no response within {0:?}")]
     Timeout(Duration),
@@ -312,8 +314,11 @@ impl EndpointState {
             slot.connection = None;
             self.released.notify_one();
         }
-        if let Some(why) = slot.backoff_error() {
-            return Err(CallError::Unreachable(why));
+        if let Some(failure) = slot.backoff_error() {
+            return Err(match failure {
+                DialFailure::Timeout => CallError::DialTimeout(peer.addr),
+                DialFailure::Other(why) => CallError::Unreachable(why),
+            });
         }
         let expected = match peer.node_id {
             Some(id) => ExpectedPeer::Node(id),
@@ -352,7 +357,10 @@ impl EndpointState {
                 if let Some(node) = peer.node_id {
                     self.proven.remove(node, peer.addr);
                 }
-                slot.failed(error.to_string());
+                slot.failed(match &error {
+                    CallError::DialTimeout(_) => DialFailure::Timeout,
+                    other => DialFailure::Other(other.to_string()),
+                });
                 let mut failed = self.failed_data_dials.lock();
                 if matches!(protocol, Protocol::Mesh | Protocol::Overlay)
                     && failed.len() < FAILED_DATA_DIALS_MAX
@@ -373,8 +381,7 @@ impl EndpointState {
     ) -> Result<Greeted, CallError> {
         let addr = dial.addr;
         let result = tokio::time::timeout(timeout, self.handshake(dial, us, window)).await;
-        let result =
-            result.unwrap_or_else(|_| Err(CallError::Unreachable(format!("{DIAL_TIMED_OUT} {addr}"))));
+        let result = result.unwrap_or(Err(CallError::DialTimeout(addr)));
         count(if result.is_ok() { &self.counters.dialled_total } else { &self.counters.dial_failures_total });
         result
     }
@@ -430,12 +437,6 @@ impl EndpointState {
 }
 
 impl CallError {
-    /// Returns whether the last attempt to connect timed out, as it does if UDP is blocked.
-    #[must_use]
-    pub fn is_dial_timeout(&self) -> bool {
-        matches!(self, Self::Unreachable(why) if why.contains(DIAL_TIMED_OUT))
-    }
-
     /// Converts the peer's close code to an error.
     pub(crate) fn from_close(code: u32, why: String) -> Self {
         if code == close::REMOVED { Self::Removed } else { Self::NotAllowed(why) }
@@ -786,7 +787,7 @@ impl Endpoint {
         let started_at = Instant::now();
         let greeted = match tokio::time::timeout(timeout, self.0.connection(to, kind.protocol())).await {
             Ok(greeted) => greeted?,
-            Err(_) => return Err(CallError::Unreachable(format!("{DIAL_TIMED_OUT} {}", to.addr))),
+            Err(_) => return Err(CallError::DialTimeout(to.addr)),
         };
         let connection = &greeted.connection;
         let received = connection.heard();

@@ -38,6 +38,12 @@ pub(crate) struct Greeted {
     pub(crate) version: ShoalVersion,
 }
 
+#[derive(Debug, Clone)]
+pub(crate) enum DialFailure {
+    Timeout,
+    Other(String),
+}
+
 /// A pooled connection, or the last dial failure. The slot's lock is held while dialing, so each
 /// peer and protocol has at most one dial in progress.
 #[derive(Debug, Default)]
@@ -46,7 +52,7 @@ pub(crate) struct Slot {
     version: ShoalVersion,
     /// The peer's node ID and the key that it used in the handshake.
     pub(crate) peer: Option<(NodeId, KeyDigest)>,
-    failure: Option<(Instant, String)>,
+    failure: Option<(Instant, DialFailure)>,
     failures: u32,
 }
 
@@ -58,13 +64,13 @@ impl Slot {
     }
 
     /// Returns the last dial error while the backoff is in effect.
-    pub(crate) fn backoff_error(&self) -> Option<String> {
+    pub(crate) fn backoff_error(&self) -> Option<DialFailure> {
         let (at, why) = self.failure.as_ref()?;
         let wait = REDIAL.delay_after(self.failures);
         (at.elapsed() < wait).then(|| why.clone())
     }
 
-    pub(crate) fn failed(&mut self, why: String) {
+    pub(crate) fn failed(&mut self, why: DialFailure) {
         self.failures = self.failures.saturating_add(1);
         self.failure = Some((Instant::now(), why));
     }

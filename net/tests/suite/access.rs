@@ -460,10 +460,12 @@ pub async fn call_to_unresponsive_address_times_out(test_net: Arc<dyn TestNetwor
     let world = World::new(&test_net);
     let (caller, _) = world.node(2, Role::Manager);
     let to = Peer { node_id: Some(NodeId::from_u128(1)), addr: test_net.blackhole_addr() };
-    for timeout in [Duration::from_millis(100), Duration::from_millis(300)] {
+
+    // The second call outlasts its dial, so the third gets the stored failure.
+    for timeout in [100, 1_500, 300].map(Duration::from_millis) {
         let started_at = Instant::now();
         let result = caller.call(&to, Kind::RaftVote, &(), timeout).await;
-        assert!(matches!(result, Err(CallError::Unreachable(_))), "{result:?}");
+        assert!(matches!(result, Err(CallError::DialTimeout(_))), "{result:?}");
         assert!(started_at.elapsed() < timeout + Duration::from_secs(1));
     }
 }

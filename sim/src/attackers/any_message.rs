@@ -20,12 +20,15 @@ pub async fn send(from: &Endpoint, to: &Peer, kind: Kind, body: Vec<u8>, frames:
         | Kind::Logs => kind,
         _ => {
             let response = from.call(to, kind, &Raw(body), RESPONSE_TIMEOUT).await;
-            return !matches!(response, Err(CallError::Unreachable(_) | CallError::Timeout(_)));
+            return !matches!(
+                response,
+                Err(CallError::Unreachable(_) | CallError::DialTimeout(_) | CallError::Timeout(_))
+            );
         }
     };
     let (mut tx, _rx) = match from.open(to, kind, &Raw(body), RESPONSE_TIMEOUT).await {
         Ok(stream) => stream,
-        Err(error) => return !matches!(error, CallError::Unreachable(_)),
+        Err(error) => return !matches!(error, CallError::Unreachable(_) | CallError::DialTimeout(_)),
     };
     for body in frames {
         if tx.send(frame, body).await.is_err() {
