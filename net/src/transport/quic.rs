@@ -374,6 +374,7 @@ struct QuicConnection {
     theirs: Half,
     ours: Half,
     stream_limit: Mutex<StreamLimit>,
+    is_background: bool,
 }
 
 impl QuicConnection {
@@ -385,19 +386,18 @@ impl QuicConnection {
         streams: usize,
     ) -> Self {
         let arrival = Arrival::of(arrivals, connection.remote_address());
-        let wrapped = Self {
+        let mut wrapped = Self {
             connection,
             arrival,
             runtime,
             theirs: Half::default(),
             ours: Half::default(),
             stream_limit: Mutex::new(StreamLimit { now: streams, most: streams }),
+            is_background: false,
         };
 
         // This protocol carries the copies of images and volumes.
-        if wrapped.protocol() == Some(Protocol::Mesh) {
-            congestion::move_to_background(&wrapped.connection);
-        }
+        wrapped.is_background = wrapped.protocol() == Some(Protocol::Mesh);
         wrapped
     }
 
@@ -416,7 +416,12 @@ impl QuicConnection {
 
     fn stream(&self, (tx, rx): (quinn::SendStream, quinn::RecvStream), half: &Half) -> Stream {
         (
-            Box::new(QuicTx { stream: tx, connection: self.connection.clone(), _half: half.clone() }),
+            Box::new(QuicTx {
+                stream: tx,
+                connection: self.connection.clone(),
+                is_background: self.is_background,
+                _half: half.clone(),
+            }),
             Box::new(QuicRx { stream: rx, _half: half.clone() }),
         )
     }
@@ -527,11 +532,17 @@ impl Connection for QuicConnection {
 struct QuicTx {
     stream: quinn::SendStream,
     connection: quinn::Connection,
+    is_background: bool,
     _half: Half,
 }
 
 impl Tx for QuicTx {
     fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), String>> {
+        // Repeated, because quinn builds a new controller when the peer's address changes.
+        if self.is_background {
+            congestion::move_to_background(&self.connection);
+        }
+
         Box::pin(async move { self.stream.write_chunk(bytes).await.map_err(|error| error.to_string()) })
     }
 
@@ -603,5 +614,44 @@ mod tests {
         assert_eq!(grown(STREAMS_MAX - 2, STREAMS_MAX - 1, STREAMS_MAX), Some(STREAMS_MAX));
         assert_eq!(grown(STREAMS_MAX, STREAMS_MAX, STREAMS_MAX), None);
         assert_eq!(grown(4, 4, 4), None, "a limit at its maximum should not grow");
+    }
+
+    /// Returns a server and a client that trusts it as `localhost`.
+    fn endpoints() -> (quinn::Endpoint, quinn::Endpoint) {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+        let certificate = params.self_signed(&key).unwrap().der().clone();
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(certificate.clone()).unwrap();
+
+        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
+        let mut config = ServerConfig::with_single_cert(vec![certificate], key.into()).unwrap();
+        config.transport_config(Arc::new(server_transport_config(Congestion::Bulk)));
+
+        let addr = SocketAddr::from(([127, 0, 0, 1], 0));
+        let mut client = quinn::Endpoint::client(addr).unwrap();
+        client.set_default_client_config(ClientConfig::with_root_certificates(Arc::new(roots)).unwrap());
+        (quinn::Endpoint::server(config, addr).unwrap(), client)
+    }
+
+    #[tokio::test]
+    async fn copy_stays_in_the_background_when_the_peer_moves() {
+        let (server, client) = endpoints();
+        let dialled = client.connect(server.local_addr().unwrap(), "localhost").unwrap();
+        let connection = server.accept().await.unwrap().await.unwrap();
+        let (mut requests, _responses) = dialled.await.unwrap().open_bi().await.unwrap();
+
+        requests.write_all(b"1").await.unwrap();
+        let (stream, mut received) = connection.accept_bi().await.unwrap();
+        let mut tx = QuicTx { stream, connection, is_background: true, _half: Half::default() };
+        tx.write(Bytes::from_static(b"before")).await.unwrap();
+
+        client.rebind(std::net::UdpSocket::bind("127.0.0.2:0").unwrap()).unwrap();
+        requests.write_all(b"2").await.unwrap();
+        received.read_exact(&mut [0; 2]).await.unwrap();
+        assert_eq!(tx.connection.remote_address(), client.local_addr().unwrap());
+
+        tx.write(Bytes::from_static(b"after")).await.unwrap();
+        assert!(congestion::is_background(&tx.connection));
     }
 }

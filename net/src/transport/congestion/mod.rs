@@ -37,6 +37,12 @@ pub(super) fn move_to_background(connection: &quinn::Connection) {
     }
 }
 
+#[cfg(test)]
+pub(super) fn is_background(connection: &quinn::Connection) -> bool {
+    let copy = connection.congestion_state().into_any().downcast::<DelayController>();
+    copy.is_ok_and(|copy| copy.is_background.load(Ordering::Relaxed))
+}
+
 #[derive(Clone)]
 struct DelayController {
     window: CongestionWindow,

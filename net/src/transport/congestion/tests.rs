@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::window::{CongestionWindow, Priority};
+use super::window::{CongestionWindow, DELAY_FLOOR_PACKETS, Priority};
 
 const MTU: u16 = 1_250;
 const PACKET_BYTES: u64 = MTU as u64;
@@ -202,6 +202,24 @@ fn late_senders_neither_starve_others_nor_inflate_the_queue() {
 
     let outcome = link.measure_after(30);
     assert!(outcome.shares.iter().all(|share| *share > 0.1) && outcome.p95_queue < 20 * MS, "{outcome:?}");
+}
+
+#[test]
+fn stalled_hosts_cannot_close_the_window() {
+    for priority in [Priority::Normal, Priority::Background] {
+        let mut now = Instant::now();
+        let mut window = CongestionWindow::new(now, MTU);
+
+        // The rare fast round trips make all others look like a queue.
+        for step in 0..2_000 {
+            let sent = now;
+            now += if step % 40 == 0 { MS / 10 } else { 50 * MS };
+            window.acknowledge(now, sent, window.bytes().min(1 << 20));
+            window.update(now, 0, priority);
+
+            assert!(window.bytes() >= u64::from(DELAY_FLOOR_PACKETS) * PACKET_BYTES, "{window:?}");
+        }
+    }
 }
 
 #[test]
