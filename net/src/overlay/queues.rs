@@ -14,6 +14,8 @@ pub(super) const STREAMS: usize = 16;
 const FLOWS: usize = 512;
 /// The limit for all waiting packets.
 const WAITING_BYTES_MAX: usize = 8 << 20;
+/// Older packets are dropped. CoDel is too slow for an outage, or for a sender that ignores loss.
+const AGE_MAX: Duration = Duration::from_secs(2);
 /// A queue is busy if it has more bytes that are waiting or unacknowledged.
 const BUSY_BYTES: usize = 16 << 10;
 /// The unacknowledged bytes that a stream may have beyond its share of the congestion window.
@@ -106,6 +108,7 @@ impl Queues {
         let stream = self.stream_for(&self.flows[flow]);
         self.flows[flow].stream = stream;
         self.flows[flow].pending += 1;
+        self.expire(now, stream);
 
         let queue = &mut self.queues[stream];
         queue.waiting_bytes += bytes.len();
@@ -133,6 +136,8 @@ impl Queues {
 
     /// Returns the next packets of a stream, unless it has used its share of the congestion window.
     pub(super) fn take(&mut self, now: Instant, stream: usize, window_bytes: usize) -> Option<Batch> {
+        self.expire(now, stream);
+
         // The second window lets a stream continue while a lost packet is sent again.
         let shared = window_bytes.saturating_mul(2).min(SHARED_BYTES_MAX);
         let busy = self.queues.iter().filter(|queue| queue.backlog() > BUSY_BYTES).count();
@@ -154,6 +159,14 @@ impl Queues {
 
         self.queues[stream].unacknowledged_bytes += batch.bytes.len();
         (batch.packets() > 0).then_some(batch)
+    }
+
+    fn expire(&mut self, now: Instant, stream: usize) {
+        while self.queues[stream].waiting.front().is_some_and(|packet| now - packet.arrived > AGE_MAX)
+            && let Some(packet) = self.queues[stream].pop()
+        {
+            self.discard(&packet);
+        }
     }
 
     fn is_overdue(&mut self, now: Instant, stream: usize, packet: &Packet) -> bool {
@@ -261,6 +274,18 @@ mod tests {
             }
             assert_eq!(queues.take_dropped() > 0, loses);
         }
+    }
+
+    #[test]
+    fn old_packets_expire_whether_or_not_the_stream_is_written() {
+        let start = Instant::now();
+        let mut queues = with_bulk_flow(start, 10);
+
+        queues.push(start + 2 * AGE_MAX, 0, vec![1]);
+        assert_eq!(queues.take_dropped(), 10);
+
+        queues.push(start + 3 * AGE_MAX, 0, vec![2]);
+        assert_eq!(queues.take(start + 4 * AGE_MAX, 0, LARGE).unwrap().bytes, [2]);
     }
 
     #[test]
