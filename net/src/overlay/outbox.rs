@@ -59,8 +59,12 @@ impl Outbox {
         self.with_queues(|queues| queues.clear(stream));
     }
 
+    fn has_waiting(&self, stream: usize) -> bool {
+        self.queues.lock().has_waiting(stream)
+    }
+
     pub(super) async fn wait_for_packets(&self, stream: usize) {
-        while !self.queues.lock().has_waiting(stream) {
+        while !self.has_waiting(stream) {
             self.changed[stream].notified().await;
         }
     }
@@ -81,17 +85,31 @@ impl Outbox {
 
     async fn write_until_idle(self: &Arc<Self>, stream: usize, tx: &mut dyn Tx) -> Result<(), String> {
         loop {
-            let window = tx.congestion_window();
-            while let Some(batch) = self.with_queues(|queues| queues.take(Instant::now(), stream, window)) {
-                add(&self.counters.packets_out, batch.packets());
-                add(&self.counters.bytes_out, batch.bytes.len() as u64);
-                tx.write(Bytes::from_owner(Unacknowledged { batch, outbox: Arc::clone(self) })).await?;
+            // Reading the window locks the connection and allocates. Small flows fit into the reserve.
+            self.write_share(stream, tx, 0).await?;
+            if self.has_waiting(stream) {
+                let window = tx.congestion_window();
+                self.write_share(stream, tx, window).await?;
             }
 
             if timeout(IDLE_MAX, self.changed[stream].notified()).await.is_err() {
                 return Ok(());
             }
         }
+    }
+
+    async fn write_share(
+        self: &Arc<Self>,
+        stream: usize,
+        tx: &mut dyn Tx,
+        window: usize,
+    ) -> Result<(), String> {
+        while let Some(batch) = self.with_queues(|queues| queues.take(Instant::now(), stream, window)) {
+            add(&self.counters.packets_out, batch.packets());
+            add(&self.counters.bytes_out, batch.bytes.len() as u64);
+            tx.write(Bytes::from_owner(Unacknowledged { batch, outbox: Arc::clone(self) })).await?;
+        }
+        Ok(())
     }
 }
 
@@ -136,5 +154,17 @@ mod tests {
         let (mut open, mut received) = unbounded_channel::<Bytes>();
         assert_eq!(outbox.forward(0, &mut open).now_or_never(), None);
         assert_eq!(received.try_recv().unwrap(), b"\0\0\0\x06packet"[..]);
+    }
+
+    #[tokio::test]
+    async fn bulk_flow_continues_beyond_the_reserve() {
+        let outbox = Outbox::new(Arc::default());
+        for _ in 0..4 {
+            outbox.push(Instant::now(), 0, &vec![0; 64 << 10]);
+        }
+
+        let (mut tx, unacknowledged) = unbounded_channel::<Bytes>();
+        assert_eq!(outbox.forward(0, &mut tx).now_or_never(), None);
+        assert_eq!(unacknowledged.len(), 4);
     }
 }

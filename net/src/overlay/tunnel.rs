@@ -143,11 +143,12 @@ pub(super) async fn egress(shared: Arc<Shared>, device: Arc<Inheritable<Device>>
 
         let table = shared.table();
         let now = Instant::now();
-        enqueue(&shared, &table, now, buffer.get(..length).unwrap_or_default());
+        let mut last = LastPath::default();
+        enqueue(&shared, &table, &mut last, now, buffer.get(..length).unwrap_or_default());
         for _ in 1..BATCH_PACKETS {
             // No more packets are ready. A real error will surface again in the next `recv`.
             let Ok(length) = device.try_recv(&mut buffer) else { break };
-            enqueue(&shared, &table, now, buffer.get(..length).unwrap_or_default());
+            enqueue(&shared, &table, &mut last, now, buffer.get(..length).unwrap_or_default());
         }
 
         tokio::task::yield_now().await;
@@ -168,10 +169,31 @@ fn destination(
     Ok((endpoint.node, endpoint.addr.parse().map_err(|_| Dropped::Unassigned)?))
 }
 
-fn enqueue(shared: &Arc<Shared>, table: &OverlayTable, now: Instant, packet: &[u8]) {
+/// The outbox of the previous packet in a batch. The next one usually has the same addresses.
+#[derive(Default)]
+struct LastPath(Option<([IpAddr; 2], Arc<Outbox>)>);
+
+impl LastPath {
+    fn outbox(
+        &mut self,
+        addresses: [IpAddr; 2],
+        find: impl FnOnce() -> Result<Arc<Outbox>, Dropped>,
+    ) -> Result<&Arc<Outbox>, Dropped> {
+        let outbox = match self.0.take() {
+            Some((last, outbox)) if last == addresses => outbox,
+            _ => find()?,
+        };
+        Ok(&self.0.insert((addresses, outbox)).1)
+    }
+}
+
+fn enqueue(shared: &Arc<Shared>, table: &OverlayTable, last: &mut LastPath, now: Instant, packet: &[u8]) {
     let Some(ends) = ends(packet) else { return count(&shared.counters.malformed) };
-    match destination(shared, table, ends.from, ends.to) {
-        Ok((node, addr)) => shared.outbox(node, addr).push(now, ends.flow, packet),
+    let find =
+        || destination(shared, table, ends.from, ends.to).map(|(node, addr)| shared.outbox(node, addr));
+
+    match last.outbox([ends.from, ends.to], find) {
+        Ok(outbox) => outbox.push(now, ends.flow, packet),
         Err(why) => shared.counters.drop(why),
     }
 }
@@ -364,6 +386,18 @@ mod tests {
                 }
                 assert!(refused, "length {length} should be rejected when split at {cut}");
             }
+        }
+    }
+
+    #[test]
+    fn only_a_packet_with_the_same_addresses_skips_the_filter() {
+        let [from, to, other] = [1_u8, 2, 3].map(|host| IpAddr::from([10, 1, 0, host]));
+
+        for (next, passes) in [([from, to], true), ([other, to], false), ([from, other], false)] {
+            let mut last = LastPath::default();
+            last.outbox([from, to], || Ok(Outbox::new(Arc::default()))).unwrap();
+
+            assert_eq!(last.outbox(next, || Err(Dropped::Spoofed)).is_ok(), passes);
         }
     }
 }
