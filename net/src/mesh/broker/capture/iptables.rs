@@ -34,7 +34,7 @@ fn has_user_chain(listing: &str) -> bool {
 }
 
 /// Returns the rules of the user's chain that may deny a client.
-fn restrictions(listing: &str) -> Vec<&str> {
+pub(super) fn restrictions(listing: &str) -> Vec<&str> {
     let may_deny = |rule: &&str| {
         let mut words = rule.split(' ').skip_while(|word| !matches!(*word, "-j" | "-g"));
         words.nth(1).is_some_and(|target| !matches!(target, "RETURN" | "ACCEPT" | "LOG" | "NFLOG" | "TCPMSS"))
