@@ -1,5 +1,5 @@
-//! Finds the ports that the host's firewall blocks, by evaluating its input rules for a new
-//! connection from another host.
+//! Finds the ports that the host's firewall blocks, by evaluating its rules for a new connection
+//! from or to another host.
 //!
 //! The client's address and interface are unknown, and so are many kinds of match. A rule that
 //! depends on them may or may not apply. A port is only reported if it is blocked either way.
@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use shoal_model::Protocol;
 
 use super::{Check, Finding, FirewallRules, HostFacts, NodeFacts};
+use crate::mesh::PORTS_TABLE;
 
 /// Maximum number of rules evaluated for one port. After that, the port counts as open.
 const STEPS_MAX: usize = 100_000;
@@ -28,8 +29,11 @@ pub(super) fn check(mut check: Check, rules: &FirewallRules, facts: &NodeFacts) 
     }
     let mut tables: Vec<_> = rules.iptables.iter().map(|listing| parse_iptables(listing)).collect();
     tables.extend(rules.nftables.iter().flat_map(|listing| parse_nftables(listing, rules.is_ipv6)));
-    // NAT forwards the IPv4 clients of published ports, so the input rules do not apply to them.
-    let passes_input = rules.is_ipv6 || !uses_nat;
+
+    // NAT forwards the IPv4 clients of published ports, so the input rules do not apply to them. The
+    // proxy's table has no NAT if the engine does not use iptables.
+    let ports_table = tables.iter().find(|table| table.name.is_some_and(|name| name.ends_with(PORTS_TABLE)));
+    let passes_input = rules.is_ipv6 || !uses_nat || ports_table.is_some_and(|table| !table.has_nat);
     let published = facts.member().into_iter().flat_map(|member| &member.ports);
     let published = published.filter(|port| passes_input && port.is_external);
     let published =
@@ -41,16 +45,36 @@ pub(super) fn check(mut check: Check, rules: &FirewallRules, facts: &NodeFacts) 
             Protocol::Udp => "udp",
             Protocol::Sctp => "sctp",
         };
-        if let Some(table) = tables.iter().find(|table| table.blocks(protocol, port)) {
+        if let Some(table) = tables.iter().find(|table| table.blocks(Hook::Input, protocol, port)) {
             let message = format!("the firewall blocks port {port}/{protocol}, {purpose}");
-            check.warn(message, table.remedy(protocol, port));
+            check.warn(message, table.remedy(Hook::Input, protocol, port));
         }
     }
+
+    let port = facts.peers().first().map_or(facts.node_port, |peer| peer.addr.port());
+    if let Some(table) = tables.iter().find(|table| table.blocks(Hook::Output, "udp", port)) {
+        let message = format!("the firewall blocks outgoing traffic to port {port}/udp of other nodes");
+        check.warn(message, table.remedy(Hook::Output, "udp", port));
+    }
+
     if rules.iptables.is_err() && rules.nftables.is_err() {
         return check.or_skipped("the daemon cannot read the firewall's rules");
     }
     let others = if passes_input { " or a published port" } else { "" };
     check.or_ok(format!("no rule blocks UDP port {}{others} for all clients", facts.node_port))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Hook {
+    Input,
+    Output,
+}
+
+#[derive(Debug)]
+struct BaseChain<'a> {
+    name: &'a str,
+    hook: Hook,
+    policy_accepts: bool,
 }
 
 /// Whether a rule's conditions other than protocol and port hold.
@@ -87,8 +111,8 @@ struct Rule<'a> {
 struct Table<'a> {
     /// The family and name of an nftables table.
     name: Option<&'a str>,
-    /// The base chains of the input hook, and whether their policy accepts.
-    inputs: Vec<(&'a str, bool)>,
+    base_chains: Vec<BaseChain<'a>>,
+    has_nat: bool,
     chains: BTreeMap<&'a str, Vec<Rule<'a>>>,
 }
 
@@ -100,11 +124,11 @@ struct Exits {
 }
 
 impl Table<'_> {
-    fn blocks(&self, protocol: &str, port: u16) -> bool {
-        self.inputs.iter().any(|(chain, policy_accepts)| {
+    fn blocks(&self, hook: Hook, protocol: &str, port: u16) -> bool {
+        self.base_chains.iter().filter(|chain| chain.hook == hook).any(|chain| {
             let mut steps = STEPS_MAX;
-            let exits = self.walk(chain, (protocol, port), 0, &mut steps);
-            !(exits.accepts || exits.returns && *policy_accepts)
+            let exits = self.walk(chain.name, (protocol, port), 0, &mut steps);
+            !(exits.accepts || exits.returns && chain.policy_accepts)
         })
     }
 
@@ -141,21 +165,29 @@ impl Table<'_> {
         Exits { accepts: false, returns: true }
     }
 
-    fn remedy(&self, protocol: &str, port: u16) -> String {
+    fn remedy(&self, hook: Hook, protocol: &str, port: u16) -> String {
         let has_rules = |chain| self.chains.get(chain).is_some_and(|rules| !rules.is_empty());
+        let (chain, allow) = match hook {
+            Hook::Input => ("input", "allow"),
+            Hook::Output => ("output", "allow out"),
+        };
+
         match self.name {
             None if has_rules("ufw-before-input") || has_rules("ufw6-before-input") => {
-                format!("Run `ufw allow {port}/{protocol}`")
+                format!("Run `ufw {allow} {port}/{protocol}`")
             }
-            None => format!("Add `-p {protocol} --dport {port} -j ACCEPT` to the start of the INPUT chain"),
-            Some("inet firewalld") => {
+            None => format!(
+                "Add `-p {protocol} --dport {port} -j ACCEPT` to the start of the {} chain",
+                chain.to_uppercase()
+            ),
+            Some("inet firewalld") if hook == Hook::Input => {
                 format!(
                     "Run `firewall-cmd --permanent --add-port={port}/{protocol}`, then `firewall-cmd --reload`"
                 )
             }
             Some(table) => {
                 format!(
-                    "Add `{protocol} dport {port} accept` to the input chain of the nftables table {table}"
+                    "Add `{protocol} dport {port} accept` to the {chain} chain of the nftables table {table}"
                 )
             }
         }
@@ -221,9 +253,10 @@ fn parse_iptables(listing: &str) -> Table<'_> {
     let mut table = Table::default();
     for line in listing.lines() {
         match &words(line)[..] {
-            ["-P", "INPUT", policy] => {
-                table.inputs.push(("INPUT", *policy == "ACCEPT"));
-                table.chains.entry("INPUT").or_default();
+            ["-P", name @ ("INPUT" | "OUTPUT"), policy] => {
+                let hook = if *name == "INPUT" { Hook::Input } else { Hook::Output };
+                table.base_chains.push(BaseChain { name, hook, policy_accepts: *policy == "ACCEPT" });
+                table.chains.entry(*name).or_default();
             }
             ["-N", chain] => {
                 table.chains.entry(*chain).or_default();
@@ -254,7 +287,7 @@ fn iptables_rule<'a>(mut words: &[&'a str]) -> Rule<'a> {
             ["-p", protocol, ..] => rule.protocols = Some(vec![protocol]),
             ["--dport" | "--dports", ports, ..] => rule.match_ports(ports),
             ["--ctstate" | "--state", states, ..] => rule.match_states(states),
-            ["-i", interface, ..] => rule.match_interfaces(interface),
+            ["-i" | "-o", interface, ..] => rule.match_interfaces(interface),
             ["--dst-type", "MULTICAST" | "BROADCAST", ..] => rule.restrict(Applies::Never),
             ["--dst-type", "LOCAL", ..]
             | ["--comment", _, ..]
@@ -286,10 +319,13 @@ fn parse_nftables(listing: &str, is_ipv6: bool) -> Vec<Table<'_>> {
             }
             (_, ["}"]) => chain = None,
             // `iptables -S` prints the rules that iptables has added more completely.
-            (Some("INPUT"), ["type", ..]) if matches!(table.name, Some("ip filter" | "ip6 filter")) => {}
-            (Some(name), ["type", "filter", "hook", "input", rest @ ..]) => {
-                table.inputs.push((name, !rest.contains(&"drop;")));
+            (Some("INPUT" | "OUTPUT"), ["type", ..])
+                if matches!(table.name, Some("ip filter" | "ip6 filter")) => {}
+            (Some(name), ["type", "filter", "hook", hook @ ("input" | "output"), rest @ ..]) => {
+                let hook = if *hook == "input" { Hook::Input } else { Hook::Output };
+                table.base_chains.push(BaseChain { name, hook, policy_accepts: !rest.contains(&"drop;") });
             }
+            (Some(_), ["type", "nat", ..]) => table.has_nat = true,
             (Some(name), rule) => table.chains.entry(name).or_default().push(nftables_rule(rule)),
             (None, _) => {}
         }
@@ -333,7 +369,7 @@ fn nftables_rule<'a>(mut words: &[&'a str]) -> Rule<'a> {
             {
                 rule.protocols = Some(items(list).collect());
             }
-            ["iif" | "iifname", interfaces, ..] => {
+            ["iif" | "iifname" | "oif" | "oifname", interfaces, ..] => {
                 rule.match_interfaces(interfaces);
                 length = 2;
             }

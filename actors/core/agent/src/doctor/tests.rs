@@ -266,6 +266,38 @@ fn input_rules_apply_only_to_ipv6_clients_of_ports_that_use_nat() {
 }
 
 #[test]
+fn input_rules_apply_to_published_ports_if_the_proxy_does_not_forward() {
+    for (kind, count) in [("nat", 0), ("filter", 1)] {
+        let table = format!("table inet shoal_ports {{\nchain ports {{\ntype {kind} hook prerouting\n}}\n}}");
+
+        let found = problems(findings(|host, _| {
+            host.firewall.iptables = Ok("-P INPUT ACCEPT\n-A INPUT -p tcp --dport 8080 -j DROP".into());
+            host.firewall.nftables = Ok(table);
+        }));
+
+        assert_eq!(found.len(), count, "{kind}: {found:?}");
+    }
+}
+
+#[test]
+fn output_rules_that_block_other_nodes_are_reported() {
+    let table = "table inet host {\nchain out {\ntype filter hook output priority 0; policy drop;\n\
+                 oif \"lo\" accept\n}\n}";
+
+    for (iptables, nftables, count) in [
+        ("-P OUTPUT ACCEPT\n-A OUTPUT -p udp -m udp --dport 2377 -j DROP", "", 1),
+        ("-P OUTPUT DROP\n-A OUTPUT -o lo -j ACCEPT", "", 1),
+        ("-P OUTPUT DROP\n-A OUTPUT -d 10.0.0.0/24 -j ACCEPT", "", 0),
+        ("", table, 1),
+    ] {
+        let found = blocked(iptables, nftables);
+
+        assert_eq!(found.len(), count, "{iptables}{nftables}: {found:?}");
+        assert!(found.iter().all(|it| it.to_lowercase().contains("output chain")), "{found:?}");
+    }
+}
+
+#[test]
 fn daemon_without_root_is_no_problem_on_one_host() {
     let found = problems(findings(|host, member| {
         host.is_root = false;

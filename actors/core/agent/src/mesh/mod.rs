@@ -32,3 +32,6 @@ pub use route_table::{DirtyRoutes, RouteTable};
 pub use routes::{
     HttpTargets, Options, Route, RouteNetwork, RouteOwner, hostname_warning, is_behind_traefik,
 };
+
+/// The host's nftables table for published ports.
+pub const PORTS_TABLE: &str = "shoal_ports";

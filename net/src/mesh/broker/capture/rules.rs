@@ -15,7 +15,7 @@ use super::iptables::Accepted;
 use crate::host::rtnetlink::TRANSPARENT_MARK;
 use crate::mesh::table::BindAddress;
 
-pub(super) const TABLE: &str = "shoal_ports";
+pub(super) const TABLE: &str = shoal_agent::mesh::PORTS_TABLE;
 /// The mark of packets from IPv6 clients, for which iptables consults `DOCKER-USER`.
 pub(super) const IPV6_CLIENT_MARK: u32 = TRANSPARENT_MARK + 1;
 
