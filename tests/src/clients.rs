@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::http::Api;
+use crate::wait::{self, START_MAX};
 
 /// Returns the spec of a service with zero replicas, which is the cheapest possible change.
 pub fn empty_service(name: &str) -> Value {
@@ -90,7 +91,10 @@ impl Clients {
         self.end();
         let ledger = locked(&self.ledger);
         for manager in managers {
-            let there = services(manager)?;
+            let (there, _) =
+                wait::until("the list of services", START_MAX, Duration::from_millis(100), || {
+                    services(manager)
+                })?;
             let lost: Vec<_> = ledger
                 .expectations
                 .iter()

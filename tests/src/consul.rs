@@ -20,7 +20,7 @@ use crate::{sh, wait};
 /// The grants that allow every request.
 pub const ALL_GRANTS: [&str; 5] =
     ["service:*:write", "key:*:write", "node:*:write", "address:0.0.0.0/0:write", "address:::/0:write"];
-const DNS_TIMEOUT: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the path of the `consul` program.
 pub fn program() -> Result<PathBuf, Missing> {

@@ -25,7 +25,8 @@ pub const PATRONI_BASE_IMAGE: &str = "patroni-base:lab";
 
 const BUILD_SCRIPT: &str = include_str!("postgres-image.sh");
 const PATRONI_BUILD_SCRIPT: &str = include_str!("patroni-image.sh");
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after which a writer reconnects.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of rows written before reconnecting. Connections are kept short because a service update
 /// waits for open ones.
@@ -64,7 +65,8 @@ fn import(lab: &Lab, hosts: &[usize], script: &str, flags: &[&str], tag: &str) -
 
 /// Returns the IDs of all stored rows.
 pub fn rows(client: &Namespace, server: SocketAddr) -> Result<BTreeSet<u64>> {
-    let ids = client.in_network(|| Connection::open(server)?.query("SELECT id FROM writes"))?;
+    let ids = client
+        .in_network(|| Connection::open(server, crate::wait::TIMEOUT_MIN)?.query("SELECT id FROM writes"))?;
     ids.iter().map(|id| id.parse().context("invalid row ID")).collect()
 }
 
@@ -134,7 +136,7 @@ impl Drop for Writers {
 
 impl Shared {
     fn write(&self, index: usize, server: SocketAddr) -> Result<()> {
-        let mut connection = Connection::open(server)?;
+        let mut connection = Connection::open(server, WRITE_TIMEOUT)?;
         // Create the table on every connection, so that writes continue even on an empty database.
         connection.query("CREATE TABLE IF NOT EXISTS writes (id bigint PRIMARY KEY)")?;
         for _ in 0..ROWS_PER_CONNECTION {
@@ -153,9 +155,9 @@ impl Shared {
 pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
-    fn open(server: SocketAddr) -> Result<Self> {
-        let stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+    fn open(server: SocketAddr, timeout: Duration) -> Result<Self> {
+        let stream = TcpStream::connect_timeout(&server, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
         Self::over(stream)
     }
 

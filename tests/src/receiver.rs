@@ -75,7 +75,7 @@ impl Receiver {
 }
 
 fn serve(mut stream: &TcpStream, shared: &Shared) -> Result<()> {
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
     let (mut reader, mut head, mut body) = (BufReader::new(stream), String::new(), String::new());
     while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());

@@ -134,12 +134,12 @@ mod tests {
     #[test]
     fn exit_code_and_both_streams_are_captured() {
         let output =
-            run(Command::new("sh").args(["-c", "echo out; echo err >&2; exit 3"]), Duration::from_secs(5))
+            run(Command::new("sh").args(["-c", "echo out; echo err >&2; exit 3"]), Duration::from_secs(60))
                 .unwrap();
         assert_eq!(
             (output.code, output.stdout.as_str(), output.stderr.as_str()),
             (Some(3), "out\n", "err\n")
         );
-        assert!(run_checked(Command::new("sh").args(["-c", "exit 3"]), Duration::from_secs(5)).is_err());
+        assert!(run_checked(Command::new("sh").args(["-c", "exit 3"]), Duration::from_secs(60)).is_err());
     }
 }

@@ -8,11 +8,24 @@ use anyhow::{Result, bail};
 /// Timeout for starting tasks. It is long enough for a few dozen containers on a busy machine.
 pub const START_MAX: Duration = Duration::from_secs(60);
 
+/// The shortest timeout of [`until`]. On a busy machine, any process can stall for seconds.
+pub const TIMEOUT_MIN: Duration = Duration::from_secs(30);
+
 /// Calls `attempt` repeatedly until it succeeds. Returns its value and the elapsed time.
 ///
 /// # Errors
-/// After `limit`, returns an error that includes `what` and the last failure.
+/// After `limit`, but at least [`TIMEOUT_MIN`], returns an error that includes `what` and the last
+/// failure.
 pub fn until<T>(
+    what: &str,
+    limit: Duration,
+    every: Duration,
+    attempt: impl FnMut() -> Result<T>,
+) -> Result<(T, Duration)> {
+    poll(what, limit.max(TIMEOUT_MIN), every, attempt)
+}
+
+fn poll<T>(
     what: &str,
     limit: Duration,
     every: Duration,
@@ -48,7 +61,7 @@ mod tests {
     fn timeout_error_includes_last_failure() {
         let mut asked = 0;
         let failure =
-            until("the condition", Duration::from_millis(20), Duration::from_millis(5), || -> Result<()> {
+            poll("the condition", Duration::from_millis(20), Duration::from_millis(5), || -> Result<()> {
                 asked += 1;
                 bail!("attempt {asked}")
             })
@@ -61,9 +74,9 @@ mod tests {
     }
 
     #[test]
-    fn wait_ends_on_first_success() {
+    fn wait_outlasts_a_short_limit_and_ends_on_first_success() {
         let mut asked = 0;
-        let (result, _) = until("three", Duration::from_secs(5), Duration::from_millis(1), || {
+        let (result, _) = until("three", Duration::ZERO, Duration::from_millis(1), || {
             asked += 1;
             seen(asked == 3, || format!("{asked}"))?;
             Ok(asked)

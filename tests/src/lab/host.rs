@@ -202,8 +202,8 @@ impl Host {
         self.inside.signal("KILL", &self.dir.join("engine.pid"))?;
         if let Some(mut child) = self.engine.take() {
             ensure!(
-                sh::wait(&mut child, Duration::from_secs(10)).is_some(),
-                "dockerd is still running 10 s after SIGKILL"
+                sh::wait(&mut child, wait::TIMEOUT_MIN).is_some(),
+                "dockerd is still running after SIGKILL"
             );
         }
         Ok(())

@@ -52,7 +52,7 @@ impl Switch {
         let moved = crate::sh::run_checked(
             std::process::Command::new("nsenter")
                 .args(["--target", &switch, "--net", "--", "ip", "link", "set", "eth0", "netns", &there]),
-            Duration::from_secs(10),
+            Duration::from_secs(30),
         );
         moved?;
         self.inside.run(&["ip", "link", "set", &port, "master", "br0", "up"])?;

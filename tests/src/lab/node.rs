@@ -148,8 +148,8 @@ impl Host {
     pub(super) fn kill_node_if_running(&mut self) -> Result<()> {
         let Some(mut node) = self.node.take() else { return Ok(()) };
         self.inside().signal("KILL", &self.node_pid_file()).ok();
-        let ended = sh::wait(&mut node, Duration::from_secs(10)).is_some();
-        ensure!(ended, "the node of h{} is still running 10 s after SIGKILL", self.number());
+        let ended = sh::wait(&mut node, STOP_MAX).is_some();
+        ensure!(ended, "the node of h{} is still running after SIGKILL", self.number());
         Ok(())
     }
 
@@ -320,7 +320,7 @@ impl Host {
     /// Sends an HTTP GET request from this host to the TCP address `to`.
     pub fn http(&self, to: &str, path: &str) -> Result<HttpResponse> {
         self.inside().in_network(|| {
-            let limit = Duration::from_secs(5);
+            let limit = Duration::from_secs(20);
             let stream = TcpStream::connect_timeout(&to.parse()?, limit)?;
             http::exchange(
                 stream,

@@ -16,7 +16,7 @@ pub(crate) fn repository() -> &'static Path {
 }
 
 /// Returns the path and content of each text file under `directory`. Does not follow symlinks.
-fn text_files(directory: &Path) -> Vec<(PathBuf, String)> {
+pub(crate) fn text_files(directory: &Path) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).expect("failed to list a directory") {
         let entry = entry.expect("failed to read a directory entry");

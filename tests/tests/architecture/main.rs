@@ -11,4 +11,5 @@ mod modules;
 mod packages;
 #[path = "../../releases/released.rs"]
 mod released;
+mod timings;
 mod tokens;

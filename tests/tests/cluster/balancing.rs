@@ -75,7 +75,7 @@ fn even_distribution(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_shares("virtual IP connections with a canary", &[12; 5], by_vip)?;
     // Send requests faster than keep-alive connections can be moved between tasks. No request may
     // be lost.
-    let busy = by_port(1, &["seconds=2", "clients=4", "each", "keep"])?;
+    let busy = by_port(1, &["requests=600", "clients=4", "each", "keep"])?;
     ensure!(
         lost(&busy) == 0 && networks::servers(&busy) == 5,
         "expected responses from all five tasks and no lost requests: {busy}"

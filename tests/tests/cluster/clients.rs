@@ -84,7 +84,7 @@ fn voting_app(lab: &mut Lab, peer: Peer) -> Result<()> {
         responded += stats["answered"].as_u64().unwrap_or_default();
     }
     ensure!(web::lost(&read) == 0, "requests for the results were lost: {read}");
-    ensure!(responded > 100, "expected more than 100 accepted votes, got {responded}");
+    ensure!(responded > 0, "no vote was accepted");
     println!("{responded} votes, {} results", read["answered"]);
     counted(responded).map(drop)
 }

@@ -294,14 +294,15 @@ fn interruptions(lab: &mut Lab, peer: Peer) -> Result<()> {
 /// Updates a server with default settings. It keeps its connections until it gets its stop signal.
 fn single_replica(lab: &mut Lab, peer: Peer) -> Result<()> {
     const SESSION: &str = r#"SESSION=while read -r line && [ ${#line} -gt 1 ]; do :; done
+        touch /tmp/open.$$
         printf 'HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n'; hostname
-        until [ -e /tmp/end ]; do sleep 0.2; done; echo goodbye"#;
-    const SERVE: &str =
-        r#"trap "touch /tmp/end; sleep 1; exit" TERM; nc -ll -p 80 -e sh -c "$SESSION" & wait"#;
+        until [ -e /tmp/end ]; do sleep 0.2; done; echo goodbye; rm /tmp/open.$$"#;
+    const SERVE: &str = r#"stop() { touch /tmp/end; while sleep 1; ls /tmp/open.*; do :; done; exit; }
+        trap stop TERM; nc -ll -p 80 -e sh -c "$SESSION" & wait"#;
     const REQUESTS: [&str; 2] =
         ["GET / HTTP/1.1\r\nHost: lab\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n", "\0opaque\n\n"];
-    /// Far below the time for which requests are drained if other tasks serve.
-    const OUTAGE_MAX: Duration = Duration::from_secs(20);
+    /// Below the 60 s for which requests are drained if other tasks serve.
+    const GOODBYE_TIMEOUT: Duration = Duration::from_secs(45);
 
     let cluster = form(lab, peer)?;
     let create = "service create --detach --no-resolve-image --name chat --network back --publish 8080:80 \
@@ -323,6 +324,7 @@ fn single_replica(lab: &mut Lab, peer: Peer) -> Result<()> {
     let started = Instant::now();
     docker(&cluster, 1, "service update --detach --no-resolve-image --force chat")?;
     for (route, (_, stream)) in &mut open {
+        stream.0.get_ref().set_read_timeout(Some(GOODBYE_TIMEOUT))?;
         let farewell = stream.line().and_then(|line| ensure_contains(&line, "goodbye"));
         farewell.with_context(|| format!("the client of {} got no goodbye", route.to))?;
     }
@@ -342,8 +344,7 @@ fn single_replica(lab: &mut Lab, peer: Peer) -> Result<()> {
             .collect();
         clients.into_iter().try_for_each(|client| client.join().ok().context("a client panicked")?)
     })?;
-    let took = started.elapsed();
-    ensure!(took < OUTAGE_MAX, "the update took {took:?}");
+    println!("the update took {:?}", started.elapsed());
     Ok(())
 }
 

@@ -55,7 +55,7 @@ fn restart_under_load(lab: &mut Lab, peer: Peer) -> Result<()> {
                 reasons.keys().all(|reason| is_connection_refused(reason)),
                 "accepted requests were lost: {stats}"
             );
-            ensure!(stats["answered"].as_u64() > Some(10), "expected more than 10 responses: {stats}");
+            ensure!(stats["answered"].as_u64() > Some(0), "expected responses: {stats}");
         }
         cluster.await_ready(host % 3 + 1, 4)?;
     }

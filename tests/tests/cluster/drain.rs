@@ -14,7 +14,7 @@ use shoal_tests::wait;
 use shoal_tests::web::{self, LOAD_TIMEOUT, await_response, lost};
 
 use super::streams::{connect, echoes};
-use super::{START_MAX, STOP_MAX, networks, ours};
+use super::{START_MAX, STOP_MAX, eventually, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("upgraded_connection_lasts_until_drain_timeout", upgraded_connections).light().long(),
@@ -141,7 +141,7 @@ fn removal_via_port(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = form(lab, peer, "60s")?;
     let request = |host| {
         let flags = ["requests=8", "clients=8"];
-        web::request(&cluster, CLIENT, &format!("{}slow/4000", web::at(host, PORT)), &flags)
+        web::request(&cluster, CLIENT, &format!("{}slow/15000", web::at(host, PORT)), &flags)
     };
     let asking = [request(1)?, request(2)?];
     for host in [1, 2] {
@@ -174,12 +174,20 @@ fn removal_via_dns_name(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = networks::form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     networks::create(&cluster, "asks", 1, &["--network", "back", "--constraint", "node.role==manager"])?;
-    networks::create(&cluster, "web", 2, &["--network", "back", "--constraint", "node.role==worker"])?;
+    networks::create(
+        &cluster,
+        "web",
+        2,
+        &["--network", "back", "--constraint", "node.role==worker", "--label", "shoal.drain=60s"],
+    )?;
     let requester = networks::container(&cluster, 1, "asks")?;
     networks::await_response(&cluster, (1, &requester), "http://web:80/")?;
     let flags = ["requests=8", "clients=8"];
-    let asking = networks::request(&cluster, (1, &requester), "http://web:80/slow/4000", &flags)?;
-    std::thread::sleep(POLL * 15);
+    let asking = networks::request(&cluster, (1, &requester), "http://web:80/slow/15000", &flags)?;
+    eventually("eight established connections to port 80", || {
+        let sockets = cluster.lab.docker(1, &["exec", &requester, "cat", "/proc/net/tcp"])?.text();
+        wait::seen(sockets.matches(":0050 01 ").count() == 8, || sockets.clone())
+    })?;
     cluster.docker(1, &["service", "rm", "web"])?;
     let stats = asking.end()?;
     println!("during service removal: {stats}");

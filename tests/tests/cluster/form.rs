@@ -115,7 +115,8 @@ fn rotated_token(lab: &mut Lab, peer: Peer) -> Result<()> {
     let rejected = join(&old)?;
     ensure!(!rejected.ok(), "the old token was accepted: {}", rejected.text());
     ensure_contains(&rejected.text(), "token")?;
-    let guessed = join(&format!("{}{}", &new[..new.len() - 2], "00"))?;
+    let guessed =
+        join(&format!("{}{}", &new[..new.len() - 2], if new.ends_with("00") { "11" } else { "00" }))?;
     ensure!(!guessed.ok(), "a guessed token was accepted");
     ensure!(cluster.nodes(1)?.len() == 1, "a rejected node is listed: {:?}", cluster.nodes(1)?);
     let joined = join(&new)?;

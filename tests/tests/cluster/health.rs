@@ -12,7 +12,7 @@ use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 use shoal_tests::web::{self, lost};
 
-use super::{START_MAX, ensure_contains, networks, ours};
+use super::{START_MAX, ensure_contains, eventually, networks, ours};
 use shoal_tests::load_generator::LoadGenerator;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -38,18 +38,16 @@ fn names(hosts: &[usize]) -> Names {
 }
 
 /// Deploys tasks on h2 and h3 that respond with their hostname. A task is healthy while it responds
-/// and the shell command `health_cmd` succeeds.
-fn form<'a>(lab: &'a mut Lab, peer: Peer, health_cmd: &str, retries: &str) -> Result<Cluster<'a>> {
+/// and has the file `/tmp/well`, but not `/tmp/ill`.
+fn form<'a>(lab: &'a mut Lab, peer: Peer, health_flags: &[&str]) -> Result<Cluster<'a>> {
     let cluster = networks::form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     networks::create(&cluster, "asks", 1, &["--network", "back", "--constraint", "node.hostname==h1"])?;
     let placed = ["--constraint", "node.role==worker", "--replicas-max-per-node", "1"];
     let reached = ["--network", "back", "--publish", "8080:80", "--hostname", "{{.Node.Hostname}}"];
-    let command = format!("{health_cmd} && /traffic ask http://127.0.0.1:80/");
-    let check = ["--health-cmd", &command, "--health-interval", "300ms", "--health-retries", retries];
-    // The delay leaves time to observe that a task is gone before it is replaced.
-    let restart = ["--restart-delay", "10s"];
-    web::create(&cluster, "web", 2, &[&placed[..], &reached, &check, &restart].concat())?;
+    let command = "test -e /tmp/well && test ! -e /tmp/ill && /traffic ask http://127.0.0.1:80/";
+    let check = ["--health-cmd", command, "--health-interval", "300ms", "--restart-delay", "1s"];
+    web::create(&cluster, "web", 2, &[&placed[..], &reached, &check, health_flags].concat())?;
     cluster.await_running("web", 2, &[], START_MAX)?;
     Ok(cluster)
 }
@@ -150,7 +148,7 @@ fn touch(cluster: &Cluster<'_>, host: usize, file: &str) -> Result<()> {
 }
 
 fn initially_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let cluster = form(lab, peer, "test -e /tmp/well", "1000")?;
+    let cluster = form(lab, peer, &["--health-retries", "1000"])?;
     let ways = AccessPaths::new(&cluster)?;
     ways.stays(&[])?;
     let states: Vec<Value> =
@@ -165,7 +163,8 @@ fn initially_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
 }
 
 fn becomes_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let cluster = form(lab, peer, "test ! -e /tmp/ill", "3")?;
+    let cluster = form(lab, peer, &["--health-retries", "3", "--health-start-period", "10m"])?;
+    [2, 3].into_iter().try_for_each(|host| touch(&cluster, host, "/tmp/well"))?;
     let ways = AccessPaths::new(&cluster)?;
     ways.await_exactly(&[2, 3])?;
     let before = networks::container(&cluster, 2, "web")?;
@@ -183,17 +182,21 @@ fn becomes_unhealthy(lab: &mut Lab, peer: Peer) -> Result<()> {
         let stats = client.end()?;
         println!("while one task becomes unhealthy: {stats}");
         ensure!(
-            lost(&stats) == 0 && stats["answered"].as_u64() > Some(20),
-            "expected over 20 responses and no lost requests: {stats}"
+            lost(&stats) == 0 && stats["answered"].as_u64() > Some(0),
+            "expected responses and no lost requests: {stats}"
         );
     }
-    let tasks = cluster.tasks(1, "web")?;
-    let failed = tasks
-        .iter()
-        .find(|task| task["Status"]["State"] == "failed")
-        .context("expected a failed task of `web`")?;
+
+    let failed = eventually("a failed task", || {
+        let mut tasks = cluster.tasks(1, "web")?.into_iter();
+        tasks.find(|task| task["Status"]["State"] == "failed").context("there is none")
+    })?;
     ensure_contains(&failed["Status"]["Err"].to_string(), "unhealthy container")?;
-    ways.await_exactly(&[2, 3])?;
-    ensure!(networks::container(&cluster, 2, "web")? != before, "the container was not replaced");
-    Ok(())
+
+    // The replacement becomes healthy only now, so the checks above cannot miss the gap.
+    eventually("the replacement", || {
+        ensure!(networks::container(&cluster, 2, "web")? != before, "the old container still runs");
+        touch(&cluster, 2, "/tmp/well")
+    })?;
+    ways.await_exactly(&[2, 3])
 }

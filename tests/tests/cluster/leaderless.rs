@@ -8,7 +8,7 @@ use shoal_tests::routing::WebClient;
 use shoal_tests::runner::Scenario;
 
 use super::networks::{container, form};
-use super::ours;
+use super::{eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("data_plane_works_without_quorum", without_quorum),
@@ -20,9 +20,12 @@ fn without_quorum(lab: &mut Lab, peer: Peer) -> Result<()> {
     let client = WebClient::deploy(&cluster, 5)?;
     cluster.lab.split(&[&[1], &[2], &[3, 4, 5]])?;
     client.await_backends(cluster.lab, 2)?;
-    let metrics = Page::parse(&cluster.lab.host(5).metrics()?.text());
-    let unreachable = metrics.sum("shoal_gossip_unreachable_peers");
-    ensure!(unreachable == Some(2.0), "expected two unreachable peers, got {unreachable:?}");
+    eventually("the metric of unreachable peers", || {
+        let metrics = Page::parse(&cluster.lab.host(5).metrics()?.text());
+        let unreachable = metrics.sum("shoal_gossip_unreachable_peers");
+        ensure!(unreachable == Some(2.0), "expected two unreachable peers, got {unreachable:?}");
+        Ok(())
+    })?;
 
     // Crash the last reachable manager. Its backend must become available again when it restarts.
     cluster.kill(3)?;

@@ -44,6 +44,20 @@ fn forwarded_lines(loki: &Receiver) -> Result<usize> {
     Ok(count)
 }
 
+/// Lets the task print its second half once `line` is stored. The engine retains each half, so a slow
+/// collector loses nothing to rotation.
+fn continue_after_line(cluster: &Cluster<'_>, line: usize) -> Result<()> {
+    eventually("the first half of the lines", || {
+        let last = cluster.shoal(1, &["logs", "--raw", "--stream", "stdout", "--tail", "1", "shop_web"])?;
+        ensure_contains(&last, &line.to_string())
+    })?;
+
+    let id = cluster.lab.docker(2, &["ps", "--quiet", "--filter", "name=shop_web"])?.text();
+    let touched = cluster.lab.docker(2, &["exec", id.trim(), "touch", "/continue"])?;
+    ensure!(touched.ok(), "failed to continue the task: {}", touched.text());
+    Ok(())
+}
+
 /// Runs two tasks in turn, each of which prints `steps` thousand numbered lines while its daemon is
 /// killed repeatedly.
 fn outlive(lab: &mut Lab, peer: Peer, steps: usize) -> Result<()> {
@@ -55,9 +69,11 @@ fn outlive(lab: &mut Lab, peer: Peer, steps: usize) -> Result<()> {
     loki.set_failing(true);
     cluster.docker(1, &["swarm", "update", "--task-history-limit", "0"])?;
     let script = format!(
-        "for i in $(seq 0 {}); do seq $((FIRST + i * 1000)) $((FIRST + i * 1000 + 999)); sleep 0.1; done; \
+        "for i in $(seq 0 {}); do seq $((FIRST + i * 1000)) $((FIRST + i * 1000 + 999)); sleep 0.1; \
+         while [ $i = {} ] && [ ! -e /continue ]; do sleep 0.1; done; done; \
          echo Done $FIRST >&2; exec sleep 1d",
-        steps - 1
+        steps - 1,
+        steps / 2 - 1
     );
     let create = ["service", "create", "--detach", "--no-resolve-image", "--init", "--name", "shop_web"];
     let options =
@@ -77,7 +93,10 @@ fn outlive(lab: &mut Lab, peer: Peer, steps: usize) -> Result<()> {
         if first > 0 {
             cluster.update(1, "shop_web", &["--env-add", &format!("FIRST={first}")])?;
         }
-        for _ in 0..=steps / 50 {
+        for round in 0..=steps / 50 {
+            if round == steps / 100 {
+                continue_after_line(&cluster, first + steps / 2 * LINES_PER_STEP - 1)?;
+            }
             sleep(Duration::from_millis(700 + 8 * steps as u64));
             cluster.lab.host_mut(2).kill_node()?;
             cluster.lab.host_mut(2).start_node(&flags)?;

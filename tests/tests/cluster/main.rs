@@ -97,7 +97,7 @@ use shoal_tests::wait::{self, START_MAX};
 /// It is below the interval of the sweep for orphaned containers, which would hide a missed stop.
 const STOP_MAX: Duration = Duration::from_secs(50);
 /// Timeout for a proxy that was told to exit. An idle one would exit by itself after a minute.
-const PROXY_EXIT_MAX: Duration = Duration::from_secs(20);
+const PROXY_EXIT_MAX: Duration = wait::TIMEOUT_MIN;
 
 fn main() -> ExitCode {
     // Start the longest scenarios first, so that the labs finish at about the same time.

@@ -70,7 +70,7 @@ fn forced_removal(lab: &mut Lab, peer: Peer) -> Result<()> {
         let info = cluster.api(5).get("/info")?;
         Ok(info["Swarm"]["LocalNodeState"].as_str().unwrap_or_default().to_owned())
     };
-    wait::until("h5 to detect its removal", Duration::from_secs(10), Duration::from_millis(20), || {
+    wait::until("h5 to detect its removal", wait::TIMEOUT_MIN, Duration::from_millis(20), || {
         let state = local()?;
         wait::seen(state != "active", || state.clone())
     })?;

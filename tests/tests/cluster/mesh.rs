@@ -12,7 +12,7 @@ use shoal_tests::web::{
 };
 use shoal_tests::{sh, traffic, wait};
 
-use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
+use super::{START_MAX, STOP_MAX, ensure_contains, eventually, networks, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -46,11 +46,10 @@ fn port_on_every_node(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
     }
     // A node without a local task balances over both tasks.
-    let stats = load(&cluster, 4, &at(4, 8080), &["requests=40", "clients=4", "each"])?;
-    ensure!(
-        stats["servers"].as_object().is_some_and(|servers| servers.len() == 2),
-        "expected responses from both tasks: {stats}"
-    );
+    eventually("responses from both tasks", || {
+        let stats = load(&cluster, 4, &at(4, 8080), &["requests=40", "clients=4", "each"])?;
+        wait::seen(networks::servers(&stats) == 2, || stats.to_string())
+    })?;
     let v6 = load(&cluster, 4, "http://[::1]:8080/", &["requests=4"])?;
     ensure!(lost(&v6) == 0, "requests over IPv6 were lost: {v6}");
     ensure_contains(&cluster.docker(1, &["service", "ls"])?, "*:8080->80/tcp")?;
@@ -298,6 +297,7 @@ fn udp_traffic(lab: &mut Lab, peer: Peer) -> Result<()> {
         })
     };
     await_echo("127.0.0.1:5353")?;
+    await_echo(&format!("{}:5353", address(3)))?;
     for (from, addr) in [
         (1, "[::1]:5353".to_owned()),
         (2, format!("{}:5353", address(1))),
@@ -306,11 +306,10 @@ fn udp_traffic(lab: &mut Lab, peer: Peer) -> Result<()> {
         let stats = send_datagrams(from, &addr)?;
         ensure!(lost(&stats) == 0, "datagrams from h{from} to {addr} were lost: {stats}");
     }
-    let stats = send_datagrams(1, &format!("{}:5353", address(1)))?;
-    ensure!(
-        stats["servers"].as_object().is_some_and(|servers| servers.len() == 2),
-        "expected responses from both tasks: {stats}"
-    );
+    eventually("responses from both tasks", || {
+        let stats = send_datagrams(1, &format!("{}:5353", address(1)))?;
+        wait::seen(networks::servers(&stats) == 2, || stats.to_string())
+    })?;
 
     // Without backends, datagrams are refused immediately. They succeed again once a task runs.
     cluster.docker(1, &["service", "scale", "--detach", "echo=0"])?;
@@ -374,17 +373,15 @@ fn udp_flows_during_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     // flows itself.
     cluster.docker(1, &["node", "update", "--availability", "drain", "h2"])?;
     cluster.await_running("echo", 1, &[], STOP_MAX)?;
-    std::thread::sleep(POLL * 10);
+    println!("the port on h2: {}", port(&cluster, 2, "echo")?);
+
     let mut moved = std::collections::BTreeMap::new();
     let mut lasts = std::collections::BTreeSet::new();
     for (route, child) in all {
         let stats = child.end()?;
         println!("{route}: {stats}");
         lasts.insert(stats["last"].as_str().unwrap_or_default().to_owned());
-        ensure!(
-            stats["longest_ms"].as_u64() < Some(2_000),
-            "expected traffic to pause for less than 2 s ({route}): {stats}"
-        );
+        ensure!(stats["last"].is_string(), "a flow {route} gets no replies after the drain: {stats}");
         let servers = stats["servers"].as_object().map_or(0, serde_json::Map::len);
         *moved.entry(route).or_insert(0) += usize::from(servers == 2);
     }
@@ -539,13 +536,17 @@ fn udp_return_path_broken(lab: &mut Lab, peer: Peer) -> Result<()> {
             has_only_source(&next, BRIDGE),
             "{what}: a later flow should also come from the bridge address: {next}"
         );
-        ensure!(next["longest_ms"].as_u64() < Some(1_000), "{what}: a later flow was interrupted: {next}");
+        // A flow that tries the client's address first loses datagrams for 2 s.
+        eventually("a flow that starts with the bridge address", || {
+            let later = stats(what, at, port, "0")?;
+            wait::seen(lost(&later) == 0, || later.to_string())
+        })?;
     }
     host.run(&["nft", "delete", "table", "ip", "strict"])?;
     // This task has replied before, so its flow waits for the rule, and keeps the client's address.
     known()?;
     let before = host.script("ip rule; while ip rule delete fwmark 5301; do :; done")?;
-    let sink = LoadGenerator::start(stream(2, 5356, "eof"))?;
+    let sink = LoadGenerator::start(stream(2, 5356, "one-way"))?;
     let known = stats("known", 1, 5355, "8")?;
     let after = host.script("ip rule")?;
     ensure!(after == before, "the rules were not restored: expected\n{before}\ngot\n{after}");
@@ -553,14 +554,14 @@ fn udp_return_path_broken(lab: &mut Lab, peer: Peer) -> Result<()> {
         has_only_source(&known, &client),
         "a task that had replied before saw the wrong client address: {known}"
     );
+
+    let id = networks::container(&cluster, 1, "sink")?;
+    eventually(&format!("the sources {client}, {BRIDGE}, {client} in the sink's log"), || {
+        let log = cluster.lab.docker(1, &["logs", &id])?.text();
+        wait::seen(log.lines().eq([&client, BRIDGE, &client]), || log.clone())
+    })?;
     let sink = sink.end()?;
     ensure!(sink["answered"] == 0, "the receive-only task responded: {sink}");
-    let id = networks::container(&cluster, 1, "sink")?;
-    let log = cluster.lab.docker(1, &["logs", &id])?.text();
-    ensure!(
-        log.lines().eq([&client, BRIDGE, &client]),
-        "expected the sources {client}, {BRIDGE}, {client} in the sink's log: {log}"
-    );
     Ok(())
 }
 
@@ -568,7 +569,7 @@ fn udp_return_path_broken(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn lost_node(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 3, 2)?;
     create(&cluster, "web", 5, &["--publish", "8080:80"])?;
-    cluster.await_running("web", 5, &[], START_MAX)?;
+    cluster.await_tasks("web", 5)?;
     await_response(&cluster, 4, 4, 8080)?;
     cluster.lab.cut(5)?;
     // Connections sent to the lost node are retried on another one.

@@ -229,13 +229,12 @@ fn verify(request: &dyn Fn(&str) -> Result<Value>) -> Result<()> {
         wait::seen(up == 3, || format!("{targets:?}"))
     })?;
     let query = http::encode("{__name__=~\"shoal_.+\"}");
-    let (samples, _) =
-        wait::until("samples from all nodes", Duration::from_secs(20), Duration::from_millis(300), || {
-            let response = request(&format!("/api/v1/query?query={query}"))?;
-            let samples = response["data"]["result"].as_array().cloned().unwrap_or_default();
-            wait::seen(samples.len() > 30, || format!("{} samples", samples.len()))?;
-            Ok(samples)
-        })?;
+    let (samples, _) = wait::until("samples from all nodes", START_MAX, Duration::from_millis(300), || {
+        let response = request(&format!("/api/v1/query?query={query}"))?;
+        let samples = response["data"]["result"].as_array().cloned().unwrap_or_default();
+        wait::seen(samples.len() > 30, || format!("{} samples", samples.len()))?;
+        Ok(samples)
+    })?;
     let metadata = request("/api/v1/metadata")?;
     let Some(known) = metadata["data"].as_object() else {
         bail!("the Prometheus metadata response has no `data` object: {metadata}")

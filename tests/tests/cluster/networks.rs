@@ -13,7 +13,7 @@ use shoal_tests::runner::Scenario;
 use shoal_tests::web::{self, LOAD_TIMEOUT, lost};
 use shoal_tests::{sh, wait};
 
-use super::{START_MAX, STOP_MAX, ensure_contains, ours};
+use super::{START_MAX, STOP_MAX, ensure_contains, eventually, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -34,7 +34,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 pub(super) const POLL: Duration = Duration::from_millis(100);
 /// Timeout for a task change to reach every node and its kernel rules.
-pub(super) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const PROPAGATION_TIMEOUT: Duration = wait::TIMEOUT_MIN;
 
 /// Forms a cluster whose hosts drop forwarded packets by default.
 pub(super) fn form(lab: &mut Lab, peer: Peer, managers: usize, workers: usize) -> Result<Cluster<'_>> {
@@ -365,15 +365,13 @@ fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {
         );
     }
 
-    for (container, is_forwarded) in [(&inside_only, false), (&both, true)] {
+    let is_forwarded = |container: &str| {
         let lookup = ["sh", "-c", "timeout 1 nslookup leak.example.test"];
         sh::run(&mut inside(&cluster, 1, container, &lookup), LOAD_TIMEOUT)?;
-        ensure!(
-            upstream.recv(&mut [0; 512]).is_ok() == is_forwarded,
-            "the DNS query must be forwarded upstream only for the task in a non-internal network"
-        );
-    }
-    Ok(())
+        anyhow::Ok(upstream.recv(&mut [0; 512]).is_ok())
+    };
+    ensure!(!is_forwarded(&inside_only)?, "a query from an internal network was forwarded upstream");
+    eventually("a forwarded query", || wait::seen(is_forwarded(&both)?, || "none has arrived".into()))
 }
 
 fn network_isolation(lab: &mut Lab, peer: Peer) -> Result<()> {
@@ -627,7 +625,7 @@ fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     )?;
     let stats = load(&cluster, (2, &from), &url, &["requests=16", "each"])?;
     ensure!(lost(&stats) == 0 && servers(&stats) > 1, "the overlay depends on the host's rules: {stats}");
-    wait::until("the published port's rules to be restored", Duration::from_secs(15), POLL, || {
+    wait::until("the published port's rules to be restored", PROPAGATION_TIMEOUT, POLL, || {
         ensure_contains(&cluster.lab.host(2).inside().script("ip rule")?, "lookup 5301")?;
         let stats = web::load(&cluster, 3, &web::at(2, 8080), &["requests=16", "each"])?;
         wait::seen(lost(&stats) == 0 && servers(&stats) > 1, || stats.to_string())
@@ -635,13 +633,15 @@ fn rule_flush_and_daemon_crash(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Local traffic keeps working while the daemon is down.
     let own = addresses(&cluster, "web")?;
     cluster.kill(2)?;
-    let mut reached = 0;
-    for task in &own {
-        let script = format!("(printf 'GET / HTTP/1.0\\r\\n\\r\\n'; sleep 0.2) | timeout 2 nc {task} 80");
-        let output = sh::run(&mut inside(&cluster, 2, &from, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
-        reached += usize::from(output.text().contains("200 OK"));
-    }
-    ensure!(reached >= 2, "{reached} tasks responded while the daemon was down, expected at least 2");
+    eventually("both local tasks to respond while the daemon is down", || {
+        let mut reached = 0;
+        for task in &own {
+            let script = format!("(printf 'GET / HTTP/1.0\\r\\n\\r\\n'; sleep 0.2) | timeout 2 nc {task} 80");
+            let output = sh::run(&mut inside(&cluster, 2, &from, &["sh", "-c", &script]), LOAD_TIMEOUT)?;
+            reached += usize::from(output.text().contains("200 OK"));
+        }
+        wait::seen(reached >= 2, || format!("{reached} tasks responded"))
+    })?;
     cluster.restart(2)?;
     cluster.await_ready(1, 2)?;
     // The restarted node serves both its existing tasks and new tasks.

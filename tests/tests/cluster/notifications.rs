@@ -77,8 +77,10 @@ fn failed_release(lab: &mut Lab, peer: Peer) -> Result<()> {
     restore("2")?;
     let args = &cluster.api(1).get("/services/web")?["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"];
     ensure_contains(&args.to_string(), "exit 3")?;
-    ensure!(receiver.requests("/heartbeat").len() > 1, "expected a heartbeat besides the test");
-    Ok(())
+    eventually("a heartbeat", || {
+        ensure!(receiver.requests("/heartbeat").len() > 1, "expected a heartbeat besides the test");
+        Ok(())
+    })
 }
 
 fn outages(lab: &mut Lab, peer: Peer) -> Result<()> {

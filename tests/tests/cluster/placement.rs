@@ -136,12 +136,10 @@ fn host_ports(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.await_running("web", 3, &[], START_MAX)?;
     waits(&cluster, "web", "host-mode port already in use on 3 nodes")?;
     for host in 1..=3 {
-        let (page, _) = wait::until(
-            "a response from the host-mode port",
-            Duration::from_secs(10),
-            Duration::from_millis(100),
-            || cluster.lab.host(host % 3 + 1).http(&format!("{}:8080", address(host)), "/index.html"),
-        )?;
+        let (page, _) =
+            wait::until("a response from the host-mode port", START_MAX, Duration::from_millis(100), || {
+                cluster.lab.host(host % 3 + 1).http(&format!("{}:8080", address(host)), "/index.html")
+            })?;
         ensure_contains(&page.text(), "hello")?;
     }
     cluster.docker(1, &["service", "rm", "web"])?;
@@ -155,6 +153,7 @@ fn availability(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.docker(1, &["node", "update", "--availability", "pause", "h2"])?;
     cluster.docker(1, &["node", "update", "--availability", "drain", "h3"])?;
     cluster.await_running("web", 6, &[3], START_MAX)?;
+    cluster.await_none_on("web", 3, STOP_MAX)?;
     let running = cluster.running("web")?;
     ensure!(
         running == BTreeMap::from([(1, 4), (2, 2)]),

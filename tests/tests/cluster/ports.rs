@@ -10,7 +10,7 @@ use shoal_tests::web::{self, await_response, load, lost};
 use shoal_tests::{traffic, wait};
 
 use super::mesh::port;
-use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
+use super::{START_MAX, STOP_MAX, ensure_contains, eventually, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("refused_connection_is_retried_on_another_task", task_refuses_connections).long(),
@@ -47,7 +47,13 @@ fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
             .as_u64()
             .context("the port status has no `Retries` count")?;
         // The task that refused a connection is retried after two seconds.
-        let stats = load(&cluster, CLIENT, &web::at(host, 8080), &["seconds=7", "clients=4", "each"])?;
+        let clients = web::request(&cluster, CLIENT, &web::at(host, 8080), &["clients=4", "each"])?;
+        // Each of the four clients can cause one retry before the task is avoided.
+        eventually("another attempt with the refusing task", || {
+            let port = port(&cluster, host, "web")?;
+            wait::seen(port["Retries"].as_u64() > Some(before + 4), || port.to_string())
+        })?;
+        let stats = clients.end()?;
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         let servers =
             stats["servers"].as_object().context("the client statistics have no `servers` object")?;
@@ -58,10 +64,7 @@ fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
         let port = port(&cluster, host, "web")?;
         let retries = port["Retries"].as_u64().context("the port status has no `Retries` count")?;
         println!("h{host}: {} responses, {} retries", stats["answered"], retries - before);
-        ensure!(
-            retries >= before + 2,
-            "expected at least two more retries on h{host}: {before} before, {retries} after"
-        );
+
         ensure!(port["RefusedConnections"] == 0, "h{host} refused clients: {port}");
         let line = port_row(&cluster, host, "web")?;
         let columns: Vec<&str> = line.split_whitespace().collect();
@@ -84,19 +87,25 @@ fn listens_late(lab: &mut Lab, peer: Peer) -> Result<()> {
         await_response(&cluster, CLIENT, host, 8080)?;
     }
     let request = |host, kind| web::request(&cluster, CLIENT, &web::at(host, 8080), &["clients=4", kind]);
-    let asking = [request(1, "keep")?, request(1, "each")?, request(2, "keep")?, request(3, "each")?];
-    std::thread::sleep(POLL * 5);
-    cluster.update(1, "web", &["--env-add", "A=1"])?;
-    for client in asking {
-        let stats = client.end()?;
-        println!("{} responses, the slowest after {} ms", stats["answered"], stats["slowest_ms"]);
-        ensure!(lost(&stats) == 0, "expected no lost requests: {stats}");
-        // The test is only meaningful if some request had to wait.
-        ensure!(
-            stats["slowest_ms"].as_u64() > Some(300),
-            "expected the slowest request to wait over 300 ms: {stats}"
-        );
+
+    // A request has to wait only if the second task stops before the first one listens.
+    let mut has_waited = false;
+    for round in 0..10 {
+        let asking = [request(1, "keep")?, request(1, "each")?, request(2, "keep")?, request(3, "each")?];
+        std::thread::sleep(POLL * 5);
+        cluster.update(1, "web", &["--env-add", &format!("A={round}")])?;
+        for client in asking {
+            let stats = client.end()?;
+            println!("{} responses, the slowest after {} ms", stats["answered"], stats["slowest_ms"]);
+            ensure!(lost(&stats) == 0, "expected no lost requests: {stats}");
+            has_waited |= stats["slowest_ms"].as_u64() > Some(300);
+        }
+        if has_waited {
+            break;
+        }
     }
+    ensure!(has_waited, "no update has made a request wait");
+
     for host in 1..=3 {
         let port = port(&cluster, host, "web")?;
         ensure!(port["RefusedConnections"] == 0, "h{host} refused clients: {port}");
@@ -138,10 +147,10 @@ fn check_while_port_in_use(cluster: &Cluster<'_>) -> Result<()> {
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
         ensure_contains(&stats["servers"].to_string(), "task ")?;
     }
-    super::eventually("h2 to report the conflict", || {
+    eventually("h2 to report the conflict", || {
         ensure_contains(&port_row(cluster, 2, "web")?, "another program listens on [::]:8080")
     })?;
-    super::eventually("the service to show the port's problem", || {
+    eventually("the service to show the port's problem", || {
         let tasks = cluster.docker(1, &["service", "ps", "--no-trunc", "web"])?;
         ensure_contains(&tasks, "cannot serve port 8080/tcp on node h2")
     })?;

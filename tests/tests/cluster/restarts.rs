@@ -24,7 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn container_adoption(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::form(lab, peer, 1, 2)?;
-    cluster.create(1, "web", 6, &["--label", "shoal.failure.delay=15s"])?;
+    cluster.create(1, "web", 6, &["--label", "shoal.failure.delay=10m"])?;
     cluster.await_running("web", 6, &[], START_MAX)?;
     let before = containers(&cluster)?;
     println!("a clean stop took {:?}", cluster.lab.host_mut(2).stop_node()?);

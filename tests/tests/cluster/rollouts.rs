@@ -10,7 +10,7 @@ use shoal_tests::runner::Scenario;
 use shoal_tests::wait;
 use shoal_tests::web::{at, await_response, create, load, lost, request};
 
-use super::{START_MAX, ensure_contains, ours};
+use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("canaries_get_traffic_and_wait_for_promotion", canaries),
@@ -85,11 +85,10 @@ fn canaries(lab: &mut Lab, peer: Peer) -> Result<()> {
     // The Docker CLI must return successfully while the rollout waits for promotion.
     cluster.docker(1, &[&UPDATE[..], &["--hostname", "green", "web"]].concat())?;
     await_status(&cluster, awaits_promotion)?;
-    let found = responding_revisions(&cluster)?;
-    ensure!(
-        found == ["blue", "green"],
-        "expected responses from both the stable tasks and the canary: {found:?}"
-    );
+    eventually("responses from both the stable tasks and the canary", || {
+        let found = responding_revisions(&cluster)?;
+        wait::seen(found == ["blue", "green"], || format!("{found:?}"))
+    })?;
     cluster.await_running("web", 4, &[], START_MAX)?;
     let shown = cluster.docker(1, &["service", "inspect", "--pretty", "web"])?;
     ensure_contains(&shown, "canaries of step 1 of 2 are running")?;

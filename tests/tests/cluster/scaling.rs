@@ -13,7 +13,7 @@ use shoal_tests::wait;
 use shoal_tests::web::{at, await_response, create, load, lost, request};
 
 use super::mesh::port;
-use super::{START_MAX, ensure_contains, ours};
+use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("service_autoscales_with_load_and_honors_manual_scaling", scale_by_load),
@@ -30,7 +30,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 
 const POLL: Duration = Duration::from_millis(100);
 /// Timeout for a service's first metrics, which need two samples.
-const METRICS_TIMEOUT: Duration = Duration::from_secs(40);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for scaling to zero: 90 s without clients, plus time to stop the tasks.
 const SCALE_TO_ZERO_TIMEOUT: Duration = Duration::from_secs(150);
 
@@ -84,20 +84,20 @@ fn await_metric(cluster: &Cluster<'_>, of: &str, metric: &str) -> Result<()> {
 
 fn keep_alive_rebalancing(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 1)?;
-    let labels = ["--label", "shoal.scale=1..9", "--label", "shoal.scale.requests=42"];
+    let labels = ["--label", "shoal.scale=1..4", "--label", "shoal.scale.requests=10"];
     create(&cluster, "web", 1, &[&["--publish", "8080:80"], &labels[..]].concat())?;
     await_response(&cluster, 2, 1, 8080)?;
-    // Each client sends ten requests per second.
-    let clients = |count| request(&cluster, 2, &at(1, 8080), &[count, "keep", "period=100"]);
-    let few = clients("clients=4")?;
+    // The clients offer 8 and then 128 requests per second, of which a third needs four tasks.
+    let clients = |count, period| request(&cluster, 2, &at(1, 8080), &[count, "keep", period]);
+    let few = clients("clients=4", "period=500")?;
     await_metric(&cluster, "node=h1", "requests")?;
     cluster.await_running("web", 1, &[], START_MAX)?;
-    let (many, started) = (clients("clients=12")?, Instant::now());
+    let (many, started) = (clients("clients=12", "period=100")?, Instant::now());
     wait::until("connections to reach the new tasks", START_MAX, POLL, || {
         let web = port(&cluster, 1, "web")?;
         wait::seen(web["MovedConnections"].as_u64() > Some(0), || web.to_string())
     })?;
-    eprintln!("new tasks received traffic {:?} after the load quadrupled", started.elapsed());
+    eprintln!("new tasks received traffic {:?} after the load grew", started.elapsed());
     // If the first sample covered only part of the load, the autoscaler adds the last task later,
     // based on the one-minute mean.
     cluster.await_running("web", 4, &[], METRICS_TIMEOUT * 3)?;
@@ -157,13 +157,10 @@ fn wake_from_zero(lab: &mut Lab, peer: Peer) -> Result<()> {
     let off = ["--label-rm", "shoal.scale", "--label-rm", "shoal.scale.requests", "--replicas", "0"];
     cluster.docker(1, &[&["service", "update", "--detach"], &off[..], &["web"]].concat())?;
     cluster.await_running("web", 0, &[], START_MAX)?;
-    let started = Instant::now();
-    let stats = load(&cluster, 1, &at(2, 8080), &["requests=1"])?;
-    ensure!(
-        lost(&stats) > 0 && started.elapsed() < Duration::from_secs(10),
-        "expected the request to fail quickly without autoscaling: {stats}"
-    );
-    Ok(())
+    eventually("a request to fail without being held", || {
+        let stats = load(&cluster, 1, &at(2, 8080), &["requests=1"])?;
+        wait::seen(lost(&stats) > 0 && stats["slowest_ms"].as_u64() < Some(2_000), || stats.to_string())
+    })
 }
 
 fn roll_back_errors(lab: &mut Lab, peer: Peer) -> Result<()> {

@@ -11,7 +11,8 @@
 //! - `ask URL` sends one request and fails without a response.
 //! - `echo` and `shout` are a UDP server and client.
 //! - `mingle` sends to several UDP servers from one socket.
-//! - `stream` sends datagrams repeatedly from one socket.
+//! - `stream` sends datagrams repeatedly from one socket, and finally waits for a reply, unless it
+//!   is `one-way`.
 //! - `sink` prints the source addresses of datagrams without responding.
 //! - `lookup` prints the addresses of a name.
 
@@ -28,6 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use shoal_tests::wait::TIMEOUT_MIN;
 
 const PROXY_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Content of large response bodies.
@@ -38,6 +40,8 @@ const BODY_KEPT_MAX: usize = 64 << 10;
 const IDLE_MAX: usize = 64;
 /// Connect and read timeout, after which a request counts as lost.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time after which a datagram that is sent only once counts as lost.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -51,18 +55,19 @@ fn main() -> Result<()> {
         ["sink", port] => sink(port.parse()?),
         ["shout", addr, count] => send_datagrams(addr, count.parse()?),
         ["mingle", port, addrs @ ..] => send_from_one_socket(port.parse()?, addrs),
-        ["stream", addr, "eof"] => {
+        ["stream", addr, end @ ("eof" | "one-way")] => {
             let ended = input_ended()?;
-            stream(addr, || !ended.load(Ordering::Relaxed))
+            let timeout = if *end == "eof" { TIMEOUT_MIN } else { Duration::ZERO };
+            stream(addr, timeout, || !ended.load(Ordering::Relaxed))
         }
         ["stream", addr, seconds] => {
             let (started_at, time) = (Instant::now(), Duration::from_secs(seconds.parse()?));
-            stream(addr, || started_at.elapsed() < time)
+            stream(addr, TIMEOUT_MIN, || started_at.elapsed() < time)
         }
         ["lookup", name] => lookup(name),
         ["load", url, flags @ ..] => Load::read(url, flags)?.run(),
         _ => bail!(
-            "usage: traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [period=MS] [each]"
+            "usage: traffic serve PORT | hold PORT | relay PORT ADDR | ask URL | echo PORT | sink PORT | shout ADDR N | mingle PORT ADDR… | stream ADDR SECONDS|eof|one-way | lookup NAME | load http://HOST:PORT/PATH [clients=N] [requests=N|seconds=N|until=eof] [keep] [pause=MS] [period=MS] [each]"
         ),
     }
 }
@@ -253,13 +258,15 @@ fn send_datagrams(addr: &str, count: usize) -> Result<()> {
         let socket = UdpSocket::bind(any)?;
         // Accept replies only from the exact destination address.
         socket.connect(addr)?;
-        socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         // Make the datagram larger than the path MTU.
         let text = format!("{number} {}", "x".repeat(3000));
         socket.send(text.as_bytes())?;
         let mut buffer = [0; 65_535];
         let count = match socket.recv(&mut buffer) {
             Ok(count) => count,
+            // The remaining datagrams count as lost, so that the timeouts do not add up.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
             Err(error) => {
                 refused += usize::from(error.kind() == io::ErrorKind::ConnectionRefused);
                 continue;
@@ -284,7 +291,7 @@ fn send_datagrams(addr: &str, count: usize) -> Result<()> {
 /// client address observed by each server that replied correctly.
 fn send_from_one_socket(port: u16, addrs: &[&str]) -> Result<()> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?;
-    socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let mut buffer = [0; 2048];
     let mut all = serde_json::Map::new();
     for addr in addrs {
@@ -303,33 +310,48 @@ fn send_from_one_socket(port: u16, addrs: &[&str]) -> Result<()> {
 
 /// Sends datagrams from one socket while `should_continue` returns true. Prints JSON statistics,
 /// including the servers that replied and the client addresses that they observed.
-fn stream(addr: &str, should_continue: impl Fn() -> bool) -> Result<()> {
+///
+/// It then continues for at most `timeout`, until a new datagram is echoed. `last` names the server
+/// of that reply, and is null without one.
+fn stream(addr: &str, timeout: Duration, should_continue: impl Fn() -> bool) -> Result<()> {
     let addr: SocketAddr = addr.parse()?;
     let socket = UdpSocket::bind(if addr.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(addr)?;
     socket.set_read_timeout(Some(Duration::from_millis(100)))?;
-    let (mut responded, mut lost, mut last) = (0, 0, String::new());
+    let (mut responded, mut lost, mut refused) = (0, 0, 0);
     let (mut servers, mut seen) = (BTreeMap::<_, u64>::new(), BTreeMap::<_, u64>::new());
     let (mut last_reply, mut longest) = (Instant::now(), Duration::ZERO);
-    while should_continue() {
+    let (mut ended_at, mut last) = (None::<Instant>, None);
+
+    while last.is_none() && ended_at.is_none_or(|at| at.elapsed() < timeout) {
         std::thread::sleep(Duration::from_millis(10));
+        if ended_at.is_none() && !should_continue() {
+            ended_at = Some(Instant::now());
+        }
+
+        let text = if ended_at.is_some() { "end" } else { "on" };
         let mut buffer = [0; 2048];
         // A refused datagram surfaces as an error on the next call and counts as lost.
-        let Ok(count) = socket.send(b"on").and_then(|_| socket.recv(&mut buffer)) else {
-            lost += 1;
-            continue;
+        let count = match socket.send(text.as_bytes()).and_then(|_| socket.recv(&mut buffer)) {
+            Ok(count) => count,
+            Err(error) => {
+                lost += 1;
+                refused += usize::from(error.kind() == io::ErrorKind::ConnectionRefused);
+                continue;
+            }
         };
+
         longest = longest.max(last_reply.elapsed());
         last_reply = Instant::now();
         responded += 1;
         let reply = String::from_utf8_lossy(&buffer[..count]).into_owned();
-        let (server, client, _) = echoed(&reply).context("invalid reply from the UDP echo server")?;
-        last = server.to_owned();
+        let (server, client, payload) = echoed(&reply).context("invalid reply from the UDP echo server")?;
+        last = (payload == "end").then(|| server.to_owned());
         *seen.entry(client.to_owned()).or_default() += 1;
-        *servers.entry(last.clone()).or_default() += 1;
+        *servers.entry(server.to_owned()).or_default() += 1;
     }
     let longest = longest.max(last_reply.elapsed()).as_millis();
-    let stats = serde_json::json!({"answered": responded, "lost": lost, "last": last, "servers": servers, "seen": seen, "longest_ms": longest});
+    let stats = serde_json::json!({"answered": responded, "lost": lost, "refused": refused, "last": last, "servers": servers, "seen": seen, "longest_ms": longest});
     print_line(stats);
     Ok(())
 }
@@ -468,10 +490,7 @@ impl Load {
     fn client(&self, given: &AtomicU64, tally: &Mutex<Tally>) {
         let mut open = None;
         let mut mine = Tally::default();
-        while self.until.is_none_or(|until| Instant::now() < until)
-            && self.eof.as_ref().is_none_or(|ended| !ended.load(Ordering::Relaxed))
-            && given.fetch_add(1, Ordering::Relaxed) < self.requests
-        {
+        while given.fetch_add(1, Ordering::Relaxed) < self.requests {
             let started = Instant::now();
             match self.one(&mut open) {
                 Ok(body) => {
@@ -491,6 +510,13 @@ impl Load {
             }
             mine.slowest = mine.slowest.max(started.elapsed());
             std::thread::sleep(self.pause.max(self.period.saturating_sub(started.elapsed())));
+
+            // This check comes last, so that even a client that starts late sends a request.
+            if self.until.is_some_and(|until| Instant::now() >= until)
+                || self.eof.as_ref().is_some_and(|ended| ended.load(Ordering::Relaxed))
+            {
+                break;
+            }
         }
         let mut all = tally.lock();
         all.responded += mine.responded;

@@ -27,7 +27,7 @@ def container(command, node, network):
 
 def fetch_through_localhost():
     assert web.get_container_host_ip() == "localhost"
-    connection = http.client.HTTPConnection("localhost", web.get_exposed_port(80), timeout=5)
+    connection = http.client.HTTPConnection("localhost", web.get_exposed_port(80), timeout=30)
     connection.request("GET", "/")
     assert connection.getresponse().read() == b"hello\n"
 

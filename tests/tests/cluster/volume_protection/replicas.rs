@@ -82,7 +82,7 @@ pub(super) fn consistency(lab: &mut Lab, peer: Peer) -> Result<()> {
     let check = |dir: &Path| check_ledger(&dir.join("one"), &dir.join("two")).map(drop);
     check_points(&cluster, &["one", "two"], count, check)?;
     shoal(&cluster, "service update --detach --label-add=shoal.volume.pause=off ledger")?;
-    let error = check_points(&cluster, &["one", "two"], 10, check)
+    let error = check_points(&cluster, &["one", "two"], 50, check)
         .err()
         .context("the check passes without a pause")?;
     ensure_contains(&error.to_string(), "is inconsistent")
