@@ -333,6 +333,8 @@ fn udp_traffic(lab: &mut Lab, peer: Peer) -> Result<()> {
 /// Checks that continuously active UDP flows move to the remaining task, through both a published
 /// port and a virtual IP.
 fn udp_flows_during_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
+    const VIA_PORT: &str = "via the published port";
+
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     let one_each = ["--network", "back", "--replicas-max-per-node", "1", "--label", "shoal.drain=5s"];
@@ -366,7 +368,7 @@ fn udp_flows_during_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut all = Vec::new();
     for _ in 0..12 {
         all.push(("via the virtual IP", by_virtual_address()?));
-        all.push(("via the published port", through_port()?));
+        all.push((VIA_PORT, through_port()?));
     }
     std::thread::sleep(POLL * 20);
     // Drain the remote task's node. If the task were local, the clients' engine would clean up the
@@ -382,6 +384,9 @@ fn udp_flows_during_drain(lab: &mut Lab, peer: Peer) -> Result<()> {
         println!("{route}: {stats}");
         lasts.insert(stats["last"].as_str().unwrap_or_default().to_owned());
         ensure!(stats["last"].is_string(), "a flow {route} gets no replies after the drain: {stats}");
+        // `lost` includes late replies. A virtual IP may refuse if h1 learns of the drain late.
+        ensure!(route != VIA_PORT || stats["refused"] == 0, "a flow {route} was refused: {stats}");
+
         let servers = stats["servers"].as_object().map_or(0, serde_json::Map::len);
         *moved.entry(route).or_insert(0) += usize::from(servers == 2);
     }
