@@ -3,10 +3,12 @@
 use shoal_agent::attach::takeover_warning;
 use shoal_agent::mesh::{hostname_warning, is_behind_traefik};
 use shoal_model::labels::{
-    SCALE, ScaleOptions, Strategy, container_label_warning, read_only_socket_warning, rollout_label_warning,
-    start_first_warning,
+    GATEWAY, SCALE, ScaleOptions, Strategy, container_label_warning, read_only_socket_warning,
+    rollout_label_warning, start_first_warning,
 };
-use shoal_model::{EndpointMode, MountKind, Service, ServiceId, ServiceSpec, TaskSpec, Timestamp};
+use shoal_model::{
+    EndpointMode, MountKind, NetworkSpec, Service, ServiceId, ServiceSpec, TaskSpec, Timestamp,
+};
 use shoal_state::store::State;
 use shoal_state::{ingress, protection, tenancy};
 
@@ -19,6 +21,7 @@ pub(super) fn collect<const N: usize>(
     spec: &ServiceSpec,
     specific: [Option<String>; N],
 ) -> Vec<String> {
+    let networks = spec.task.networks.iter().filter_map(|it| state.network(it.network));
     let general = [
         start_first_warning(spec),
         hostname_warning(state, spec),
@@ -26,6 +29,7 @@ pub(super) fn collect<const N: usize>(
         rollout_label_warning(spec),
         read_only_socket(spec),
         takeover_warning(state, spec),
+        ineffective_gateway(spec, networks.map(|it| &it.spec)),
     ];
 
     let owner = tenancy::service_owner(state, state.service(id).map(AsRef::as_ref), spec);
@@ -46,6 +50,27 @@ fn read_only_socket(spec: &ServiceSpec) -> Option<String> {
     mounts
         .filter(|it| it.kind == MountKind::Bind && it.read_only)
         .find_map(|it| read_only_socket_warning(&it.source))
+}
+
+/// Returns a warning if a gateway in `networks` cannot route one of its subnets.
+fn ineffective_gateway<'a>(
+    spec: &ServiceSpec,
+    networks: impl IntoIterator<Item = &'a NetworkSpec>,
+) -> Option<String> {
+    let subnets = GATEWAY.stored(&spec.labels)?;
+    let overlays: Vec<_> = networks.into_iter().filter(|it| it.kind.is_overlay()).collect();
+    if overlays.is_empty() {
+        return Some(format!("{GATEWAY} has no effect without an overlay network: add that of its clients"));
+    }
+
+    subnets.iter().find_map(|subnet| {
+        let network = overlays.iter().find(|it| it.pools.iter().any(|pool| pool.subnet.contains(subnet)))?;
+        Some(format!(
+            "{GATEWAY} has no effect for {subnet}, which belongs to network {}: list the subnets behind \
+             the gateway, or give the network another subnet",
+            network.name
+        ))
+    })
 }
 
 /// Returns a warning for a scheduled job, because the Docker CLI waits for a new job to finish.
@@ -119,4 +144,27 @@ fn delayed_by_traefik(state: &State, spec: &ServiceSpec) -> Option<&'static str>
     }
     let can_fail_over = spec.mode.slots().is_none_or(|slots| slots > 1) && state.nodes().nth(1).is_some();
     can_fail_over.then_some("a node failure")
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_model::Pool;
+    use shoal_state::testkit;
+
+    use super::*;
+
+    #[test]
+    fn gateway_that_cannot_route_causes_a_warning() {
+        let pools = vec![Pool::new("10.20.0.0/24".parse().unwrap(), None).unwrap()];
+        let back = [NetworkSpec { name: "back".into(), pools, ..NetworkSpec::default() }];
+        let warning = |subnets: &str, networks: &[NetworkSpec]| {
+            let mut spec = testkit::service(1, "vpn").spec;
+            spec.labels.insert(GATEWAY.key.into(), subnets.into());
+            ineffective_gateway(&spec, networks)
+        };
+
+        assert_eq!(warning("192.168.7.0/24,0.0.0.0/0", &back), None);
+        assert!(warning("192.168.7.0/24", &[]).unwrap().contains("without an overlay network"));
+        assert!(warning("192.168.7.0/24,10.20.0.0/24", &back).unwrap().contains("belongs to network back"));
+    }
 }
