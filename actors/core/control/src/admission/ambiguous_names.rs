@@ -34,14 +34,20 @@ pub(super) fn warnings(state: &State, owner: Option<&Tenant>, spec: &ServiceSpec
     let others = members(clients.into_iter().flat_map(networks).collect());
 
     let conflicts = conflicts(spec, &others, is_overlay).into_iter();
-    conflicts
-        .map(|(name, [one, other])| {
-            format!(
-                "the name {name:?} is ambiguous, because services {one} and {other} both have it: tasks \
-                 prefer their own stack's service, and other clients should use the full name"
-            )
-        })
-        .collect()
+    conflicts.map(|(name, services)| describe(&name, services)).collect()
+}
+
+fn describe(name: &str, [one, other]: [&str; 2]) -> String {
+    let advice = if one.eq_ignore_ascii_case(name) || other.eq_ignore_ascii_case(name) {
+        "can reach either, so rename one of them"
+    } else {
+        "should use the full name"
+    };
+
+    format!(
+        "the name {name:?} is ambiguous, because services {one} and {other} both have it: tasks prefer \
+         their own stack's service, and other clients {advice}"
+    )
 }
 
 /// Returns the names that some service finds in several stacks, each with two of its services.
@@ -155,6 +161,12 @@ mod tests {
         let overlays = BTreeSet::from([1, 2].map(NetworkId::from_u128));
         assert!(all_conflicts(&[&shop, &blog], &overlays).is_empty());
         assert_eq!(all_conflicts(&[&shop, &blog, &client], &overlays), expected);
+    }
+
+    #[test]
+    fn ambiguous_full_name_needs_renaming() {
+        assert!(describe("db", ["shop_db", "blog_db"]).ends_with("use the full name"));
+        assert!(describe("db", ["shop_db", "DB"]).ends_with("rename one of them"));
     }
 
     #[test]
