@@ -41,18 +41,19 @@ fn quorum(mut check: Check, member: &MemberFacts) -> Vec<Finding> {
             check.or_ok(format!("{role}, connected to the leader {leader}"))
         }
         Err(error) => {
-            let cause = match member.blocked_path {
-                Some(path @ BlockedPath::Outbound { .. }) => path.cause(),
-                _ => error.clone(),
-            };
-            check.fail(
-                with_cause("the node has no connection to a leader", &cause),
-                format!(
-                    "Start or reconnect managers: a leader needs {} of {managers}. If they are lost, see \
-                     operations/quorum-recovery.md in the documentation",
-                    managers / 2 + 1
-                ),
+            let restore = format!(
+                "Start or reconnect managers: a leader needs {} of {managers}. If they are lost, see \
+                 operations/quorum-recovery.md in the documentation",
+                managers / 2 + 1
             );
+            let (cause, remedy) = match member.blocked_path {
+                Some(path @ BlockedPath::Outbound { .. }) => {
+                    (path.cause(), format!("{}. {restore}", path.remedy()))
+                }
+                _ => (error.clone(), restore),
+            };
+
+            check.fail(with_cause("the node has no connection to a leader", &cause), remedy);
             check.into_problems()
         }
     }

@@ -214,6 +214,7 @@ fn silent_managers_explain_missing_leader() {
     }));
 
     assert!(matches!(&found[..], [one] if one.contains("UDP port 2377 is blocked")), "{found:?}");
+    assert!(found[0].contains("Allow UDP (not TCP) port 2377"), "{found:?}");
 }
 
 #[test]
