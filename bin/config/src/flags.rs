@@ -7,6 +7,10 @@ use super::keys::Key;
 /// The Shoal daemon: runs a cluster's containers on this host and can act as a manager.
 ///
 /// Without --init or --join, a new node waits for an `init` or `join` request on its API.
+///
+/// `node docker-socket [OPTIONS]` runs a relay instead, so that `docker` on this host reaches the
+/// cluster. Run it as root, with the daemon's options. It serves the socket in --engine until it is
+/// stopped. With systemd, use `systemctl enable --now shoal-docker-socket`.
 #[derive(Debug, Parser)]
 #[command(name = "node", version, max_term_width = 110)]
 #[command(

@@ -243,6 +243,11 @@ fn help_lists_flag_and_variable_of_every_setting() {
 }
 
 #[test]
+fn help_describes_the_socket_relay() {
+    assert!(command().render_long_help().to_string().contains("node docker-socket"));
+}
+
+#[test]
 fn docs_list_flag_variable_and_key_of_every_setting() {
     let page = include_str!("../../../docs/reference/configuration.md");
     for (name, variable) in node_config::documented_names() {

@@ -48,6 +48,8 @@ impl Takeover {
         let listener = UnixListener::bind(&takeover.own)?;
         if takeover.new_socket().is_some() {
             takeover.exchange()?;
+        } else {
+            tracing::info!(path = %path.display(), "waiting for the engine to create its socket");
         }
         Ok((takeover, listener))
     }

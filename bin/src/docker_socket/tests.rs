@@ -40,6 +40,18 @@ async fn socket_is_replaced_and_restored_with_its_permissions() {
 }
 
 #[tokio::test]
+async fn missing_socket_is_logged() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    let subscriber = tracing_subscriber::fmt().with_writer(fs::File::create(&log).unwrap()).finish();
+    let _guard = tracing::subscriber::set_default(subscriber);
+
+    let _relay = Takeover::start(&dir.path().join("typo.sock")).unwrap();
+
+    assert!(fs::read_to_string(log).unwrap().contains("typo.sock"));
+}
+
+#[tokio::test]
 async fn socket_of_a_restarted_engine_is_replaced() {
     let (_dir, path, _engine) = engine();
     let (mut takeover, _listener) = Takeover::start(&path).unwrap();
