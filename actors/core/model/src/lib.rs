@@ -7,6 +7,7 @@
 //! - [`one_off`]: the jobs that run one command with the settings of a service.
 //! - [`ingress`]: the HTTP routes that services declare.
 //! - [`release`]: the deployment of a stack as one unit.
+//! - [`preview`]: the names and restrictions of a stack's temporary copies.
 //! - [`problems`]: the registry of everything that can need an operator's attention.
 //! - [`fair`]: the division of a shared budget between its owners.
 //! - [`host`]: the checks of a host's disks and engine.
@@ -29,6 +30,7 @@ pub mod labels;
 pub mod node_address;
 mod objects;
 pub mod one_off;
+pub mod preview;
 pub mod problems;
 pub mod release;
 pub mod suggest;

@@ -159,6 +159,7 @@ pub(crate) fn tenants() -> Vec<u8> {
         limits: Quota::ALL.into_iter().filter(|quota| *quota < Quota::Uploads).zip(1..).collect(),
         version: 0,
         created_at: Timestamp(3),
+        previews: None,
     };
     let write = Write::Tenant(tenant.into());
     let mut state = State::default();
@@ -259,6 +260,17 @@ pub(crate) fn feed() -> Vec<u8> {
     ];
     let changes = changes.map(|(key, record)| (key, record.map(Arc::new))).into();
     bytes(&(FeedRequest { min_index: 7 }, FeedUpdate { changes, completes: Some(8) }))
+}
+
+pub(crate) fn tenant_of_previews() -> Vec<u8> {
+    use shoal_state::tenancy::{PreviewSettings, Tenant};
+    let tenant = Tenant::for_previews(PreviewSettings {
+        parent: "shop".into(),
+        domain: "a.test".into(),
+        count_max: 2,
+        lifetime: Duration::from_secs(3),
+    });
+    codec::encode(&tenant, ShoalVersion::new(0, 4)).unwrap()
 }
 
 pub(crate) fn user_with_several_tenants() -> Vec<u8> {

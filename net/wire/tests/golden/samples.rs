@@ -219,6 +219,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("users and audit records", users_and_audit_records()),
         ("user with several tenants", user_with_several_tenants()),
         ("tenants", tenants()),
+        ("tenant of previews", tenant_of_previews()),
         ("ingress", ingress::ingress()),
         ("ingress import of 0.4", ingress::imported()),
         ("ingress_tls", ingress::tls()),

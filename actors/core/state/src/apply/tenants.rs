@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_model::{Confinement, ContentKind, ObjectId, Service};
+use shoal_model::{ContentKind, ObjectId, Service};
 
 use super::{ApplyError, Applying};
 use crate::releases::handed_over;
@@ -24,12 +24,11 @@ impl Applying<'_> {
 
         tenant.created_at = old.map_or(self.at, |old| old.created_at);
         tenant.version += 1;
-        let confinement = tenancy::confinement(&tenant);
 
         for removal in tenancy::history_removals(self.state, &tenant) {
             self.write(removal)?;
         }
-        if let Some(obstacle) = tenancy::register(self.state, tenant).into_iter().next() {
+        if let Some(obstacle) = tenancy::register(self.state, tenant.clone()).into_iter().next() {
             return Err(conflict(ConflictCause::Obstacle { problem: obstacle.problem }).into());
         }
         // Nodes must learn about changed grants.
@@ -41,7 +40,7 @@ impl Applying<'_> {
             self.discard_stack_file(stack)?;
         }
         kept.into_iter().for_each(|release| self.state.releases.insert(release));
-        self.update_confinement(&confinement);
+        self.update_confinement(&tenant);
         Ok(())
     }
 
@@ -59,16 +58,17 @@ impl Applying<'_> {
 
     /// Replaces the restrictions in the specs of a tenant's services. This applies to new tasks,
     /// and is not an update. An adopted service stays as it is.
-    fn update_confinement(&mut self, confinement: &Arc<Confinement>) {
+    fn update_confinement(&mut self, tenant: &Tenant) {
         let tenants = self.state.tenants.clone();
-        for object in tenants.objects(&confinement.tenant) {
+        for object in tenants.objects(&tenant.name) {
             let ObjectId::Service(id) = object else { continue };
             let Some(mut service) = self.state.service(id).cloned() else { continue };
 
+            let confinement = tenancy::confinement(tenant, &service.spec.name);
             let Service { spec, previous_spec, .. } = Arc::make_mut(&mut service);
             for revision in previous_spec.iter_mut().chain([spec]) {
-                if revision.task.confinement.as_ref().is_some_and(|old| old != confinement) {
-                    Arc::make_mut(&mut revision.task).confinement = Some(Arc::clone(confinement));
+                if revision.task.confinement.as_ref().is_some_and(|old| *old != confinement) {
+                    Arc::make_mut(&mut revision.task).confinement = Some(Arc::clone(&confinement));
                 }
             }
 
@@ -111,9 +111,12 @@ impl Applying<'_> {
 
 /// Requires that a write is based on the stored tenant, and that a removed tenant has no users.
 fn check_change(state: &State, tenant: &Tenant) -> Result<(), ConflictCause> {
-    let stored_version = state.tenants.get(&tenant.name).map_or(0, |old| old.version);
-    if tenant.version != stored_version {
+    let old = state.tenants.get(&tenant.name);
+    if tenant.version != old.map_or(0, |old| old.version) {
         return Err(ConflictCause::Outdated);
+    }
+    if let Some(old) = old {
+        tenancy::check_preview_change(state, old, tenant)?;
     }
 
     let users = state.users_of(&tenant.name);

@@ -15,7 +15,7 @@ use super::passthrough::restrict_middlewares;
 use super::{Action, HttpRoute, Upstream, users_file};
 use crate::store::State;
 use crate::store::weight::weigh;
-use crate::tables::tenancy::Tenant;
+use crate::tables::tenancy::{PreviewSettings, Tenant};
 
 /// Maximum number of names that a route's middlewares and their chains may refer to.
 pub(super) const MIDDLEWARES_MAX: usize = 32;
@@ -110,6 +110,10 @@ impl<'a> Scope<'a> {
             None => true,
         };
 
+        // CAs limit new names, and browsers reject a wildcard directly below a top-level domain.
+        let previews = self.owner.and_then(|tenant| tenant.previews.as_ref());
+        let shared = previews.filter(|it| it.domain.contains('.')).map(PreviewSettings::wildcard);
+
         let mut route = HttpRoute {
             service: service.map(|service| service.id),
             name: router.name.clone(),
@@ -120,7 +124,7 @@ impl<'a> Scope<'a> {
             is_https: router.is_https,
             plain: router.plain,
             is_passthrough: router.is_passthrough,
-            wildcards: router.wildcards.iter().filter(is_used).cloned().collect(),
+            wildcards: router.wildcards.iter().chain(&shared).filter(is_used).cloned().collect(),
             action: self.action(service, router).map_err(|error| error.to_string()),
         };
 

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, str};
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use shoal_model::{ObjectId, Outbound, ParseOutboundError, Quoted, Timestamp};
+use shoal_model::fields::Since;
+use shoal_model::{ObjectId, Outbound, ParseOutboundError, Quoted, Timestamp, preview};
 
 use crate::difference::Difference;
 
@@ -27,6 +29,30 @@ pub struct Tenant {
     pub version: u64,
     /// Set by `apply`. It distinguishes the tenant from a removed one with the same name.
     pub created_at: Timestamp,
+    /// If set, the tenant also owns every stack `TENANT-NAME`. `stacks` then has only the tenant's
+    /// name, for the secrets, configs and networks that the previews share.
+    #[serde(with = "Since::<4>")]
+    pub previews: Option<PreviewSettings>,
+}
+
+/// The settings of a stack's previews.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviewSettings {
+    /// The stack of which the previews are copies.
+    pub parent: String,
+    /// The domain below which their hosts are.
+    pub domain: String,
+    pub count_max: u32,
+    /// The time from a preview's last release to its removal.
+    pub lifetime: Duration,
+}
+
+impl PreviewSettings {
+    /// Returns the wildcard that covers the hosts of all previews.
+    #[must_use]
+    pub fn wildcard(&self) -> String {
+        format!("*.{}", self.domain)
+    }
 }
 
 /// The right to use something that is shared. The text form is `KIND:VALUE`, such as `port:8080`.
@@ -106,6 +132,48 @@ pub(crate) fn matches(pattern: &str, text: &str) -> bool {
 }
 
 impl Tenant {
+    /// Returns a new tenant for the previews of a stack.
+    #[must_use]
+    pub fn for_previews(settings: PreviewSettings) -> Self {
+        let name = preview::tenant_name(&settings.parent);
+        Self { stacks: [name.clone()].into(), name, ..Self::default() }.with_previews(settings)
+    }
+
+    /// Replaces the settings of the previews, and the grant of their domain.
+    #[must_use]
+    pub fn with_previews(mut self, settings: PreviewSettings) -> Self {
+        if let Some(old) = &self.previews {
+            self.grants.remove(&TenantGrant::Host(old.wildcard()));
+        }
+        self.grants.insert(TenantGrant::Host(settings.wildcard()));
+
+        Self { previews: Some(settings), ..self }
+    }
+
+    /// Returns whether the tenant owns a stack, which need not exist.
+    #[must_use]
+    pub fn has_stack(&self, stack: &str) -> bool {
+        self.stacks.contains(stack) || self.preview_name(stack).is_some()
+    }
+
+    /// Returns the name of the tenant's preview that has this stack.
+    #[must_use]
+    pub fn preview_name<'a>(&self, stack: &'a str) -> Option<&'a str> {
+        let name = stack.strip_prefix(self.name.as_str())?.strip_prefix('-')?;
+        (self.previews.is_some() && stack.len() < PREFIX_BYTES_MAX && preview::is_name(name)).then_some(name)
+    }
+
+    /// Returns the stack of the tenant's preview whose prefix an object's or a volume's name has.
+    #[must_use]
+    pub fn preview_of<'a>(&self, name: &'a str) -> Option<&'a str> {
+        stacks_in(name).find(|stack| self.preview_name(stack).is_some())
+    }
+
+    /// Returns the start of the stacks of all previews.
+    pub(crate) fn preview_prefix(&self) -> Option<String> {
+        self.previews.as_ref().map(|_| format!("{}-", self.name))
+    }
+
     #[must_use]
     pub fn limit(&self, quota: Quota) -> u64 {
         if !self.has_quota(quota) {
@@ -135,7 +203,7 @@ impl Tenant {
     }
 
     pub(crate) fn has_name(&self, name: &str) -> bool {
-        self.names().any(|pattern| matches(&pattern, name))
+        self.names().any(|pattern| matches(&pattern, name)) || self.preview_of(name).is_some()
     }
 
     /// Returns whether a host name or wildcard is granted. A stack's prefix does not count, because
@@ -216,6 +284,12 @@ impl str::FromStr for TenantGrant {
     }
 }
 
+/// Returns the stacks whose prefix `name` would have, the shortest first.
+fn stacks_in(name: &str) -> impl Iterator<Item = &str> {
+    let ends = name.match_indices('_').map(|(end, _)| end).take_while(|end| *end < PREFIX_BYTES_MAX);
+    ends.map(move |end| &name[..end])
+}
+
 fn is_plain_name(name: &str) -> bool {
     (1..=GRANTED_NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-/".contains(&byte))
@@ -275,15 +349,27 @@ impl Tenants {
     /// Returns the tenant whose prefix `name` has. Ignores case, as DNS and the catalog do.
     #[must_use]
     pub fn reserving(&self, name: &str) -> Option<&Tenant> {
-        let ends = name.match_indices('_').map(|(end, _)| end).take_while(|end| *end < PREFIX_BYTES_MAX);
-        let mut claims = ends.map(|end| Claim::Stack(name[..end].to_ascii_lowercase()));
+        stacks_in(name).find_map(|stack| self.claiming(stack).or_else(|| self.claiming_as_preview(stack)))
+    }
 
-        self.get(claims.find_map(|claim| self.claims.get(&claim))?)
+    fn claiming(&self, stack: &str) -> Option<&Tenant> {
+        self.get(self.claims.get(&Claim::Stack(stack.to_ascii_lowercase()))?)
+    }
+
+    fn claiming_as_preview(&self, stack: &str) -> Option<&Tenant> {
+        let mut tenants = stack.match_indices('-').filter_map(|(end, _)| self.claiming(&stack[..end]));
+        tenants.find(|tenant| tenant.previews.is_some())
+    }
+
+    /// Returns the tenant that owns the previews of the stack `parent`, if they are enabled.
+    #[must_use]
+    pub fn of_previews(&self, parent: &str) -> Option<&Tenant> {
+        self.get(&preview::tenant_name(parent)).filter(|tenant| tenant.previews.is_some())
     }
 
     #[must_use]
     pub fn of_stack(&self, stack: &str) -> Option<&Tenant> {
-        self.reserving(&format!("{stack}_")).filter(|tenant| tenant.stacks.contains(stack))
+        self.reserving(&format!("{stack}_")).filter(|tenant| tenant.has_stack(stack))
     }
 
     pub(crate) fn of_port(&self, port: u16) -> Option<&Tenant> {

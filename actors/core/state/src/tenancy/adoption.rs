@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_model::ingress::{Declaration, traefik_hosts};
-use shoal_model::labels::{Labels, STACK_LABEL, stack_of};
-use shoal_model::{ContentKind, ObjectId, Service, ServiceSpec, Timestamp};
+use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::{ObjectId, Service, ServiceSpec, Timestamp};
 
 use super::check::{Check, Problem};
+use super::objects::{Described, describe, objects};
 use super::profile::content_grant;
 use super::{confine, usage, volumes};
 use crate::releases::ReleaseWrite;
@@ -34,46 +35,6 @@ impl Obstacle {
     }
 }
 
-/// An object that can have an owner.
-pub(super) struct Described<'a> {
-    /// The noun for the object in messages and commands, such as `service`.
-    kind: &'static str,
-    pub(super) name: &'a str,
-    labels: &'a Labels,
-}
-
-/// Returns `None` if the object does not exist or cannot have an owner.
-pub(super) fn describe(state: &State, object: ObjectId) -> Option<Described<'_>> {
-    match object {
-        ObjectId::Service(id) => {
-            let spec = &state.service(id)?.spec;
-            Some(Described { kind: "service", name: &spec.name, labels: &spec.labels })
-        }
-        ObjectId::Network(id) => {
-            let spec = &state.network(id)?.spec;
-            Some(Described { kind: "network", name: &spec.name, labels: &spec.labels })
-        }
-        ObjectId::Content(id) => {
-            let spec = &state.content(id)?.spec;
-            let kind = match spec.kind {
-                ContentKind::Secret => "secret",
-                ContentKind::Config => "config",
-            };
-            Some(Described { kind, name: &spec.name, labels: &spec.labels })
-        }
-        _ => None,
-    }
-}
-
-/// Returns all objects that can have an owner.
-fn objects(state: &State) -> impl Iterator<Item = ObjectId> {
-    let services = state.services.keys().map(|id| ObjectId::Service(*id));
-    let networks = state.networks.keys().map(|id| ObjectId::Network(*id));
-    let contents = state.contents.keys().map(|id| ObjectId::Content(*id));
-
-    services.chain(networks).chain(contents)
-}
-
 /// Returns the grant with which a tenant can use a network, secret or config.
 fn grant_for(state: &State, object: ObjectId) -> Option<TenantGrant> {
     match object {
@@ -83,10 +44,12 @@ fn grant_for(state: &State, object: ObjectId) -> Option<TenantGrant> {
     }
 }
 
-/// Returns the stacks of a new or changed tenant that it does not have in `state`.
+/// Returns the stacks of a new or changed tenant that it does not have in `state`. The tenant of
+/// previews adopts nothing.
 fn gained_stacks<'a>(state: &'a State, tenant: &'a Tenant) -> impl Iterator<Item = &'a String> {
     let old = state.tenants.get(&tenant.name);
-    tenant.stacks.iter().filter(move |stack| old.is_none_or(|old| !old.stacks.contains(*stack)))
+    let adopted = tenant.stacks.iter().filter(move |_| tenant.previews.is_none());
+    adopted.filter(move |stack| old.is_none_or(|old| !old.stacks.contains(*stack)))
 }
 
 fn is_releasing(state: &State, stack: &str) -> bool {
@@ -212,6 +175,11 @@ pub fn register(state: &mut State, tenant: Tenant) -> Vec<Obstacle> {
 
     let before = state.clone();
     state.tenants.put(Arc::new(tenant.clone()));
+    let taken = taken_preview_names(&before, state, &tenant);
+    if !taken.is_empty() {
+        return taken;
+    }
+
     assign_objects(state, &before, &tenant);
 
     if tenant.stacks.is_empty() {
@@ -227,6 +195,38 @@ pub fn register(state: &mut State, tenant: Tenant) -> Vec<Obstacle> {
     new.chain(release_obstacles(&before, &tenant)).collect()
 }
 
+/// Returns what exists under the names that a new tenant of previews reserves. It would be exposed to
+/// the previews, and be deleted with one of them.
+fn taken_preview_names(before: &State, after: &State, tenant: &Tenant) -> Vec<Obstacle> {
+    if tenant.previews.is_none() || before.tenants.get(&tenant.name).is_some() {
+        return Vec::new();
+    }
+
+    let mut taken = BTreeSet::new();
+    for Described { kind, name, labels } in objects(before).filter_map(|object| describe(before, object)) {
+        let is_reserved = after.tenants.reserving(name).is_some_and(|it| it.name == tenant.name);
+        if is_reserved || stack_of(labels).is_some_and(|stack| tenant.has_stack(stack)) {
+            taken.insert((kind, name));
+        }
+    }
+    let deployed = before.releases.stacks().filter(|stack| tenant.has_stack(stack));
+    taken.extend(deployed.map(|stack| ("stack", stack)));
+    taken.extend(volumes::with_prefix_of(before, tenant).into_iter().map(|name| ("volume", name)));
+
+    let obstacle = |(kind, name): (&str, &str)| Obstacle {
+        problem: format!("{kind} {name} has a name that the previews need"),
+        grant: None,
+        remedy: format!("if it is not needed, run `shoal {kind} rm {name}`"),
+    };
+    let upload =
+        before.uploads.iter().find(|upload| tenant.has_stack(&upload.stack)).map(|upload| Obstacle {
+            problem: format!("stack {} has uploaded images", upload.stack),
+            grant: None,
+            remedy: "remove the stack, and wait until its uploads have expired".to_owned(),
+        });
+    taken.into_iter().map(obstacle).chain(upload).collect()
+}
+
 /// Decides for each object of the tenant or the administrators which of them owns it from now on.
 fn assign_objects(state: &mut State, before: &State, tenant: &Tenant) {
     for object in objects(before) {
@@ -237,7 +237,7 @@ fn assign_objects(state: &mut State, before: &State, tenant: &Tenant) {
         let Some(Described { name, labels, .. }) = describe(before, object) else { continue };
 
         let is_owned = match stack_of(labels) {
-            Some(stack) => tenant.stacks.contains(stack),
+            Some(stack) => tenant.has_stack(stack),
             None => {
                 let has_prefix = state.tenants.reserving(name).is_some_and(|it| it.name == tenant.name);
                 let is_granted = || grant_for(before, object).is_some_and(|it| tenant.grants.contains(&it));
@@ -274,13 +274,17 @@ fn discard_denied_rollbacks(state: &mut State, tenant: &str) {
     }
 }
 
+fn reserved_names(tenant: &Tenant) -> impl Iterator<Item = String> {
+    tenant.names().chain(tenant.preview_prefix().map(|prefix| format!("{prefix}*")))
+}
+
 /// Returns the names and ports that another tenant has too.
 fn overlaps(state: &State, tenant: &Tenant) -> Vec<Obstacle> {
     let mut found = Vec::new();
 
     for other in state.tenants.iter().filter(|other| other.name != tenant.name) {
-        let is_shared = |own: &String| other.names().any(|it| matches(own, &it) || matches(&it, own));
-        let names = tenant.names().filter(is_shared);
+        let is_shared = |own: &String| reserved_names(other).any(|it| matches(own, &it) || matches(&it, own));
+        let names = reserved_names(tenant).filter(is_shared);
         let ports = tenant.grants.intersection(&other.grants).filter(|it| matches!(it, TenantGrant::Port(_)));
 
         for claim in names.chain(ports.map(ToString::to_string)) {

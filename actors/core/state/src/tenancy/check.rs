@@ -101,10 +101,29 @@ impl<'a> Check<'a> {
         }
     }
 
+    /// Requires that the name of a preview's object determines its stack, with which it expires.
+    fn preview_identity(&mut self, parent: &str, name: &str, labels: &Labels) {
+        let Some(tenant) = self.owner.filter(|tenant| tenant.previews.is_some()) else { return };
+        let stack = tenant.preview_of(name).unwrap_or(&tenant.name);
+
+        if !name.starts_with(&format!("{stack}_")) {
+            let problem =
+                format!("expected the prefix {stack}-NAME_, in which NAME is a lowercase DNS label");
+            self.deny(&format!("{parent}Name"), &problem, NO_UNDO);
+        } else if stack_of(labels).is_some_and(|labeled| labeled != stack) {
+            self.forbid(
+                &format!("{parent}Labels.{STACK_LABEL}"),
+                &format!("a stack other than {stack}"),
+                NO_UNDO,
+            );
+        }
+    }
+
     /// Requires that an object's name and stack label agree with its owner. `parent` precedes the
     /// names of the fields.
     pub(super) fn identity(&mut self, parent: &str, name: &str, labels: &Labels) {
         self.unreserved(&format!("{parent}Name"), name, NO_UNDO);
+        self.preview_identity(parent, name, labels);
 
         let field = format!("{parent}Labels.{STACK_LABEL}");
         let Some(stack) = stack_of(labels) else {

@@ -44,12 +44,19 @@ pub(super) enum Denial {
         name = .quota.name()
     )]
     QuotaExceeded { tenant: String, quota: Quota, limit: u64, used: u64, request: u64 },
+    #[error(
+        "maximum number of previews of stack {parent} reached ({count_max}): remove one with `shoal preview rm \
+         {parent} NAME` (an administrator can run `shoal preview enable {parent} --max COUNT`)"
+    )]
+    TooManyPreviews { parent: String, count_max: u32 },
 }
 
 impl Denial {
     pub(super) fn not_owner(state: &State, author: &str) -> Self {
-        let stacks = state.tenants.get(author).into_iter().flat_map(|tenant| &tenant.stacks);
-        let prefixes = stacks.map(|stack| format!("{stack}_")).collect();
+        let tenant = state.tenants.get(author);
+        let stacks = tenant.into_iter().flat_map(|tenant| &tenant.stacks);
+        let of_previews = tenant.and_then(Tenant::preview_prefix).map(|prefix| format!("{prefix}NAME_"));
+        let prefixes = stacks.map(|stack| format!("{stack}_")).chain(of_previews).collect();
 
         Self::NotOwner { author: author.to_owned(), prefixes }
     }
@@ -92,6 +99,19 @@ pub(crate) enum ConflictCause {
     Outdated,
     #[error("it has users: run `shoal user rm {}` first", .users.join(" "))]
     HasUsers { users: Vec<String> },
+    #[error("a tenant of previews cannot have other stacks")]
+    MixedWithPreviews,
+    #[error("it has previews: run `shoal preview rm {parent} {}` first", .names.join(" "))]
+    HasPreviews { parent: String, names: Vec<String> },
+    #[error(
+        "volume {volume} of a removed preview is not deleted yet: check that its node is up, and try again"
+    )]
+    HasPreviewVolume { volume: String },
+    #[error(
+        "it has users ({}): run `shoal user update USER --tenant OTHER`, `shoal user rm` or `shoal source rm` first",
+        .users.join(", ")
+    )]
+    HasPreviewUsers { users: Vec<String> },
     #[error("{problem}")]
     Obstacle { problem: String },
 }

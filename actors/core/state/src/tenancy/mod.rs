@@ -7,6 +7,10 @@
 mod adoption;
 mod check;
 mod error;
+mod objects;
+mod preview;
+#[cfg(test)]
+mod preview_tests;
 mod profile;
 mod quota;
 #[cfg(test)]
@@ -20,6 +24,8 @@ pub use adoption::{Obstacle, adopt, history_removals, register};
 use check::{Check, NO_UNDO};
 use error::Denial;
 pub(crate) use error::{ConflictCause, TenantConflict};
+pub(crate) use preview::check_preview_change;
+pub use preview::{Preview, previews};
 pub(crate) use quota::check_growth;
 pub use quota::{allows_run, check_changes, has_too_many_stopping_tasks, usage};
 use shoal_model::labels::{STACK_LABEL, stack_of};
@@ -76,7 +82,7 @@ pub(crate) fn release_owner(state: &State, id: ReleaseId) -> Option<&Tenant> {
 pub(crate) fn assign_owner(state: &mut State, object: ObjectId) {
     let owner = match object {
         ObjectId::Content(id) => state.content(id).and_then(|it| content_owner(state, &it.spec)),
-        _ => adoption::describe(state, object).and_then(|it| state.tenants.reserving(it.name)),
+        _ => objects::describe(state, object).and_then(|it| state.tenants.reserving(it.name)),
     };
 
     let owner = owner.map(|tenant| tenant.name.clone());
@@ -114,7 +120,7 @@ fn is_same_workload(old: &ServiceSpec, new: &ServiceSpec) -> bool {
 }
 
 fn restrict(state: &State, tenant: Option<&Tenant>, spec: &mut ServiceSpec) {
-    let confinement = tenant.map(confinement);
+    let confinement = tenant.map(|tenant| confinement(tenant, &spec.name));
     if spec.task.confinement != confinement {
         Arc::make_mut(&mut spec.task).confinement = confinement;
     }
@@ -122,7 +128,7 @@ fn restrict(state: &State, tenant: Option<&Tenant>, spec: &mut ServiceSpec) {
     let Some(tenant) = tenant else { return };
     let is_short = |alias: &str| {
         let stack = spec.name.strip_suffix(alias).and_then(|start| start.strip_suffix('_'));
-        stack.is_some_and(|stack| tenant.stacks.contains(stack)) && !tenant.has_name(alias)
+        stack.is_some_and(|stack| tenant.has_stack(stack)) && !tenant.has_name(alias)
     };
 
     let mut networks = spec.task.networks.clone();
@@ -137,11 +143,17 @@ fn restrict(state: &State, tenant: Option<&Tenant>, spec: &mut ServiceSpec) {
     }
 }
 
-pub(crate) fn confinement(tenant: &Tenant) -> Arc<Confinement> {
+/// Returns the restrictions of a tenant's service. That of a preview has only the preview's volumes.
+pub(crate) fn confinement(tenant: &Tenant, service: &str) -> Arc<Confinement> {
+    let stacks = match tenant.preview_of(service) {
+        Some(stack) => [stack.to_owned()].into(),
+        None => tenant.stacks.clone(),
+    };
+
     Arc::new(Confinement {
         tenant: tenant.name.clone(),
         tenant_created_at: tenant.created_at,
-        stacks: tenant.stacks.clone(),
+        stacks,
         volumes: volumes::granted(tenant).cloned().collect(),
         memory_bytes: tenant.limit(Quota::TaskMemory),
         pids: tenant.limit(Quota::TaskPids),

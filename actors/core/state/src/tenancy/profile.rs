@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_model::ingress::traefik_hosts;
 use shoal_model::labels::{self as keys, LABEL_PREFIX, Labels, STACK_LABEL};
+use shoal_model::preview::is_production_label;
 use shoal_model::{
     Attachment, ClusterContainer, ContainerSpec, ContentKind, ContentSpec, EngineNetwork, Grant, LogDriver,
     Mount, MountKind, NetworkAttachment, NetworkSpec, ObjectId, PortConfig, PortMode, Privileges, Service,
@@ -125,6 +126,7 @@ impl Check<'_> {
         let ServiceSpec { name, labels, task, endpoint, mode: _, update: _, rollback: _ } = spec;
 
         self.identity("Spec.", name, labels);
+        self.preview(spec);
         self.labels("Spec.Labels", labels, Labeled::Service);
         for port in &endpoint.ports {
             self.port(old, port);
@@ -141,6 +143,33 @@ impl Check<'_> {
         }
 
         self.task(name, task);
+    }
+
+    /// Requires that a preview's service leaves nothing behind, and keeps no other preview's objects
+    /// from expiring.
+    fn preview(&mut self, spec: &ServiceSpec) {
+        let Some(tenant) = self.owner.filter(|tenant| tenant.previews.is_some()) else { return };
+        let Some(stack) = tenant.preview_of(&spec.name) else {
+            self.forbid("Spec.Name", "a service outside a preview", NO_UNDO);
+            return;
+        };
+
+        if !spec.endpoint.ports.is_empty() {
+            self.forbid(PORTS, "a published port in a preview", NO_UNDO);
+        }
+        for key in spec.labels.keys().filter(|key| is_production_label(key)) {
+            self.forbid(&format!("Spec.Labels.{key:.100}"), "this label in a preview", NO_UNDO);
+        }
+
+        let state = self.state;
+        let networks = spec.task.networks.iter().filter_map(|it| state.network(it.network));
+        let contents = spec.task.container.grants.iter().filter_map(|it| state.content(it.content));
+        let mounted = volumes::named_mounts(&spec.task).map(|it| &it.source);
+        for name in networks.map(|it| &it.spec.name).chain(contents.map(|it| &it.spec.name)).chain(mounted) {
+            if tenant.preview_of(name).is_some_and(|other| other != stack) {
+                self.deny("Spec.TaskTemplate", &format!("{name} belongs to another preview"), NO_UNDO);
+            }
+        }
     }
 
     pub(super) fn container(&mut self, container: &ClusterContainer) {
@@ -269,7 +298,7 @@ impl Check<'_> {
             let is_ours = prefix == LABEL_PREFIX || prefix == "com.docker.";
 
             if is_ours && object != Labeled::Service {
-                let names_own_stack = key == STACK_LABEL && tenant.stacks.contains(value);
+                let names_own_stack = key == STACK_LABEL && tenant.has_stack(value);
                 if !names_own_stack {
                     self.forbid(&field, "the label", &object.undo(key));
                 }
@@ -381,7 +410,10 @@ impl Check<'_> {
 
         let holder = self.state.tenants.reserving(&with_service_name(source, service));
         // Unlike DNS names, those of volumes differ by case.
-        let has_prefix = |it: &Tenant| it.stacks.iter().any(|stack| source.starts_with(&format!("{stack}_")));
+        let has_prefix = |it: &Tenant| match it.previews {
+            Some(_) => it.preview_of(source).is_some(),
+            None => it.stacks.iter().any(|stack| source.starts_with(&format!("{stack}_"))),
+        };
         if !self.is_owner(holder) {
             self.reference(holder, grant, &field, &undo);
         } else if volumes::is_external(self.state, source) || !holder.is_some_and(has_prefix) {

@@ -1,6 +1,6 @@
 //! Measures what a tenant uses. The cost depends only on the size of that tenant.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_model::ingress::count_routes;
@@ -11,6 +11,7 @@ use shoal_model::{
 };
 
 use super::error::Denial;
+use super::preview::{check_count, stacks_of};
 use super::volumes;
 use crate::store::budget::{RECORD_BYTES, TASK_BYTES};
 use crate::store::weight::weigh;
@@ -230,7 +231,7 @@ fn held(state: &State, id: ServiceId) -> Amounts {
 /// Returns the size of the releases of a tenant's stacks.
 fn release_bytes(state: &State, tenant: &Tenant) -> u64 {
     let mut own = Releases::default();
-    for stack in &tenant.stacks {
+    for stack in &stacks_of(state, tenant) {
         own.copy_stack(&state.releases, stack);
     }
 
@@ -239,7 +240,8 @@ fn release_bytes(state: &State, tenant: &Tenant) -> u64 {
 
 /// Returns the usage of a tenant's uploads. The tenant has no influence on their holders.
 fn uploaded(state: &State, tenant: &Tenant) -> Amounts {
-    let uploads = || tenant.stacks.iter().flat_map(|stack| state.uploads.of_stack(stack));
+    let stacks = stacks_of(state, tenant);
+    let uploads = || stacks.iter().flat_map(|stack| state.uploads.of_stack(stack));
 
     let mut amounts = Amounts::default();
     amounts.add(Quota::Uploads, stored_bytes(uploads()));
@@ -251,9 +253,7 @@ fn total(state: &State, tenant: &Tenant) -> Amounts {
     let mut total = uploaded(state, tenant);
 
     // Volumes outlive their services, which count only those that do not exist yet.
-    let existing = tenant.stacks.iter().flat_map(|stack| volumes::starting_with(state, format!("{stack}_")));
-    let names: BTreeSet<_> = existing.map(|(name, _)| name).collect();
-    for name in names {
+    for name in volumes::with_prefix_of(state, tenant) {
         total.add(Quota::Volumes, with_replicas(state, name));
     }
 
@@ -290,6 +290,7 @@ fn exceeded(tenant: &Tenant, quota: Quota, used: u64, request: u64) -> ApplyErro
 /// Rejects a change that asks for more of a quota than is left. A tenant above a limit can still
 /// make other changes.
 pub(crate) fn check_growth(before: &State, after: &State, tenant: &Tenant) -> Result<(), ApplyError> {
+    check_count(before, after, tenant)?;
     let used = total(after, tenant);
 
     for quota in Quota::ALL {
@@ -325,7 +326,7 @@ fn growth(before: &State, after: &State, tenant: &Tenant, quota: Quota) -> u64 {
 
     // The progress of an accepted release is not a request.
     let latest = |state: &State, stack: &str| state.releases.latest(stack).map(|release| release.id);
-    if tenant.stacks.iter().any(|stack| latest(before, stack) != latest(after, stack)) {
+    if stacks_of(after, tenant).iter().any(|stack| latest(before, stack) != latest(after, stack)) {
         growth.add(Quota::State, release_bytes(after, tenant).saturating_sub(release_bytes(before, tenant)));
     }
 

@@ -271,13 +271,13 @@ fn task_cannot_reserve_more_than_it_may_use() {
     assert!(error.to_string().contains("quota task-memory"), "{error}");
 }
 
-fn report_volumes(cluster: &mut Cluster, scope: VolumeScope, names: &[&str]) {
+pub(super) fn report_volumes(cluster: &mut Cluster, scope: VolumeScope, names: &[&str]) {
     let copy = |name: &&str| ((*name).to_owned(), VolumeCopy { scope, stamp: None, created_by: None });
     let added = names.iter().map(copy).collect();
     cluster.write(Write::NodeVolumes { node: node_id(1), added, removed: Vec::new() });
 }
 
-fn mounting(id: u128, name: &str, source: &str) -> Write {
+pub(super) fn mounting(id: u128, name: &str, source: &str) -> Write {
     let mut service = service(id, name, Vec::new(), &[]);
     Arc::make_mut(&mut service.spec.task).container.mounts.push(data_mount(MountKind::Volume, source));
     Write::ServiceCreate(service.into())

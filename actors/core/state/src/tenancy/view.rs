@@ -6,6 +6,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use shoal_model::{ContentKind, ObjectId, ServiceId, Volume, covers_host};
 
+use super::preview::stacks_of;
 use super::volumes;
 use crate::store::State;
 use crate::store::addresses::vips_of;
@@ -62,7 +63,7 @@ impl State {
             }
         }
 
-        for stack in &tenant.stacks {
+        for stack in &stacks_of(all, tenant) {
             self.releases.copy_stack(&all.releases, stack);
             all.uploads.of_stack(stack).for_each(|upload| self.uploads.put(Arc::clone(upload)));
         }
@@ -159,7 +160,7 @@ impl State {
 
         let of_stacks = tenant.stacks.iter().map(|stack| format!("{stack}_"));
         let of_grants = volumes::granted(tenant).map(|name| volumes::literal_start(name).to_owned());
-        for prefix in of_stacks.chain(of_grants) {
+        for prefix in of_stacks.chain(tenant.preview_prefix()).chain(of_grants) {
             for (name, volume) in volumes::starting_with(all, prefix) {
                 if all.is_volume_of(tenant, name) {
                     self.show_volume(all, tenant, name, Arc::clone(volume));

@@ -1,5 +1,6 @@
 //! Finds the volumes that the mounts, prefixes and grants of a tenant refer to.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_model::{Mount, MountKind, TaskSpec, Volume, VolumeScope};
@@ -28,6 +29,15 @@ pub(super) fn literal_start(name: &str) -> &str {
 /// Returns the volumes whose names start with `start`, by name.
 pub(super) fn starting_with(state: &State, start: String) -> impl Iterator<Item = (&String, &Arc<Volume>)> {
     state.volumes.range(start.clone()..).take_while(move |(name, _)| name.starts_with(&start))
+}
+
+/// Returns the names of the volumes that have the prefix of one of the tenant's stacks or previews.
+pub(super) fn with_prefix_of<'a>(state: &'a State, tenant: &Tenant) -> BTreeSet<&'a str> {
+    let of_stacks = tenant.stacks.iter().flat_map(|stack| starting_with(state, format!("{stack}_")));
+    let similar = tenant.preview_prefix().into_iter().flat_map(|prefix| starting_with(state, prefix));
+    let of_previews = similar.filter(|(name, _)| tenant.preview_of(name).is_some());
+
+    of_stacks.chain(of_previews).map(|(name, _)| name.as_str()).collect()
 }
 
 /// Returns the existing volumes that the source of a mount can stand for, by name.
