@@ -161,6 +161,12 @@ pub(crate) fn age(stamp: &str, now: OffsetDateTime) -> String {
     }
 }
 
+/// Formats a future RFC 3339 timestamp as a time such as `in 5 minutes`.
+pub(crate) fn time_until(stamp: &str, now: OffsetDateTime) -> String {
+    let Ok(then) = OffsetDateTime::parse(stamp, &Rfc3339) else { return String::new() };
+    format!("in {}", span((then - now).whole_seconds().max(0)))
+}
+
 /// Asks whether to continue.
 ///
 /// # Errors

@@ -41,6 +41,7 @@ mod overview;
 mod peers;
 mod plan;
 mod ports;
+mod previews;
 mod protection;
 mod release;
 mod release_request;
@@ -91,6 +92,7 @@ pub use plan::{
     ScalingDecision, ServiceForecast, TaskChange, TaskCounts,
 };
 pub use ports::{PublishedPort, PublishedPorts};
+pub use previews::{EnablePreviewsRequest, Preview, StackPreviews};
 pub use protection::{
     BackupDestination, DestinationRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeLoss,
     VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,

@@ -17,6 +17,7 @@ mod unread;
 mod user_queues;
 
 use std::borrow::BorrowMut;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -133,6 +134,15 @@ impl Context {
             context.api = Arc::new(TenantApi { node: Arc::clone(&self.server.node), tenants });
         }
         context
+    }
+
+    /// Returns the remembered routes of a stack, even if the client cannot see that stack. The caller
+    /// must have checked that the client can see its previews, which need the same routes.
+    pub(crate) fn routes_for_previews(&self, stack: &str) -> Result<BTreeMap<String, String>, HttpError> {
+        let state = self.server.node.state()?;
+        let project = state.releases().latest(stack).and_then(|release| release.project.as_ref());
+
+        Ok(project.map(|project| project.routes.clone()).unwrap_or_default())
     }
 
     /// Returns a command of this client. That of a deployer can change only one tenant's objects.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use shoal_api_types::v1;
 use shoal_model::ObjectId;
 use shoal_model::labels::stack_of;
+use shoal_model::units::format_duration;
 use shoal_state::auth::check_token_name;
 use shoal_state::store::State;
 use shoal_state::tenancy::{self, Obstacle, ParseTenantGrantError, Quota, Tenant, TenantGrant};
@@ -156,7 +157,10 @@ fn describe_change(tenant: &Tenant) -> String {
     let grants = tenant.grants.iter().map(ToString::to_string);
     let limits =
         tenant.limits.iter().map(|(quota, limit)| format!("{}={}", quota.name(), quota.format(*limit)));
-    let settings: Vec<String> = stacks.chain(grants).chain(limits).collect();
+    let previews = tenant.previews.as_ref();
+    let previews =
+        previews.map(|it| format!("up to {} previews for {}", it.count_max, format_duration(it.lifetime)));
+    let settings: Vec<String> = stacks.chain(previews).chain(grants).chain(limits).collect();
 
     format!("{action} tenant {}: {}", tenant.name, settings.join(", "))
 }
@@ -200,7 +204,7 @@ fn warnings(before: &State, after: &State, tenant: &Tenant, adopted: &[ObjectId]
     }
 
     for stack in &tenant.stacks {
-        let is_new = old.is_none_or(|old| !old.stacks.contains(stack));
+        let is_new = tenant.previews.is_none() && old.is_none_or(|old| !old.stacks.contains(stack));
         if is_new && !before.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
             warnings.push(format!("stack {stack} has no services yet"));
         }

@@ -60,7 +60,7 @@ pub(crate) async fn remove(context: &Context, RemoveTenant { name }: RemoveTenan
     Ok(Reply::empty_object())
 }
 
-async fn change(
+pub(super) async fn change(
     context: &Context,
     state: &State,
     base: &Tenant,
@@ -69,7 +69,8 @@ async fn change(
     let is_dry_run = request.dry_run == Some(true);
     let Change { tenant, description, response } = prepare(state, base, request)?;
 
-    let is_reduced = !base.stacks.is_subset(&tenant.stacks) || !base.grants.is_subset(&tenant.grants);
+    let old = state.tenants().get(&tenant.name).unwrap_or(base);
+    let is_reduced = !old.stacks.is_subset(&tenant.stacks) || !old.grants.is_subset(&tenant.grants);
     let mut writes = vec![Write::Tenant(tenant.into())];
     if is_reduced {
         for name in &response.tenant.users {

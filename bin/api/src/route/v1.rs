@@ -4,9 +4,9 @@
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, releases, remote,
-    runs, schedules, swarm, tenants, tokens, uploads, users, volume_drills, volume_import, volume_moves,
-    volume_protection, volume_removal, volumes,
+    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, previews,
+    releases, remote, runs, schedules, swarm, tenants, tokens, uploads, users, volume_drills, volume_import,
+    volume_moves, volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -104,6 +104,8 @@ fn access_routes(routes: Routes) -> Routes {
         .operation(users::renew)
         .operation(users::whoami)
         .operation(users::audit)
+        .operation(previews::list)
+        .operation(previews::enable)
         .operation(tenants::list)
         .operation(tenants::create)
         .operation(tenants::inspect)

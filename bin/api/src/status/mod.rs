@@ -3,6 +3,7 @@
 
 mod containers;
 pub mod ingress;
+pub mod previews;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::orchestrator::{TaskCounts, task_counts};

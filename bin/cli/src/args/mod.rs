@@ -19,6 +19,7 @@ mod node;
 mod peer;
 mod plan;
 mod port_forward;
+mod preview;
 mod run;
 mod service;
 mod settings;
@@ -54,6 +55,7 @@ pub use plan::{
     PlanStackCommand,
 };
 pub use port_forward::{ForwardedPorts, PortForwardArgs};
+pub use preview::{PreviewCommand, PreviewEnable};
 pub use run::OneOffArgs;
 pub use service::{
     ConvergeArgs, CreateArgs, ExecArgs, LogOptions, LogsArgs, Mode, ServiceCommand, UpdateArgs,
@@ -112,6 +114,9 @@ pub enum CliCommand {
     /// Manage stacks of services, networks, secrets and configs defined in Compose files.
     #[command(subcommand)]
     Stack(StackCommand),
+    /// Manage previews, the temporary copies of a stack that `shoal deploy --preview` creates.
+    #[command(subcommand)]
+    Preview(PreviewCommand),
     /// Move stacks from a Docker Swarm on the same hosts to Shoal, or back.
     Migrate(MigrateArgs),
     /// Show the containers that Docker clients created through the cluster endpoint.

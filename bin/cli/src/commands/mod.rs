@@ -30,6 +30,7 @@ pub(crate) mod peer;
 pub(crate) mod plan;
 pub(crate) mod port;
 pub(crate) mod port_forward;
+pub(crate) mod preview;
 pub(crate) mod ps;
 pub(crate) mod remote;
 pub(crate) mod run;

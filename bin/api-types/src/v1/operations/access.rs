@@ -5,8 +5,8 @@ use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
     ApiToken, AuditRecord, CreateTokenRequest, CreateTokenResponse, CreateUserRequest, CreateUserResponse,
-    EnableRemoteRequest, Integer, RemoteAccess, RenewUserRequest, Tenant, TenantRequest, TenantResponse,
-    UpdateUserRequest, User,
+    EnablePreviewsRequest, EnableRemoteRequest, Integer, RemoteAccess, RenewUserRequest, StackPreviews,
+    Tenant, TenantRequest, TenantResponse, UpdateUserRequest, User,
 };
 
 const NO_USER: Failure = failure(404, "The user does not exist.");
@@ -127,6 +127,25 @@ operations! {
         },
         response: Vec<AuditRecord>,
         errors: [INVALID, NOT_A_MANAGER],
+    }
+
+    /// List the stacks that have previews enabled, with their previews.
+    ListPreviews: Get "/previews" {
+        access: View,
+        response: Vec<StackPreviews>,
+        errors: [NOT_A_MANAGER],
+    }
+
+    /// Create or change the tenant of a stack's previews.
+    EnablePreviews: Post "/stacks/{name}/previews" {
+        access: Administer,
+        path: {
+            /// The stack's name.
+            name,
+        },
+        request: EnablePreviewsRequest,
+        response: TenantResponse,
+        errors: [INVALID, OBSTACLES, NOT_A_MANAGER],
     }
 
     /// List the tenants.

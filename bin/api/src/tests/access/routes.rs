@@ -21,7 +21,7 @@ const VIEWER: &str = "HEAD /_ping, GET /_ping, GET /version, GET /info, GET /eve
     GET /shoal/v1/audit, GET /shoal/v1/containers, GET /shoal/v1/engines, GET /shoal/v1/explain, \
     GET /shoal/v1/history, GET /shoal/v1/names, GET /shoal/v1/overview, GET /shoal/v1/ports, \
     GET /shoal/v1/remote, GET /shoal/v1/schedules, GET /shoal/v1/volume-moves, GET /shoal/v1/volumes, \
-    GET /shoal/v1/volumes/{name}, GET /shoal/v1/whoami, GET /shoal/v1/tenants, \
+    GET /shoal/v1/volumes/{name}, GET /shoal/v1/whoami, GET /shoal/v1/previews, GET /shoal/v1/tenants, \
     GET /shoal/v1/tenants/{name}, GET /shoal/v1/ingress, GET /shoal/v1/routes, GET /shoal/v1/certificates, \
     GET /shoal/v1/logs, GET /shoal/v1/stacks, GET /shoal/v1/stacks/{name}/releases, \
     GET /shoal/v1/stacks/{name}/releases/{number}";

@@ -4,6 +4,7 @@ mod adoption;
 mod ingress;
 mod names;
 mod plans;
+mod previews;
 mod profile;
 mod quotas;
 mod races;

@@ -1,0 +1,83 @@
+//! Who may enable, deploy and list the previews of a stack.
+
+use serde_json::{Value, json};
+
+use super::{ROOT, Team, assert_ok, assert_rejected, file, joined, service_with, volume};
+use crate::tests::access::{content, network};
+use crate::tests::releases::request;
+
+const ENABLE: &str = "/shoal/v1/stacks/shop/previews";
+const LIST: &str = "/shoal/v1/previews";
+
+async fn with_previews() -> Team {
+    let team = Team::new().await;
+    assert_ok(
+        &team.call(ROOT, "POST", ENABLE, &json!({"Domain": "*.Preview.example.com", "Maximum": 1})).await,
+    );
+    team
+}
+
+fn release_of(stack: &str) -> Value {
+    serde_json::from_str(&request("app:1", "x").to_string().replace("shop", stack)).unwrap()
+}
+
+#[tokio::test]
+async fn invalid_preview_setting_is_named() {
+    let team = Team::new().await;
+
+    for (field, body) in [
+        ("Domain", json!({})),
+        ("Domain", json!({"Domain": "https://a.test"})),
+        ("Maximum", json!({"Domain": "a.test", "Maximum": 0})),
+        ("Lifetime", json!({"Domain": "a.test", "Lifetime": "0s"})),
+    ] {
+        assert_rejected(&team.call(ROOT, "POST", ENABLE, &body).await, 400, &[field]);
+    }
+    assert_eq!(team.get(ROOT, LIST).await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn new_domain_replaces_its_grant_and_keeps_other_settings() {
+    let team = with_previews().await;
+
+    let changed = team.call(ROOT, "POST", ENABLE, &json!({"Domain": "b.test"})).await.json();
+    assert_eq!(changed["Tenant"]["Grants"], json!(["host:*.b.test"]));
+    assert_eq!(team.get(ROOT, LIST).await.json()[0]["Maximum"], 1);
+
+    assert_ok(&team.remove(ROOT, "/shoal/v1/tenants/shop-preview").await);
+    assert_eq!(team.get(ROOT, LIST).await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn only_members_release_and_see_previews() {
+    let team = with_previews().await;
+    let member = team.add_deployer("branches", "shop-preview").await;
+    let first = "/shoal/v1/stacks/shop-preview-a/releases";
+    let second = "/shoal/v1/stacks/shop-preview-b/releases";
+
+    assert_rejected(&team.call(&team.deployer, "POST", first, &release_of("shop-preview-a")).await, 403, &[]);
+    assert_ok(&team.call(&member, "POST", first, &release_of("shop-preview-a")).await);
+    let reply = team.call(&member, "POST", second, &release_of("shop-preview-b")).await;
+    assert_rejected(&reply, 403, &["maximum number of previews"]);
+
+    assert_eq!(team.get(&member, first).await.json()[0]["Number"], 1);
+    assert_eq!(team.get(&member, LIST).await.json()[0]["Previews"][0]["Name"], "a");
+    assert_eq!(team.get(&team.deployer, LIST).await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn preview_gets_shared_secrets_and_nothing_of_production() {
+    let team = with_previews().await;
+    let secret = team.create(ROOT, "secrets", &content("shop", "key")).await;
+    let backend = team.create(ROOT, "networks", &network("shop", "backend")).await;
+
+    for fields in [file("Secret", &secret, "shop_key"), joined(&backend, &[]), volume("shop_data", json!({}))]
+    {
+        let spec = service_with("shop-preview-a", "web", [fields]);
+        assert_rejected(&team.try_create(ROOT, "services", &spec).await, 403, &["is not granted"]);
+    }
+
+    let shared = team.create(ROOT, "secrets", &content("shop-preview", "key")).await;
+    let spec = service_with("shop-preview-a", "web", [file("Secret", &shared, "shop-preview_key")]);
+    assert_ok(&team.try_create(ROOT, "services", &spec).await);
+}
