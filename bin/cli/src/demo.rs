@@ -1,24 +1,13 @@
 //! The demo service: an HTTP server that responds with its task's name.
 
-use std::convert::Infallible;
+use std::future::ready;
 use std::net::SocketAddr;
-use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::service::service_fn;
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
+use hyper::Response;
 use tokio::net::TcpListener;
 
+use crate::http_server;
 use crate::platform::Signals;
-
-/// Maximum number of concurrent connections. Further ones wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 64;
-/// Maximum lifetime of a connection.
-const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(30);
-/// Delay after a failed accept (such as EMFILE), so that the loop does not spin.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Environment variable that holds the demo task's name.
 pub(crate) const TASK_VARIABLE: &str = "SHOAL_DEMO_TASK";
@@ -38,32 +27,15 @@ pub(crate) async fn serve(listen: SocketAddr) -> std::io::Result<()> {
     let name = name(std::env::var(TASK_VARIABLE).ok());
     println!("{name} listening on http://{}", listener.local_addr()?);
     let mut signals = Signals::new()?;
-    let mut connections = tokio::task::JoinSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            _ = signals.next() => break,
-            Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => {
-                    let response = format!("{name}\n");
-                    connections.spawn(tokio::time::timeout(CONNECTION_LIFETIME_MAX, connection(stream, response)));
-                }
-                Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
-            },
-        }
+    let body = format!("{name}\n");
+
+    tokio::select! {
+        biased;
+        _ = signals.next() => {}
+        () = http_server::serve(listener, move |_| ready(Response::new(body.clone()))) => {}
     }
     println!("{name} stopping");
     Ok(())
-}
-
-async fn connection(stream: tokio::net::TcpStream, response: String) {
-    let service = service_fn(move |_: Request<hyper::body::Incoming>| {
-        let response = response.clone();
-        async move { Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(response)))) }
-    });
-    // Ignore errors: clients may disconnect at any time.
-    let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
 }
 
 /// Returns the task's name, or the hostname (in a container, its ID) if the runtime set none.

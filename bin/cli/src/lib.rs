@@ -9,7 +9,8 @@
 //!
 //! A module imports only from its own layer, without cycles, and from the layers before it:
 //!
-//! 1. `platform`, `error`, `output`, `clock`, `draft`, `host` and `local_dir` are basic helpers.
+//! 1. `platform`, `error`, `output`, `clock`, `draft`, `host`, `local_dir`, `process` and
+//!    `http_server` are basic helpers.
 //! 2. `connection` and `registry` read the settings and reach the nodes.
 //! 3. `client`, `objects`, `names`, `transport` and `completion` send requests.
 //! 4. `args` defines the command line.
@@ -48,11 +49,13 @@ mod draft;
 mod error;
 mod frames;
 mod host;
+mod http_server;
 mod local_dir;
 mod names;
 mod objects;
 mod output;
 mod platform;
+mod process;
 mod progress;
 mod project;
 mod registry;

@@ -28,6 +28,7 @@ use crate::args::UiArgs;
 use crate::client::Client;
 use crate::connection::MANAGER_PROBE;
 use crate::error::{CliError, Outcome};
+use crate::http_server::constant_time_eq;
 use crate::output::{hex, print};
 use crate::platform;
 
@@ -123,12 +124,6 @@ fn secret() -> String {
     let mut bytes = [0; 32];
     rand::rng().fill_bytes(&mut bytes);
     hex(&bytes)
-}
-
-/// Compares hashes, so that the timing does not reveal how much of a secret matched.
-fn constant_time_eq(a: &str, b: &str) -> bool {
-    let hash = |text: &str| ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    hash(a).as_ref() == hash(b).as_ref()
 }
 
 /// Proxy that authenticates one browser and forwards its requests to the node.

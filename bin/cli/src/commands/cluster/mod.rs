@@ -6,7 +6,6 @@
 
 mod facts;
 mod plan;
-mod process;
 mod session;
 mod source;
 #[cfg(test)]

@@ -9,13 +9,13 @@ use tokio::time::{Instant, sleep};
 
 use super::facts::Facts;
 use super::plan::{Checked, Step, login_remedy};
-use super::process;
 use super::source::PackageFiles;
 use crate::client::Client;
 use crate::connection::ssh::AS_ROOT;
 use crate::error::{CliError, Outcome};
 use crate::host::{Host, SshHost};
 use crate::output::counted;
+use crate::process;
 
 const SCRIPT: &str = include_str!("host.sh");
 /// Maximum number of hosts on which a command works at the same time.

@@ -8,9 +8,9 @@ use ring::digest::{SHA256, digest};
 use tokio::process::Command;
 
 use super::plan::{Package, Step};
-use super::process;
 use crate::error::{CliError, Outcome};
 use crate::output::hex;
+use crate::process;
 
 /// The directory with this release's files. `packaging/build --download-url` sets it.
 const DOWNLOAD_URL: Option<&str> = option_env!("SHOAL_DOWNLOAD_URL");

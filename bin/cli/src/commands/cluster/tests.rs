@@ -7,10 +7,10 @@ use tokio::process::Command;
 
 use super::facts::Facts;
 use super::plan::{self, Checked, Goal, Package, Step};
-use super::process;
 use super::session::quote;
 use super::source::Source;
 use crate::objects::fixture;
+use crate::process;
 
 const SUMS: &str = "11  shoal_0.4.0_amd64.deb\n22 *shoal-0.4.0-1.aarch64.rpm\n33  shoal-0.4.0.spdx.json\n";
 

@@ -17,7 +17,7 @@ const ERROR_CHARS_MAX: usize = 600;
 
 /// Sends `input` to a program and returns its standard output. The program is killed if it exceeds
 /// a limit. An error is a single line that is safe to print.
-pub(super) async fn run(
+pub(crate) async fn run(
     command: &mut Command,
     input: &[u8],
     bytes_max: u64,
@@ -49,7 +49,7 @@ pub(super) async fn run(
 }
 
 /// Reads a stream to its end.
-pub(super) async fn read(stream: impl AsyncRead + Unpin, bytes_max: u64) -> io::Result<Vec<u8>> {
+pub(crate) async fn read(stream: impl AsyncRead + Unpin, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut data = Vec::new();
     if stream.take(bytes_max + 1).read_to_end(&mut data).await? as u64 > bytes_max {
         return Err(io::Error::other(format!("it exceeds {} KiB", bytes_max >> 10)));
