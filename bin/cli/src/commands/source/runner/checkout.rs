@@ -1,0 +1,135 @@
+//! The temporary directory with the files of one commit.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use super::failure::Failure;
+use super::mask::Mask;
+use super::sops;
+
+/// Enough for an LFS pointer, and for the metadata of a SOPS file.
+const TAIL_BYTES: u64 = 64 << 10;
+const ENCRYPTED_FILES_MAX: usize = 200;
+const LFS_POINTER: &str = "version https://git-lfs.github.com/spec/";
+/// An empty file beside the checkout.
+const PLACEHOLDER: &str = "not-decrypted";
+
+/// Dropping it removes the files, some of which are decrypted.
+pub(super) struct Checkout {
+    pub(super) root: PathBuf,
+}
+
+struct Encrypted {
+    /// Relative to the checkout.
+    path: PathBuf,
+    format: &'static str,
+}
+
+impl Checkout {
+    /// The path is the same for every commit, because it can become part of a spec.
+    pub(super) fn create(parent: &Path) -> io::Result<Self> {
+        let checkout = Self { root: parent.join("checkout") };
+
+        fs::create_dir(&checkout.root)?;
+        fs::write(parent.join(PLACEHOLDER), "")?;
+        Ok(checkout)
+    }
+
+    /// Decrypts the SOPS files in place, and returns those that the key does not open.
+    ///
+    /// Such a file usually belongs to another environment. It becomes a link that leaves the
+    /// checkout, so the deployment fails only if it uses the file.
+    pub(super) async fn decrypt(
+        &self,
+        age_key: Option<&str>,
+        mask: &mut Mask,
+    ) -> Result<Vec<String>, Failure> {
+        let root = self.root.clone();
+        let files = tokio::task::spawn_blocking(move || scan(&root)).await.map_err(io::Error::other)??;
+
+        let mut skipped = Vec::new();
+        for Encrypted { path, format } in files {
+            let file = self.root.join(&path);
+            let result = match age_key {
+                Some(key) => sops::decrypt(&file, format, key).await,
+                None => Err("the source has no age key".to_owned()),
+            };
+
+            match result {
+                Ok(plaintext) => {
+                    mask_values(&String::from_utf8_lossy(&plaintext), format, mask);
+                    fs::write(&file, plaintext)?;
+                }
+                Err(cause) => {
+                    print_status!("warning: failed to decrypt {}: {}", path.display(), mask.apply(&cause));
+                    fs::remove_file(&file)?;
+                    symlink("../".repeat(path.components().count()) + PLACEHOLDER, &file)?;
+                    skipped.push(path.display().to_string());
+                }
+            }
+        }
+        Ok(skipped)
+    }
+}
+
+impl Drop for Checkout {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.root);
+    }
+}
+
+/// Finds the encrypted files, and rejects LFS pointers. It never follows a link.
+fn scan(root: &Path) -> Result<Vec<Encrypted>, Failure> {
+    let mut found = Vec::new();
+    let mut pending = vec![PathBuf::new()];
+
+    while let Some(path) = pending.pop() {
+        let local = root.join(&path);
+        let status = local.symlink_metadata()?;
+
+        if status.is_dir() && path != Path::new(".git") {
+            for entry in local.read_dir()? {
+                pending.push(path.join(entry?.file_name()));
+            }
+        } else if status.is_file() {
+            let tail = read_from(&local, status.len().saturating_sub(TAIL_BYTES))?;
+            if tail.starts_with(LFS_POINTER) {
+                return Err(Failure::Broken(format!(
+                    "{} is in Git LFS, which a source does not fetch: commit the file, or deploy from CI",
+                    path.display()
+                )));
+            }
+            if let Some(format) = sops::format_of(&path, &tail) {
+                found.push(Encrypted { path, format });
+            }
+        }
+    }
+
+    if found.len() > ENCRYPTED_FILES_MAX {
+        return Err(Failure::Broken(format!("the commit has more than {ENCRYPTED_FILES_MAX} SOPS files")));
+    }
+    Ok(found)
+}
+
+fn read_from(path: &Path, offset: u64) -> io::Result<String> {
+    let mut file = File::open(path)?;
+    let mut data = Vec::new();
+
+    file.seek(SeekFrom::Start(offset))?;
+    file.read_to_end(&mut data)?;
+    Ok(String::from_utf8_lossy(&data).into_owned())
+}
+
+/// Errors and build steps can quote the value of a variable, or the content of a key file.
+fn mask_values(plaintext: &str, format: &str, mask: &mut Mask) {
+    for line in plaintext.lines() {
+        if format != sops::DOTENV {
+            mask.add(line);
+        }
+        if let Some((_, value)) = line.split_once(['=', ':']) {
+            mask.add(value.trim_end_matches(','));
+        }
+    }
+}
