@@ -16,6 +16,7 @@ pub(crate) mod container_jobs;
 pub mod healer;
 pub mod notifier;
 pub mod orchestrator;
+pub(crate) mod previews;
 pub(crate) mod recovery;
 pub(crate) mod releases;
 pub mod scheduler;

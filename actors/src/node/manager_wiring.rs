@@ -37,6 +37,7 @@ use crate::leader::autoscaler::{self, Waker};
 use crate::leader::certificates::CertificateLoop;
 use crate::leader::healer::HealerLoop;
 use crate::leader::notifier::Notifications;
+use crate::leader::previews::PreviewReaper;
 use crate::leader::recovery::{OwnReport, ReportCollector};
 use crate::leader::releases::{ReleaseReconciler, TrafficSource};
 use crate::leader::volume_moves::VolumeMover;
@@ -108,6 +109,7 @@ impl Wiring<'_> {
             time_scale: *time_scale,
         };
         let (backups, volumes) = (self.start_backups(), self.volume_caller());
+        scope.spawn(PreviewReaper { volumes: Arc::clone(&volumes), clock: clock.clone() }.run());
         let (alive, role) = watch::channel(());
         let manager = Arc::new(Manager {
             raft: raft.clone(),

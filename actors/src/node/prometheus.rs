@@ -853,6 +853,14 @@ fn tenants(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::R
     Ok(())
 }
 
+fn previews(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let count = state.tenants().iter().flat_map(|tenant| tenancy::previews(state, tenant)).count();
+    let leftovers = tenancy::leftovers(state).len();
+
+    out.gauge("shoal_previews", "Number of previews", count as u64)?;
+    out.gauge("shoal_preview_leftover_volumes", "Number of volumes of removed previews", leftovers as u64)
+}
+
 fn uploads(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     let all = state.uploads();
     let at_risk = in_use(state).into_iter().filter(|it| holders(state, it).nth(1).is_none()).count();
@@ -890,6 +898,7 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
     conditions(out, state)?;
     uploads(out, state)?;
+    previews(out, state)?;
     project_files(out, state)?;
     containers(out, state)?;
     let usage = state.usage();

@@ -9,7 +9,7 @@ use shoal_model::labels::files_volumes;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{Backoff, NodeId};
 use shoal_state::protection::ProtectionChange;
-use shoal_state::storage::{RemovalError, VolumeError, VolumeRemoval, mounts, plan_removal};
+use shoal_state::storage::{CopyOwner, RemovalError, VolumeError, VolumeRemoval, mounts, plan_removal};
 use shoal_state::store::{Command, State, Write};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 use tokio::time::{sleep, timeout};
@@ -17,12 +17,12 @@ use tokio::time::{sleep, timeout};
 use super::{CallData, DATA_TIMEOUT, VolumeCaller, unavailable};
 use crate::clock::Clock;
 
-/// The first version that has [`VolumeCall::Delete`].
+/// The first version that has [`VolumeCall::Delete`] and [`VolumeCall::Owner`].
 const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
 /// Time for the tasks of a removed service to stop, and for nodes to report a deletion.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node can still be removing the container of a task that has stopped.
 const RETRIES: usize = 3;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(2));
@@ -31,9 +31,26 @@ impl VolumeCaller {
     /// Returns the disk space of a node's copy in bytes, or `None` if it is not known in time.
     pub(crate) async fn measure(&self, node: NodeId, volume: String) -> Option<u64> {
         let measuring = self.call(node, VolumeCall::Measure { volume }, CallData::default());
-        match timeout(MEASURE_TIMEOUT, measuring).await {
+        match timeout(QUERY_TIMEOUT, measuring).await {
             Ok(Ok(VolumeOutcome::Size(bytes))) => Some(bytes),
             _ => None,
+        }
+    }
+
+    /// Asks a node whether its copy belongs to `stack`.
+    pub(crate) async fn owner(
+        &self,
+        node: NodeId,
+        volume: &str,
+        stack: &str,
+    ) -> Result<CopyOwner, VolumeError> {
+        self.require_version(node, "the removal of a volume", SINCE)?;
+
+        let call = VolumeCall::Owner { volume: volume.to_owned(), stack: stack.to_owned() };
+        let response = timeout(QUERY_TIMEOUT, self.call(node, call, CallData::default())).await;
+        match response.map_err(|_| unavailable("timed out waiting for a node"))?? {
+            VolumeOutcome::Owner(owner) => Ok(owner),
+            _ => Err(unavailable("invalid response of a node: expected the owner of a volume")),
         }
     }
 

@@ -213,6 +213,9 @@ impl VolumeTransfers {
                 self.volumes()?.retire(&volume, &new_name).await?;
             }
             VolumeCall::Delete { volume, stamp } => self.delete(volume, stamp).await?,
+            VolumeCall::Owner { volume, stack } => {
+                return self.volumes()?.owner(&volume, &stack).await.map(VolumeOutcome::Owner);
+            }
             VolumeCall::FetchImage { task, container } => self.fetch_image(task, &container).await?,
             VolumeCall::Preflight(checks) => self.replicas()?.preflight(&checks).await?,
             VolumeCall::Seed { id, volume } => self.replicas()?.seed(id, &volume).await?,

@@ -118,6 +118,7 @@ fn release_changed(state: &State, write: &ReleaseWrite) -> Option<(ObjectId, Str
             format!("canceled release {} of stack {}", release.number, release.stack)
         }
         ReleaseWrite::RemoveAll { stack } => format!("removed the releases of stack {stack}"),
+        ReleaseWrite::RemovePreview { stack, .. } => format!("removed the preview stack {stack}"),
         ReleaseWrite::Progress(_) => return None,
     };
     Some((ObjectId::Cluster, description))

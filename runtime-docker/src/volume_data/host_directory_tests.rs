@@ -166,3 +166,12 @@ async fn task_is_rejected_if_its_moved_directory_cannot_be_filled() {
     host.data.fill_directories(&task).await.unwrap();
     assert_eq!(host.rows(), ["old"; 3]);
 }
+
+#[tokio::test]
+async fn volume_without_a_label_belongs_to_no_stack() {
+    let host = Host::new();
+    assert_eq!(host.data.owner("shop_data", "shop").await, Ok(CopyOwner::Absent));
+
+    fs::create_dir_all(host.path("engine/volumes/shop_data")).unwrap();
+    assert_eq!(host.data.owner("shop_data", "shop").await, Ok(CopyOwner::Other));
+}

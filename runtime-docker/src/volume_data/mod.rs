@@ -63,9 +63,11 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::models::{ContainerSummary, Volume, VolumeCreateRequest};
 use bollard::query_parameters::{RemoveContainerOptionsBuilder, RemoveVolumeOptions};
-use shoal_model::labels::VOLUME_MOVE;
+use shoal_model::labels::{STACK_LABEL, VOLUME_MOVE};
 use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, StampChange, Task};
-use shoal_state::storage::{CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore};
+use shoal_state::storage::{
+    CopyOwner, CopyPass, DataReader, DataWriter, VolumeError, VolumeFuture, VolumeStore,
+};
 use tokio::sync::{Mutex, Notify, RwLock};
 
 use self::index::{Index, fingerprint};
@@ -554,6 +556,18 @@ impl VolumeStore for VolumeData {
                 return self.remove(volume).await;
             }
             self.rename(Some(volume), data, new_name, Header::default(), ()).await
+        })
+    }
+
+    fn owner<'a>(&'a self, volume: &'a str, stack: &'a str) -> BoxFuture<'a, Result<CopyOwner, VolumeError>> {
+        Box::pin(async move {
+            Ok(match find(&self.docker, volume).await? {
+                None => CopyOwner::Absent,
+                Some(found) if found.labels.get(STACK_LABEL).is_some_and(|it| it == stack) => {
+                    CopyOwner::Stack
+                }
+                Some(_) => CopyOwner::Other,
+            })
         })
     }
 

@@ -12,6 +12,7 @@
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`release_admission`]: admits a release of a stack as a whole.
+//! - [`previews`]: removes expired previews and their volumes.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
 
 #![forbid(unsafe_code)]
@@ -27,6 +28,7 @@ pub mod heal;
 pub mod liveness;
 pub mod notify;
 pub mod orchestrator;
+pub mod previews;
 pub mod problems;
 #[cfg(test)]
 mod recovery_tests;

@@ -30,6 +30,7 @@ mod plan_file;
 pub(super) mod plans;
 pub(crate) mod port_forward;
 pub(super) mod ports;
+pub(super) mod preview_removal;
 pub(super) mod previews;
 pub(super) mod prune;
 pub(super) mod releases;

@@ -163,6 +163,7 @@ impl From<ApplyError> for HttpError {
                 Self::unavailable(format!("the leader changed during the request, try again: {error}"))
             }
             ApplyError::UnknownUpload(reason) => Self::invalid(reason),
+            ApplyError::BeingRemoved(reason) => Self::unavailable(reason),
             ApplyError::Denied(reason) => Self::forbidden(reason),
             ApplyError::TenantConflict(reason) | ApplyError::TargetConflict(reason) => Self::conflict(reason),
             ApplyError::Peering(error) => error.into(),

@@ -4,9 +4,9 @@
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, previews,
-    releases, remote, runs, schedules, swarm, tenants, tokens, uploads, users, volume_drills, volume_import,
-    volume_moves, volume_protection, volume_removal, volumes,
+    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, preview_removal,
+    previews, releases, remote, runs, schedules, swarm, tenants, tokens, uploads, users, volume_drills,
+    volume_import, volume_moves, volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -17,6 +17,7 @@ pub(super) fn plannable(routes: Routes) -> Routes {
         .operation(releases::submit::release)
         .operation(releases::roll_back)
         .operation(releases::remove)
+        .operation(preview_removal::remove)
         .operation(releases::list)
         .operation(releases::list_stacks)
         .operation(releases::inspect)

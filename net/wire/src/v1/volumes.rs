@@ -7,7 +7,8 @@ use shoal_model::{ContainerSpec, DrillId, MoveId, NodeId, TaskId, VolumeStamp};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
 use shoal_state::storage::{
-    CopyPass, DrillCheck, PathMove, PathOutcome, PointDigest, Preflight, Round, ScratchVolume, VolumeError,
+    CopyOwner, CopyPass, DrillCheck, PathMove, PathOutcome, PointDigest, Preflight, Round, ScratchVolume,
+    VolumeError,
 };
 
 /// A random value that the leader gives to the source and the target for one pass or round. The
@@ -152,6 +153,11 @@ pub enum VolumeCall {
     },
     /// Responds with `Moved`. Since 0.4.
     MovePath(PathMove),
+    /// Responds with `Owner`. Since 0.4.
+    Owner {
+        volume: String,
+        stack: String,
+    },
 }
 
 /// The result of a [`VolumeCall`].
@@ -168,6 +174,7 @@ pub enum VolumeOutcome {
     CheckFailed(String),
     Digests(Vec<PointDigest>),
     Moved(PathOutcome),
+    Owner(CopyOwner),
 }
 
 /// A node's response to a [`VolumeCall`].

@@ -48,6 +48,7 @@ pub(crate) fn releases() -> Vec<u8> {
         ReleaseWrite::Progress(progress),
         ReleaseWrite::Cancel { id, by: Author::Cluster },
         ReleaseWrite::RemoveAll { stack: "shop".into() },
+        ReleaseWrite::RemovePreview { stack: "shop-preview-a".into(), only_if_expired: true },
     ];
     let records = [
         ReleaseRecord::Service { stack: "shop".into(), service: web.into() },

@@ -112,6 +112,11 @@ pub struct RenewalWindow {
     pub retry_after: Duration,
 }
 
+/// Returns whether a name is that of a single preview, whose routes are not expected to return.
+fn is_of_preview(state: &State, name: &str) -> bool {
+    !name.starts_with('*') && state.tenants().iter().any(|it| it.previews.is_some() && it.has_host(name))
+}
+
 /// Returns the steps that are due. There are none while the ingress is off.
 #[must_use]
 pub fn plan(state: &State, routes: &[HttpRoute], probes: &mut Probes, now: Timestamp) -> Plan {
@@ -145,7 +150,8 @@ pub fn plan(state: &State, routes: &[HttpRoute], probes: &mut Probes, now: Times
     let mut removals = Vec::new();
     for (name, certificate) in stored.iter().filter(|(name, _)| !needs.contains_key(*name)) {
         if certificate.secrets.is_empty() {
-            let expiry = certificate.issued.as_ref().map(|issued| issued.not_after).unwrap_or_default();
+            let kept = certificate.issued.as_ref().filter(|_| !is_of_preview(state, name));
+            let expiry = kept.map(|issued| issued.not_after).unwrap_or_default();
             let due_at = expiry.max(certificate.orders_count_until());
             removals.push(PlannedStep { name: name.clone(), step: Step::Remove, due_at, is_doubtful: false });
         } else if needs_loading(state, certificate) {

@@ -11,6 +11,7 @@ mod ingress;
 mod kv;
 mod networks;
 mod one_offs;
+mod previews;
 mod protection;
 mod releases;
 mod restore;
@@ -205,6 +206,7 @@ impl Applying<'_> {
             crate::uploads::check_write(self.state, &write)?;
             match &write {
                 Write::ServiceCreate(service) => {
+                    tenancy::check_revival(self.state, &service.spec.name)?;
                     tenancy::check_routes(self.state, service.id, &service.spec)?
                 }
                 Write::ServiceSpec(id, spec) => tenancy::check_routes(self.state, *id, spec)?,

@@ -20,6 +20,9 @@ impl Applying<'_> {
             ReleaseWrite::Progress(progress) => self.progress(progress),
             ReleaseWrite::Cancel { id, by } => self.cancel(id, by),
             ReleaseWrite::RemoveAll { stack } => self.remove_releases(&stack),
+            ReleaseWrite::RemovePreview { stack, only_if_expired } => {
+                self.remove_preview(&stack, only_if_expired)
+            }
         }
     }
 

@@ -50,12 +50,13 @@ pub use preflight::{Preflight, Replacement, TargetDirectory};
 pub use remedy::recovery_remedy;
 pub use removal::{
     RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,
-    stack_leftovers,
+    stack_leftovers, unpin_all,
 };
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
 pub use single_host::is_single_host;
 pub use store::{
-    CopyPass, CountedReader, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture, VolumeStore,
+    CopyOwner, CopyPass, CountedReader, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture,
+    VolumeStore,
 };
 pub use summary::{VolumeStatus, VolumeSummary, summaries, waits_for_volume};
 

@@ -79,12 +79,19 @@ impl VolumeRemoval {
     #[must_use]
     pub fn final_writes(&self, state: &State) -> Vec<Write> {
         let name = &self.volume;
-        let pins = state.volume(name).filter(|_| self.node.is_none()).into_iter().flat_map(|it| &it.pins);
         let record = state.cluster_volume(name).filter(|it| self.node.is_none() || it.node == self.node);
 
-        let unpins = pins.map(|(service, pin)| removal(name, service, pin));
-        unpins.chain(record.map(|_| Write::ClusterVolumeRemove(name.clone()))).collect()
+        let mut writes = if self.node.is_none() { unpin_all(state, name) } else { Vec::new() };
+        writes.extend(record.map(|_| Write::ClusterVolumeRemove(name.clone())));
+        writes
     }
+}
+
+/// Returns the writes that remove all pins of a volume.
+#[must_use]
+pub fn unpin_all(state: &State, name: &str) -> Vec<Write> {
+    let pins = state.volume(name).into_iter().flat_map(|it| &it.pins);
+    pins.map(|(service, pin)| removal(name, service, pin)).collect()
 }
 
 /// Plans the removal of a whole volume, or of the spare copy on `node`.

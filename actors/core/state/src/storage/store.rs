@@ -91,6 +91,15 @@ pub struct CopyPass {
     pub is_final: bool,
 }
 
+/// Whether the engine's volume with some name belongs to a given stack, according to its label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyOwner {
+    /// The engine has no such volume. Implicit volumes and project files have other names there.
+    Absent,
+    Stack,
+    Other,
+}
+
 pub type VolumeFuture<'a> = BoxFuture<'a, Result<(), VolumeError>>;
 
 /// The local volumes of a node. Dropping a future cancels its operation.
@@ -100,6 +109,15 @@ pub type VolumeFuture<'a> = BoxFuture<'a, Result<(), VolumeError>>;
 pub trait VolumeStore: Send + Sync + 'static {
     /// Returns what this node has under a volume's name.
     fn inspect<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<FoundCopy, VolumeError>>;
+
+    /// Returns whether a volume belongs to `stack`. A store without labels cannot confirm that.
+    fn owner<'a>(
+        &'a self,
+        _volume: &'a str,
+        _stack: &'a str,
+    ) -> BoxFuture<'a, Result<CopyOwner, VolumeError>> {
+        Box::pin(std::future::ready(Ok(CopyOwner::Other)))
+    }
 
     /// Changes a volume's stamp atomically and durably, and returns what the node had before. A
     /// volume whose directory the daemon cannot access stays without a stamp.

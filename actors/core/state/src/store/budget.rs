@@ -245,9 +245,10 @@ fn rule_of_release(write: &ReleaseWrite) -> Rule {
     match write {
         ReleaseWrite::Submit(release) if release.origin == Origin::Deploy => Rule::Budget,
         ReleaseWrite::Submit(_) => Rule::Reserve,
-        ReleaseWrite::Progress(_) | ReleaseWrite::Cancel { .. } | ReleaseWrite::RemoveAll { .. } => {
-            Rule::Exempt
-        }
+        ReleaseWrite::Progress(_)
+        | ReleaseWrite::Cancel { .. }
+        | ReleaseWrite::RemoveAll { .. }
+        | ReleaseWrite::RemovePreview { .. } => Rule::Exempt,
     }
 }
 

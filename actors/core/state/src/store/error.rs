@@ -111,4 +111,7 @@ pub enum ApplyError {
     /// A spec refers to an upload that its stack does not have.
     #[error("{0}")]
     UnknownUpload(String),
+    /// A preview cannot be deployed again until its old volumes are deleted. Since 0.4.
+    #[error("{0}")]
+    BeingRemoved(String),
 }

@@ -26,6 +26,12 @@ pub enum ReleaseWrite {
     Cancel { id: ReleaseId, by: Author },
     /// Removes all releases of a stack, and their jobs.
     RemoveAll { stack: String },
+    /// Removes the releases, uploads and objects of a preview. Ignored for any other stack.
+    RemovePreview {
+        stack: String,
+        /// Rejects the write if a release has renewed the preview in the meantime.
+        only_if_expired: bool,
+    },
 }
 
 /// The changes to the status of a release.

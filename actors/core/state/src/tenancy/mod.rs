@@ -7,6 +7,7 @@
 mod adoption;
 mod check;
 mod error;
+mod leftovers;
 mod objects;
 mod preview;
 #[cfg(test)]
@@ -24,6 +25,8 @@ pub use adoption::{Obstacle, adopt, history_removals, register};
 use check::{Check, NO_UNDO};
 use error::Denial;
 pub(crate) use error::{ConflictCause, TenantConflict};
+pub(crate) use leftovers::check_revival;
+pub use leftovers::{Leftover, leftovers};
 pub(crate) use preview::check_preview_change;
 pub use preview::{Preview, previews};
 pub(crate) use quota::check_growth;
@@ -250,7 +253,9 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
             ReleaseWrite::Submit(release) => check_release(state, author, release),
             ReleaseWrite::Progress(_) => check(state, author, None, |_| ()),
             ReleaseWrite::Cancel { id, .. } => check(state, author, release_owner(state, *id), |_| ()),
-            ReleaseWrite::RemoveAll { stack } => check(state, author, state.tenants.of_stack(stack), |_| ()),
+            ReleaseWrite::RemoveAll { stack } | ReleaseWrite::RemovePreview { stack, .. } => {
+                check(state, author, state.tenants.of_stack(stack), |_| ())
+            }
         },
         Write::Upload(write) => match &**write {
             UploadWrite::Add(upload) => check(state, author, state.tenants.of_stack(&upload.stack), |_| ()),
@@ -280,6 +285,8 @@ fn check_release(state: &State, author: Option<&str>, release: &Release) -> Resu
     })?;
 
     for service in &release.services {
+        check_revival(state, &service.spec.name)?;
+
         let old = state.service_named(&service.spec.name).map(AsRef::as_ref);
         let mut spec = service.spec.clone();
         if let Some(old) = old {

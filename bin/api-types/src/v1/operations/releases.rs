@@ -54,6 +54,19 @@ operations! {
         errors: [failure(404, "The stack has no releases."), NOT_A_MANAGER],
     }
 
+    /// Remove a preview with everything that it owns, including its volumes.
+    RemovePreview: Delete "/stacks/{name}/previews/{preview}" {
+        access: Deploy,
+        path: {
+            /// The name of the stack that has previews.
+            name,
+            /// The preview's name.
+            preview,
+        },
+        response: Empty,
+        errors: [failure(404, "The stack has no such preview."), NOT_A_MANAGER],
+    }
+
     /// Get a release with its steps and changes.
     InspectRelease: Get "/stacks/{name}/releases/{number}" {
         access: View,

@@ -30,6 +30,7 @@ const UNFILTERED: &str = "GET /shoal/v1/engines";
 /// The additional routes of a deployer. The state machine checks the object's owner.
 const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /shoal/v1/stacks/{name}/releases, DELETE /shoal/v1/stacks/{name}/releases, \
+    DELETE /shoal/v1/stacks/{name}/previews/{preview}, \
     POST /shoal/v1/stacks/{name}/rollback, POST /shoal/v1/stacks/{name}/cancel, \
     POST /shoal/v1/stacks/{name}/uploads, POST /shoal/v1/stacks/{name}/uploads/check, \
     GET /shoal/v1/stacks/{name}/releases/{number}/source, \
@@ -65,7 +66,12 @@ fn example(route: &str) -> (&str, String) {
     let (method, pattern) = route.split_once(' ').unwrap();
     (
         method,
-        pattern.replace("{id}", "x").replace("{name}", "x").replace("{number}", "1").replace("{volume}", "x"),
+        pattern
+            .replace("{id}", "x")
+            .replace("{name}", "x")
+            .replace("{number}", "1")
+            .replace("{volume}", "x")
+            .replace("{preview}", "x"),
     )
 }
 

@@ -81,3 +81,16 @@ async fn preview_gets_shared_secrets_and_nothing_of_production() {
     let spec = service_with("shop-preview-a", "web", [file("Secret", &shared, "shop-preview_key")]);
     assert_ok(&team.try_create(ROOT, "services", &spec).await);
 }
+
+#[tokio::test]
+async fn only_members_remove_a_preview() {
+    let team = with_previews().await;
+    let member = team.add_deployer("branches", "shop-preview").await;
+    let releases = "/shoal/v1/stacks/shop-preview-a/releases";
+    assert_ok(&team.call(&member, "POST", releases, &release_of("shop-preview-a")).await);
+
+    let preview = format!("{ENABLE}/a");
+    assert_rejected(&team.remove(&team.deployer, &preview).await, 404, &["shoal preview ls"]);
+    assert_ok(&team.remove(&member, &preview).await);
+    assert_eq!(team.get(ROOT, LIST).await.json()[0]["Previews"], json!([]));
+}
