@@ -195,8 +195,8 @@ pub fn register(state: &mut State, tenant: Tenant) -> Vec<Obstacle> {
     new.chain(release_obstacles(&before, &tenant)).collect()
 }
 
-/// Returns what exists under the names that a new tenant of previews reserves. It would be exposed to
-/// the previews, and be deleted with one of them.
+/// Finds existing objects with names that a new tenant of previews reserves. They would be exposed
+/// to the previews, and be deleted with one of them.
 fn taken_preview_names(before: &State, after: &State, tenant: &Tenant) -> Vec<Obstacle> {
     if tenant.previews.is_none() || before.tenants.get(&tenant.name).is_some() {
         return Vec::new();

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_model::Timestamp;
 
 use super::error::{ConflictCause, Denial};
+use super::leftovers::leftovers;
 use super::objects::describe;
-use super::volumes;
 use crate::store::{ApplyError, State};
 use crate::tables::tenancy::Tenant;
 
@@ -83,10 +83,8 @@ pub(crate) fn check_preview_change(state: &State, old: &Tenant, new: &Tenant) ->
         return Err(ConflictCause::HasPreviews { parent: settings.parent.clone(), names });
     }
 
-    let mut left = volumes::with_prefix_of(state, old).into_iter();
-    let is_granted = |name: &str| volumes::granted(old).any(|granted| granted == name);
-    if let Some(volume) = left.find(|name| old.preview_of(name).is_some() && !is_granted(name)) {
-        return Err(ConflictCause::HasPreviewVolume { volume: volume.to_owned() });
+    if let Some(left) = leftovers(state).into_iter().find(|it| old.has_stack(it.stack)) {
+        return Err(ConflictCause::HasPreviewVolume { volume: left.volume.to_owned() });
     }
 
     // They usually deploy the parent too, so removing them is not the remedy.

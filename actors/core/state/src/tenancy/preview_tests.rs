@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use shoal_model::labels::STACK_LABEL;
-use shoal_model::{ServiceId, VolumeScope};
+use shoal_model::{ServiceId, VolumeCopy, VolumeScope};
 
 use super::tests::{mounting, report_volumes};
 use super::{PreviewSettings, Quota, Tenant, previews, usage};
 use crate::auth::tests::create_tenant;
 use crate::ingress::{self, IngressSettings, IngressWrite};
 use crate::store::{Command, State, Write};
-use crate::testkit::Cluster;
 use crate::testkit::catalog::{port, service};
+use crate::testkit::{Cluster, node_id};
 
 const LIFETIME: Duration = Duration::from_secs(3_600);
 
@@ -151,7 +151,10 @@ fn volumes_of_previews_are_visible_and_counted() {
 fn tenant_keeps_its_purpose_and_outlives_its_previews() {
     let mut cluster = cluster();
     attempt(&mut cluster, create(1, "shop-preview-a_web")).unwrap();
-    report_volumes(&mut cluster, VolumeScope::Local, &["shop-preview-a_data"]);
+    let copy =
+        VolumeCopy { scope: VolumeScope::Local, stamp: None, created_by: Some("shop-preview-a_web".into()) };
+    let added = [("shop-preview-a_data".to_owned(), copy)].into();
+    cluster.write(Write::NodeVolumes { node: node_id(1), added, removed: Vec::new() });
 
     let mut mixed = tenant(&cluster);
     mixed.stacks.insert("shop".into());

@@ -1,4 +1,4 @@
-//! Who may enable, deploy and list the previews of a stack.
+//! Tests of enabling, deploying and listing the previews of a stack.
 
 use serde_json::{Value, json};
 
