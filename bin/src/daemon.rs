@@ -241,6 +241,7 @@ async fn start_node(config: &NodeConfig) -> anyhow::Result<Node> {
         probe: Some(crate::probes::probe_check()),
         inspect_host: Some(crate::doctor::inspect_host(config)),
         acme: Some(Arc::new(crate::acme::Client)),
+        look_up_image: engine_socket(config).map(shoal_api::image_lookup),
         open_repository: Some(crate::restic::open_repository(
             config.data_dir.join(RESTIC_CACHE),
             config.data_dir.join(RESTIC_STAGING),

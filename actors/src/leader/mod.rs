@@ -14,6 +14,7 @@ pub mod autoscaler;
 pub mod certificates;
 pub(crate) mod container_jobs;
 pub mod healer;
+pub mod image_updates;
 pub mod notifier;
 pub mod orchestrator;
 pub(crate) mod previews;

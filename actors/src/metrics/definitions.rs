@@ -205,6 +205,7 @@ pub struct ActorMetrics {
     pub containers: ContainerMetrics,
     pub(crate) discovery: DiscoveryMetrics,
     pub(crate) slots: SlotMetrics,
+    pub(crate) image_lookups: Counter,
 }
 
 impl Default for ActorMetrics {
@@ -218,6 +219,14 @@ impl Default for ActorMetrics {
         let containers = ContainerMetrics::register(&mut registry);
         let discovery = DiscoveryMetrics::register(&mut registry);
         let slots = SlotMetrics::register(&mut registry);
+
+        let image_lookups: Counter = Counter::default();
+        registry.register(
+            "shoal_image_update_lookups",
+            "Number of tags looked up for image updates while this manager is the leader",
+            image_lookups.clone(),
+        );
+
         let registry = Arc::new(parking_lot::Mutex::new(registry));
         Self {
             registry,
@@ -229,6 +238,7 @@ impl Default for ActorMetrics {
             containers,
             discovery,
             slots,
+            image_lookups,
         }
     }
 }

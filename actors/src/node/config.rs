@@ -18,6 +18,7 @@ use crate::doctor::InspectHost;
 use crate::engine::EngineConnector;
 use crate::leader::autoscaler::FetchMetric;
 use crate::leader::certificates::Acme;
+use crate::leader::image_updates::LookUpImage;
 use crate::leader::notifier::SendMessage;
 use crate::logs::LogStore;
 use crate::mesh::MeshFactory;
@@ -71,6 +72,8 @@ pub struct NodeConfig {
     pub inspect_host: Option<InspectHost>,
     /// Obtains the certificates of the ingress. If `None`, this node obtains none while it leads.
     pub acme: Option<Arc<dyn Acme>>,
+    /// If `None`, this node updates no images while it leads.
+    pub look_up_image: Option<LookUpImage>,
     /// Opens the destination of backups. If `None`, this node cannot use one.
     pub open_repository: Option<OpenRepository>,
     /// The store into which the runtime copies the output of tasks. If `None`, no logs are retained.

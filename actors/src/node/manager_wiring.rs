@@ -36,6 +36,7 @@ use crate::leader::announce::Announcer;
 use crate::leader::autoscaler::{self, Waker};
 use crate::leader::certificates::CertificateLoop;
 use crate::leader::healer::HealerLoop;
+use crate::leader::image_updates::ImageUpdateLoop;
 use crate::leader::notifier::Notifications;
 use crate::leader::previews::PreviewReaper;
 use crate::leader::recovery::{OwnReport, ReportCollector};
@@ -65,6 +66,7 @@ enum Purpose {
     VolumeTickets,
     Healer,
     Releases,
+    ImageUpdates,
 }
 
 /// The handles from which a manager's components are constructed. Their tasks run in `scope`.
@@ -96,6 +98,7 @@ impl Wiring<'_> {
         let sessions = Arc::new(Sessions::new(raft.clone(), *time_scale));
         scope.spawn(session_timers::run(raft.clone(), Arc::clone(&sessions), clock.clone(), *time_scale));
         let (dispatcher, actors) = self.start_actors();
+        self.start_image_updates();
         scope.spawn(watch_members(raft.clone(), endpoint.clone()));
         let peers = Arc::new(PeerCheck::new(raft.clone()));
         scope.spawn(Arc::clone(&peers).run(*time_scale));
@@ -141,6 +144,18 @@ impl Wiring<'_> {
             scope: scope.clone(),
             _alive: alive,
         }
+    }
+
+    fn start_image_updates(&self) {
+        let Some(look_up) = self.parts.look_up_image.clone() else { return };
+
+        let updates = ImageUpdateLoop {
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            look_up,
+            lookups: self.parts.metrics.image_lookups.clone(),
+        };
+        self.scope.spawn(updates.run(self.rng(Purpose::ImageUpdates)));
     }
 
     fn start_uploads(&self) -> Arc<UploadKeeper> {

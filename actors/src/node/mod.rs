@@ -74,6 +74,7 @@ use crate::error::{internal, propose_error};
 use crate::files::Files;
 use crate::identity::{Renewal, StoredMember};
 use crate::leader::certificates::Acme;
+use crate::leader::image_updates::LookUpImage;
 use crate::logs::LogStore;
 use crate::mesh::MeshFactory;
 use crate::metrics::definitions::ActorMetrics;
@@ -107,6 +108,7 @@ struct NodeParts {
     probe: Option<ProbeCheck>,
     inspect_host: Option<InspectHost>,
     acme: Option<Arc<dyn Acme>>,
+    look_up_image: Option<LookUpImage>,
     open_repository: Option<OpenRepository>,
     logs: Option<Arc<LogStore>>,
     measures: Option<MetricsConfig>,

@@ -66,6 +66,7 @@ impl Node {
             probe: config.probe,
             inspect_host: config.inspect_host,
             acme: config.acme,
+            look_up_image: config.look_up_image,
             open_repository: config.open_repository,
             logs: config.logs,
             measures: config.measures,

@@ -73,6 +73,7 @@ impl Machine {
             probe: None,
             inspect_host: None,
             acme: None,
+            look_up_image: None,
             open_repository: None,
             logs: None,
             measures: None,

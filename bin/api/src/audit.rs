@@ -127,7 +127,9 @@ fn release_changed(state: &State, write: &ReleaseWrite) -> Option<(ObjectId, Str
 /// Describes a new release, which gets its number only when it is committed.
 fn submitted(state: &State, release: &Release) -> String {
     let mut parts = vec![match release.origin {
-        Origin::Deploy => format!("submitted a release of stack {}", release.stack),
+        Origin::Deploy | Origin::ImageUpdate { .. } => {
+            format!("submitted a release of stack {}", release.stack)
+        }
         Origin::Rollback { to } => format!("submitted a rollback of stack {} to release {to}", release.stack),
     }];
 

@@ -63,6 +63,7 @@ mod tests;
 pub use clock::text as time_text;
 pub use convert::backup_key_text;
 pub use convert::protection::SftpUrl;
+pub use engine::images::image_lookup;
 pub use http::client::EngineProxy;
 pub use http::listen::{ApiListener, BindError, ListenAddr, ParseListenError, inherit};
 pub use http::rejections::Rejections;

@@ -245,6 +245,7 @@ impl Host {
             probe: None,
             inspect_host: None,
             acme: self.acme.clone(),
+            look_up_image: None,
             open_repository: self.repository.as_ref().map(|repository| repository.opener(self.number)),
             logs: None,
             measures: self.measures.clone(),

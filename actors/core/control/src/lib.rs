@@ -8,6 +8,7 @@
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
 //! - [`volume_protection`]: the replicas and backups of volumes.
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
+//! - [`image_updates`]: reports or deploys the new digests of tags.
 //! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
@@ -25,6 +26,7 @@ pub mod containers;
 pub mod dispatcher;
 pub mod dry_run;
 pub mod heal;
+pub mod image_updates;
 pub mod liveness;
 pub mod notify;
 pub mod orchestrator;

@@ -1,5 +1,7 @@
 //! Resolves the image of a service revision. `shoal_agent::image` has the rules.
 
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,6 +9,7 @@ use futures_util::future::join_all;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, StatusCode};
 use serde_json::Value;
+use shoal_actors::leader::image_updates::LookUpImage;
 use shoal_agent::image::{self, LookupError, Refresh, Source};
 use shoal_control::admission::{ImageFact, ImageLookup};
 use shoal_model::labels::IMAGE_SOURCE;
@@ -16,6 +19,7 @@ use shoal_state::store::State;
 use crate::context::Context;
 use crate::context::lookups::{Key, Lookup};
 use crate::http::body;
+use crate::http::client::{Engine, EngineProxy};
 use crate::http::error::HttpError;
 use crate::http::query::{Query, escape};
 
@@ -126,12 +130,10 @@ async fn look_up(context: &Context, container: &ContainerSpec) -> Lookup {
     if let Some(known) = planned.iter().chain([&registry]).find_map(|key| context.server.lookups.get(key)) {
         return known;
     }
-    let lookup =
-        tokio::time::timeout(LOOKUP_TIMEOUT, request_digest(context, container)).await.unwrap_or_else(|_| {
-            let error = Err(LookupError::Unreachable(format!(
-                "request timed out after {} s",
-                LOOKUP_TIMEOUT.as_secs()
-            )));
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, request_digest(&context.server.engine, container))
+        .await
+        .unwrap_or_else(|_| {
+            let error = Err(timed_out());
             context.server.lookups.insert(registry, error.clone());
             error
         });
@@ -141,7 +143,23 @@ async fn look_up(context: &Context, container: &ContainerSpec) -> Lookup {
     lookup
 }
 
-async fn request_digest(context: &Context, container: &ContainerSpec) -> Lookup {
+/// Returns the function with which the leader looks up tags through the engine at `socket`.
+#[must_use]
+pub fn image_lookup(socket: PathBuf) -> LookUpImage {
+    Arc::new(move |container: ContainerSpec| {
+        let engine = Engine::new(EngineProxy { socket: Some(socket.clone()) });
+        Box::pin(async move {
+            let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, request_digest(&engine, &container)).await;
+            lookup.unwrap_or_else(|_| Err(timed_out()))
+        })
+    })
+}
+
+fn timed_out() -> LookupError {
+    LookupError::Unreachable(format!("request timed out after {} s", LOOKUP_TIMEOUT.as_secs()))
+}
+
+async fn request_digest(engine: &Engine, container: &ContainerSpec) -> Lookup {
     let failed = |error: &dyn std::fmt::Display| LookupError::Unreachable(error.to_string());
     let name = escape(&Reference::parse(&container.image).exact());
     let mut request = Request::get(format!("/distribution/{name}/json")).header(HOST, "docker");
@@ -151,8 +169,7 @@ async fn request_digest(context: &Context, container: &ContainerSpec) -> Lookup 
         request = request.header(REGISTRY_AUTH, value);
     }
     let request = request.body(body::full(Bytes::new())).map_err(|error| failed(&error))?;
-    let (head, body) =
-        context.server.engine.send(request).await.map_err(|error| failed(&error.message))?.into_parts();
+    let (head, body) = engine.send(request).await.map_err(|error| failed(&error.message))?.into_parts();
     let body = body::collect(body, RESPONSE_BYTES_MAX).await.map_err(|error| failed(&error.message))?;
     let json: Value = serde_json::from_slice(&body).unwrap_or_default();
     if head.status == StatusCode::OK {

@@ -178,6 +178,7 @@ fn service(spec: ServiceSpec) -> Service {
         spec,
         previous_spec: None,
         one_off: None,
+        image_check: None,
         task_spec_version: 5,
         update: None,
         networks: Vec::new(),

@@ -161,6 +161,7 @@ pub(crate) fn service() -> Service {
         },
         previous_spec: None,
         one_off: None,
+        image_check: None,
         task_spec_version: 0,
         update: Some(UpdateStatus {
             state: UpdateState::Updating,

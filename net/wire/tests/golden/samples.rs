@@ -246,6 +246,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("problem report", notifications::problem_report()),
         ("log search", notifications::log_search()),
         ("stack releases", stack_releases::releases()),
+        ("image updates", stack_releases::image_updates()),
         ("uploads", uploads::uploads()),
         ("kept address", kept_address()),
         ("gateway subnets", gateway_subnets()),

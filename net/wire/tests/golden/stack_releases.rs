@@ -5,7 +5,10 @@ use shoal_model::release::{
     Condition, FailureCause, Origin, PathKind, ProjectSettings, Release, ReleaseFailure, ReleasePhase,
     ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
-use shoal_model::{Author, ObjectId, ReleaseId, TaskId};
+use shoal_model::{
+    Author, Digest, ImageCheck, ImageCheckResult, ImageUpdate, ImageUpdatePhase, ObjectId, ReleaseId,
+    Service, TaskId, Timestamp,
+};
 use shoal_state::releases::{Progress, ReleaseRecord, ReleaseWrite, Releases};
 use shoal_state::store::{Record, Write};
 use shoal_wire::codec;
@@ -58,5 +61,19 @@ pub(crate) fn releases() -> Vec<u8> {
         },
     ];
     let all = (writes.map(Write::from), records.map(Record::Release), ObjectId::Release(id));
+    codec::encode(&all, Releases::SINCE).unwrap()
+}
+
+pub(crate) fn image_updates() -> Vec<u8> {
+    let (from, to) = (Digest([1; 32]), Digest([2; 32]));
+    let update = ImageUpdate { tag: "a:1".into(), from, to, phase: ImageUpdatePhase::Failed("f".into()) };
+    let check = ImageCheck { at: Timestamp(3), result: ImageCheckResult::Changed(update), tried: vec![to] };
+
+    let all = (
+        Service { image_check: Some(Box::new(check)), ..service() },
+        Write::ImageCheck(service().id, None),
+        ImageCheckResult::LookupFailed { cause: "c".into(), attempts: 4 },
+        Origin::ImageUpdate { digest: to },
+    );
     codec::encode(&all, Releases::SINCE).unwrap()
 }

@@ -94,6 +94,7 @@ async fn node(engine: &Engine, dir: &Path, address: IpAddr, number: u16) -> Resu
         probe: None,
         inspect_host: None,
         acme: None,
+        look_up_image: None,
         open_repository: None,
         logs: None,
         measures: None,

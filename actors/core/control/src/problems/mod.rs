@@ -6,6 +6,7 @@
 //! reports of all nodes, so all managers find the same problems, also right after an election.
 
 mod cluster;
+mod images;
 mod ingress;
 mod jobs;
 mod memory;
@@ -48,6 +49,7 @@ pub fn problems(
     found.extend(cluster::reported_by_all_managers(state, cache));
     found.extend(nodes::problems(state, cache, now));
     found.extend(services::problems(state, cache, now));
+    found.extend(images::problems(state));
     found.extend(memory::problems(state, cache, now));
     found.extend(releases::problems(state, now));
     found.extend(uploads::problems(state));

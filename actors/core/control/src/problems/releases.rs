@@ -2,11 +2,11 @@
 
 use shoal_model::Timestamp;
 use shoal_model::problems::{Occurrence, Problem, ProblemKind, Subject};
-use shoal_model::release::{FailureCause, Release, ReleasePhase, StepChange, StepKind, StepPhase};
+use shoal_model::release::{FailureCause, Release, ReleasePhase};
 use shoal_state::store::State;
 
 use crate::orchestrator::Convergence;
-use crate::releases::{is_settled, replaces_tasks};
+use crate::releases::{changed_services, is_settled, replaces_tasks};
 use crate::task_text::task_failure;
 
 pub(super) fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
@@ -75,31 +75,6 @@ fn shown_service<'a>(state: &State, release: &'a Release) -> Option<&'a String> 
     let mut names = release.services.iter().map(|service| &service.spec.name);
     let failed = release.status.failure.iter().map(|failure| &failure.service);
     failed.chain(names.clone()).find(|name| state.service_named(name).is_some()).or_else(|| names.next())
-}
-
-/// Returns the keys of the services that run what a release after the last successful one deployed.
-fn changed_services<'a>(state: &'a State, stack: &str) -> Vec<&'a str> {
-    let good = state.releases().last_successful(stack);
-    let later = state.releases().of_stack(stack).filter(|it| good.is_none_or(|good| it.number > good.number));
-
-    let mut keys = Vec::new();
-    for release in later {
-        for wanted in release.services.iter().filter(|it| !it.spec.mode.is_job() || it.spec.is_scheduled()) {
-            let step = release.status.step(&wanted.spec.name, StepKind::Deploy);
-            let former = good.and_then(|good| good.service_named(&wanted.spec.name));
-
-            if step.is_some_and(|it| it.change != StepChange::Unchanged && it.phase != StepPhase::RolledBack)
-                && !replaces_tasks(state, wanted)
-                && former.is_none_or(|former| replaces_tasks(state, former))
-            {
-                keys.push(wanted.key.as_str());
-            }
-        }
-    }
-
-    keys.sort_unstable();
-    keys.dedup();
-    keys
 }
 
 /// Returns whether all services run a failed release after all, for example because a node has

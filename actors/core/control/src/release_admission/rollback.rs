@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rand::RngCore;
 use shoal_model::labels::SCALE;
-use shoal_model::release::{Condition, Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind};
+use shoal_model::release::{Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind};
 use shoal_model::{Author, ReleaseId, Service, ServiceId, ServiceSpec};
 use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
 use shoal_state::store::State;
@@ -78,7 +78,7 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
         .iter()
         .map(|it| format!("{} is not in release {number}, and {outcome}", it.spec.name))
         .collect();
-    if later.iter().any(|it| has_migrations(it)) {
+    if later.iter().flat_map(|it| &it.services).any(|it| it.has_migrations()) {
         warnings.push(format!("migrations are not undone: release {number} must work with the current data"));
     }
     for (original, service) in target.services.iter().zip(&release.services) {
@@ -142,12 +142,6 @@ fn keep_credentials(current: &ServiceSpec, restored: &mut ServiceSpec) {
 fn has_created(release: &Release, service: &Service) -> bool {
     let step = release.status.step(&service.spec.name, StepKind::Deploy);
     step.is_some_and(|step| step.change == StepChange::Created)
-}
-
-fn has_migrations(release: &Release) -> bool {
-    release.services.iter().any(|service| {
-        !service.pre_start.is_empty() || service.needs.values().any(|it| *it == Condition::Completed)
-    })
 }
 
 fn lost_upload_warning(state: &State, service: &ReleaseService) -> Option<String> {

@@ -4,9 +4,11 @@ use std::borrow::Borrow;
 use std::sync::Arc;
 
 use shoal_agent::image;
-use shoal_model::labels::{lease, stack_of};
+use shoal_model::labels::{applies_image_updates, lease, stack_of};
 use shoal_model::release::{Condition, Origin, Release, ReleaseService, StepChange, StepKind, StepPhase};
-use shoal_model::{Reference, Service, ServiceMode, ServiceSpec, TaskSpec, Timestamp, needs_new_containers};
+use shoal_model::{
+    Reference, ResolvedImage, Service, ServiceMode, ServiceSpec, TaskSpec, Timestamp, needs_new_containers,
+};
 use shoal_state::plan::Step;
 use shoal_state::rollback::with_manual_rotations;
 use shoal_state::store::{State, Write};
@@ -101,17 +103,16 @@ pub(super) struct Definition<'a> {
     pub(super) state: &'a State,
     stack: &'a str,
     pub(super) services: Vec<&'a ReleaseService>,
-    is_rollback: bool,
+    origin: Origin,
 }
 
 impl<'a> Definition<'a> {
     pub(super) fn new(state: &'a State, stack: &'a str, services: &'a [impl Borrow<ReleaseService>]) -> Self {
-        Self { state, stack, services: services.iter().map(Borrow::borrow).collect(), is_rollback: false }
+        Self { state, stack, services: services.iter().map(Borrow::borrow).collect(), origin: Origin::Deploy }
     }
 
     pub(super) fn of(state: &'a State, release: &'a Release) -> Self {
-        let is_rollback = release.origin != Origin::Deploy;
-        Self { is_rollback, ..Self::new(state, &release.stack, &release.services) }
+        Self { origin: release.origin, ..Self::new(state, &release.stack, &release.services) }
     }
 
     /// Returns the stack's services that the release does not have.
@@ -134,9 +135,17 @@ impl<'a> Definition<'a> {
         runs_once(wanted) && self.awaiting(wanted).next().is_some()
     }
 
-    /// A rollback leaves jobs alone, because restoring an earlier spec would run it.
+    /// A rollback leaves jobs alone, because restoring an earlier spec would run it. An image update
+    /// is unattended, so it neither repeats other jobs nor reverts drift.
     pub(super) fn skips(&self, wanted: &ReleaseService) -> bool {
-        self.is_rollback && runs_once(wanted)
+        match self.origin {
+            Origin::Deploy => false,
+            Origin::Rollback { .. } => runs_once(wanted),
+            Origin::ImageUpdate { digest } => {
+                let follows = applies_image_updates(&wanted.spec.labels) || self.is_migration(wanted);
+                !follows || wanted.spec.task.container.resolved_image != Some(ResolvedImage::Registry(digest))
+            }
+        }
     }
 
     /// Returns whether a migration needs a new run.
@@ -157,7 +166,7 @@ impl<'a> Definition<'a> {
     /// Returns whether the `pre_start` commands have to run, because the service gets new containers
     /// or was last deployed with other commands.
     pub(super) fn runs_pre_start(&self, wanted: &ReleaseService) -> bool {
-        if self.is_rollback || wanted.pre_start.is_empty() {
+        if self.origin.is_rollback() || self.skips(wanted) || wanted.pre_start.is_empty() {
             return false;
         }
 

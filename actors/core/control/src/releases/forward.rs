@@ -61,7 +61,8 @@ pub(super) fn advance(pass: &mut Pass<'_>) {
 fn lost_migration(pass: &Pass<'_>) -> Option<ReleaseFailure> {
     let (state, release) = (pass.state, pass.release);
     let previous = state.releases().of_stack(&release.stack).rfind(|it| it.status.started_at.is_some())?;
-    if release.origin != Origin::Deploy || previous.meta.revision < release.meta.spec_version {
+    let could_check = release.origin == Origin::Deploy && previous.meta.revision < release.meta.spec_version;
+    if release.origin.is_rollback() || could_check {
         return None;
     }
 

@@ -20,7 +20,7 @@ mod watch;
 use std::borrow::Borrow;
 
 use shoal_agent::metrics_cache::MetricsCache;
-use shoal_model::release::{Release, ReleaseService, StepChange, StepKind};
+use shoal_model::release::{Release, ReleaseService, StepChange, StepKind, StepPhase};
 use shoal_model::{Service, Timestamp};
 use shoal_state::plan::Plan;
 use shoal_state::store::{State, Write};
@@ -146,4 +146,29 @@ pub fn waiting_reason(state: &State, release: &Release, wanted: &ReleaseService)
 
     let order = Order::new(&Definition::of(state, release), release);
     order.unmet_need(wanted).or_else(|| order.blocker(wanted)).map(|wait| wait.to_string())
+}
+
+/// Returns the keys of the services that run what a release after the last successful one deployed.
+pub(crate) fn changed_services<'a>(state: &'a State, stack: &str) -> Vec<&'a str> {
+    let good = state.releases().last_successful(stack);
+    let later = state.releases().of_stack(stack).filter(|it| good.is_none_or(|good| it.number > good.number));
+
+    let mut keys = Vec::new();
+    for release in later {
+        for wanted in release.services.iter().filter(|it| !it.spec.mode.is_job() || it.spec.is_scheduled()) {
+            let step = release.status.step(&wanted.spec.name, StepKind::Deploy);
+            let former = good.and_then(|good| good.service_named(&wanted.spec.name));
+
+            if step.is_some_and(|it| it.change != StepChange::Unchanged && it.phase != StepPhase::RolledBack)
+                && !replaces_tasks(state, wanted)
+                && former.is_none_or(|former| replaces_tasks(state, former))
+            {
+                keys.push(wanted.key.as_str());
+            }
+        }
+    }
+
+    keys.sort_unstable();
+    keys.dedup();
+    keys
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use shoal_model::labels::{ProtectionPolicy, SCALE};
 use shoal_model::release::{
-    FailureCause, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
+    FailureCause, Origin, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
 use shoal_model::{
     FailureAction, RollbackCause, Service, ServiceSpec, Slot, TaskSpec, TaskState, UpdateState, UpdateStatus,
@@ -87,7 +87,8 @@ fn should_roll_back(pass: &Pass<'_>) -> bool {
         FailureCause::Migration(_) | FailureCause::Job(_) | FailureCause::Rejected(_) => true,
         FailureCause::Traffic(_) | FailureCause::NoProgress(_) => failed.next().is_some(),
         FailureCause::Update(_) | FailureCause::Tasks(_) => {
-            failed.any(|service| is_rolling_back(service) || asks_for_rollback(service))
+            let is_unattended = matches!(pass.release.origin, Origin::ImageUpdate { .. });
+            failed.any(|service| is_unattended || is_rolling_back(service) || asks_for_rollback(service))
         }
         FailureCause::Changed => failed.any(is_rolling_back),
         FailureCause::Removed | FailureCause::Restored => false,

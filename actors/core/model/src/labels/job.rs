@@ -129,7 +129,12 @@ pub(super) fn parse_cron(pattern: &str) -> Result<Cron, String> {
 }
 
 impl Schedule {
-    fn never_fires(&self) -> bool {
+    pub(super) fn utc(cron: Cron) -> Self {
+        let text = format!("{} UTC", cron.pattern);
+        Self { cron, zone: TimeZone::UTC, text, overlap: Overlap::default(), late: None }
+    }
+
+    pub(super) fn never_fires(&self) -> bool {
         self.next_after(REFERENCE_TIME).is_none_or(|first| first > REFERENCE_TIME.plus(WITHIN))
     }
 

@@ -17,6 +17,7 @@ mod bind_addresses;
 mod failure;
 mod heal;
 mod host_access;
+mod image_update;
 mod job;
 mod label;
 mod mounts;
@@ -42,6 +43,7 @@ pub use host_access::{
     Device, ENGINE_SOCKETS, Gpus, HostAccess, LOCAL_URLS, MOVED_ENGINE_EXTENSION, NotAllowed, PERMISSIONS,
     Permissions, read_only_socket_warning,
 };
+pub use image_update::{ImageUpdateMode, applies_image_updates, image_update_schedule};
 pub use job::COUNTED_MAX;
 pub use job::{JobOptions, Overlap, Schedule};
 pub use label::{Entry, Label, LabelError, Labels, Scope};

@@ -7,7 +7,10 @@ use ipnet::IpNet;
 use jiff::tz::TimeZone;
 
 use super::values::{self, text};
-use super::{Device, Entry, FailureDelay, Gpus, Label, Overlap, Retention, Scope, StepSize, StrategyKind};
+use super::{
+    Device, Entry, FailureDelay, Gpus, ImageUpdateMode, Label, Overlap, Retention, Scope, StepSize,
+    StrategyKind,
+};
 use crate::grants::Grants;
 use crate::objects::strategy::Strategy;
 use crate::objects::{Balance, Expression, HttpServer, Promote, PublishedHost, label_keys};
@@ -96,6 +99,14 @@ registry! {
         /// How long a client waits for the service to start from zero replicas.
         SCALE_HOLD: Duration = "shoal.scale.hold",
             Service, values::HOLD_TIME, default "30s";
+    }
+    "Image updates" => {
+        /// Reports or deploys each new digest of the image's tag.
+        IMAGE_UPDATE: ImageUpdateMode = "shoal.image.update",
+            Service, values::IMAGE_UPDATE;
+        /// When to look up the tag, in UTC and at most once a minute.
+        IMAGE_UPDATE_SCHEDULE: Cron = "shoal.image.update.schedule",
+            Service, values::CRON, default "0 4 * * *";
     }
     "Jobs and schedules" => {
         /// Runs the job on a cron schedule, instead of once.

@@ -47,6 +47,7 @@ impl<'a> ServiceSettings<'a> {
         RolloutSettings::of(spec)?;
         super::mounts::validate(spec)?;
         super::protection::validate(spec)?;
+        super::image_update::validate(&spec.labels)?;
         check_failure_policy(spec)?;
         check_routes(spec)?;
         if let Some(options) = ScaleOptions::from_labels(&spec.labels)? {

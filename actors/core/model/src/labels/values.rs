@@ -7,10 +7,10 @@ use croner::Cron;
 use ipnet::IpNet;
 use jiff::tz::TimeZone;
 
-use super::FailureDelay;
 use super::job::{self, Overlap};
 use super::retention::Retention;
 use super::rollout::{self, StepSize, StrategyKind};
+use super::{FailureDelay, ImageUpdateMode};
 use crate::grants::Grants;
 use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
 use crate::objects::limits::{
@@ -186,6 +186,9 @@ pub(super) const BALANCE: ValueType<Balance> =
     });
 pub(super) const OVERLAP: ValueType<Overlap> = simple("value", "allow, forbid or replace", |text| {
     choice(text, &[("allow", Overlap::Allow), ("forbid", Overlap::Forbid), ("replace", Overlap::Replace)])
+});
+pub(super) const IMAGE_UPDATE: ValueType<ImageUpdateMode> = simple("value", "notify or apply", |text| {
+    choice(text, &[("notify", ImageUpdateMode::Notify), ("apply", ImageUpdateMode::Apply)])
 });
 pub(super) const STRATEGY: ValueType<StrategyKind> =
     simple("value", "rolling, canary or blue-green", |text| {

@@ -17,6 +17,7 @@ mod http_route;
 mod http_server;
 mod ids;
 mod image;
+mod image_check;
 mod implicit_mount;
 mod local_address;
 mod metric;
@@ -83,6 +84,7 @@ pub use ids::{
     ParseIdError, ReleaseId, ServiceId, TaskId, VolumeId,
 };
 pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage, is_same_image, resolved_image};
+pub use image_check::{ImageCheck, ImageCheckResult, ImageUpdate, ImageUpdatePhase};
 pub use implicit_mount::{ImplicitMount, ImplicitSource};
 pub use local_address::{is_local, is_local_host};
 pub use metric::{AlertKind, Metric};

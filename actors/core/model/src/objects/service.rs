@@ -12,8 +12,8 @@ use super::constraint::{Attribute, Constraint, normalize_arch};
 use super::label_keys::SCHEDULE;
 use super::writable_mount::is_same_path;
 use super::{
-    Confinement, EngineNetwork, Grant, Meta, NetworkAttachment, NetworkId, Notation, OneOff, Platform,
-    Privileges, ProjectFiles, Purpose, ResolvedImage, ResourceRequirements, Secret, ServiceId,
+    Confinement, EngineNetwork, Grant, ImageCheck, Meta, NetworkAttachment, NetworkId, Notation, OneOff,
+    Platform, Privileges, ProjectFiles, Purpose, ResolvedImage, ResourceRequirements, Secret, ServiceId,
     ServiceNetwork, UpdateStatus, UploadRef,
 };
 use crate::fields::{ManagersSince, NEXT, Since};
@@ -570,6 +570,9 @@ pub struct Service {
     pub networks: Vec<ServiceNetwork>,
     #[serde(with = "ManagersSince::<4>")]
     pub one_off: Option<OneOff>,
+    /// Set by the leader while the service follows the tag of its image.
+    #[serde(with = "ManagersSince::<4>")]
+    pub image_check: Option<Box<ImageCheck>>,
 }
 
 impl ServiceSpec {
@@ -593,6 +596,7 @@ impl Service {
             update: None,
             networks: Vec::new(),
             one_off: None,
+            image_check: None,
         }
     }
 

@@ -430,6 +430,18 @@ kinds! {
         remedy: "Run `shoal deploy` in the project to upload them again",
         delay: Duration::from_secs(120),
     }
+    ImageUpdateAvailable = "image-update-available" {
+        check: "services",
+        severity: Warning,
+        condition: "The tag that a service follows has a new digest. A notice if it is pending or skipped",
+        remedy: "Deploy the service again to run the new image",
+    }
+    ImageUpdateFailed = "image-update-failed" {
+        check: "services",
+        severity: Warning,
+        condition: "The tag that a service follows cannot be looked up, or its update cannot start",
+        remedy: "Fix the cause. The next scheduled lookup tries again",
+    }
     PortUnavailable = "port-unavailable" {
         check: "networking",
         severity: Warning,

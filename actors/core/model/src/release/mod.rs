@@ -15,7 +15,7 @@ pub use self::project::{PathKind, ProjectSettings};
 pub use self::status::{
     FailureCause, ReleaseFailure, ReleasePhase, ReleaseStatus, StepChange, StepKind, StepPhase, StepStatus,
 };
-use crate::objects::{Author, Meta, ReleaseId, ServiceId, ServiceSpec};
+use crate::objects::{Author, Digest, Meta, ReleaseId, ServiceId, ServiceSpec};
 use crate::one_off::Overrides;
 
 /// Maximum number of releases that a stack retains.
@@ -54,6 +54,17 @@ pub enum Origin {
     Rollback {
         to: u32,
     },
+    /// Deploys only the services that follow a tag to this digest, and their migrations.
+    ImageUpdate {
+        digest: Digest,
+    },
+}
+
+impl Origin {
+    #[must_use]
+    pub const fn is_rollback(self) -> bool {
+        matches!(self, Self::Rollback { .. })
+    }
 }
 
 /// A service of a release. It is matched with a service in the cluster by the name in its spec.
@@ -127,6 +138,12 @@ impl ReleaseService {
             needs: BTreeMap::new(),
             pre_start: Vec::new(),
         }
+    }
+
+    /// Returns whether the service has `pre_start` commands, or awaits a job.
+    #[must_use]
+    pub fn has_migrations(&self) -> bool {
+        !self.pre_start.is_empty() || self.needs.values().any(|it| *it == Condition::Completed)
     }
 }
 

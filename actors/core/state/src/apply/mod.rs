@@ -344,6 +344,13 @@ impl Applying<'_> {
                 Ok(())
             }
             Write::Schedule { service, since, status } => self.schedule(service, since, status),
+            Write::ImageCheck(id, check) => {
+                // Clients see no change of the service, so it keeps its revision and its time.
+                if let Some(service) = self.state.services.get_mut(&id) {
+                    Arc::make_mut(service).image_check = check;
+                }
+                Ok(())
+            }
             Write::JobRerun(id) => self.job_rerun(id),
             Write::RunRenew { job, starts } => self.run_renew(job, starts),
             Write::Scale(id, status) => self.scale(id, status),

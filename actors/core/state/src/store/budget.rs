@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use imbl::OrdSet;
 use shoal_model::labels::STATE_BUDGET;
-use shoal_model::release::Origin;
 use shoal_model::{ServiceId, ServiceSpec};
 
 use super::weight::weigh;
@@ -185,6 +184,7 @@ impl State {
             | Write::NodeKeysReset
             | Write::ServiceUpdate(..)
             | Write::ServiceRemove(_)
+            | Write::ImageCheck(..)
             | Write::Schedule { .. }
             | Write::Rollout(..)
             | Write::JobRerun(_)
@@ -243,7 +243,7 @@ impl State {
 /// A rollback may use the reserve, so that a release can always be undone.
 fn rule_of_release(write: &ReleaseWrite) -> Rule {
     match write {
-        ReleaseWrite::Submit(release) if release.origin == Origin::Deploy => Rule::Budget,
+        ReleaseWrite::Submit(release) if !release.origin.is_rollback() => Rule::Budget,
         ReleaseWrite::Submit(_) => Rule::Reserve,
         ReleaseWrite::Progress(_)
         | ReleaseWrite::Cancel { .. }

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use shoal_model::{
-    AttachmentId, AuditRecord, Cluster, ClusterVolume, Content, ContentId, KeyDigest, ManagerStatus, Network,
-    NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec, NodeStatus, NodeTrust,
-    ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus, ScheduleStatus, Service,
-    ServiceId, ServiceSpec, StopRecord, TaskId, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateStatus,
-    VolumeCopy,
+    AttachmentId, AuditRecord, Cluster, ClusterVolume, Content, ContentId, ImageCheck, KeyDigest,
+    ManagerStatus, Network, NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec,
+    NodeStatus, NodeTrust, ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus,
+    ScheduleStatus, Service, ServiceId, ServiceSpec, StopRecord, TaskId, TaskState, TaskStatus, Timestamp,
+    UnlockKey, UpdateStatus, VolumeCopy,
 };
 
 use super::{ContainerWrite, NewTask};
@@ -233,6 +233,8 @@ pub enum Write {
         id: AttachmentId,
         has_exited: bool,
     },
+    /// Sets the state of a service's image updates. A missing service is ignored.
+    ImageCheck(ServiceId, Option<Box<ImageCheck>>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -314,6 +316,7 @@ impl Write {
             | Self::NodeDescription(..)
             | Self::ServiceCreate(_)
             | Self::ServiceSpec(..)
+            | Self::ImageCheck(..)
             | Self::NetworkCreate(_)
             | Self::Attach { .. }
             | Self::ContentCreate(_)

@@ -4,7 +4,7 @@
 
 use shoal_model::fields::{Needs, SetField};
 use shoal_model::labels::{
-    DNS_OWN_ADDRESS, GATEWAY, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE, ROUTE_MAX_BODY,
+    DNS_OWN_ADDRESS, GATEWAY, IMAGE_UPDATE, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE, ROUTE_MAX_BODY,
     ROUTE_RATE_LIMIT, ROUTE_SERVERS, VOLUME_SINGLE_HOST,
 };
 use shoal_model::version::{ShoalVersion, TooOld};
@@ -86,6 +86,7 @@ fn label_requirement(labels: &Labels) -> Option<Requirement> {
         VOLUME_SINGLE_HOST.key,
         PLACEMENT_CONSTRAINT.key,
         DNS_OWN_ADDRESS.key,
+        IMAGE_UPDATE.key,
         ROUTE_MAX_BODY.key,
         ROUTE_RATE_LIMIT.key,
         ROUTE_SERVERS.key,
@@ -142,6 +143,11 @@ impl Write {
             Self::Protection(write) if write.concerns_drills() => {
                 Some(Requirement { subject: "a drill", since: Drills::SINCE, readers: Readers::Managers })
             }
+            Self::ImageCheck(..) => Some(Requirement {
+                subject: "an image update",
+                since: ShoalVersion::new(0, 4),
+                readers: Readers::Managers,
+            }),
             Self::RunRenew { .. } => Some(Requirement {
                 subject: "a one-off command",
                 since: ShoalVersion::new(0, 4),

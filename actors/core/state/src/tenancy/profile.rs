@@ -24,7 +24,7 @@ use crate::tables::tenancy::{Tenant, TenantGrant};
 /// The service labels that affect only the service itself. The others send requests from managers,
 /// preempt other tasks, or select host addresses and other nodes' images.
 #[rustfmt::skip]
-const SERVICE_LABELS: [&str; 53] = [
+const SERVICE_LABELS: [&str; 55] = [
     STACK_LABEL, "com.docker.stack.image", keys::AT_MOST_ONE.key, keys::BALANCE.key, keys::DRAIN.key,
     keys::DRAIN_DELAY.key, keys::FAILOVER.key, keys::FAILURE_DELAY.key, keys::HEAL_ERRORS.key,
     keys::HEAL_MEMORY.key, keys::JOB_DEADLINE.key, keys::JOB_RERUN.key, keys::MIGRATE_CONSTRAINT.key,
@@ -39,7 +39,7 @@ const SERVICE_LABELS: [&str; 53] = [
     keys::VOLUME_AFTER.key, keys::VOLUME_BACKUP.key, keys::VOLUME_BEFORE.key, keys::VOLUME_COMMAND_TIMEOUT.key,
     keys::VOLUME_PAUSE.key, keys::VOLUME_PROMOTE_MAX_AGE.key, keys::VOLUME_REPLICAS.key,
     keys::VOLUME_REPLICAS_INTERVAL.key, keys::VOLUME_SINGLE_HOST.key, keys::PLACEMENT_CONSTRAINT.key,
-    keys::DNS_OWN_ADDRESS.key,
+    keys::DNS_OWN_ADDRESS.key, keys::IMAGE_UPDATE.key, keys::IMAGE_UPDATE_SCHEDULE.key,
 ];
 /// Docker's default capabilities, without `NET_RAW` and `MKNOD`. They can be added after dropping
 /// `ALL`.

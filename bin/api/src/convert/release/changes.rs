@@ -43,7 +43,7 @@ pub(super) fn since_previous(state: &State, release: &Release, audience: Audienc
 fn previous<'a>(state: &'a State, release: &Release, name: &str) -> Option<&'a Arc<Release>> {
     let mut earlier = state.releases().of_stack(&release.stack).filter(|it| it.number < release.number);
     earlier.rfind(|it| match release.origin {
-        Origin::Deploy => it.status.phase == ReleasePhase::Succeeded,
+        Origin::Deploy | Origin::ImageUpdate { .. } => it.status.phase == ReleasePhase::Succeeded,
         Origin::Rollback { .. } => has_deployed(it, name),
     })
 }
@@ -53,8 +53,9 @@ fn is_kept_job(state: &State, release: &Release, wanted: &ReleaseService) -> boo
     let name = &wanted.spec.name;
     let mut later = state.releases().of_stack(&release.stack).filter(|it| it.number > release.number);
 
-    release.status.step(name, StepKind::Deploy).is_some_and(|step| step.phase == StepPhase::Skipped)
-        || wanted.spec.mode.is_job() && later.any(|it| has_deployed(it, name))
+    let step = release.status.step(name, StepKind::Deploy);
+    let is_skipped = step.is_some_and(|step| step.phase == StepPhase::Skipped);
+    wanted.spec.mode.is_job() && (is_skipped || later.any(|it| has_deployed(it, name)))
 }
 
 /// Returns what has happened to the stack's services since `release`. Autoscaling and the rotation

@@ -26,7 +26,7 @@ pub(crate) fn release_json(state: &State, release: &Release, audience: Audience)
         created_at: clock::text(release.meta.created_at),
         finished_at: release.status.ended_at.map(clock::text),
         rollback_to: match release.origin {
-            Origin::Deploy => None,
+            Origin::Deploy | Origin::ImageUpdate { .. } => None,
             Origin::Rollback { to } => Some(to),
         },
         commit: release.commit.clone().unwrap_or_default(),

@@ -4,7 +4,7 @@ use shoal_api_types::v1;
 use shoal_control::orchestrator::task_counts;
 use shoal_control::releases::{order, replaces_tasks, service_of, waiting_reason};
 use shoal_model::release::{
-    Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
+    Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
 use shoal_model::{Service, TaskState, has_latest_spec, needs_new_containers};
 use shoal_state::store::State;
@@ -31,7 +31,7 @@ pub(super) fn of(state: &State, release: &Release) -> Vec<v1::ReleaseStep> {
 
 fn of_service(state: &State, release: &Release, service: &ReleaseService) -> Vec<v1::ReleaseStep> {
     let name = &service.spec.name;
-    let commands = (0..).zip(&service.pre_start).filter(|_| release.origin == Origin::Deploy);
+    let commands = (0..).zip(&service.pre_start).filter(|_| !release.origin.is_rollback());
     let mut steps: Vec<_> =
         commands.map(|(at, _)| step_json(state, release, name, StepKind::PreStart(at))).collect();
 

@@ -1,0 +1,71 @@
+//! Requests and awaits the recovery points that precede an update.
+
+use shoal_model::labels::ProtectionPolicy;
+use shoal_model::{Service, Timestamp};
+use shoal_state::protection::{Group, Work, WorkChange, groups};
+use shoal_state::store::{State, Write};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PointError {
+    #[error("the volumes of {0} cannot be copied")]
+    NoGroup(String),
+    #[error("the cluster has no writable backup destination")]
+    NoDestination,
+    /// The volume's own problem has the cause, which a tenant may not be allowed to see.
+    #[error("the copy of volume {0} failed")]
+    Failed(String),
+}
+
+/// Returns `None` if all protected volumes of `services` have a recovery point from `since` or
+/// later. Otherwise, returns the requests that have yet to be made.
+pub(super) fn missing_points(
+    state: &State,
+    services: &[&Service],
+    since: Timestamp,
+) -> Result<Option<Vec<Write>>, PointError> {
+    let has = |group: &Group<'_>, service: &Service| group.services.iter().any(|it| it.id == service.id);
+    let mut groups = groups(state);
+    groups.retain(|group| group.policy.copies() > 0 && services.iter().any(|service| has(group, service)));
+
+    for service in services.iter().filter(|it| ProtectionPolicy::of(&it.spec.labels).is_some()) {
+        if !groups.iter().any(|group| has(group, service)) {
+            return Err(PointError::NoGroup(service.spec.name.clone()));
+        }
+    }
+
+    let protection = state.protection();
+    let is_done = |work: &Work| protection.status(work).is_some_and(|it| it.succeeded_at >= Some(since));
+    let is_requested = |work: &Work| protection.status(work).is_some_and(|it| it.requested_at >= Some(since));
+    let has_failed =
+        |work: &Work| is_requested(work) && protection.status(work).is_some_and(|it| it.failure.is_some());
+
+    let mut requests: Option<Vec<Write>> = None;
+    for group in &groups {
+        let copies = copies(state, group)?;
+        if copies.iter().any(|copy| copy.iter().all(is_done)) {
+            continue;
+        }
+        if copies.iter().all(|copy| copy.iter().any(has_failed)) {
+            return Err(PointError::Failed(group.name()));
+        }
+
+        let new = copies.into_iter().flatten().filter(|work| !is_requested(work));
+        requests.get_or_insert_default().extend(new.map(|work| work.write(WorkChange::Requested)));
+    }
+    Ok(requests)
+}
+
+/// Returns the work for each copy that would suffice. A group with backups needs a backup, because
+/// the next round overwrites a replica.
+fn copies(state: &State, group: &Group<'_>) -> Result<Vec<Vec<Work>>, PointError> {
+    let volumes = || group.volumes.iter().cloned();
+    if group.policy.backup.is_none() {
+        let nodes = group.holders().into_iter();
+        return Ok(nodes.map(|node| volumes().map(|name| Work::Replica(name, node)).collect()).collect());
+    }
+
+    if state.protection().offsite.is_none() || state.protection().is_read_only() {
+        return Err(PointError::NoDestination);
+    }
+    Ok(vec![volumes().map(Work::Backup).collect()])
+}
