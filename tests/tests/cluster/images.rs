@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 use std::process::Child;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer};
-use shoal_tests::lab::{Engine, ImageStore, Lab};
-use shoal_tests::requirements;
+use shoal_tests::lab::{Engine, ImageStore, Lab, binary};
 use shoal_tests::runner::Scenario;
+use shoal_tests::{requirements, sh, wait};
 
 use super::engines::newer_engine;
 use super::{ensure_contains, eventually, ours};
@@ -17,6 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("image_identity_follows_manager_builds_not_worker_builds", local_builds),
     ours("images_are_copied_between_image_stores", image_stores).long(),
     ours("image_cleanup_keeps_rollback_and_user_images", cleanup),
+    ours("image_updates_share_a_lookup_and_skip_a_broken_digest", updates).long(),
 ];
 
 const REGISTRY: &str = "127.0.0.1:18950";
@@ -283,4 +285,77 @@ fn cleanup(lab: &mut Lab, peer: Peer) -> Result<()> {
     })?;
     ensure_stored(&cluster, &revisions[2..])?;
     ensure_contains(&tags(&cluster, 2)?.join(" "), "busybox:latest")
+}
+
+/// Returns a stack of 50 services that follow one tag. Only the first has a task.
+fn following_stack(image: &str) -> String {
+    let labels = "{shoal.image.update: apply, shoal.image.update.schedule: '* * * * *'}";
+    let command = "[sh, -c, 'grep -v broken /version && exec sleep 1d']";
+
+    let mut lines = vec!["services:".to_owned()];
+    for number in 1..=50 {
+        let deploy = format!("{{replicas: {}, labels: {labels}}}", u8::from(number == 1));
+        lines.push(format!(
+            "  s{number}: {{image: '{image}', init: true, command: {command}, deploy: {deploy}}}"
+        ));
+    }
+    lines.join("\n")
+}
+
+/// Waits for the effect of a scheduled lookup.
+fn after_lookup(what: &str, check: impl FnMut() -> Result<()>) -> Result<()> {
+    wait::until(what, Duration::from_secs(240), Duration::from_secs(1), check)?;
+    Ok(())
+}
+
+fn updates(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let mut registry = Registry::start(lab, 1)?;
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    let image = &format!("{REGISTRY}/app:latest");
+    eventually("the registry login to succeed", || {
+        registry.docker(&cluster, &["login", "-u", "ci", "-p", "example", REGISTRY])
+    })?;
+    registry.push(&cluster, image, "one")?;
+
+    // This service has no release, and Docker's client appends the digest to its image.
+    let labels = ["--label=shoal.image.update=apply", "--label=shoal.image.update.schedule=* * * * *"];
+    let create = ["service", "create", "--init", "--detach", "--with-registry-auth", "--name=plain"];
+    registry.docker(&cluster, &[&create[..], &labels[..], &[image.as_str(), "sleep", "1d"][..]].concat())?;
+
+    let file = registry.file(1, "yml");
+    std::fs::write(&file, following_stack(image))?;
+    let mut deploy = sh::command(binary("shoal")?);
+    deploy.arg("--host").arg(format!("unix://{}", cluster.socket(1).display()));
+    deploy.args(["stack", "deploy", "--with-registry-auth", "--compose-file"]).arg(&file).arg("app");
+    sh::run_checked(deploy.env("DOCKER_CONFIG", registry.dir.path()), Duration::from_secs(240))?;
+
+    let release = |number: u32| cluster.api(1).get(&format!("/shoal/v1/stacks/app/releases/{number}"));
+    for (number, version, phase) in [(2, "two", "succeeded"), (3, "broken", "rolled_back")] {
+        registry.push(&cluster, image, version)?;
+        after_lookup(&format!("the end of release {number}"), || {
+            let found = release(number)?;
+            wait::seen(found["Phase"] == phase, || found.to_string())
+        })?;
+
+        await_version(&cluster, "app_s1", 1, "two")?;
+        await_version(&cluster, "plain", 1, version)?;
+    }
+
+    let log = registry.file(1, "log");
+    let lookups = || -> Result<usize> {
+        let text = std::fs::read_to_string(&log)?;
+        Ok(text.lines().filter(|line| line.contains("/manifests/latest HTTP/1.1\" 200")).count())
+    };
+    let before = lookups()?;
+    after_lookup("the next lookup", || wait::seen(lookups()? > before, String::new))?;
+
+    // Further lookups of this run, or another release, would follow within seconds.
+    std::thread::sleep(Duration::from_secs(10));
+    ensure!(lookups()? == before + 1, "expected one lookup, found {}", lookups()? - before);
+    ensure!(release(4).is_err(), "the broken image was tried again");
+
+    registry.stop(cluster.lab)?;
+    after_lookup("the report of a failed lookup", || {
+        ensure_contains(&cluster.try_shoal(1, &["doctor"])?.text(), "failed to look up image")
+    })
 }

@@ -1,6 +1,7 @@
 //! Tests the plan for replicas and backups together with the orchestrator and the scheduler.
 
 mod drills;
+mod image_updates;
 mod removal;
 
 use shoal_model::{FoundCopy, Mount, MountKind, MoveWrite, VolumeId, VolumeStamp};

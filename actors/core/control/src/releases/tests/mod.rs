@@ -5,6 +5,7 @@
 //! itself reports the states of a `manual` one from `Starting` on.
 
 mod failures;
+mod image_updates;
 mod migrations;
 mod ordering;
 mod property;
@@ -24,8 +25,8 @@ use shoal_model::release::{
     Condition, FailureCause, Origin, Release, ReleasePhase, ReleaseService, StepKind, StepPhase, StepStatus,
 };
 use shoal_model::{
-    Author, FailureAction, NodeState, PortConfig, ReleaseId, RestartCondition, Service, ServiceId,
-    ServiceMode, Task, TaskSpec, TaskState, Timestamp, UpdateConfig,
+    Author, Digest, FailureAction, NodeState, PortConfig, ReleaseId, ResolvedImage, RestartCondition,
+    Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, Timestamp, UpdateConfig,
 };
 use shoal_state::releases::ReleaseWrite;
 use shoal_state::testkit::{Cluster, deref_to_cluster, service};
@@ -36,6 +37,8 @@ use crate::scheduler::Scheduler;
 
 const STACK: &str = "shop";
 const SECOND: Duration = Duration::from_secs(1);
+/// An image with this digest fails, whatever its name.
+const BROKEN: Digest = Digest([0xff; 32]);
 
 /// A service of a stack file.
 #[derive(Clone)]
@@ -183,6 +186,7 @@ impl World {
         }
 
         let image = &task.spec.container.image;
+        let is_broken = task.spec.container.resolved_image == Some(ResolvedImage::Registry(BROKEN));
         let is_job = self.state.service(task.service_id).is_some_and(|it| it.spec.mode.is_job());
         let next = match task.status.state {
             _ if task.desired > TaskState::Running => TaskState::Shutdown,
@@ -192,7 +196,7 @@ impl World {
                 TaskState::Starting
             }
             TaskState::Starting if image.contains("manual") => return,
-            TaskState::Starting if image.contains("bad") => TaskState::Failed,
+            TaskState::Starting if is_broken || image.contains("bad") => TaskState::Failed,
             TaskState::Starting => TaskState::Running,
             TaskState::Running if image.contains("hang") => return,
             TaskState::Running if is_job || image.contains("exit") => TaskState::Complete,
