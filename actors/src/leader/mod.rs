@@ -22,6 +22,7 @@ pub(crate) mod recovery;
 pub(crate) mod releases;
 pub mod scheduler;
 pub(crate) mod session_timers;
+pub(crate) mod sources;
 mod term;
 pub(crate) mod uploads;
 pub(crate) mod volume_moves;

@@ -44,7 +44,7 @@ use crate::leader::releases::{ReleaseReconciler, TrafficSource};
 use crate::leader::volume_moves::VolumeMover;
 use crate::leader::volume_protection::VolumeProtector;
 use crate::leader::{
-    LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, uploads, voters,
+    LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, sources, uploads, voters,
 };
 use crate::metrics::definitions::LeaderMetrics;
 use crate::peering::Peering;
@@ -99,6 +99,7 @@ impl Wiring<'_> {
         scope.spawn(session_timers::run(raft.clone(), Arc::clone(&sessions), clock.clone(), *time_scale));
         let (dispatcher, actors) = self.start_actors();
         self.start_image_updates();
+        scope.spawn(sources::run(raft.clone(), clock.clone()));
         scope.spawn(watch_members(raft.clone(), endpoint.clone()));
         let peers = Arc::new(PeerCheck::new(raft.clone()));
         scope.spawn(Arc::clone(&peers).run(*time_scale));

@@ -834,6 +834,18 @@ fn volume_protection(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp)
     )
 }
 
+fn sources(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let name = "shoal_source_poll_timestamp_seconds";
+    let help = "Time of a Git source's last successful poll, or 0 if there was none";
+
+    let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for source in state.sources().iter() {
+        let seconds = source.status.polled_at.unwrap_or_default().since(Timestamp(0)).as_secs_f64();
+        ConstGauge::new(seconds).encode(encoder.encode_family(&[("source", source.name())])?)?;
+    }
+    Ok(())
+}
+
 fn tenants(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::Result {
     let tenants: Vec<_> = state.tenants().iter().map(|it| (it, tenancy::usage(state, it, now))).collect();
     for (name, help, is_limit) in [
@@ -897,6 +909,7 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     out.gauge("shoal_store_nodes_ready", "Number of nodes that are ready", nodes(NodeState::Ready))?;
     out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
     conditions(out, state)?;
+    sources(out, state)?;
     uploads(out, state)?;
     previews(out, state)?;
     project_files(out, state)?;

@@ -3,6 +3,8 @@
 //! All generated keys are ECDSA P-256, because browsers do not support the Ed25519 keys that nodes
 //! use.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CustomExtension, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -46,6 +48,17 @@ pub enum CertificateError {
     UnsupportedKey,
     #[error("invalid private key: expected the key of the first certificate")]
     WrongKey,
+}
+
+/// Converts a certificate from DER to PEM format.
+#[must_use]
+pub fn pem(der: &[u8]) -> String {
+    let mut text = String::from("-----BEGIN CERTIFICATE-----\n");
+    for line in STANDARD.encode(der).as_bytes().chunks(64) {
+        text.push_str(&String::from_utf8_lossy(line));
+        text.push('\n');
+    }
+    text + "-----END CERTIFICATE-----\n"
 }
 
 /// A certificate that is not signed yet, with its new key.

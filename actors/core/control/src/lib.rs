@@ -14,6 +14,7 @@
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`release_admission`]: admits a release of a stack as a whole.
 //! - [`previews`]: removes expired previews and their volumes.
+//! - [`sources`]: keeps the services of Git sources connected to the managers.
 //! - [`dry_run`]: predicts the effects of a change by running the other modules.
 
 #![forbid(unsafe_code)]
@@ -37,6 +38,7 @@ mod recovery_tests;
 pub mod release_admission;
 pub mod releases;
 pub mod scheduler;
+pub mod sources;
 mod task_text;
 pub mod traffic;
 pub mod uploads;

@@ -3,8 +3,8 @@
 //! - `tables`: the data that each feature stores.
 //! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
 //! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`], [`backup`],
-//!   [`protection`], [`ingress`], [`notifications`], [`releases`], [`rollback`], [`tenancy`] and
-//!   [`uploads`]: the rules of each feature. They read the state and return writes.
+//!   [`protection`], [`ingress`], [`notifications`], [`releases`], [`rollback`], [`sources`],
+//!   [`tenancy`] and [`uploads`]: the rules of each feature. They read the state and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
 //! [`testkit`] has a cluster builder and the invariant checker, for tests and the simulator.
@@ -47,6 +47,7 @@ pub mod releases;
 mod requests;
 pub mod rollback;
 pub mod root_rotation;
+pub mod sources;
 pub mod storage;
 pub mod store;
 mod tables;

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use shoal_model::labels::ROTATE_CA;
 use shoal_model::{Cluster, Node, NodeId, NodeTrust, RootDigest, RootRotation, RotationStage, Timestamp};
 use shoal_net::pki::next_root::{NextRootError, SuppliedRoot, next_root};
+use shoal_net::pki::web::pem;
 use shoal_state::root_rotation::awaited;
 use shoal_state::store::{RootChange, State};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -91,15 +92,6 @@ fn tls_info<'a>(roots: impl IntoIterator<Item = &'a [u8]>, issuer: &[u8]) -> Tls
         },
         Err(_) => TlsInfo { trust_root, ..TlsInfo::default() },
     }
-}
-
-pub(crate) fn pem(der: &[u8]) -> String {
-    let mut text = String::from("-----BEGIN CERTIFICATE-----\n");
-    for line in STANDARD.encode(der).as_bytes().chunks(64) {
-        text.push_str(&String::from_utf8_lossy(line));
-        text.push('\n');
-    }
-    text + "-----END CERTIFICATE-----\n"
 }
 
 /// Rejects a user-supplied CA in a request to initialize a cluster.

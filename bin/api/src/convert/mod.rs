@@ -37,7 +37,7 @@ pub(crate) mod upload;
 mod validate;
 pub(crate) mod volume_move;
 
-pub(super) use ca::{RootView, pem, reject_custom_ca, root_change, root_warnings};
+pub(super) use ca::{RootView, reject_custom_ca, root_change, root_warnings};
 pub(super) use node::{NodeView, node_json, node_spec};
 pub(super) use ports::port_json;
 #[cfg(any(test, fuzzing))]

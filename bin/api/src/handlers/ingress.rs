@@ -9,14 +9,13 @@ use shoal_control::admission::{Admitted, Facts, ImageFact, ServiceRequest, Targe
 use shoal_model::ingress::Imported;
 use shoal_model::units::format_duration;
 use shoal_model::{ObjectId, Secret};
-use shoal_net::pki::web;
+use shoal_net::pki::web::{self, pem};
 use shoal_state::ingress::{self, DnsProvider, DnsSettings, IngressSettings, IngressWrite};
 use shoal_state::store::State;
 
 use super::ingress_settings::{edit, middleware_name};
 use super::services;
 use crate::context::Context;
-use crate::convert::pem;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
 use crate::{clock, status};

@@ -13,11 +13,10 @@ use shoal_model::ingress::{
 use shoal_model::labels::Labels;
 use shoal_model::units::parse_duration;
 use shoal_model::{InvalidHost, Quoted, parse_host};
-use shoal_net::pki::web;
+use shoal_net::pki::web::{self, pem};
 use shoal_state::ingress::{AcmeSettings, DnsProvider, DnsSettings, IngressSettings, admin_secret};
 use shoal_state::store::State;
 
-use crate::convert::pem;
 use crate::http::error::HttpError;
 
 const CLOUDFLARE_API: &str = "https://api.cloudflare.com/client/v4";

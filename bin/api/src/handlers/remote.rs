@@ -1,17 +1,14 @@
 //! `/shoal/v1/remote`: the settings of the TLS API.
 
-use std::net::SocketAddr;
-
 use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{DisableRemote, EnableRemote, InspectRemote};
 use shoal_model::{ObjectId, PortConfig};
-use shoal_net::pki::web;
+use shoal_net::pki::web::{self, pem};
 use shoal_state::auth::RemoteApi;
 use shoal_state::store::{Expect, State, Write};
 
 use crate::context::Context;
-use crate::convert::pem;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
 use crate::http::tls::{CA_NAME, is_host};
@@ -115,16 +112,12 @@ fn check_free(context: &Context, state: &State, field: &str, port: u16) -> Resul
 
 pub(super) fn remote_json(state: &State) -> v1::RemoteAccess {
     let Some(settings) = state.remote_api() else { return v1::RemoteAccess::default() };
-    let managers = state.nodes().filter_map(|node| node.manager.as_ref()?.addr.parse::<SocketAddr>().ok());
-    let mut endpoints: Vec<_> = managers.map(|addr| SocketAddr::new(addr.ip(), settings.port)).collect();
-    endpoints.sort();
-    endpoints.dedup();
     v1::RemoteAccess {
         enabled: settings.is_enabled,
         port: settings.port,
         cluster_port: settings.cluster_port,
         names: settings.names.clone(),
         ca_certificate: pem(&settings.ca.cert_der),
-        endpoints: endpoints.iter().map(ToString::to_string).collect(),
+        endpoints: state.api_endpoints().iter().map(ToString::to_string).collect(),
     }
 }

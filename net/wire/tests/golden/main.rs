@@ -22,6 +22,7 @@ mod protection;
 mod released;
 mod round_trips;
 mod samples;
+mod sources;
 mod stack_releases;
 mod takeovers;
 mod uploads;

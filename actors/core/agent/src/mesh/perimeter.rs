@@ -43,6 +43,7 @@ impl Perimeter {
         let hosts = state.nodes().filter_map(|node| host(node)).collect();
         let outbound = state.tenants().iter().map(|it| (it.name.clone(), it.outbound().collect())).collect();
         let mut perimeter = Self { hosts, ingress: Ports::new(), outbound };
+        perimeter.open_api_for_sources(state);
         if let Some(settings) = state.ingress().enabled() {
             for node in state.nodes().filter(|node| settings.runs_on(node)) {
                 let ports = settings.ports().map(|port| (Protocol::Tcp, port));
@@ -63,6 +64,23 @@ impl Perimeter {
             container.ports.iter().for_each(|port| perimeter.open(container.node, port));
         }
         perimeter
+    }
+
+    fn open_api_for_sources(&mut self, state: &State) {
+        // The port may now belong to a program of the host.
+        if !state.remote_api().is_some_and(|settings| settings.is_enabled) {
+            return;
+        }
+
+        let endpoints = state.api_endpoints();
+        for source in state.sources().iter() {
+            if let Some(granted) = self.outbound.get_mut(&source.own_stack()) {
+                granted.extend(endpoints.iter().map(|endpoint| Outbound {
+                    range: endpoint.ip().to_canonical().into(),
+                    port: Some(endpoint.port()),
+                }));
+            }
+        }
     }
 
     fn open(&mut self, node: Option<NodeId>, port: &PortConfig) {

@@ -16,7 +16,7 @@ pub fn object_of(expect: &Expect) -> ObjectId {
         | Expect::Exists(object)
         | Expect::Absent(object) => *object,
         Expect::Placeable(node, _) | Expect::Role(node, _) => ObjectId::Node(*node),
-        Expect::Tenant(_) => ObjectId::Cluster,
+        Expect::Tenant(_) | Expect::LatestRelease { .. } => ObjectId::Cluster,
     }
 }
 

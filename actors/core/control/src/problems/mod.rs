@@ -13,6 +13,7 @@ mod memory;
 mod nodes;
 mod releases;
 mod services;
+mod sources;
 #[cfg(test)]
 mod task_tests;
 #[cfg(test)]
@@ -52,6 +53,7 @@ pub fn problems(
     found.extend(images::problems(state));
     found.extend(memory::problems(state, cache, now));
     found.extend(releases::problems(state, now));
+    found.extend(sources::problems(state, now));
     found.extend(uploads::problems(state));
     found.extend(trends::problems(state, cache, own));
     found.extend(ingress::problems(state, cache, now));

@@ -407,6 +407,20 @@ kinds! {
         remedy: "Promote the update, or roll it back",
         form: Form::Predicate,
     }
+    SourceStalled = "source-stalled" {
+        check: "services",
+        severity: Warning,
+        condition: "A Git source has had no successful poll for five minutes",
+        remedy: "Fix the cause. To replace the URL or the credentials, run `shoal source add` again",
+    }
+    SourceFailed = "source-failed" {
+        check: "services",
+        severity: Warning,
+        condition: "A Git source has failed to load, build or submit the newest commit of a branch",
+        remedy: "Push a fix, or run `shoal source resume NAME` to try the commit again",
+        delay: Duration::ZERO,
+        is_event: true,
+    }
     StackBetweenReleases = "stack-between-releases" {
         check: "services",
         severity: Critical,

@@ -154,6 +154,10 @@ impl State {
                 let is_ready = self.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
                 if is_ready { Ok(()) } else { Err(ApplyError::OutOfSequence(object)) }
             }
+            Expect::LatestRelease { stack, number } => {
+                let is_latest = self.releases.latest(stack).map_or(0, |it| it.number) == *number;
+                if is_latest { Ok(()) } else { Err(ApplyError::OutOfSequence(ObjectId::Cluster)) }
+            }
             // Each write is checked when it is applied.
             Expect::Tenant(_) => Ok(()),
             Expect::Role(node, role) => {
@@ -254,6 +258,10 @@ impl Applying<'_> {
                 .notifications
                 .apply(*write, self.index, self.at)
                 .map_err(|error| ApplyError::TargetConflict(error.to_string())),
+            Write::Source(write) => {
+                self.state.sources.apply(*write, self.index, self.at);
+                Ok(())
+            }
             Write::RemoteApi(settings) => {
                 self.state.remote_api = Some(settings.into());
                 self.touch_cluster();

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use shoal_model::labels::stack_of;
 use shoal_model::release::{
-    FailureCause, RELEASES_MAX, Release, ReleaseFailure, ReleasePhase, ReleaseStatus, StepPhase, StepStatus,
+    FailureCause, Origin, RELEASES_MAX, Release, ReleaseFailure, ReleasePhase, ReleaseStatus, StepPhase,
+    StepStatus,
 };
 use shoal_model::{Author, ObjectId, ReleaseId, Timestamp};
 
@@ -29,6 +30,11 @@ impl Applying<'_> {
     fn submit(&mut self, release: Release) -> Result<(), ApplyError> {
         check_submission(self.state, &release)?;
         let (id, stack) = (release.id, release.stack.clone());
+
+        // The next push would undo the rollback.
+        if matches!(release.origin, Origin::Rollback { .. }) {
+            self.state.sources.suspend(&stack);
+        }
 
         if let Some(waiting) = self.state.releases.waiting(&stack).cloned() {
             self.change_status(&waiting, |status| status.phase = ReleasePhase::Superseded);

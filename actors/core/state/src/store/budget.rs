@@ -211,6 +211,7 @@ impl State {
             | Write::RootRotationEnd
             | Write::RootKeyExposed
             | Write::Peer(_)
+            | Write::Source(_)
             | Write::Token(_)
             | Write::RemoteApi(_)
             | Write::Backup(_)

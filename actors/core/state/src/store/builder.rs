@@ -125,6 +125,7 @@ impl StateBuilder {
             Record::Tenant(record) => state.tenants.restore(record),
             Record::Ingress(record) => state.ingress.restore(record),
             Record::Protection(record) => state.protection.restore(record),
+            Record::Source(source) => state.sources.put(source),
             Record::KeptAddress(address, id, slot) => _ = state.kept_addresses.insert(address, (id, slot)),
             Record::Upload(upload) => state.uploads.put(upload),
             Record::Notification(record) => state.notifications.restore(record),

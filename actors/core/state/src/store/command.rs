@@ -23,6 +23,7 @@ use crate::tables::notifications::NotificationWrite;
 use crate::tables::peering::PeerWrite;
 use crate::tables::protection::ProtectionWrite;
 use crate::tables::releases::ReleaseWrite;
+use crate::tables::sources::SourceWrite;
 use crate::tables::tenancy::Tenant;
 use crate::tables::uploads::UploadWrite;
 
@@ -42,6 +43,12 @@ pub enum Expect {
     Role(NodeId, Role),
     /// The command is from a user of this tenant, and changes only its objects.
     Tenant(String),
+    /// The stack's newest release has this number, or it has none if that is 0. It must accompany a
+    /// [`Write::Release`], which keeps it from older managers.
+    LatestRelease {
+        stack: String,
+        number: u32,
+    },
 }
 
 /// A single change to the state. Preconditions are expressed separately with `Expect`.
@@ -235,6 +242,8 @@ pub enum Write {
     },
     /// Sets the state of a service's image updates. A missing service is ignored.
     ImageCheck(ServiceId, Option<Box<ImageCheck>>),
+    /// Changes a Git source, or records one of its polls.
+    Source(Box<SourceWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -324,6 +333,7 @@ impl Write {
             | Self::NodeVolumes { .. }
             | Self::VolumeMove(_)
             | Self::Backup(_)
+            | Self::Source(_)
             | Self::Tenant(_)
             | Self::Ingress(_)
             | Self::Protection(_)

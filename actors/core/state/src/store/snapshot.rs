@@ -26,6 +26,7 @@ use crate::tables::notifications::NotificationRecord;
 use crate::tables::peering::PeerRecord;
 use crate::tables::protection::ProtectionRecord;
 use crate::tables::releases::ReleaseRecord;
+use crate::tables::sources::Source;
 use crate::tables::tenancy::TenantRecord;
 
 /// A part of the state. [`StateBuilder`](super::StateBuilder) turns a list of them back into the
@@ -93,6 +94,7 @@ pub enum Record {
     Upload(Arc<Upload>),
     /// An address that awaits the next task of a slot.
     KeptAddress(IpAddr, ServiceId, Slot),
+    Source(Arc<Source>),
 }
 
 impl State {
@@ -156,6 +158,7 @@ impl State {
             ingress,
             protection,
             notifications,
+            sources,
             releases,
             uploads,
             backup_key,
@@ -220,6 +223,7 @@ impl State {
         list.nest(ingress.records_not_in(&other.ingress), Record::Ingress);
         list.nest(protection.records_not_in(&other.protection), Record::Protection);
         list.nest(notifications.records_not_in(&other.notifications), Record::Notification);
+        list.nest(sources.records_not_in(&other.sources), Record::Source);
         list.nest(releases.records_not_in(&other.releases), Record::Release);
         list.nest(uploads.records_not_in(&other.uploads), Record::Upload);
         list.map(kept_addresses, &other.kept_addresses, |address, &(id, slot)| {

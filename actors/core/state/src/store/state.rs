@@ -1,6 +1,6 @@
 //! The cluster state. It uses persistent maps, so a clone is a cheap, consistent snapshot.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -26,6 +26,7 @@ use crate::tables::notifications::Notifications;
 use crate::tables::peering::Peers;
 use crate::tables::protection::Protection;
 use crate::tables::releases::Releases;
+use crate::tables::sources::Sources;
 use crate::tables::tenancy::Tenants;
 use crate::tables::uploads::Uploads;
 
@@ -95,6 +96,7 @@ pub struct State {
     pub(crate) ingress: Ingress,
     pub(crate) protection: Protection,
     pub(crate) notifications: Notifications,
+    pub(crate) sources: Sources,
     pub(crate) releases: Releases,
     pub(crate) uploads: Uploads,
     pub(crate) backup_key: Option<BackupKey>,
@@ -189,6 +191,23 @@ impl State {
     #[must_use]
     pub const fn releases(&self) -> &Releases {
         &self.releases
+    }
+
+    #[must_use]
+    pub const fn sources(&self) -> &Sources {
+        &self.sources
+    }
+
+    /// Returns the sorted addresses of the managers' TLS API, even while it is disabled.
+    #[must_use]
+    pub fn api_endpoints(&self) -> Vec<SocketAddr> {
+        let Some(settings) = &self.remote_api else { return Vec::new() };
+        let managers = self.nodes().filter_map(|node| node.manager.as_ref()?.addr.parse::<SocketAddr>().ok());
+
+        let mut endpoints: Vec<_> = managers.map(|addr| SocketAddr::new(addr.ip(), settings.port)).collect();
+        endpoints.sort();
+        endpoints.dedup();
+        endpoints
     }
 
     #[must_use]

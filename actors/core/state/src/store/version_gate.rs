@@ -14,6 +14,7 @@ use super::weight::needs_of;
 use super::{Command, State, Write};
 use crate::tables::protection::{Drills, ProtectionWrite, Work, WorkChange};
 use crate::tables::releases::Releases;
+use crate::tables::sources::Sources;
 use crate::tables::tenancy::Quota;
 use crate::tables::uploads::Uploads;
 
@@ -156,6 +157,11 @@ impl Write {
             Self::AttachmentState { .. } => Some(Requirement {
                 subject: "the state of a standalone container",
                 since: ShoalVersion::new(0, 4),
+                readers: Readers::Managers,
+            }),
+            Self::Source(_) => Some(Requirement {
+                subject: "a Git source",
+                since: Sources::SINCE,
                 readers: Readers::Managers,
             }),
             Self::Upload(_) => {

@@ -12,5 +12,6 @@ pub(crate) mod notifications;
 pub(crate) mod peering;
 pub(crate) mod protection;
 pub(crate) mod releases;
+pub(crate) mod sources;
 pub(crate) mod tenancy;
 pub(crate) mod uploads;

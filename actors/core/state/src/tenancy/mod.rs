@@ -42,6 +42,7 @@ use crate::ingress;
 use crate::releases::{ReleaseWrite, Releases};
 use crate::rollback::{Scope, restored_spec};
 use crate::store::{ApplyError, Command, ContainerChange, State, Write};
+use crate::tables::sources::SourceWrite;
 pub use crate::tables::tenancy::*;
 use crate::tables::uploads::UploadWrite;
 
@@ -260,6 +261,13 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
         Write::Upload(write) => match &**write {
             UploadWrite::Add(upload) => check(state, author, state.tenants.of_stack(&upload.stack), |_| ()),
             UploadWrite::Holder { .. } | UploadWrite::Expire { .. } => check(state, author, None, |_| ()),
+        },
+        Write::Source(write) => match &**write {
+            SourceWrite::Resume { name } | SourceWrite::Report { name, .. } => {
+                let owner = state.sources.get(name).and_then(|it| state.tenants.of_stack(&it.target()));
+                check(state, author, owner, |_| ())
+            }
+            SourceWrite::Put(_) | SourceWrite::Remove { .. } => check(state, author, None, |_| ()),
         },
         Write::Audit(..) => Ok(()),
         _ => check(state, author, None, |check| match write {

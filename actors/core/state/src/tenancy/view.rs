@@ -68,6 +68,10 @@ impl State {
             all.uploads.of_stack(stack).for_each(|upload| self.uploads.put(Arc::clone(upload)));
         }
 
+        for source in all.sources.iter().filter(|it| tenant.stacks.contains(&it.target())) {
+            self.sources.put(Arc::clone(source));
+        }
+
         self.show_certificates(all, tenant);
     }
 

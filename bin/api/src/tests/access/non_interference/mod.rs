@@ -101,7 +101,8 @@ fn check_all(
         let start = Runs { with: Cluster::new(&api).await, without: None };
         for case in cases.clone().skip(thread).step_by(threads) {
             if let Err((trace, problem)) = check(&api, &start, case).await {
-                failures.push(format!("case {case}: {}", start.explain(&api, trace, problem).await));
+                failures
+                    .push(format!("case {case}: {}", Box::pin(start.explain(&api, trace, problem)).await));
             }
             if failures.len() == FAILURES_MAX {
                 break;
