@@ -49,6 +49,7 @@ mod runs;
 mod schedules;
 #[cfg(test)]
 mod schemas;
+mod sources;
 mod tokens;
 mod uploads;
 mod volume;
@@ -103,6 +104,7 @@ pub use release_request::{
 };
 pub use runs::{Run, RunRequest};
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
+pub use sources::{GitSource, SourceAccepted, SourceBranch, SourceImage, SourceReport, SourceRequest};
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
 pub use uploads::{Upload, UploadQuery, UploadStatus};
 pub use volume::{

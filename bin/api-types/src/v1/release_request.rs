@@ -37,6 +37,8 @@ object! {
         project: ProjectSettings,
         /// Accept a Compose project for a stack that was made from a stack file, or the reverse.
         change_dialect: bool,
+        /// Reject the release unless this is the number of the stack's newest one, or 0 if it has none.
+        expected_release: u32,
     }
 }
 

@@ -32,6 +32,8 @@ const RECORDS_PER_MINUTE: (usize, usize) = (1_000, 200);
 /// Maximum number of recorded authentication failures per minute, in total and per host. Clients
 /// with revoked credentials often retry.
 const FAILURES_PER_MINUTE: (usize, usize) = (50, 5);
+/// Maximum number of polls that Git sources report per minute, in total and per source.
+const REPORTS_PER_MINUTE: (usize, usize) = (usize::MAX, 300);
 /// Maximum number of unknown credentials per second that cause a linearizable read, in total and
 /// per host.
 const CATCH_UPS_PER_SECOND: (usize, usize) = (20, 2);
@@ -67,6 +69,7 @@ pub(crate) struct Authenticator {
     confirmation: Mutex<Confirmation>,
     records: Mutex<RateLimiter<Option<[u8; 32]>>>,
     omissions: Mutex<RateLimiter<[u8; 32]>>,
+    reports: Mutex<RateLimiter<[u8; 32]>>,
     failures: Mutex<RateLimiter<Host>>,
     catch_ups: Mutex<RateLimiter<Host>>,
 }
@@ -79,6 +82,7 @@ impl Default for Authenticator {
             confirmation: Mutex::default(),
             records: Mutex::new(RateLimiter::new(Duration::from_secs(60), RECORDS_PER_MINUTE)),
             omissions: Mutex::new(RateLimiter::new(Duration::from_secs(60), (usize::MAX, 1))),
+            reports: Mutex::new(RateLimiter::new(Duration::from_secs(60), REPORTS_PER_MINUTE)),
             failures: Mutex::new(RateLimiter::new(Duration::from_secs(60), FAILURES_PER_MINUTE)),
             catch_ups: Mutex::new(RateLimiter::new(Duration::from_secs(1), CATCH_UPS_PER_SECOND)),
         }
@@ -222,6 +226,11 @@ impl Authenticator {
     /// Returns whether this is the first record in a minute that is omitted for `user`.
     pub(super) fn is_first_omission(&self, user: &User) -> bool {
         self.omissions.lock().allows(user.token, Instant::now())
+    }
+
+    /// Limits the reports of a Git source, which no quota counts.
+    pub(crate) fn allows_report(&self, user: &User) -> bool {
+        self.reports.lock().allows(user.token, Instant::now())
     }
 
     /// Limits the audit records that a client can cause without changing anything.

@@ -29,6 +29,7 @@ pub(crate) mod release_request;
 mod resources;
 pub(crate) mod run;
 mod service;
+pub(crate) mod source;
 mod swarm;
 mod task;
 mod templates;

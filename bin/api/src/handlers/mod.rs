@@ -40,6 +40,7 @@ pub(super) mod schedules;
 pub(super) mod services;
 mod set_edit;
 mod socket_mounts;
+pub(super) mod sources;
 mod stale_attachments;
 pub(super) mod swarm;
 pub(super) mod system;

@@ -212,7 +212,7 @@ pub(super) async fn check_network_scopes(
 }
 
 /// Admits and commits a request, and returns its warnings.
-async fn submit(
+pub(super) async fn submit(
     context: &Context,
     snapshot: &Snapshot,
     request: ServiceRequest,

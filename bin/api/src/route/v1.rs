@@ -5,8 +5,8 @@ use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
     ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, preview_removal,
-    previews, releases, remote, runs, schedules, swarm, tenants, tokens, uploads, users, volume_drills,
-    volume_import, volume_moves, volume_protection, volume_removal, volumes,
+    previews, releases, remote, runs, schedules, sources, swarm, tenants, tokens, uploads, users,
+    volume_drills, volume_import, volume_moves, volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -28,6 +28,7 @@ pub(super) fn others(routes: Routes) -> Routes {
     let groups = [
         cluster_routes,
         releases_routes,
+        sources_routes,
         volumes_routes,
         peers_routes,
         access_routes,
@@ -64,6 +65,17 @@ fn releases_routes(routes: Routes) -> Routes {
         .operation(releases::cancel)
         .operation(uploads::check)
         .operation(uploads::create)
+}
+
+fn sources_routes(routes: Routes) -> Routes {
+    routes
+        .operation(sources::list)
+        .operation(sources::inspect)
+        .operation(sources::put)
+        .operation(sources::remove)
+        .operation(sources::resume)
+        .operation(sources::report)
+        .operation(sources::set_image)
 }
 
 fn volumes_routes(routes: Routes) -> Routes {

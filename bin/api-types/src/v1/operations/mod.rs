@@ -20,6 +20,7 @@ mod peers;
 mod protection;
 mod releases;
 mod runs;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod uploads;
@@ -34,6 +35,7 @@ pub use peers::*;
 pub use protection::*;
 pub use releases::*;
 pub use runs::*;
+pub use sources::*;
 pub use uploads::*;
 pub use volumes::*;
 
@@ -46,8 +48,10 @@ pub const CONSUL_PATH: &str = "/shoal/v1/consul";
 const INVALID: Failure = failure(400, "The request is invalid.");
 const NOT_A_MANAGER: Failure = failure(503, "The node is not a manager, or the cluster is unavailable.");
 
-pub(super) const GROUPS: &[Group] =
-    &[ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, RUNS, UPLOADS, VOLUMES];
+pub(super) const GROUPS: &[Group] = &[
+    ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, RUNS, SOURCES, UPLOADS,
+    VOLUMES,
+];
 
 /// Returns the declarations of all operations.
 pub fn all() -> impl Iterator<Item = &'static Declaration> {

@@ -29,7 +29,7 @@ operations! {
         },
         request: ReleaseRequest,
         response: ReleaseAccepted,
-        errors: [REJECTED, DENIED, CONFLICT, NOT_A_MANAGER],
+        errors: [REJECTED, DENIED, CONFLICT, failure(412, "Another release came first."), NOT_A_MANAGER],
     }
 
     /// List the retained releases of a stack, newest first.

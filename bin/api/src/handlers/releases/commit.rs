@@ -30,6 +30,8 @@ pub(super) struct Prepared {
     pub(super) setup: Vec<Write>,
     /// The client's view of the state after `setup`.
     pub(super) state: State,
+    /// The number that the stack's newest release must have.
+    pub(super) expected_release: Option<u32>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -70,7 +72,11 @@ impl Prepared {
             writes.push(self.submission());
         }
         for batch in batches(writes)? {
-            context.propose(self.plan_preconditions(context), batch).await?;
+            let mut expects = self.plan_preconditions(context);
+            if let (Some(number), Some(Write::Release(_))) = (self.expected_release, batch.last()) {
+                expects.push(Expect::LatestRelease { stack: self.release.stack.clone(), number });
+            }
+            context.propose(expects, batch).await?;
         }
 
         let release = match unchanged {

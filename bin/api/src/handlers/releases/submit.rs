@@ -49,6 +49,8 @@ async fn deploy(context: &Context, call: &SubmitRelease) -> Submitted {
             return Ok(reply);
         }
 
+        check_expected_release(&state, call)?;
+
         let prepared = tokio::time::timeout(PREPARE_TIMEOUT, prepare(context, state, call)).await;
         let prepared = prepared.map_err(|_| {
             HttpError::unavailable("failed to check the release in time: check that its registries respond")
@@ -63,9 +65,20 @@ async fn deploy(context: &Context, call: &SubmitRelease) -> Submitted {
     }
 }
 
-/// Returns whether a commit failed because an object was created or removed after the admission.
+fn check_expected_release(state: &State, call: &SubmitRelease) -> Result<(), HttpError> {
+    let latest = state.releases().latest(&call.name).map_or(0, |release| release.number);
+    let Some(expected) = call.request.expected_release.filter(|it| *it != latest) else { return Ok(()) };
+
+    Err(HttpError {
+        status: StatusCode::PRECONDITION_FAILED,
+        message: format!("stack {} is at release {latest} instead of {expected}: try again", call.name),
+    })
+}
+
+/// Returns whether a commit failed because an object was created, changed or removed after the admission.
 fn is_race(error: &HttpError) -> bool {
     matches!(error.status, StatusCode::CONFLICT | StatusCode::NOT_FOUND)
+        || *error == HttpError::out_of_sequence()
 }
 
 async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Result<Prepared, SubmitError> {
@@ -101,7 +114,7 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
         warnings.extend(migrating.map(|it| format!("{}: its pre_start commands will run", it.key)));
     }
 
-    Ok(Prepared { release, setup, state, warnings })
+    Ok(Prepared { release, setup, state, expected_release: call.request.expected_release, warnings })
 }
 
 pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackStack) -> Submitted {
@@ -115,8 +128,13 @@ pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackS
         .map_err(|error| HttpError::conflict(error.to_string()))?;
     release.request_id = call.request.request_id;
     warnings.extend(admit(context, state, &release).await?.warnings);
+    if state.sources().of_stack(&call.name).is_some() {
+        warnings
+            .push(format!("a rollback suspends the Git source until `shoal source resume {}`", call.name));
+    }
 
-    let prepared = Prepared { release, setup: Vec::new(), state: state.clone(), warnings };
+    let prepared =
+        Prepared { release, setup: Vec::new(), state: state.clone(), expected_release: None, warnings };
     Ok(Reply::json(&prepared.commit(context).await?))
 }
 

@@ -23,6 +23,7 @@ const VIEWER: &str = "HEAD /_ping, GET /_ping, GET /version, GET /info, GET /eve
     GET /shoal/v1/remote, GET /shoal/v1/schedules, GET /shoal/v1/volume-moves, GET /shoal/v1/volumes, \
     GET /shoal/v1/volumes/{name}, GET /shoal/v1/whoami, GET /shoal/v1/previews, GET /shoal/v1/tenants, \
     GET /shoal/v1/tenants/{name}, GET /shoal/v1/ingress, GET /shoal/v1/routes, GET /shoal/v1/certificates, \
+    GET /shoal/v1/sources, GET /shoal/v1/sources/{name}, \
     GET /shoal/v1/logs, GET /shoal/v1/stacks, GET /shoal/v1/stacks/{name}/releases, \
     GET /shoal/v1/stacks/{name}/releases/{number}";
 /// The routes of a viewer that cannot be limited to one tenant.
@@ -34,6 +35,7 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     POST /shoal/v1/stacks/{name}/rollback, POST /shoal/v1/stacks/{name}/cancel, \
     POST /shoal/v1/stacks/{name}/uploads, POST /shoal/v1/stacks/{name}/uploads/check, \
     GET /shoal/v1/stacks/{name}/releases/{number}/source, \
+    POST /shoal/v1/sources/{name}/resume, POST /shoal/v1/sources/{name}/report, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
     POST /shoal/v1/services/{name}/runs, POST /shoal/v1/runs/{name}/wait, \
     POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id}, DELETE /secrets/create, \
@@ -44,6 +46,7 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
 const CONFIDENTIAL: &str = "GET /shoal/v1/backups/{name}, GET /shoal/v1/volumes/{name}/archive";
 /// The operations other than `GET` that change nothing.
 const UNAUDITED: &str = "POST /shoal/v1/plan, POST /shoal/v1/explain/container, \
+    POST /shoal/v1/sources/{name}/report, \
     POST /shoal/v1/runs/{name}/wait, POST /shoal/v1/stacks/{name}/uploads/check";
 /// The operations other than `GET` whose users are not confirmed by a quorum beforehand.
 const UNCONFIRMED: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply";
