@@ -11,6 +11,7 @@ mod races;
 mod releases;
 mod runs;
 mod several;
+mod sources;
 mod uploads;
 mod view;
 

@@ -37,7 +37,7 @@ fn release(id: u8) -> Value {
 }
 
 impl Team {
-    async fn upload(&self, token: &Token, stack: &str, id: u8, layers: &[u8]) -> Reply {
+    pub(super) async fn upload(&self, token: &Token, stack: &str, id: u8, layers: &[u8]) -> Reply {
         let path = format!("/shoal/v1/stacks/{stack}/uploads?id={}", digest(id));
         self.call(token, "POST", &path, &json!(layers)).await
     }
