@@ -29,6 +29,8 @@ object! {
         configs: Vec<ContentSpec>,
         /// Remove the stack's services that are not in `Services`.
         prune: bool,
+        /// Keep the deployed digest of each image whose name is unchanged, without asking its registry.
+        keep_images: bool,
         /// The commit from which the release was made.
         commit: String,
         /// The text of the stack file.

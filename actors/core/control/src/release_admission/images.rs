@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shoal_agent::image::{self, Refresh};
 use shoal_model::ResolvedImage;
 use shoal_model::one_off::{self, Purpose};
-use shoal_model::release::Release;
+use shoal_model::release::{Release, ReleasePhase};
 use shoal_state::store::State;
 
 use crate::admission::ImageLookup;
@@ -25,6 +25,24 @@ impl ReleaseImage {
     #[must_use]
     pub fn needs_lookup(&self) -> bool {
         image::needs_resolution(None, &self.lookup.spec, Refresh::Always)
+    }
+
+    /// Returns the image that `stack` already uses in this place, unless its name has changed.
+    #[must_use]
+    pub fn deployed(&self, state: &State, stack: &str) -> Option<ResolvedImage> {
+        let ImageLookup { base, spec } = &self.lookup;
+
+        let found = if self.step.is_some() {
+            let release =
+                state.releases().of_stack(stack).rfind(|it| it.status.phase == ReleasePhase::Succeeded)?;
+            let commands = &release.service(&self.key)?.pre_start;
+            commands.iter().find(|it| it.image == spec.task.container.image)?.resolved_image
+        } else if image::needs_resolution(base.as_ref(), spec, Refresh::OnChange) {
+            None
+        } else {
+            base.as_ref()?.task.container.resolved_image
+        };
+        found.filter(|it| self.needs_lookup() && *it != ResolvedImage::Unresolved)
     }
 
     /// Stores the result of the lookup in `release`. A service also gets the credentials that it

@@ -5,7 +5,9 @@ use rand_chacha::ChaCha8Rng;
 use shoal_model::labels::{ROTATED_BY, SCALE, STACK_LABEL};
 use shoal_model::one_off::Overrides;
 use shoal_model::release::{Condition, StepChange, StepKind, StepPhase, StepStatus};
-use shoal_model::{Author, Content, ContentId, ContentKind, ContentSpec, Meta, MountKind, ReleaseId, Secret};
+use shoal_model::{
+    Author, Content, ContentId, ContentKind, ContentSpec, Meta, MountKind, ReleaseId, ResolvedImage, Secret,
+};
 use shoal_state::releases::Progress;
 use shoal_state::testkit::catalog::port;
 use shoal_state::testkit::{self, Cluster, data_mount};
@@ -89,6 +91,30 @@ fn stack_keeps_the_dialect_of_its_latest_release_through_a_rollback() {
     cluster.write(ReleaseWrite::Submit(project).into());
     assert_eq!(check(&cluster), [Err(DialectError::IsProject("shop".into())), Ok(())]);
     assert!(roll_back(&cluster, Some(1)).unwrap().release.project.is_some());
+}
+
+#[test]
+fn deployed_digest_applies_only_to_the_same_tag() {
+    let resolved = Some(ResolvedImage::Registry(format!("sha256:{:064}", 1).parse().unwrap()));
+    let with_command = |image: &str| {
+        let command = Overrides { image: format!("tool-{image}"), ..Overrides::default() };
+        ReleaseService { pre_start: vec![command], ..service(1, "web", image) }
+    };
+
+    let mut first = with_command("a:1");
+    first.pre_start[0].resolved_image = resolved;
+    Arc::make_mut(&mut first.spec.task).container.resolved_image = resolved;
+    let mut cluster = Cluster::at(NOW);
+    deploy(&mut cluster, vec![first], ReleasePhase::Succeeded);
+
+    for (image, expected) in [("a:1", resolved), ("a:2", None)] {
+        let next = release(&mut cluster, vec![with_command(image)]);
+        let admitted =
+            admit_release(&cluster.state, None, &next, NOW, &mut ChaCha8Rng::seed_from_u64(1)).unwrap();
+
+        let found = admitted.images.iter().map(|it| it.deployed(&cluster.state, "shop"));
+        assert_eq!(Vec::from_iter(found), [expected; 2], "{image}");
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use futures_util::{StreamExt as _, stream};
 use shoal_control::admission::ImageFact;
 use shoal_control::release_admission::ReleaseImage;
 use shoal_model::release::Release;
+use shoal_state::store::State;
 
 use super::error::{Rejections, SubmitError};
 use crate::context::Context;
@@ -13,6 +14,22 @@ use crate::engine::images;
 use crate::http::error::HttpError;
 
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
+
+/// Records the images that the stack already uses in `release`, and returns the others.
+pub(super) fn keep_deployed(
+    state: &State,
+    release: &mut Release,
+    images: Vec<ReleaseImage>,
+) -> Vec<ReleaseImage> {
+    let mut others = Vec::new();
+    for image in images {
+        match image.deployed(state, &release.stack) {
+            None => others.push(image),
+            deployed => image.record(release, deployed),
+        }
+    }
+    others
+}
 
 /// Records the images in `release`, and returns the warnings. A dry run such as `planning` asks the
 /// registry once for each name, so all services with that name get the same digest.

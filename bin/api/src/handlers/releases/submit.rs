@@ -96,7 +96,10 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
     }
     share_uploads(&mut release);
 
-    let admitted = admit(context, &state, &release).await?;
+    let mut admitted = admit(context, &state, &release).await?;
+    if call.request.keep_images.unwrap_or_default() {
+        admitted.images = images::keep_deployed(&state, &mut release, admitted.images);
+    }
     let image_warnings = images::resolve(&draft.planning, &mut release, admitted.images).await?;
 
     let setup = draft.setup();

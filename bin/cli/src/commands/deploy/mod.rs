@@ -286,6 +286,7 @@ impl<'a> Deployment<'a> {
             commit: commit(),
             settings: Some(self.remembered.clone()),
             change_dialect: self.flags.change_dialect,
+            keep_images: false,
         }
     }
 }
