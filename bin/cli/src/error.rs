@@ -4,12 +4,18 @@ use hyper::StatusCode;
 use shoal_api_types::v1::{ErrorResponse, Rejection};
 use shoal_stack::api::plain;
 
+/// The exit code with which a confined deployment asks its source to try the commit again.
+pub(crate) const EXIT_TEMPORARY: u8 = 75;
+
 /// Error returned by a CLI command.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
     /// The operation failed. Exit code 1.
     #[error("{0}")]
     Failed(String),
+    /// The operation failed, but may succeed later with the same input. Exit code 1.
+    #[error("{0}")]
+    Temporary(String),
     /// The arguments are invalid. Exit code 2.
     #[error("{0}")]
     Usage(String),
@@ -34,12 +40,30 @@ impl CliError {
     #[must_use]
     pub fn code(&self) -> u8 {
         match self {
-            Self::Failed(_) | Self::Client(_) => 1,
+            Self::Failed(_) | Self::Temporary(_) | Self::Client(_) => 1,
             Self::Usage(_) => 2,
             Self::NotConverged(_) => 3,
             Self::GaveUp(_) => 4,
             Self::Exited(code) => *code,
         }
+    }
+
+    /// Returns whether the same command may succeed later.
+    pub(crate) fn is_temporary(&self) -> bool {
+        match self {
+            Self::Client(ClientError::Rejected { status, .. }) => {
+                matches!(*status, 401 | 408 | 412 | 429 | 500..)
+            }
+            Self::Client(ClientError::Unreachable { .. } | ClientError::InvalidResponse { .. })
+            | Self::Temporary(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Names the action that has failed. A temporary error remains one.
+    pub(crate) fn failed_to(self, action: &str) -> Self {
+        let message = format!("failed to {action}: {self}");
+        if self.is_temporary() { Self::Temporary(message) } else { Self::Failed(message) }
     }
 
     pub(crate) fn failed(message: impl std::fmt::Display) -> Self {
@@ -92,4 +116,18 @@ pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> ClientError {
         if text.is_empty() { format!("the node returned {status}") } else { text }
     });
     ClientError::Rejected { status: status.as_u16(), message: plain(&message).to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outages_and_lost_races_are_temporary_but_rejections_are_not() {
+        for (status, expected) in [(400, false), (403, false), (412, true), (503, true)] {
+            let error = CliError::from(ClientError::Rejected { status, message: String::new() });
+
+            assert_eq!(error.failed_to("upload web").is_temporary(), expected, "{status}");
+        }
+    }
 }

@@ -135,13 +135,19 @@ fn parse_and_perform(args: Vec<OsString>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
+    let is_confined = matches!(&cli.subcommand, CliCommand::Deploy(flags) if flags.source.confine.is_some());
     match runtime.block_on(Box::pin(perform(cli))) {
         Ok(()) => ExitCode::SUCCESS,
         // The command has already printed its own output.
         Err(CliError::Exited(code)) => ExitCode::from(code),
         Err(error) => {
             print_status!("shoal: {}", shoal_config::redact(&error.to_string()));
-            ExitCode::from(error.code())
+            ExitCode::from(if is_confined && error.is_temporary() {
+                error::EXIT_TEMPORARY
+            } else {
+                error.code()
+            })
         }
     }
 }

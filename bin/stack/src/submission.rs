@@ -29,6 +29,8 @@ pub struct Options {
     pub settings: Option<ProjectSettings>,
     /// Accept that the stack was deployed in the other dialect.
     pub change_dialect: bool,
+    /// The number that the stack's latest release must have, or 0 if it must have none.
+    pub expected_release: Option<u32>,
     /// Do not resolve deployed tags again.
     pub keep_images: bool,
 }
@@ -108,7 +110,7 @@ impl Submission {
 }
 
 fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
-    let Options { prune, source, commit, settings, change_dialect, keep_images } = options;
+    let Options { prune, source, commit, settings, change_dialect, expected_release, keep_images } = options;
 
     let services = project.services.iter().map(|service| release_service(service, &project.contents));
     let networks = project.networks.iter().filter_map(|it| Some(decode_at(it.body.as_ref()?, &it.location)));
@@ -123,6 +125,7 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         source,
         project: settings,
         change_dialect: Some(change_dialect),
+        expected_release,
         keep_images: keep_images.then_some(true),
     })
 }

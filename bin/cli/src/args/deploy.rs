@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use clap_complete::ArgValueCandidates;
 use shoal_stack::deploy::paths::PathFlag;
 
@@ -27,6 +28,10 @@ pub struct DeployArgs {
     /// The stack.
     #[command(flatten)]
     pub project: ProjectName,
+    /// Deploy a temporary copy with its own host names. NAME can be a branch.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(conflicts_with_all = ["backup", "copy", "print", "push"])]
+    pub preview: Option<String>,
     /// Read variables from a file (repeatable) [default: .env].
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub env_file: Vec<OsString>,
@@ -57,6 +62,26 @@ pub struct DeployArgs {
     /// Build options.
     #[command(flatten, next_help_heading = "Builds")]
     pub builds: BuildArgs,
+    /// Inputs from a Git source.
+    #[command(flatten)]
+    pub source: ConfinedArgs,
+}
+
+/// The hidden flags with which a Git source runs `deploy`.
+#[derive(Debug, Args)]
+pub struct ConfinedArgs {
+    /// Let the project use no file outside this checkout, and no variable of this process.
+    #[arg(long, hide = true, value_name = "DIR")]
+    pub confine: Option<PathBuf>,
+    /// A JSON object with the project's variables.
+    #[arg(long, hide = true, value_name = "FILE", requires = "confine")]
+    pub variables: Option<PathBuf>,
+    /// The commit to record.
+    #[arg(long, hide = true, value_name = "HASH")]
+    pub commit: Option<String>,
+    /// The number that the stack's latest release must have, or 0 if it must have none.
+    #[arg(long, hide = true, value_name = "NUMBER")]
+    pub expect_release: Option<u32>,
 }
 
 /// The flags of `deploy` that a stack remembers.

@@ -41,7 +41,7 @@ pub use backup::{BackupCommand, BackupFile, DestinationCommand, DestinationCrede
 pub use cluster::{ClusterCommand, ClusterCreate, ClusterUpgrade, InstallArgs, SetupArgs};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
-pub use deploy::{BuildArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};
+pub use deploy::{BuildArgs, ConfinedArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
 pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand, TraefikSource};
 pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};

@@ -76,7 +76,7 @@ pub(super) fn is_global(spec: &Value) -> bool {
     ["Global", "GlobalJob"].into_iter().any(|mode| spec["Mode"].get(mode).is_some())
 }
 
-fn is_job(spec: &Value) -> bool {
+pub(crate) fn is_job(spec: &Value) -> bool {
     ["ReplicatedJob", "GlobalJob"].into_iter().any(|mode| spec["Mode"].get(mode).is_some())
 }
 

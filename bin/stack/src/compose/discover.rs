@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use super::host::Host;
 use super::variables::Variables;
 
 /// The variable that sets the project name, and through which a file can read it.
@@ -56,8 +57,31 @@ pub(super) fn active_profiles(requested: &BTreeSet<String>, variables: &Variable
 }
 
 /// Returns a directory's `.env`. Python projects often have a directory of that name.
-pub(super) fn default_env_file(dir: &Path) -> Option<PathBuf> {
-    Some(dir.join(".env")).filter(|path| path.exists() && !path.is_dir())
+pub(super) fn default_env_file(dir: &Path, is_preview: bool) -> Option<PathBuf> {
+    let names = is_preview.then_some(".env.preview").into_iter().chain([".env"]);
+    names.map(|name| dir.join(name)).find(|path| path.exists() && !path.is_dir())
+}
+
+/// Returns the file to read for variables or a secret. A preview prefers `FILE.preview`, because no
+/// tenant can keep it from using production's credentials outside the cluster.
+pub(super) fn credentials_file(path: &Path, host: &Host, variables: &mut Variables) -> PathBuf {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if !variables.is_preview || name.contains("preview") {
+        return path.to_owned();
+    }
+
+    let own = path.with_file_name(format!("{name}.preview"));
+    // A forbidden link must fail, instead of selecting production's file.
+    if host.inspect(&own).is_some() || host.check(&own).is_err() {
+        return own;
+    }
+
+    if host.inspect(path).is_some() {
+        variables.warnings.insert(format!(
+            "the preview reads {name}: if that has production's credentials, create {name}.preview beside it"
+        ));
+    }
+    path.to_owned()
 }
 
 /// Removes the characters that Compose does not allow in a project name.

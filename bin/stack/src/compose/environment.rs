@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::discover::credentials_file;
 use super::error::Result;
 use super::fields::{At, Fields};
 use super::project::{Context, unreadable};
@@ -87,7 +88,10 @@ fn env_file(context: &mut Context<'_>, at: &At<'_>) -> Result<EnvEntries> {
         fields.finish()?;
         (path, is_required, is_raw)
     };
-    let text = match context.host.read_text(Path::new(path), context.budget) {
+
+    let file = credentials_file(Path::new(path), context.host, context.variables);
+    let path = &*file.to_string_lossy();
+    let text = match context.host.read_text(&file, context.budget) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !is_required => {
             return Ok(EnvEntries::new());
         }

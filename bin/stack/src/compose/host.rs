@@ -15,10 +15,14 @@ const DATA_BYTES_MAX: u64 = 1 << 20;
 const FILE_BYTES_MIN: usize = 4 << 10;
 
 /// A stack file's access to the machine that loads it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Host {
     /// Its files and home directory. For users who load a file on their own machine.
+    #[default]
     Local,
+    /// The files below this resolved directory, except for Git's own. For an untrusted checkout, which
+    /// must not change while it is read.
+    Confined(PathBuf),
     /// Nothing.
     Denied,
 }
@@ -30,11 +34,29 @@ pub(super) struct FileFacts {
 }
 
 impl Host {
-    /// Describes a regular file or a directory.
-    pub(super) fn inspect(self, path: &Path) -> Option<FileFacts> {
-        if self == Self::Denied {
-            return None;
+    pub fn confined(root: &Path) -> io::Result<Self> {
+        root.canonicalize().map(Self::Confined)
+    }
+
+    /// Fails if the stack file may not use `path`, which need not exist.
+    pub(crate) fn check(&self, path: &Path) -> io::Result<()> {
+        let root = match self {
+            Self::Local => return Ok(()),
+            Self::Confined(root) => root,
+            Self::Denied => return Err(io::Error::other("this stack file may not read other files")),
+        };
+
+        // The kernel follows a link before it applies `..`, and Buildx does the reverse.
+        let path = std::path::absolute(path)?;
+        if is_in_checkout(&path, root) && is_in_checkout(&clean(&path), root) {
+            return Ok(());
         }
+        Err(io::Error::other("the path is outside the checkout: use a file of the repository"))
+    }
+
+    /// Describes a regular file or a directory.
+    pub(super) fn inspect(&self, path: &Path) -> Option<FileFacts> {
+        self.check(path).ok()?;
         let metadata = std::fs::metadata(path).ok().filter(|it| it.is_file() || it.is_dir())?;
 
         #[cfg(unix)]
@@ -45,25 +67,26 @@ impl Host {
     }
 
     /// Reads at most `limit` bytes of a file, or of stdin for `-`.
-    fn read(self, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    fn read(&self, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+        self.check(path)?;
+
         let mut bytes = Vec::new();
         match self {
-            Self::Denied => return Err(io::Error::other("this stack file may not read other files")),
             Self::Local if path == Path::new("-") => {
                 io::stdin().lock().take(limit).read_to_end(&mut bytes)?
             }
-            Self::Local => std::fs::File::open(path)?.take(limit).read_to_end(&mut bytes)?,
+            _ => std::fs::File::open(path)?.take(limit).read_to_end(&mut bytes)?,
         };
         Ok(bytes)
     }
 
     /// Reads the data of a secret or config.
-    pub fn read_data(self, path: &Path) -> io::Result<Vec<u8>> {
+    pub fn read_data(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.read(path, DATA_BYTES_MAX)
     }
 
     /// Reads a text file. Fails if it exceeds `TEXT_BYTES_MAX` or the budget.
-    pub(super) fn read_text(self, path: &Path, budget: &mut Budget) -> io::Result<String> {
+    pub(super) fn read_text(&self, path: &Path, budget: &mut Budget) -> io::Result<String> {
         let bytes = self.read(path, TEXT_BYTES_MAX + 1)?;
         if bytes.len() as u64 > TEXT_BYTES_MAX {
             return Err(io::Error::other(format!("file is larger than {} MiB", TEXT_BYTES_MAX >> 20)));
@@ -74,8 +97,8 @@ impl Host {
 
     /// Resolves a relative path against `dir`, and `~` against the home directory. As in the Docker
     /// CLI, only relative paths are cleaned of `.`, `..` and trailing slashes.
-    pub(super) fn absolute(self, path: &str, dir: &Path) -> String {
-        if self == Self::Denied {
+    pub(super) fn absolute(&self, path: &str, dir: &Path) -> String {
+        if *self == Self::Denied {
             return path.to_owned();
         }
         let home = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with(is_separator));
@@ -85,6 +108,14 @@ impl Host {
             None => clean(&dir.join(path)).to_string_lossy().into_owned(),
         }
     }
+}
+
+/// Judges a missing path by its nearest existing directory, so that errors reveal nothing outside.
+fn is_in_checkout(path: &Path, root: &Path) -> bool {
+    let Some(existing) = path.ancestors().find(|it| it.symlink_metadata().is_ok()) else { return false };
+    let Ok(resolved) = existing.canonicalize() else { return false };
+
+    resolved.strip_prefix(root).is_ok_and(|rest| rest.iter().all(|name| name != ".git"))
 }
 
 /// Removes `.` and `..` from an absolute path, without following links.

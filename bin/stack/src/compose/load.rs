@@ -37,6 +37,9 @@ pub struct Sources {
     pub dialect: Dialect,
     /// The name that the user chose instead of the project's own.
     pub name: Option<String>,
+    pub host: Host,
+    /// Whether `FILE.preview` replaces a file with variables or a secret.
+    pub is_preview: bool,
 }
 
 /// A merged project tree with its variables and memory budget.
@@ -91,7 +94,7 @@ impl LoadedProject {
 
     /// Returns whether the project's `.env` supplies variables, or is the `env_file` of a service.
     pub fn reads_default_env_file(&self) -> bool {
-        let Some(default) = discover::default_env_file(&self.directory) else { return false };
+        let Some(default) = discover::default_env_file(&self.directory, false) else { return false };
         let is_default = |path: &Path| self.directory.join(path) == default;
         let names_default = |file: &Node| {
             file.get("path").unwrap_or(file).as_text().is_some_and(|path| is_default(Path::new(path)))
@@ -138,9 +141,12 @@ pub fn is_in_project(environment: BTreeMap<String, String>) -> bool {
 
 /// Implements [`load`] for the current directory `here`.
 pub(super) fn load_in(here: &Path, sources: &Sources) -> Result<LoadedProject> {
-    let variables = Variables::new(sources.environment.clone(), sources.dialect);
-    let mut loader =
-        Loader { dialect: sources.dialect, ..Loader::new(variables, Budget::default(), Host::Local) };
+    let mut variables = Variables::new(sources.environment.clone(), sources.dialect);
+    variables.is_preview = sources.is_preview;
+    let mut loader = Loader {
+        dialect: sources.dialect,
+        ..Loader::new(variables, Budget::default(), sources.host.clone())
+    };
     let paths = loader.locate(here, sources)?;
     let files = loader.read_texts(&paths)?;
 
@@ -245,7 +251,8 @@ impl Loader {
             [] => discover::selected_env_files(&self.variables).filter(|_| is_compose),
             files => Some(files.iter().filter(|it| !it.as_os_str().is_empty()).cloned().collect()),
         };
-        let default_in = |dir: &Path| discover::default_env_file(dir).filter(|_| selected.is_none());
+        let default_in =
+            |dir: &Path| discover::default_env_file(dir, sources.is_preview).filter(|_| selected.is_none());
 
         // The current directory's `.env` can set `COMPOSE_FILE`.
         let nearest = default_in(here).filter(|_| is_compose && sources.files.is_empty());
@@ -331,6 +338,7 @@ impl Loader {
     }
 
     fn read_variables(&mut self, path: &Path) -> Result<()> {
+        let path = &discover::credentials_file(path, &self.host, &mut self.variables);
         let text = self.read_text(path)?;
         read_file(&text, &mut self.variables, &mut self.budget).map(drop).map_err(|(line, problem)| {
             let location = SourcePosition { line, ..file_error(path, "").location };
@@ -381,7 +389,7 @@ impl Loader {
 
         canonical(
             &mut root,
-            &Resolver { host: self.host, dialect: self.dialect, dir, project: &self.directory },
+            &Resolver { host: &self.host, dialect: self.dialect, dir, project: &self.directory },
         );
         if self.host == Host::Denied {
             untrusted::check(&root)?;
@@ -438,7 +446,7 @@ impl Loader {
         let scope = self.dialect.is_compose().then(|| self.variables.enter(&mut self.budget));
         let scope = scope.transpose().map_err(|problem| file_error(dir, problem))?;
         if scope.is_some() && env_files.is_empty() {
-            env_files.extend(discover::default_env_file(dir));
+            env_files.extend(discover::default_env_file(dir, self.variables.is_preview));
         }
 
         let read = env_files.iter().try_for_each(|file| self.read_variables(file));
@@ -513,6 +521,7 @@ impl Loader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::compose::project::{ContentSource, project};
     use crate::compose::testing::directory;
 
     #[test]
@@ -549,5 +558,27 @@ mod tests {
             let loaded = load_in(dir.path(), &sources).unwrap();
             assert_eq!(loaded.reads_default_env_file(), expected, "{flag:?}, {key}");
         }
+    }
+
+    #[test]
+    fn preview_reads_its_own_credentials_and_warns_of_shared_ones() {
+        let text = "services: {web: {image: '${A}', env_file: [own, shared], secrets: [key]}}
+secrets: {key: {file: own}}";
+        let dir = directory(&[
+            ("compose.yaml", text),
+            (".env.preview", "A=test"),
+            ("own", "B=production"),
+            ("own.preview", "B=test"),
+            ("shared", "C=1"),
+        ]);
+        let sources = Sources { is_preview: true, dialect: Dialect::Compose, ..Sources::default() };
+
+        let mut loaded = load_in(dir.path(), &sources).unwrap();
+        let project = project(&mut loaded, "a", &BTreeSet::new()).unwrap();
+
+        assert!(project.services[0].image().starts_with("test"));
+        assert!(project.services[0].spec.to_string().contains("B=test"));
+        assert_eq!(project.contents[0].source, ContentSource::File(dir.path().join("own.preview")));
+        assert!(matches!(&loaded.warnings()[..], [only] if only.contains("shared.preview")));
     }
 }

@@ -11,7 +11,7 @@ pub use shoal_model::release::Condition;
 use super::budget::Budget;
 use super::build::{self, Build};
 use super::dialect::Dialect;
-use super::discover::active_profiles;
+use super::discover::{active_profiles, credentials_file};
 use super::error::{ComposeError, ComposeErrors, Location, Result};
 use super::fields::{At, Fields};
 use super::host::Host;
@@ -200,7 +200,7 @@ pub(super) struct Volume {
 /// State for converting services, including the top-level objects that they refer to.
 pub(super) struct Context<'a> {
     pub(super) stack: &'a str,
-    pub(super) host: Host,
+    pub(super) host: &'a Host,
     pub(super) dialect: Dialect,
     pub(super) directory: &'a Path,
     pub(super) volumes: BTreeMap<String, Volume>,
@@ -293,7 +293,7 @@ pub fn checked_project(
     let profiles = active_profiles(profiles, &loaded.variables);
     let mut context = Context {
         stack,
-        host: loaded.host,
+        host: &loaded.host,
         dialect: loaded.dialect,
         directory: &loaded.directory,
         volumes: BTreeMap::new(),
@@ -351,7 +351,7 @@ fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) 
         volumes,
         extension,
         warnings: std::mem::take(&mut context.warnings),
-        host: context.host,
+        host: context.host.clone(),
         location: At::new("services", root.get("services").unwrap_or(root)).location(),
     })
 }
@@ -690,7 +690,11 @@ fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Res
     }
     let mut sources = Vec::new();
     if let Some(file) = fields.take("file") {
-        sources.push(ContentSource::File(file.text()?.into()));
+        let path = Path::new(file.text()?);
+        sources.push(ContentSource::File(match kind {
+            Kind::Secret => credentials_file(path, context.host, context.variables),
+            Kind::Config => path.to_owned(),
+        }));
     }
     if let Some(name) = fields.take("environment") {
         let value = context.variables.get(name.text()?);

@@ -6,7 +6,7 @@ use super::dialect::Dialect;
 use super::host::{Host, clean};
 
 pub(super) struct Resolver<'a> {
-    pub(super) host: Host,
+    pub(super) host: &'a Host,
     pub(super) dialect: Dialect,
     /// The directory that the file's paths are relative to.
     pub(super) dir: &'a Path,

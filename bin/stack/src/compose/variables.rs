@@ -21,6 +21,8 @@ pub(crate) struct Variables {
     values: BTreeMap<String, String>,
     /// Whether a variable without a default is an error, because nothing can set it.
     is_closed: bool,
+    /// Whether `FILE.preview` replaces a file with variables or a secret.
+    pub(crate) is_preview: bool,
     pub(crate) unset: BTreeSet<String>,
     /// Warnings about expressions that the Docker CLI and a shell would read differently.
     pub(crate) warnings: BTreeSet<String>,

@@ -9,7 +9,7 @@ use shoal_model::labels::{
 };
 
 use super::spec::{MOUNTS, below, host_data, is_data_volume, mounts};
-use crate::compose::{ComposeErrors, Project, Service};
+use crate::compose::{ComposeErrors, Content, Project, Service};
 use crate::json::{edit_list, items, object, put, text};
 use crate::placement;
 
@@ -27,12 +27,19 @@ pub fn isolate(project: &mut Project, stack: &str) -> Result<BTreeSet<String>, C
     isolation.volumes(project);
     isolation.host_paths(project);
     isolation.networks(project);
-    isolation.contents(project);
+    isolation.contents(&mut project.contents);
     for service in &mut project.services {
         isolation.ports(service);
         isolation.labels(service);
     }
     Ok(isolation.notes)
+}
+
+/// Like [`isolate`], for secrets and configs that belong to another stack than their project.
+pub(super) fn scope_contents(contents: &mut [Content], stack: &str) -> BTreeSet<String> {
+    let mut isolation = Isolation { stack, notes: BTreeSet::new() };
+    isolation.contents(contents);
+    isolation.notes
 }
 
 fn check_host_network(project: &Project) -> Result<(), ComposeErrors> {
@@ -162,8 +169,8 @@ impl Isolation<'_> {
     }
 
     /// Renames external ones too, which often have the original's credentials. The user creates those.
-    fn contents(&mut self, project: &mut Project) {
-        for content in &mut project.contents {
+    fn contents(&mut self, contents: &mut [Content]) {
+        for content in contents {
             let kind = content.kind.singular();
             content.name = self.scoped(kind, &content.name);
         }

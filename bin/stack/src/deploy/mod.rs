@@ -1,10 +1,12 @@
-//! The stages of `shoal deploy` that need no I/O. Each one reads or edits a loaded project.
+//! The stages of `shoal deploy` that need no cluster. Each one reads or edits a loaded project.
 
 pub mod addresses;
 pub mod bake;
 pub mod bases;
+pub mod confined;
 pub mod copy;
 pub mod losses;
 pub mod paths;
+pub mod preview;
 pub mod settings;
 mod spec;

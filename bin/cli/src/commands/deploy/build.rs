@@ -13,7 +13,7 @@ use shoal_stack::json::object;
 
 use super::engine::LocalEngine;
 use super::upload;
-use crate::args::BuildArgs;
+use crate::args::{BuildArgs, DeployArgs};
 use crate::client::Client;
 use crate::compose::{ImageFacts, Project, Service};
 use crate::error::{CliError, Outcome};
@@ -28,11 +28,13 @@ const MANIFEST_DIGEST: &str = "containerimage.digest";
 pub(super) struct Builds<'a> {
     bake: Bake,
     flags: &'a BuildArgs,
+    is_confined: bool,
 }
 
 impl<'a> Builds<'a> {
     /// Returns `None` if the project builds nothing.
-    pub(super) fn plan(project: &mut Project, nodes: &[Node], flags: &'a BuildArgs) -> Outcome<Option<Self>> {
+    pub(super) fn plan(project: &mut Project, nodes: &[Node], all: &'a DeployArgs) -> Outcome<Option<Self>> {
+        let flags = &all.builds;
         let argument = |text: &String| match text.split_once('=') {
             Some((name, value)) => Some((name.to_owned(), value.to_owned())),
             None => Some((text.clone(), std::env::var(text).ok()?)),
@@ -49,7 +51,11 @@ impl<'a> Builds<'a> {
 
         let destination = if flags.push { Destination::Registry } else { Destination::Engine };
         let bake = Bake::plan(project, nodes, destination).map_err(shoal_stack::Error::from)?;
-        Ok((!bake.users.is_empty()).then_some(Self { bake, flags }))
+        Ok((!bake.users.is_empty()).then_some(Self {
+            bake,
+            flags,
+            is_confined: all.source.confine.is_some(),
+        }))
     }
 
     /// Builds all images before it sends the first, and puts them into the specs.
@@ -61,6 +67,7 @@ impl<'a> Builds<'a> {
         is_quiet: bool,
     ) -> Outcome {
         let engine = match &self.flags.build_node {
+            Some(_) if self.is_confined => LocalEngine::confined(),
             Some(node) => LocalEngine::of_node(client, node).await?,
             None => LocalEngine::find().await.map_err(|error| {
                 CliError::Failed(format!("{error}\nStart Docker, or pass --build-node as an administrator."))

@@ -23,6 +23,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The variables with which Docker selects an engine.
 const VARIABLES: [&str; 5] =
     ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"];
+/// The only variables that the build of an untrusted project inherits.
+const CONFINED_VARIABLES: [&str; 4] = ["PATH", "HOME", "TMPDIR", "DOCKER_CONFIG"];
 const DEFAULT_CONTEXT: &str = "default";
 const IS_CLUSTER: &str = "Docker is connected to a cluster";
 
@@ -34,6 +36,7 @@ pub(super) struct LocalEngine {
     context: String,
     /// Deletes the files in `DOCKER_CERT_PATH` when it is dropped.
     certificates: Option<TempDir>,
+    is_confined: bool,
 }
 
 impl LocalEngine {
@@ -48,6 +51,11 @@ impl LocalEngine {
         engine.ok_or_else(|| {
             CliError::Failed(format!("failed to find a Docker engine on this machine: {cause}"))
         })
+    }
+
+    /// Returns the engine at Docker's default socket, which a source has on its build node.
+    pub(super) fn confined() -> Self {
+        Self { is_confined: true, ..Self::default() }
     }
 
     /// Like [`Self::find`], but returns `None` if no engine runs, and fails if that is uncertain.
@@ -113,7 +121,10 @@ impl LocalEngine {
     /// Returns a `docker` command that uses this engine.
     pub(super) fn docker(&self) -> Command {
         let mut command = Command::new("docker");
-        if !self.variables.is_empty() {
+        if self.is_confined {
+            let kept = CONFINED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+            command.env_clear().envs(kept);
+        } else if !self.variables.is_empty() {
             for name in VARIABLES {
                 command.env_remove(name);
             }

@@ -252,7 +252,8 @@ async fn upload(
     produce: impl FnOnce(PipeWriter) -> io::Result<()> + Send + 'static,
 ) -> Outcome {
     let archive = Produced::by(produce).map_err(|error| import.failed(error))?;
-    client.call_with_upload(request, Box::new(archive)).await.map(drop).map_err(|error| import.failed(error))
+    let response = client.call_with_upload(request, Box::new(archive)).await;
+    response.map(drop).map_err(|error| error.failed_to(&format!("import {}", import.path)))
 }
 
 /// Reads files that belong to a container's user, through a container that never starts.

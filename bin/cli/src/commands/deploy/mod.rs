@@ -7,6 +7,7 @@ mod build;
 mod engine;
 mod files;
 mod import;
+mod inputs;
 mod report;
 mod upload;
 
@@ -17,7 +18,8 @@ use shoal_api_types::Node;
 use shoal_api_types::v1::operations::{ListReleases, ListStacks, ListTenants, Whoami};
 use shoal_api_types::v1::{Forecast, ProjectSettings};
 use shoal_stack::api::Transport;
-use shoal_stack::deploy::{addresses, copy, losses, settings};
+use shoal_stack::deploy::preview::Preview;
+use shoal_stack::deploy::{addresses, confined, copy, losses, settings};
 use shoal_stack::objects::check_name;
 use shoal_stack::submission::{Options, Submission};
 
@@ -26,16 +28,16 @@ use self::files::Paths;
 use super::stack::deploy::{add_credentials, commit, release};
 use crate::args::{DeployArgs, RememberedArgs};
 use crate::client::{Client, filters};
-use crate::compose::{self, Dialect, Project, Selection, Sources};
+use crate::compose::{self, Project, Selection};
 use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;
 use crate::output;
-use crate::project::environment;
 use crate::transport::WithoutWarnings;
 
 pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
-    let mut deployment = Deployment::load(flags)?;
+    let preview = Box::pin(inputs::find_preview(client, flags)).await?;
+    let mut deployment = Deployment::load(flags, preview)?;
     deployment.recall(client).await?;
     check_compose_is_down(client, &deployment.stack).await?;
     let mut paths = deployment.convert(Some(client)).await?;
@@ -44,7 +46,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     let options = deployment.options();
     let Deployment { stack, mut project, .. } = deployment;
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
-    let builds = Builds::plan(&mut project, &nodes, &flags.builds)?;
+    let builds = Builds::plan(&mut project, &nodes, flags)?;
     for service in &mut project.services {
         if flags.with_registry_auth || flags.builds.push && service.build.is_some() {
             add_credentials(service)?;
@@ -87,7 +89,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
 
 /// Runs `shoal deploy --print`, which does not contact a node.
 pub(crate) async fn print(flags: &DeployArgs) -> Outcome {
-    let mut deployment = Deployment::load(flags)?;
+    let mut deployment = Deployment::load(flags, None)?;
     deployment.convert(None).await?;
 
     let Project { services, networks, .. } = &deployment.project;
@@ -160,6 +162,7 @@ struct Deployment<'a> {
     flags: &'a DeployArgs,
     stack: String,
     project: Project,
+    preview: Option<Preview>,
     selection: Selection,
     reads_default_env_file: bool,
     unset_variables: BTreeSet<String>,
@@ -170,17 +173,9 @@ struct Deployment<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    fn load(flags: &'a DeployArgs) -> Outcome<Self> {
-        let sources = Sources {
-            files: flags.file.clone(),
-            env_files: flags.env_file.iter().map(Into::into).collect(),
-            environment: environment(),
-            dialect: Dialect::Compose,
-            name: flags.project.project_name.clone(),
-        };
-        let mut loaded = compose::load(&sources).map_err(invalid)?;
-        let stack =
-            loaded.name().ok_or_else(|| CliError::Usage("the project has no name: pass -p NAME".into()))?;
+    fn load(flags: &'a DeployArgs, preview: Option<Preview>) -> Outcome<Self> {
+        let mut loaded = inputs::load(flags, preview.as_ref())?;
+        let stack = inputs::stack_name(&loaded)?;
         check_name(&stack).map_err(CliError::Usage)?;
         report::sources(&loaded, &stack);
 
@@ -190,12 +185,20 @@ impl<'a> Deployment<'a> {
                 .map_err(invalid)?;
         project.warnings.extend(loaded.warnings());
 
+        let is_confined = flags.source.confine.is_some();
+        if is_confined {
+            confined::check(&project, flags.builds.build_node.is_some()).map_err(invalid)?;
+            confined::rerun_jobs_on_change(&mut project);
+        }
+
         let declared = settings::declared(&project).map_err(invalid)?;
-        let is_copy = loaded.own_name().is_some_and(|own| own != stack);
+        // The directory of a source is not named after its project.
+        let is_copy = !is_confined && loaded.own_name().is_some_and(|own| own != stack);
         Ok(Self {
             flags,
             stack,
             project,
+            preview,
             selection: loaded.selection(&profiles),
             reads_default_env_file: loaded.reads_default_env_file(),
             unset_variables: loaded.unset_variables().clone(),
@@ -219,7 +222,7 @@ impl<'a> Deployment<'a> {
         if stacks.iter().any(|stack| stack.name == self.stack) {
             let releases = client.call(ListReleases { name: self.stack.clone() }).await?;
             self.remembered = settings::recall(&releases);
-        } else {
+        } else if self.preview.is_none() {
             check_may_create(client, &self.stack).await?;
         }
 
@@ -231,13 +234,15 @@ impl<'a> Deployment<'a> {
     /// Completes the specs, except for the images that are built.
     async fn convert(&mut self, client: Option<&Client>) -> Outcome<Paths> {
         let RememberedArgs { route, backup, path, copy } = &self.flags.remembered;
-        let Self { stack, project, declared, remembered, reads_default_env_file, .. } = self;
+        let Self { stack, project, preview, declared, remembered, reads_default_env_file, .. } = self;
         let usage = |flag: &str, problem: String| CliError::Usage(format!("{flag}: {problem}"));
 
-        remembered.is_copy = copy.unwrap_or(remembered.is_copy);
+        remembered.is_copy = preview.is_some() || copy.unwrap_or(remembered.is_copy);
         settings::remember_routes(remembered, project, route).map_err(|it| usage("--route", it))?;
         settings::remember_backups(remembered, project, backup).map_err(|it| usage("--backup", it))?;
-        if remembered.is_copy {
+        if let Some(preview) = preview.as_ref() {
+            report::preview(stack, &preview.convert(project, &remembered.routes).map_err(invalid)?);
+        } else if remembered.is_copy {
             report::copy(stack, &copy::isolate(project, stack).map_err(invalid)?);
             if *reads_default_env_file {
                 project.warnings.push(format!(
@@ -250,13 +255,13 @@ impl<'a> Deployment<'a> {
         let mut paths = files::resolve(client, stack, project, &remembered.paths, path).await?;
         remembered.paths = std::mem::take(&mut paths.remembered);
 
-        if remembered.is_copy {
-            settings::apply(project, remembered);
-            copy::drop_unused_route_options(project);
-        } else {
+        if !remembered.is_copy {
             declared.routes.extend(remembered.routes.clone());
             declared.backups.extend(remembered.backups.clone());
             settings::apply(project, declared);
+        } else if preview.is_none() {
+            settings::apply(project, remembered);
+            copy::drop_unused_route_options(project);
         }
         project.apply_defaults(&BTreeMap::new());
 
@@ -281,12 +286,14 @@ impl<'a> Deployment<'a> {
 
     fn options(&self) -> Options {
         Options {
-            prune: self.flags.remove_orphans,
+            prune: self.flags.remove_orphans || self.preview.is_some(),
             source: None,
-            commit: commit(),
+            commit: self.flags.source.commit.clone().or_else(commit),
             settings: Some(self.remembered.clone()),
             change_dialect: self.flags.change_dialect,
-            keep_images: false,
+            expected_release: self.flags.source.expect_release,
+            // An unrelated commit must not restart a database because its tag has moved.
+            keep_images: self.flags.source.confine.is_some(),
         }
     }
 }

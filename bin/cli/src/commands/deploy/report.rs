@@ -54,6 +54,13 @@ pub(super) fn copy(stack: &str, notes: &BTreeSet<String>) {
     }
 }
 
+pub(super) fn preview(stack: &str, notes: &BTreeSet<String>) {
+    print_status!("{stack} is a preview, which is removed with its data when it expires.");
+    for note in notes {
+        print_status!("  {note}");
+    }
+}
+
 pub(super) fn changes(forecast: &Forecast, new_ports: &[String]) {
     output::print_verbatim(&render::render(forecast, false, render::is_colored()));
 

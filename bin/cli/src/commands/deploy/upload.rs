@@ -66,7 +66,7 @@ pub(super) async fn packed(
         }
         result => result,
     };
-    result.map_err(|error| CliError::failed(format!("failed to upload {name}: {error}")))
+    result.map_err(|error| error.failed_to(&format!("upload {name}")))
 }
 
 async fn check(client: &Client, stack: &str, id: Digest, layers: &[Digest]) -> Outcome<UploadStatus> {

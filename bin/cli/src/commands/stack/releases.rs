@@ -32,7 +32,7 @@ where
 {
     match call_with_retries(client, operation, &ProgressDisplay::new(false)).await {
         Err(CliError::Client(error)) if is_transient(&error) && !client.is_planning() => {
-            Err(CliError::Failed(format!(
+            Err(CliError::Temporary(format!(
                 "{error}\nThe release may have been accepted: run `shoal stack history {stack}` to check."
             )))
         }

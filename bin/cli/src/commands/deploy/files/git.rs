@@ -56,6 +56,8 @@ impl Git {
 
     fn run(&self, arguments: &[&str]) -> io::Result<String> {
         let mut git = Command::new("git");
+        // A commit can contain a directory that looks like a repository, with its own configuration.
+        git.args(["-c", "safe.bareRepository=explicit"]);
         // A repository's configuration could name any program as the monitor.
         git.args(["--literal-pathspecs", "-c", "core.fsmonitor="]).args(arguments);
         git.current_dir(&self.directory).stdin(Stdio::null());

@@ -9,6 +9,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
+use std::path::Path;
 
 use shoal_api_types::v1::operations::ListVolumes;
 use shoal_api_types::{Node, UploadRef};
@@ -19,6 +20,7 @@ use shoal_stack::deploy::paths::{
     self, Found, Known, Packed, PathFlag, Role, Roles, Start, UsedPath, below, shown,
 };
 
+use self::git::Git;
 use self::inspect::Checkout;
 use self::pack::Selection;
 use self::question::Question;
@@ -96,6 +98,11 @@ pub(super) async fn resolve(
     let (prepared, packed) = plan.prepare()?;
     paths::add_mounts(project, stack, &roles, &packed);
     Ok(prepared)
+}
+
+/// Returns whether Git is known to track the file `name` in `directory`.
+pub(super) fn is_tracked(directory: &Path, name: &str) -> bool {
+    Git::in_repository(directory).is_some_and(|git| git.tracked(name).is_ok_and(|it| !it.is_empty()))
 }
 
 fn lacks_subpaths(node: &Node) -> bool {

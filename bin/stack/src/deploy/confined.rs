@@ -1,0 +1,178 @@
+//! Prepares a project that comes from an untrusted commit.
+//!
+//! [`Host::Confined`] limits the loader's own reads. The paths that later stages and Buildx read get
+//! the same check here.
+
+use std::path::{Path, PathBuf};
+
+use shoal_model::labels::{JOB_RERUN, SCHEDULE};
+
+use crate::compose::{Build, ComposeErrors, ContentSource, Host, Project, is_job};
+use crate::json::object;
+
+/// The additional contexts that are not on this machine. Other schemes, such as `cwd://`, are.
+const REMOTE_CONTEXTS: [&str; 3] = ["service:", "docker-image://", "https://"];
+const NO_BUILD_NODE: &str = "this source cannot build: add it with --build-node, or build in CI and set \
+                             `image` and `build: !reset null` in an override file";
+
+/// Rejects the paths that leave the checkout, and all builds unless the deployment `may_build`.
+pub fn check(project: &Project, may_build: bool) -> Result<(), ComposeErrors> {
+    let host = &project.host;
+    let mut errors = Vec::new();
+
+    for content in &project.contents {
+        if let ContentSource::File(path) = &content.source {
+            errors.extend(check_path(host, path).err().map(|it| content.location.error(it)));
+        }
+    }
+    for mount in project.services.iter().flat_map(|it| &it.project_mounts) {
+        errors.extend(check_path(host, &mount.local).err().map(|it| mount.location.error(it)));
+    }
+    for build in project.services.iter().filter_map(|it| it.build.as_ref()) {
+        let checked = if may_build { check_build(host, build) } else { Err(NO_BUILD_NODE.to_owned()) };
+        errors.extend(checked.err().map(|it| build.location.error(it)));
+    }
+
+    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
+}
+
+/// Makes jobs run only when they change. Otherwise, every unrelated commit would be a release.
+pub fn rerun_jobs_on_change(project: &mut Project) {
+    for spec in project.services.iter_mut().map(|it| &mut it.spec) {
+        if is_job(spec) && spec["Labels"][SCHEDULE.key].is_null() {
+            object(spec, "Labels").entry(JOB_RERUN.key).or_insert_with(|| "on-change".into());
+        }
+    }
+}
+
+fn check_path(host: &Host, path: &Path) -> Result<(), String> {
+    // The loader has resolved all paths, so anything else is a URL.
+    if !path.is_absolute() {
+        return Err("invalid URL: expected a path in the checkout".to_owned());
+    }
+    host.check(path).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+fn check_build(host: &Host, build: &Build) -> Result<(), String> {
+    if !build.ssh.is_empty() {
+        return Err("ssh would use keys from outside the checkout: use a build secret".to_owned());
+    }
+    if !build.cache_from.iter().chain(&build.cache_to).all(|it| is_registry_cache(it)) {
+        return Err("this cache can use files outside the checkout: use type=registry".to_owned());
+    }
+    if build.dockerfile.as_ref().is_some_and(|it| it.contains(':')) {
+        return Err("invalid dockerfile: expected a path in the checkout, without a colon".to_owned());
+    }
+
+    let is_local = |context: &&String| !REMOTE_CONTEXTS.iter().any(|it| context.starts_with(it));
+    let mut paths = vec![PathBuf::from(&build.context)];
+    paths.extend(build.additional_contexts.values().filter(is_local).map(PathBuf::from));
+    paths.extend(build.dockerfile_paths());
+    for secret in &build.secrets {
+        if let ContentSource::File(path) = &secret.source {
+            paths.push(path.clone());
+        }
+    }
+    paths.iter().try_for_each(|path| check_path(host, path))
+}
+
+/// Accepts an image's name, or a list of known fields.
+fn is_registry_cache(entry: &str) -> bool {
+    entry.split(',').all(|field| match field.split_once('=') {
+        Some(("type", kind)) => matches!(kind, "registry" | "inline"),
+        Some((key, _)) => matches!(key, "ref" | "mode" | "compression" | "ignore-error"),
+        None => true,
+    })
+}
+
+#[cfg(test)]
+#[cfg(unix)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::compose::testing::{compose_project, directory};
+    use crate::compose::{Dialect, Sources, load, project};
+
+    /// Loads a file in which `DIR` stands for `place`. All places have the same valid files.
+    fn deploy(text: &str, place: &str) -> Result<(), String> {
+        let dir = directory(&[("repo/compose.yaml", text.replace("DIR", place).as_str())]);
+        let root = dir.path().canonicalize().unwrap().join("repo");
+        for place in ["inside", "../outside", ".git"].map(|it| root.join(it)) {
+            std::fs::create_dir(&place).unwrap();
+            std::fs::write(place.join("a.yaml"), "services: {a: {image: a}}").unwrap();
+            std::fs::write(place.join("vars"), "A=1").unwrap();
+        }
+        std::os::unix::fs::symlink("../outside", root.join("link")).unwrap();
+
+        let files = vec![root.join("compose.yaml")];
+        let host = Host::confined(&root).unwrap();
+        let sources = Sources { files, host, dialect: Dialect::Compose, ..Sources::default() };
+        let mut loaded = load(&sources).map_err(|it| it.to_string())?;
+        project(&mut loaded, "shop", &BTreeSet::new())
+            .and_then(|it| check(&it, true))
+            .map_err(|it| it.to_string())
+    }
+
+    #[test]
+    fn no_key_reads_outside_the_checkout() {
+        for text in [
+            "include: [DIR/a.yaml]",
+            "include: [{path: inside/a.yaml, env_file: DIR/vars}]",
+            "services: {b: {extends: {file: DIR/a.yaml, service: a}}}",
+            "services: {b: {image: b, env_file: [{path: DIR/vars, required: false}]}}",
+            "services: {b: {image: b, label_file: [DIR/vars]}}",
+            "services: {b: {image: b, security_opt: [seccomp=DIR/vars]}}",
+            "services: {b: {image: b, volumes: ['DIR:/a']}}",
+            "services: {b: {image: b, secrets: [s]}}\nsecrets: {s: {file: DIR/vars}}",
+            "services: {b: {image: b, configs: [c]}}\nconfigs: {c: {file: DIR}}",
+            "services: {b: {build: DIR}}",
+            "services: {b: {build: {context: ., dockerfile: DIR/vars}}}",
+            "services: {b: {build: {context: ., dockerfile: missing/../DIR/vars}}}",
+            "services: {b: {build: {context: ., additional_contexts: {a: DIR}}}}",
+            "services: {b: {build: {context: ., secrets: [s]}}}\nsecrets: {s: {file: DIR/vars}}",
+        ] {
+            assert_eq!(deploy(text, "./inside"), Ok(()), "{text}");
+
+            for place in ["../outside", "./link", "./.git"] {
+                let result = deploy(text, place);
+                assert!(result.is_err_and(|it| it.contains("outside the checkout")), "{text} in {place}");
+            }
+        }
+    }
+
+    #[test]
+    fn builds_cannot_reach_this_machine_through_buildx() {
+        for keys in [
+            "context: 'cwd://..'",
+            "dockerfile: 'cwd://../a'",
+            "additional_contexts: {a: 'oci-layout:///run'}",
+            "ssh: [default]",
+            "cache_to: ['type=registry,TYPE=local']",
+            "cache_from: ['type=local,src=/run']",
+        ] {
+            let result = deploy(&format!("services:\n  b:\n    build: {{{keys}}}"), "");
+            assert!(result.is_err_and(|it| it.contains("the checkout")), "{keys}");
+        }
+    }
+
+    #[test]
+    fn build_needs_a_build_node() {
+        let (project, _dir) = compose_project("shop", &[("compose.yaml", "services: {a: {build: .}}")]);
+
+        assert!(check(&project, false).unwrap_err().to_string().contains("--build-node"));
+    }
+
+    #[test]
+    fn jobs_rerun_on_change_by_default() {
+        let text = "services:
+  a: {image: a}
+  b: {image: a, deploy: {mode: replicated-job}}
+  c: {image: a, deploy: {mode: replicated-job, labels: {shoal.job.rerun: always}}}";
+        let mut project = compose_project("shop", &[("compose.yaml", text)]).0;
+        rerun_jobs_on_change(&mut project);
+
+        let values = project.services.iter().map(|it| it.spec["Labels"][JOB_RERUN.key].as_str());
+        assert_eq!(Vec::from_iter(values), [None, Some("on-change"), Some("always")]);
+    }
+}

@@ -1,0 +1,305 @@
+//! Turns a project into a preview: a small copy with its own host names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+use shoal_api_types::v1::ProjectSettings;
+use shoal_model::labels::{
+    HEAL_WEBHOOK, ROUTE, ROUTE_SERVERS, SCALE, SCALE_HOLD, SCALE_REQUESTS, SCHEDULE, UPDATE_PREFIX,
+    VOLUME_AFTER, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE, VOLUME_SINGLE_HOST,
+};
+use shoal_model::preview::{is_name, is_production_label, stack_name, tenant_name};
+use shoal_model::{PublishedHost, RouteScheme, path_checksum};
+
+use super::spec::is_public;
+use super::{copy, settings};
+use crate::compose::{ComposeErrors, ContentSource, Project, Service};
+use crate::json::{object, put};
+use crate::placement::ports;
+
+/// Leaves 20 of the 63 bytes of a service's name for its key.
+const STACK_BYTES_MAX: usize = 42;
+/// A hyphen and eight hexadecimal digits.
+const CHECKSUM_BYTES: usize = 9;
+/// The length that a name may have even if its parent's is long.
+const NAME_BYTES_MIN: usize = 12;
+/// Prefixes of the labels that a preview omits, in addition to those that the cluster forbids.
+const OMITTED_LABELS: [&str; 7] = [
+    SCALE.key,
+    UPDATE_PREFIX,
+    HEAL_WEBHOOK.key,
+    VOLUME_PAUSE.key,
+    VOLUME_BEFORE.key,
+    VOLUME_AFTER.key,
+    VOLUME_COMMAND_TIMEOUT.key,
+];
+
+/// Returns the name of a branch's preview. If it differs from the branch, it ends with a checksum,
+/// so that `fix/a` and `fix-a` stay apart.
+pub fn name(parent: &str, branch: &str) -> String {
+    let limit = STACK_BYTES_MAX.saturating_sub(stack_name(parent, "").len()).max(NAME_BYTES_MIN);
+    if is_name(branch) && branch.len() <= limit {
+        return branch.to_owned();
+    }
+
+    let mut start = slug(branch);
+    start.truncate(limit - CHECKSUM_BYTES);
+    slug(&format!("{start}-{:08x}", path_checksum(branch)))
+}
+
+fn slug(text: &str) -> String {
+    let words = text.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    Vec::from_iter(words).join("-").to_ascii_lowercase()
+}
+
+#[derive(Debug, Clone)]
+pub struct Preview {
+    /// Production's stack.
+    pub parent: String,
+    pub name: String,
+    pub domain: String,
+    /// The routes that production has through `--route`, by service key.
+    pub parent_routes: BTreeMap<String, String>,
+}
+
+impl Preview {
+    pub fn stack(&self) -> String {
+        stack_name(&self.parent, &self.name)
+    }
+
+    /// Returns the variables with which the files can refer to the preview's host names.
+    pub fn variables(&self) -> [(String, String); 3] {
+        [
+            ("SHOAL_PREVIEW".to_owned(), self.name.clone()),
+            ("SHOAL_PREVIEW_DOMAIN".to_owned(), self.domain.clone()),
+            ("SHOAL_PREVIEW_SUFFIX".to_owned(), format!("{}.{}", self.name, self.domain)),
+        ]
+    }
+
+    /// Isolates and reduces the project, and returns the differences from the files as messages.
+    /// `own_routes` come from the preview's `--route` flags.
+    pub fn convert(
+        &self,
+        project: &mut Project,
+        own_routes: &BTreeMap<String, String>,
+    ) -> Result<BTreeSet<String>, ComposeErrors> {
+        let mut notes = omit_scheduled_jobs(project);
+        let originals = self.original_routes(project, own_routes)?;
+        project.services.iter_mut().for_each(reduce);
+
+        // A preview's name is not known in advance, so all previews share external secrets and configs.
+        let (mut external, own): (Vec<_>, Vec<_>) =
+            project.contents.drain(..).partition(|it| it.source == ContentSource::External);
+        project.contents = own;
+        notes.extend(copy::isolate(project, &self.stack())?);
+        notes.extend(copy::scope_contents(&mut external, &tenant_name(&self.parent)));
+        project.contents.extend(external);
+
+        // Only a request through the ingress wakes a service, so dependencies keep running.
+        let needed: BTreeSet<String> =
+            project.services.iter().flat_map(|it| it.needs.keys().cloned()).collect();
+        for service in &mut project.services {
+            let routes = self.routes(&service.key, &originals);
+            if routes.is_empty() {
+                continue;
+            }
+
+            object(&mut service.spec, "Labels").insert(ROUTE.key.to_owned(), routes.join(",").into());
+            if !needed.contains(&service.key) {
+                scale_to_zero(&mut service.spec);
+            }
+        }
+
+        copy::drop_unused_route_options(project);
+        Ok(notes)
+    }
+
+    fn host(&self, key: &str) -> String {
+        format!("{}-{}.{}", slug(key), self.name, self.domain)
+    }
+
+    /// Returns the routes that production would have, each with its service's key.
+    fn original_routes(
+        &self,
+        project: &Project,
+        own_routes: &BTreeMap<String, String>,
+    ) -> Result<Vec<(String, PublishedHost)>, ComposeErrors> {
+        let labeled =
+            |it: &Service| Some((it.key.clone(), it.spec["Labels"][ROUTE.key].as_str()?.to_owned()));
+        let mut all = ProjectSettings::default();
+        all.routes.extend(project.services.iter().filter_map(labeled));
+        all.routes.extend(settings::declared(project)?.routes);
+        all.routes.extend(self.parent_routes.clone());
+        all.routes.extend(own_routes.clone());
+
+        let is_open = |it: &Service| ports(&it.spec).iter().any(|port| is_public(&it.spec, port));
+        if all.routes.is_empty() && project.services.iter().any(is_open) {
+            // A route replaces the only public port. With several, the user has to choose.
+            let _ = settings::remember_routes(&mut all, project, std::slice::from_ref(&self.domain));
+        }
+
+        let mut routes = Vec::new();
+        for service in project.services.iter().filter(|it| it.spec["Labels"][ROUTE_SERVERS.key].is_null()) {
+            let Some(text) = all.routes.get(&service.key) else { continue };
+            let parsed = ROUTE.parse(text).map_err(|error| service.location("deploy").error(error))?;
+            routes.extend(parsed.into_iter().map(|route| (service.key.clone(), route)));
+        }
+        Ok(routes)
+    }
+
+    /// Moves a service's routes to its host. A path on another service's host, such as `/api`, also
+    /// stays there, because that service's pages refer to it.
+    fn routes(&self, key: &str, originals: &[(String, PublishedHost)]) -> Vec<String> {
+        let mut routes = BTreeMap::new();
+
+        for (_, route) in originals.iter().filter(|(owner, _)| owner == key) {
+            let is_site = |it: &PublishedHost| it.host == route.host && it.path.is_empty();
+            let site = originals.iter().find(|(_, it)| !route.path.is_empty() && is_site(it));
+            let scheme = if route.scheme == RouteScheme::Http { RouteScheme::Https } else { route.scheme };
+
+            for owner in std::iter::once(key).chain(site.map(|(owner, _)| owner.as_str())) {
+                let moved = PublishedHost { host: self.host(owner), scheme, ..route.clone() };
+                routes.entry((owner, &route.path)).or_insert_with(|| moved.to_string());
+            }
+        }
+        routes.into_values().collect()
+    }
+}
+
+/// Without its schedule, such a job would run with every release.
+fn omit_scheduled_jobs(project: &mut Project) -> BTreeSet<String> {
+    let (kept, omitted): (Vec<_>, Vec<_>) =
+        project.services.drain(..).partition(|it| it.spec["Labels"][SCHEDULE.key].is_null());
+
+    project.services = kept;
+    for service in &mut project.services {
+        service.needs.retain(|key, _| omitted.iter().all(|it| it.key != *key));
+    }
+    omitted.iter().map(|it| format!("{} is left out, because it has a schedule", it.key)).collect()
+}
+
+/// Leaves a service one task, and removes the settings that only production needs.
+fn reduce(Service { spec, extension, build, .. }: &mut Service) {
+    *extension = None;
+    if let Some(build) = build {
+        build.cache_to.clear();
+    }
+    object(spec, "EndpointSpec").remove("Ports");
+
+    let is_stopped = spec["Mode"]["Replicated"]["Replicas"] == 0 && spec["Labels"][SCALE.key].is_null();
+    if spec["Mode"].get("GlobalJob").is_some() {
+        put(spec, "Mode", json!({"ReplicatedJob": {"TotalCompletions": 1, "MaxConcurrent": 1}}));
+    } else if spec["Mode"].get("ReplicatedJob").is_some() {
+        put(spec, "Mode/ReplicatedJob/MaxConcurrent", 1);
+    } else if !is_stopped {
+        put(spec, "Mode", json!({"Replicated": {"Replicas": 1}}));
+    }
+
+    let labels = object(spec, "Labels");
+    labels.retain(|key, _| {
+        let is_unwanted = OMITTED_LABELS.iter().any(|it| key.starts_with(it));
+        !is_unwanted && !is_production_label(key) && key != ROUTE.key
+    });
+    labels.entry(VOLUME_SINGLE_HOST.key).or_insert_with(|| "true".into());
+}
+
+fn scale_to_zero(spec: &mut Value) {
+    if spec["Mode"]["Replicated"]["Replicas"] != 1 {
+        return;
+    }
+
+    // With a count, an unchanged project would differ from its idle preview.
+    object(spec, "Mode/Replicated").remove("Replicas");
+    // Autoscaling requires a target, although it has no effect on one replica.
+    for (key, value) in [(SCALE.key, "0..1"), (SCALE_REQUESTS.key, "100"), (SCALE_HOLD.key, "2m")] {
+        object(spec, "Labels").insert(key.to_owned(), value.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose::testing::compose_project;
+
+    const FILE: &str = "services:
+  api: {image: api, deploy: {labels: {shoal.route: 'shop.test/api:9000', shoal.route.middlewares: auth}}}
+  db:
+    image: db
+    volumes: ['data:/data']
+    secrets: [pay]
+    deploy:
+      mode: global
+      labels: {shoal.volume.replicas: '1', shoal.volume.backup: daily, shoal.volume.pause: 2s}
+  mail: {image: mail, deploy: {mode: replicated-job, labels: {shoal.schedule: '0 3 * * *'}}}
+  web:
+    image: web
+    ports: ['8080:80']
+    depends_on: [api]
+    deploy: {replicas: 3, labels: {shoal.update.strategy: canary}}
+volumes: {data: {name: shop_data}}
+secrets: {pay: {external: true}}
+";
+
+    fn converted(text: &str, parent_route: Option<&str>) -> Project {
+        let parent_routes = parent_route.map(|it| ("web".to_owned(), it.to_owned())).into_iter().collect();
+        let preview =
+            Preview { parent: "shop".into(), name: "a".into(), domain: "p.test".into(), parent_routes };
+
+        let mut project = compose_project(&preview.stack(), &[("compose.yaml", text)]).0;
+        preview.convert(&mut project, &BTreeMap::new()).unwrap();
+        project
+    }
+
+    fn labels<'a>(project: &'a Project, key: &str) -> Vec<&'a str> {
+        project.services.iter().map(|it| it.spec["Labels"][key].as_str().unwrap_or_default()).collect()
+    }
+
+    #[test]
+    fn similar_branches_get_distinct_valid_names() {
+        let long = "x".repeat(80);
+        let branches = ["fix-a", "fix/a", "Fix-a", "fix_a", "-fix-a", "ü", &long[..], &long[1..]];
+        let names = BTreeSet::from(branches.map(|branch| name("shop", branch)));
+
+        assert_eq!(names.len(), branches.len());
+        assert!(names.contains("fix-a"));
+        for one in names {
+            assert!(is_name(&one) && stack_name("shop", &one).len() <= STACK_BYTES_MAX, "{one}");
+            assert_eq!(name("shop", &one), one);
+        }
+    }
+
+    #[test]
+    fn routes_move_to_the_domain_with_their_paths_and_middlewares() {
+        let project = converted(FILE, Some("shop.test:80/http,www.shop.test:80/https"));
+
+        assert_eq!(
+            labels(&project, ROUTE.key),
+            ["api-a.p.test/api:9000/https,web-a.p.test/api:9000/https", "", "web-a.p.test:80/https"]
+        );
+        assert_eq!(labels(&project, "shoal.route.middlewares"), ["auth", "", ""]);
+        assert_eq!(labels(&project, SCALE.key), ["", "", "0..1"]);
+    }
+
+    #[test]
+    fn preview_has_one_replica_and_nothing_of_production() {
+        let project = converted(FILE, None);
+
+        assert_eq!(project.contents[0].name, "shop-preview_pay");
+        for Service { spec, .. } in &project.services {
+            assert_eq!(spec["Mode"], json!({"Replicated": {"Replicas": 1}}));
+            for original in ["shop.test", "shop_data", "Ports", "daily", "volume.replicas", "pause", "canary"]
+            {
+                assert!(!spec.to_string().contains(original), "{original} is in {spec}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_public_port_becomes_a_route() {
+        for (port, expected) in [("8080:80", "my-web-a.p.test:80/https"), ("127.0.0.1:8080:80", "")] {
+            let text = format!("services:\n  my_web: {{image: web, ports: ['{port}']}}");
+
+            assert_eq!(labels(&converted(&text, None), ROUTE.key), [expected]);
+        }
+    }
+}
