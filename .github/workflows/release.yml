@@ -22,16 +22,15 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-go@v5
+        with:
+          go-version: stable
+          cache: false
       - name: Install the tools
         run: |
           git config --global --add safe.directory "$PWD"
-          # Debian 12 has no Buildx.
-          docker=https://download.docker.com/linux/debian key=/etc/apt/keyrings/docker.asc
-          curl --fail --silent --show-error --output "$key" "$docker/gpg"
-          echo "deb [signed-by=$key] $docker bookworm stable" >/etc/apt/sources.list.d/docker.list
-          apt-get update
-          apt-get install --yes --no-install-recommends busybox-static gcc-aarch64-linux-gnu \
-            libc6-dev-arm64-cross openssh-client rpm docker-ce-cli docker-buildx-plugin
+          packaging/install-image-tools
+          apt-get install --yes --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross rpm
           rustup toolchain install
           rustup target add aarch64-unknown-linux-gnu
           cargo install --locked cargo-sbom@0.10.0
@@ -51,6 +50,39 @@ jobs:
         with:
           name: packages
           path: target/packages
+          if-no-files-found: error
+
+  # The image takes its programs and libraries from the machine that builds it.
+  image-arm64:
+    needs: build
+    runs-on: ubuntu-24.04-arm
+    container: rust:bookworm
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v5
+        with:
+          go-version: stable
+          cache: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: packages
+      - name: Build the image
+        run: |
+          packaging/install-image-tools
+          cli=./usr/lib/shoal/shoal
+          tar --extract --file shoal-*-linux-arm64.tar.gz "$cli"
+          version=$("$cli" --version | awk '{ print $2 }')
+          packaging/image "$cli" "shoal-cli:$version" | gzip -9n >"shoal-cli-$version-image-arm64.tar.gz"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image-arm64
+          path: shoal-cli-*-image-arm64.tar.gz
           if-no-files-found: error
 
   cli:
@@ -84,7 +116,7 @@ jobs:
 
   draft:
     if: github.ref_type == 'tag'
-    needs: [build, cli]
+    needs: [build, image-arm64, cli]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -94,7 +126,7 @@ jobs:
         with:
           merge-multiple: true
       - name: Add the checksums of the CLIs
-        run: sha256sum shoal-cli-*-{macos,windows}-* >>SHA256SUMS
+        run: sha256sum shoal-cli-*-{macos-*,windows-*,image-arm64.*} >>SHA256SUMS
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}
