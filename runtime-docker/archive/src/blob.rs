@@ -93,7 +93,7 @@ impl Section {
         Ok(finish_digest(hash))
     }
 
-    fn decoded(self, compression: Option<Compression>) -> io::Result<Stream> {
+    pub(crate) fn decoded(self, compression: Option<Compression>) -> io::Result<Stream> {
         match compression {
             None => Ok(Box::new(self)),
             Some(Compression::Gzip) => Ok(Box::new(flate2::read::MultiGzDecoder::new(self))),

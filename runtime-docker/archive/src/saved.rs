@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Seek as _};
+use std::io::{self, Read as _, Seek as _};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -11,10 +11,12 @@ use serde_json::Value;
 use shoal_model::{Digest, UploadLayer, UploadRef};
 use tar::EntryType;
 
-use crate::blob::{Blob, Section, Stream, archive, digest};
-use crate::manifest;
+use crate::blob::{Blob, Compression, Section, Stream, archive, digest};
+use crate::{manifest, temporary_file};
 
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
+/// Maximum size to which a compressed archive may expand.
+const EXPANDED_BYTES_MAX: u64 = 4 << 30;
 
 /// One image in a temporary file. Clones share the file.
 #[derive(Debug, Clone)]
@@ -32,12 +34,13 @@ fn invalid(what: &str) -> io::Error {
 }
 
 impl SavedImage {
-    /// Indexes the output of `docker save` for one image. The layers are not read.
+    /// Indexes the output of `docker save` for one image. The layers are not read, unless the
+    /// whole archive is compressed.
     ///
     /// # Errors
     /// Fails if the archive is malformed or lacks a part of the image.
     pub fn open(file: File) -> io::Result<Self> {
-        let named = list(file)?;
+        let named = list(expanded(file)?)?;
         let find = |name: Option<&str>| {
             let name = name.ok_or_else(|| invalid("it has no image"))?;
             named.get(name).cloned().ok_or_else(|| invalid(&format!("{name} is missing")))
@@ -140,6 +143,23 @@ impl SavedImage {
 
 fn items(list: &Value) -> impl Iterator<Item = Option<&str>> {
     list.as_array().into_iter().flatten().map(Value::as_str)
+}
+
+/// Decompresses an archive, because its files are read at their offsets.
+fn expanded(file: File) -> io::Result<File> {
+    let size = file.metadata()?.len();
+    let whole = Section { file: Arc::new(Mutex::new(file.try_clone()?)), offset: 0, size };
+    let compression = Compression::detect(&whole.start(Compression::MAGIC_BYTES)?);
+    if compression.is_none() {
+        return Ok(file);
+    }
+
+    let mut plain = temporary_file()?;
+    if io::copy(&mut whole.decoded(compression)?.take(EXPANDED_BYTES_MAX), &mut plain)? == EXPANDED_BYTES_MAX
+    {
+        return Err(invalid("it is too large"));
+    }
+    Ok(plain)
 }
 
 /// Returns the files of a tar archive by name.

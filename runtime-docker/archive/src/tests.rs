@@ -13,10 +13,20 @@ fn config() -> Vec<u8> {
     json!({ "rootfs": { "diff_ids": diff_ids } }).to_string().into()
 }
 
-/// Returns an image whose third layer is a link to the second.
 fn saved(encode: fn(&[u8]) -> Vec<u8>) -> SavedImage {
+    open(&archive(encode))
+}
+
+fn open(archive: &[u8]) -> SavedImage {
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(archive).unwrap();
+    SavedImage::open(file).unwrap()
+}
+
+/// Returns an image whose third layer is a link to the second.
+fn archive(encode: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     let list = json!([{ "Config": "config", "Layers": ["b/layer", "c/layer", "a/layer"] }]);
-    let mut builder = tar::Builder::new(tempfile::tempfile().unwrap());
+    let mut builder = tar::Builder::new(Vec::new());
     let mut link = Header::new_gnu();
     link.set_entry_type(EntryType::Symlink);
     link.set_size(0);
@@ -33,7 +43,7 @@ fn saved(encode: fn(&[u8]) -> Vec<u8>) -> SavedImage {
         header.set_size(content.len() as u64);
         builder.append_data(&mut header, name, &content[..]).unwrap();
     }
-    SavedImage::open(builder.into_inner().unwrap()).unwrap()
+    builder.into_inner().unwrap()
 }
 
 fn gzip(content: &[u8]) -> Vec<u8> {
@@ -60,6 +70,13 @@ fn upload_is_the_same_for_every_compression_of_its_layers() {
         assert_eq!(blobs(image.pack_upload(0).unwrap()), [&config()[..], BASE, REPEATED]);
         assert_eq!(image.upload_ref().unwrap(), plain.upload_ref().unwrap());
     }
+}
+
+#[test]
+fn compressed_archive_has_the_same_content() {
+    let image = open(&gzip(&archive(<[u8]>::to_vec)));
+
+    assert_eq!(blobs(image.pack_upload(0).unwrap()), [&config()[..], BASE, REPEATED]);
 }
 
 #[test]
