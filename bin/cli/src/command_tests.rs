@@ -43,7 +43,7 @@ pub(crate) fn serve(socket: &Path, respond: fn(&str, usize) -> Option<Value>) ->
 }
 
 /// Runs a command and returns its outcome and the paths that it requested.
-async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outcome, Vec<String>) {
+pub(crate) async fn run(command: &str, respond: fn(&str, usize) -> Option<Value>) -> (Outcome, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("node.sock");
     let paths = serve(&socket, respond);

@@ -14,7 +14,7 @@
 //! 2. `connection` and `registry` read the settings and reach the nodes.
 //! 3. `client`, `objects`, `names`, `transport` and `completion` send requests.
 //! 4. `args` defines the command line.
-//! 5. `attach`, `spec`, `progress`, `project` and `tasks` are shared by several commands.
+//! 5. `attach`, `spec`, `progress`, `project`, `tasks` and `upload` are shared by several commands.
 //! 6. `commands` has one module for each command.
 //!
 //! # Example
@@ -63,6 +63,7 @@ mod retained_logs;
 mod spec;
 mod tasks;
 mod transport;
+mod upload;
 
 #[cfg(test)]
 mod client_tests;
@@ -253,6 +254,7 @@ CliCommand::Volume(VolumeCommand::Store(flags)) => commands::volume_store::run(&
         CliCommand::Service(subcommand) => service::run(client().await?, subcommand).await,
         CliCommand::Stack(StackCommand::Config { files }) => stack::config(&files),
         CliCommand::Stack(subcommand) => stack::run(client().await?, subcommand).await,
+        CliCommand::Source(subcommand) => Box::pin(commands::source::run(client().await?, subcommand)).await,
         CliCommand::Container(subcommand) => container::run(client().await?, subcommand).await,
         #[cfg(target_os = "linux")]
 CliCommand::Migrate(args) => Box::pin(migrate::run(client().await?, &args)).await,

@@ -24,6 +24,7 @@ mod run;
 mod service;
 mod settings;
 mod shared;
+mod source;
 mod stack;
 mod swarm;
 pub(crate) mod values;
@@ -63,6 +64,7 @@ pub use service::{
 pub(crate) use settings::SettingChange;
 pub use settings::SettingsArgs;
 pub use shared::{EndpointMode, FailureAction, RestartCondition, SharedArgs, UpdateOrder};
+pub use source::{SourceAdd, SourceCommand, SourceLogin, SourcePermissions, SourcePreviews, SourceProject};
 pub use stack::{ProjectArgs, StackCommand, StackDeploy, StackRollback};
 pub use swarm::{CaArgs, InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
 pub use volume::{
@@ -117,6 +119,9 @@ pub enum CliCommand {
     /// Manage previews, the temporary copies of a stack that `shoal deploy --preview` creates.
     #[command(subcommand)]
     Preview(PreviewCommand),
+    /// Manage Git sources, which deploy a stack whenever its branch changes.
+    #[command(subcommand)]
+    Source(SourceCommand),
     /// Move stacks from a Docker Swarm on the same hosts to Shoal, or back.
     Migrate(MigrateArgs),
     /// Show the containers that Docker clients created through the cluster endpoint.

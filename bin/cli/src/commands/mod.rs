@@ -35,6 +35,7 @@ pub(crate) mod ps;
 pub(crate) mod remote;
 pub(crate) mod run;
 pub(crate) mod service;
+pub(crate) mod source;
 pub(crate) mod stack;
 pub(crate) mod swarm;
 pub(crate) mod system;

@@ -72,7 +72,8 @@ async fn add(client: &Client, flags: NotifyAdd) -> Outcome {
     Ok(())
 }
 
-fn read_secret(path: &Path) -> Outcome<String> {
+/// Reads a file, or stdin for `-`, without the final line end.
+pub(super) fn read_secret(path: &Path) -> Outcome<String> {
     let mut text = String::new();
     let read = if path == Path::new("-") {
         std::io::stdin().take(SECRET_BYTES_MAX).read_to_string(&mut text)
@@ -82,7 +83,7 @@ fn read_secret(path: &Path) -> Outcome<String> {
     read.map_err(|error| unreadable(path, &error))?;
 
     match text.trim_end_matches(['\r', '\n']) {
-        "" => Err(CliError::Usage(format!("invalid --secret-file {path:?}: the file is empty"))),
+        "" => Err(CliError::Usage(format!("invalid file {path:?}: it is empty"))),
         secret => Ok(secret.to_owned()),
     }
 }

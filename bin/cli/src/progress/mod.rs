@@ -15,6 +15,6 @@ pub(crate) use release::{ReleaseWatch, call_with_retries};
 pub(crate) use release_text::phase_text;
 pub(crate) use view::is_scheduled;
 pub(crate) use watch::{
-    BLOCKED_TIMEOUT, Goal, POLL_MAX, UNAVAILABLE_TIMEOUT, Watch, is_transient, watch_all,
+    BLOCKED_TIMEOUT, Goal, POLL_MAX, UNAVAILABLE_TIMEOUT, Watch, is_transient, time_limit, watch_all,
 };
 pub(crate) use work::{follow_work, work_text};

@@ -316,7 +316,7 @@ pub(crate) async fn watch_all(
 }
 
 /// Returns the value of `--timeout`, where zero means no limit.
-pub(super) fn time_limit(flags: &ConvergeArgs) -> Option<Duration> {
+pub(crate) fn time_limit(flags: &ConvergeArgs) -> Option<Duration> {
     u64::try_from(flags.timeout?).ok().filter(|nanos| *nanos > 0).map(Duration::from_nanos)
 }
 

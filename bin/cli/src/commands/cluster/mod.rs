@@ -5,6 +5,7 @@
 //! state: after an interruption, the facts show what remains to be done.
 
 mod facts;
+pub(super) mod image;
 mod plan;
 mod session;
 mod source;

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 
 use shoal_api_types::{Map, Node, Service};
+use shoal_model::constraint::normalize_arch;
 use shoal_model::labels::{MIN_VERSION, SSH_LABEL};
 use shoal_model::version::ShoalVersion;
 
@@ -19,11 +20,13 @@ const ENGINE_MIN: &str = "20.10";
 /// The first version that can serve the engine's socket.
 const DOCKER_SOCKET_MIN: &str = "0.4";
 /// The prefix and the suffix of a package's file name, and its format and architecture.
-const PACKAGE_NAMES: [[&str; 4]; 4] = [
+const PACKAGE_NAMES: [[&str; 4]; 6] = [
     ["shoal_", "_amd64.deb", "deb", "x86_64"],
     ["shoal_", "_arm64.deb", "deb", "aarch64"],
     ["shoal-", "-1.x86_64.rpm", "rpm", "x86_64"],
     ["shoal-", "-1.aarch64.rpm", "rpm", "aarch64"],
+    ["shoal-cli-", "-image-amd64.tar.gz", "image", "x86_64"],
+    ["shoal-cli-", "-image-arm64.tar.gz", "image", "aarch64"],
 ];
 
 /// A result for one host. The error is a problem and its remedy.
@@ -44,7 +47,7 @@ impl Package {
     pub(super) fn parse(name: &str, sha256: Option<&str>) -> Option<Self> {
         PACKAGE_NAMES.into_iter().find_map(|[prefix, suffix, format, machine]| {
             let version = name.strip_prefix(prefix)?.strip_suffix(suffix)?;
-            version.chars().all(|c| c.is_ascii_alphanumeric() || ".~".contains(c)).then(|| Self {
+            version.chars().all(|c| c.is_ascii_alphanumeric() || ".~-".contains(c)).then(|| Self {
                 name: name.to_owned(),
                 version: version.replace('~', "-"),
                 format,
@@ -274,6 +277,17 @@ fn address(facts: &Facts, nodes: &[Node]) -> Checked<Ipv4Addr> {
     address.parse::<Ipv4Addr>().ok().filter(|ip| !ip.is_loopback()).ok_or_else(|| {
         "found no IPv4 address to advertise: name an interface that has one with --advertise-interface".into()
     })
+}
+
+/// Returns the newest archives of the CLI's image for the nodes' architectures.
+pub(super) fn images<'a>(packages: &'a [Package], nodes: &[Node]) -> Vec<&'a Package> {
+    let is_used = |machine: &str| {
+        nodes.iter().any(|node| normalize_arch(node.architecture()) == normalize_arch(machine))
+    };
+    let matching = packages.iter().filter(|it| it.format == "image" && is_used(it.machine));
+
+    let newest = matching.clone().max_by_key(|it| order(&it.version));
+    matching.filter(|it| newest.is_some_and(|newest| newest.version == it.version)).collect()
 }
 
 /// Returns the newest package for a host.

@@ -61,22 +61,27 @@ impl Source {
     pub(super) async fn load(&self, steps: &[&Step]) -> Outcome<PackageFiles> {
         let mut files = PackageFiles::new();
         for package in &self.packages {
-            if !steps.contains(&&Step::Install(package.clone())) {
-                continue;
+            if steps.contains(&&Step::Install(package.clone())) {
+                files.insert(package.name.clone(), self.fetch(package).await?);
             }
-            let location = format!("{}/{}", self.base, package.name);
-            print_status!("Reading {location}");
-            let data = read(&location, PACKAGE_BYTES_MAX).await?;
-            let sha256 = hex(digest(&SHA256, &data).as_ref());
-            if package.sha256.as_ref().is_some_and(|expected| *expected != sha256) {
-                return Err(CliError::Failed(format!(
-                    "failed to verify {location}: its checksum differs from that in SHA256SUMS; download \
-                     or build the packages again"
-                )));
-            }
-            files.insert(package.name.clone(), PackageFile { data, sha256 });
         }
         Ok(files)
+    }
+
+    /// Reads and verifies one package.
+    pub(super) async fn fetch(&self, package: &Package) -> Outcome<PackageFile> {
+        let location = format!("{}/{}", self.base, package.name);
+        print_status!("Reading {location}");
+        let data = read(&location, PACKAGE_BYTES_MAX).await?;
+
+        let sha256 = hex(digest(&SHA256, &data).as_ref());
+        if package.sha256.as_ref().is_some_and(|expected| *expected != sha256) {
+            return Err(CliError::Failed(format!(
+                "failed to verify {location}: its checksum differs from that in SHA256SUMS; download or \
+                 build the packages again"
+            )));
+        }
+        Ok(PackageFile { data, sha256 })
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use shoal_api_types::{Node, Service, Swarm};
 use tokio::time::sleep;
 
+use super::image;
 use super::plan::{self, Checked, Degraded, Step, Upgrade};
 use super::session::{Session, accept, inspect, resumable, wait};
 use super::source::{PackageFiles, Source};
@@ -74,7 +75,11 @@ pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
         plans.len() - pending.len()
     ));
 
-    if plans.len() == nodes.len() {
+    if plans.len() == nodes.len()
+        && let Some(plan) = plans.first()
+    {
+        // The sources come last, so that none is newer than a manager.
+        Box::pin(image::upgrade(client, &source, &nodes, &plan.version)).await.map_err(resumable)?;
         suggest_finalizing(client, &plans).await?;
     }
     Ok(())

@@ -12,13 +12,13 @@ use shoal_stack::deploy::bases;
 use shoal_stack::json::object;
 
 use super::engine::LocalEngine;
-use super::upload;
 use crate::args::{BuildArgs, DeployArgs};
 use crate::client::Client;
 use crate::compose::{ImageFacts, Project, Service};
 use crate::error::{CliError, Outcome};
 use crate::output::text;
 use crate::platform::create_private;
+use crate::upload;
 
 /// Keys of a target's result in Bake's metadata file.
 const CONFIG_DIGEST: &str = "containerimage.config.digest";

@@ -9,7 +9,6 @@ mod files;
 mod import;
 mod inputs;
 mod report;
-mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -25,10 +25,10 @@ use self::inspect::Checkout;
 use self::pack::Selection;
 use self::question::Question;
 use super::import::Import;
-use super::upload;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::objects::get_list;
+use crate::upload;
 
 /// Maximum number of omitted paths in a message.
 const NAMES_MAX: usize = 8;

@@ -26,7 +26,7 @@ const LOG_REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Uploads the image `reference` of the engine at which `docker` points. With the digest of its
 /// configuration, an image that the stack already has is not even exported.
-pub(super) async fn built(
+pub(crate) async fn built(
     client: &Client,
     stack: &str,
     name: &str,
@@ -46,7 +46,7 @@ pub(super) async fn built(
 }
 
 /// Uploads `image` unless the stack has it. `name` is for messages.
-pub(super) async fn packed(
+pub(crate) async fn packed(
     client: &Client,
     stack: &str,
     name: &str,
