@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::plan::ObjectChange;
 use super::responses;
+use super::sources::GitSource;
 
 responses! {
     /// A release of a stack.
@@ -114,6 +115,14 @@ responses! {
         pub release: Option<u32>,
         /// The phase of that release, or an empty string.
         pub phase: String,
+        /// The commit of its last successful release, or an empty string.
+        pub commit: String,
+        /// The services that differ from that release.
+        pub drift: Vec<String>,
+        /// The source that deploys it, or null.
+        pub source: Option<GitSource>,
+        /// Number of its previews, or null if they are disabled or hidden from the client.
+        pub previews: Option<u64>,
     }
 
     /// The stack file of a release.

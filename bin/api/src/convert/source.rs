@@ -7,7 +7,7 @@ use shoal_state::sources::{Branches, CommitResult, Source};
 use shoal_state::store::State;
 
 use super::changes::Audience;
-use super::release::release_json;
+use super::release::drift;
 use super::{check_count, short};
 use crate::clock;
 use crate::http::error::HttpError;
@@ -93,7 +93,6 @@ pub(crate) fn source_json(state: &State, source: &Source, audience: Audience) ->
     let status = &source.status;
     let latest = state.releases().latest(&source.stack).filter(|_| source.deploys_stack());
     let current = latest.and_then(|_| state.releases().last_successful(&source.stack));
-    let current = current.map(|release| release_json(state, release, audience)).unwrap_or_default();
 
     let node_name = |id| state.node(id).map_or("(removed)", |node| node.name()).to_owned();
     let service = state.service_named(&source.service_name());
@@ -120,9 +119,9 @@ pub(crate) fn source_json(state: &State, source: &Source, audience: Audience) ->
         polled_at: status.polled_at.map(clock::text),
         error: status.error.clone(),
         branches: branches.collect(),
-        commit: current.commit,
+        commit: current.and_then(|release| release.commit.clone()).unwrap_or_default(),
         latest_release: latest.map_or(0, |release| release.number),
-        drift: current.drift,
+        drift: current.map(|release| drift(state, &release.stack, audience)).unwrap_or_default(),
     }
 }
 

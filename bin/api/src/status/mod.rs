@@ -4,6 +4,7 @@
 mod containers;
 pub mod ingress;
 pub mod previews;
+mod stacks;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::orchestrator::{TaskCounts, task_counts};
@@ -16,6 +17,7 @@ use shoal_state::store::State;
 
 pub use self::containers::describe_container;
 pub(crate) use self::containers::describe_containers;
+pub use self::stacks::describe_stack;
 
 /// Returns a one-word task status, such as `running`, `starting`, `waiting` or `failed`.
 pub fn task_status(state: &State, task: &Task) -> &'static str {

@@ -17,7 +17,6 @@ use crate::clock;
 pub(crate) fn release_json(state: &State, release: &Release, audience: Audience) -> v1::Release {
     let releases = state.releases();
     let is_current = releases.last_successful(&release.stack).is_some_and(|it| it.id == release.id);
-    let can_drift = is_current && releases.active(&release.stack).is_none();
 
     v1::Release {
         stack: release.stack.clone(),
@@ -37,8 +36,15 @@ pub(crate) fn release_json(state: &State, release: &Release, audience: Audience)
         failure: release.status.failure.as_ref().map(|failure| failure_json(state, release, failure)),
         steps: steps::of(state, release),
         changes: changes::since_previous(state, release, audience),
-        drift: if can_drift { changes::drift(state, release, audience) } else { Vec::new() },
+        drift: if is_current { drift(state, &release.stack, audience) } else { Vec::new() },
     }
+}
+
+/// Returns how a stack differs from its last successful release, unless another one is active.
+pub(crate) fn drift(state: &State, stack: &str, audience: Audience) -> Vec<v1::ObjectChange> {
+    let releases = state.releases();
+    let current = releases.last_successful(stack).filter(|_| releases.active(stack).is_none());
+    current.map(|release| changes::drift(state, release, audience)).unwrap_or_default()
 }
 
 fn project_json(settings: &ProjectSettings) -> v1::ProjectSettings {

@@ -25,20 +25,13 @@ use crate::context::Context;
 use crate::convert::release::release_json;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
+use crate::status::describe_stack;
 
 pub(crate) async fn list_stacks(context: &Context, _: ListStacks) -> Handled<Vec<v1::StackSummary>> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
 
-    let summary = |(name, services): (&str, u64)| {
-        let latest = state.releases().latest(name);
-        v1::StackSummary {
-            name: name.to_owned(),
-            services,
-            release: latest.map(|it| it.number),
-            phase: latest.map_or("", |it| it.status.phase.as_str()).to_owned(),
-        }
-    };
+    let summary = |(name, services): (&str, u64)| describe_stack(state, name, services);
     Ok(snapshot.mark(Reply::json(&service_counts(state).into_iter().map(summary).collect())))
 }
 

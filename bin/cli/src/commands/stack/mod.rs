@@ -3,6 +3,7 @@
 pub(super) mod deploy;
 mod history;
 mod releases;
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +15,7 @@ use shoal_stack::objects::{Object, list_in_stack, remove_releases};
 
 use crate::args::{ConvergeArgs, ListArgs, ProjectArgs, StackCommand};
 use crate::client::Client;
+use crate::clock;
 use crate::commands::volume_removal::Removal;
 use crate::commands::{logs, service};
 use crate::compose::{self, LoadedProject, STACK_LABEL, Sources};
@@ -22,7 +24,7 @@ use crate::names::empty_stack;
 use crate::objects::get_list;
 use crate::objects::volumes;
 use crate::output::{self, Format};
-use crate::progress::{Goal, phase_text, watch_all};
+use crate::progress::{Goal, watch_all};
 use crate::tasks;
 
 /// Runs `shoal stack config`, which does not contact a node.
@@ -108,11 +110,7 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
     } else if list.format == Format::Json {
         output::print(&output::json(&stacks));
     } else {
-        let rows = stacks.iter().map(|stack| {
-            let release = stack.release.map(|number| number.to_string()).unwrap_or_default();
-            vec![stack.name.clone(), stack.services.to_string(), release, phase_text(&stack.phase)]
-        });
-        output::print(&output::table(&["NAME", "SERVICES", "RELEASE", "STATUS"], &rows.collect::<Vec<_>>()));
+        output::print(&table::render(&stacks, clock::now()));
     }
     Ok(())
 }
