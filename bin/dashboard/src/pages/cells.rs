@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::links;
-use crate::ui::{Cell, Html, link, muted, time_of_text};
+use crate::ui::{Cell, Html, code, link, muted, time_of_text};
 
 /// Maximum number of names in a cell.
 const NAMES_MAX: usize = 5;
@@ -14,6 +14,11 @@ pub(super) fn time(text: &str) -> Cell {
         return Cell::default();
     }
     Cell::html(time_of_text(text)).matching(text)
+}
+
+/// Returns an abbreviated commit, or nothing for an empty one.
+pub(super) fn commit(hash: &str) -> Html {
+    if hash.is_empty() { Html::default() } else { code(&format!("{hash:.8}")) }
 }
 
 /// Returns a sorted and shortened list of names.

@@ -11,6 +11,7 @@ mod fake;
 #[path = "../../../api/src/tests/harness.rs"]
 mod harness;
 mod pages;
+mod push_to_deploy;
 mod releases;
 mod roles;
 mod routing;

@@ -24,6 +24,7 @@ async fn page_shows_the_author_changes_and_drift_of_a_release() {
     assert!(!page.text.contains("Drift"));
 
     browser.scale("shop_web", 3).await;
+    browser.get("/ui/stacks").await.expect(200, &[">drift<"]);
     browser.get(PAGE).await.expect(200, &["Drift from release 2", "+ deploy.replicas: 3"]);
     browser.get(&format!("{PAGE}?tab=history&release=1")).await.expect(200, &["Release 1", "2 (current)"]);
     browser.get(&format!("{PAGE}?release=9")).await.expect(404, &[]);

@@ -94,16 +94,15 @@ impl Tone {
     /// Returns the tone for a status word, such as `running` or `failed`.
     pub(crate) fn of(status: &str) -> Self {
         match status {
-            "running" | "ready" | "healthy" | "passing" | "active" | "done" | "succeeded" | "valid" => {
-                Self::Good
-            }
+            "running" | "ready" | "healthy" | "passing" | "active" | "done" | "succeeded" | "valid"
+            | "ok" => Self::Good,
             "starting" | "updating" | "notice" | "canary" | "scheduled" | "pending" | "renewing"
             | "in progress" => Self::Info,
             "waiting" | "restarting" | "degraded" | "paused" | "drained" | "disconnected" | "unknown"
             | "warning" | "rolling back" | "rolled back" | "awaiting promotion" | "no tasks"
-            | "no certificate" | "kept" => Self::Warning,
+            | "no certificate" | "kept" | "suspended" | "drift" => Self::Warning,
             "failed" | "unhealthy" | "unreachable" | "lost" | "down" | "critical" | "expired" | "denied"
-            | "invalid" | "failing" => Self::Bad,
+            | "invalid" | "failing" | "stalled" => Self::Bad,
             _ => Self::Neutral,
         }
     }

@@ -3,7 +3,9 @@
 mod changes;
 pub(crate) mod deploy;
 pub(crate) mod editor;
+mod git;
 mod plan;
+mod previews;
 mod release;
 mod release_actions;
 mod source;
@@ -13,14 +15,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_api::extension::Permission;
+use shoal_api::status::describe_stack;
+use shoal_api_types::v1::StackSummary;
 use shoal_model::labels::stack_of;
 use shoal_model::release::ReleasePhase;
 use shoal_model::{Service, Timestamp};
 use shoal_state::store::State;
 
-use super::{cells, problems, services};
+use super::{cells, counted, problems, services};
 use crate::links;
-use crate::ui::{Cell, Page, Table, Tone, code, link_button, markup};
+use crate::ui::{Cell, Html, Page, Table, Tone, badge, code, link_button, markup, status};
 use crate::visit::Visit;
 
 /// The path segment of the editor for a new stack. No stack name starts with an underscore.
@@ -41,9 +45,14 @@ impl<'a> Stack<'a> {
     }
 
     fn all(state: &'a State) -> Vec<Self> {
-        // The first release of a stack may not have created a service.
-        let mut stacks: BTreeMap<_, _> =
-            state.releases().stacks().map(|name| (name, Self { name, services: Vec::new() })).collect();
+        // A source may not have made a release, and the first release may not have created a service.
+        let followed = state.sources().iter().filter(|it| !it.is_check).map(|it| it.stack.as_str());
+        let mut stacks: BTreeMap<_, _> = state
+            .releases()
+            .stacks()
+            .chain(followed)
+            .map(|name| (name, Self { name, services: Vec::new() }))
+            .collect();
 
         for service in state.regular_services() {
             let Some(name) = stack_of(&service.spec.labels) else { continue };
@@ -83,6 +92,10 @@ impl<'a> Stack<'a> {
             .unwrap_or("empty")
     }
 
+    fn summary(&self, state: &State) -> StackSummary {
+        describe_stack(state, self.name, self.services.len() as u64)
+    }
+
     fn running_tasks(&self, state: &State) -> u64 {
         let tasks = self.services.iter().flat_map(|service| state.tasks_of_service(service.id));
         tasks.filter(|task| task.is_live() && state.is_running(task)).count() as u64
@@ -95,6 +108,9 @@ impl<'a> Stack<'a> {
             .map(|service| service.meta.updated_at)
             .chain(released_at)
             .max()
+            .or_else(|| {
+                state.sources().iter().find(|it| it.stack == self.name).map(|it| it.status.created_at)
+            })
             .unwrap_or_default()
     }
 }
@@ -117,13 +133,9 @@ pub(crate) fn list(visit: &Visit) -> Page {
         Table::new("stacks", Stack::all(state), |stack| format!("{:x}", crate::ui::hash(&stack.name)))
             .column("Name", |stack| Cell::link(stack.name, links::stack(stack.name)))
             .column("Status", |stack| Cell::status(stack.health(visit)))
-            .column("Release", |stack| {
-                state
-                    .releases()
-                    .latest(stack.name)
-                    .map(|it| Cell::number(it.number.into()))
-                    .unwrap_or_default()
-            })
+            .column("Release", |stack| release_cell(&stack.summary(state)))
+            .wide_only()
+            .column("Source", |stack| git::cell(&stack.summary(state)))
             .wide_only()
             .column("URL", |stack| super::ingress::urls_cell(state, &stack.services))
             .column("Services", |stack| cells::services(stack.services.iter().map(|it| &it.spec.name)))
@@ -134,4 +146,17 @@ pub(crate) fn list(visit: &Visit) -> Page {
             .empty("No stacks", hint);
     page.table(visit, table);
     page
+}
+
+fn release_cell(stack: &StackSummary) -> Cell {
+    let number = stack.release.map(|it| it.to_string()).unwrap_or_default();
+
+    let mut parts = vec![Html::from(&number)];
+    if !stack.drift.is_empty() {
+        parts.push(status("drift"));
+    }
+    if let Some(count @ 1..) = stack.previews {
+        parts.push(badge(Tone::Neutral, &counted(count as usize, "preview")));
+    }
+    Cell::html(Html::join(parts, " ")).matching(number)
 }

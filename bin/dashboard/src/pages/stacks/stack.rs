@@ -14,7 +14,7 @@ use shoal_model::{
 };
 use shoal_stack::objects::{Object, remove_releases};
 
-use super::{Stack, release, release_actions};
+use super::{Stack, git, previews, release, release_actions};
 use crate::api::{Client, http_error};
 use crate::links;
 use crate::pages::{
@@ -33,13 +33,27 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
         Some(_) => visit.call(ListReleases { name: name.to_owned() }).await?,
         None => Vec::new(),
     };
-    let is_empty = stack.services.is_empty() && networks(visit, &stack).is_empty() && releases.is_empty();
+    let sources = git::sources(visit, name).await?;
+    let own_previews = previews::of_parent(state, name);
+
+    let is_empty = stack.services.is_empty()
+        && networks(visit, &stack).is_empty()
+        && releases.is_empty()
+        && sources.is_empty()
+        && own_previews.is_none()
+        && previews::find(state, name).is_none();
     if is_empty && items(ContentKind::Secret).chain(items(ContentKind::Config)).next().is_none() {
         return Err(HttpError::not_found(format!("stack {name} not found")));
     }
 
     let mut page = header(visit, &stack, &releases);
     add_status(&mut page, visit, &stack, &releases).await?;
+    for source in &sources {
+        git::add_panel(&mut page, visit, source);
+    }
+    if let Some(all) = &own_previews {
+        page.table(visit, previews::table(visit, all));
+    }
 
     match page.tabs(visit, &links::stack(name), &TABS) {
         "History" => page.table(visit, release::history(visit, &releases)),
@@ -105,15 +119,17 @@ fn header(visit: &Visit, stack: &Stack<'_>, releases: &[Release]) -> Page {
     let (state, name) = (&visit.state, stack.name);
     let mut page = Page::new(name);
     page.crumb("Stacks", "/ui/stacks").badge(status(stack.health(visit)));
+
+    let preview = previews::find(state, name);
+    if let Some((parent, preview)) = &preview {
+        previews::add_notice(&mut page, parent, preview);
+    }
+
     if visit.context.allows(Permission::Deploy) {
-        let consequence = "Its services, networks, secrets, configs and releases are removed. Volumes and \
-                           their data are kept.";
-        page.action(
-            Button::new("Remove", "remove")
-                .danger()
-                .confirm(format!("Remove the stack {name}?"), consequence)
-                .html(),
-        );
+        page.action(match &preview {
+            Some((parent, preview)) => previews::remove_button(visit, parent, preview),
+            None => remove_button(visit, name),
+        });
         if let Some(button) = release_actions::main_button(visit, releases) {
             page.action(button);
         }
@@ -128,6 +144,17 @@ fn header(visit: &Visit, stack: &Stack<'_>, releases: &[Release]) -> Page {
         ));
     }
     page
+}
+
+fn remove_button(visit: &Visit, name: &str) -> Html {
+    let mut consequence = String::from(
+        "Its services, networks, secrets, configs and releases are removed. Volumes and their data are kept.",
+    );
+    if visit.state.sources().of_stack(name).is_some() {
+        consequence.push_str(" Its Git source stays, and deploys the next commit.");
+    }
+
+    Button::new("Remove", "remove").danger().confirm(format!("Remove the stack {name}?"), consequence).html()
 }
 
 /// Describes a service that is being updated, lacks tasks or was rolled back after a failure.
@@ -210,6 +237,8 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
         "promote" | "rollback" => service::perform(visit, visit.field("name")?).await,
         release_actions::ROLL_BACK => release_actions::roll_back(visit, name).await,
         release_actions::CANCEL => release_actions::cancel(visit, name).await,
+        git::RESUME => git::resume(visit).await,
+        previews::REMOVE => previews::remove(visit).await,
         "remove" => remove(visit, name).await,
         _ => Err(visit.unknown_action()),
     }
