@@ -23,6 +23,7 @@ use super::ours;
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("documentation_examples_succeed", examples).alone().with_controllers(),
     ours("project_tutorial_succeeds", tutorial).long(),
+    ours("ci_examples_deploy_production_and_previews", ci_examples).long().with_controllers(),
 ];
 
 /// Timeout for all blocks of a page.
@@ -143,6 +144,16 @@ fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
 
     let path = repository().join("docs/getting-started/compose-to-production.md");
     Page::read(path, &format!("{QUICK_START_SETUP}\n{TUTORIAL_SETUP}"))?.run(lab.host(1))
+}
+
+fn ci_examples(lab: &mut Lab, _: Peer) -> Result<()> {
+    requirements::command("curl", "curl")?;
+    lab.discard_after_use();
+    lab.host(1).inside().script(HIDE_DAEMON)?;
+
+    let mut page = Page::read(repository().join("docs/guides/push-to-deploy.md"), GUIDE_SETUP)?;
+    page.script.push_str(include_str!("deploy/ci-examples.sh"));
+    page.run(lab.host(1))
 }
 
 /// Lists the in-memory directories for task secrets. All lab hosts see the same ones.
