@@ -3,6 +3,7 @@
 mod compose;
 mod recovery;
 mod releases;
+mod sources;
 mod uploads;
 
 use anyhow::{Result, ensure};
@@ -23,6 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light(),
     ours("project_survives_the_manager_that_received_it", recovery::lost_manager).long(),
     ours("project_returns_from_a_bucket", recovery::total_loss).long(),
+    ours("git_source_follows_its_branch", sources::follow_branch).before_release(),
 ];
 
 const SITE: &str = "tests/projects/site";
