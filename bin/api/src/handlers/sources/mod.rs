@@ -1,5 +1,6 @@
 //! `/shoal/v1/sources`. The daemon only manages their services, and never reads a repository.
 
+mod placement;
 mod service;
 mod setup;
 

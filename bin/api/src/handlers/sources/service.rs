@@ -13,6 +13,7 @@ use shoal_state::sources::Source;
 use shoal_state::store::{State, Write};
 use shoal_state::uploads::UploadWrite;
 
+use super::placement;
 use crate::context::Context;
 use crate::convert::release_request::bind_contents;
 use crate::convert::upload::{digest, upload_ref_json};
@@ -57,10 +58,17 @@ pub(super) async fn create(
         networks::create_cluster_network(context, body.to_string().as_bytes()).await?;
     }
 
-    let spec = prepare_spec(context, source, &request.image.clone().unwrap_or_default()).await?;
+    let state = context.api.state()?;
+    let placement = placement::select(source, state.nodes().map(Arc::as_ref))?;
+    let image = request.image.clone().unwrap_or_default();
+    let spec = prepare_spec(context, source, &image, placement.constraint.as_slice()).await?;
+
     let id = context.with_rng(|rng| ServiceId::random(rng));
     let snapshot = context.read().await?;
-    Box::pin(services::submit(context, &snapshot, ServiceRequest::Create { id, spec })).await
+    let mut warnings =
+        Box::pin(services::submit(context, &snapshot, ServiceRequest::Create { id, spec })).await?;
+    warnings.extend(placement.warning);
+    Ok(warnings)
 }
 
 /// Changes only the image, so that an administrator's limits and constraints stay.
@@ -69,7 +77,7 @@ pub(super) async fn update_image(
     source: &Source,
     image: &v1::SourceImage,
 ) -> Result<(), HttpError> {
-    let new = prepare_spec(context, source, image).await?.task;
+    let new = prepare_spec(context, source, image, &[]).await?.task;
     let snapshot = context.read().await?;
     let service = services::resolve(&snapshot.state, &source.service_name())?;
 
@@ -111,6 +119,7 @@ async fn prepare_spec(
     context: &Context,
     source: &Source,
     image: &v1::SourceImage,
+    constraints: &[String],
 ) -> Result<ServiceSpec, HttpError> {
     let state = context.api.state()?;
     let api = state.remote_api().filter(|settings| settings.is_enabled).ok_or_else(|| {
@@ -118,6 +127,7 @@ async fn prepare_spec(
     })?;
 
     let mut json = spec_json(source);
+    json["TaskTemplate"]["Placement"] = json!({"Constraints": constraints});
     let container = &mut json["TaskTemplate"]["ContainerSpec"];
     container["Image"] = json!(image.name);
 
@@ -176,9 +186,8 @@ exec shoal source run"#
     if let Some(host) = &source.webhook_host {
         spec["Labels"][ROUTE.key] = json!(format!("{host}:{WEBHOOK_PORT}"));
     }
-    if let Some(node) = source.build_node {
+    if source.build_node.is_some() {
         let task = &mut spec["TaskTemplate"];
-        task["Placement"] = json!({"Constraints": [format!("node.id=={node}")]});
         task["ContainerSpec"]["Labels"][SOCKET.key] = json!("engine");
         task["ContainerSpec"]["Mounts"] =
             json!([{"Type": "bind", "Source": ENGINE_SOCKET, "Target": ENGINE_SOCKET}]);

@@ -242,3 +242,16 @@ async fn source_gets_the_uploads_of_another_stack() {
     assert_eq!(Vec::from_iter(uploads.map(|it| it.id)), [Digest([2; 32])]);
     assert_ok(&team.get(&token, SHOP).await);
 }
+
+#[tokio::test]
+async fn source_runs_only_on_managers() {
+    let team = Team::new().await;
+
+    for is_administrator in [false, true] {
+        team.add_source("shop", json!({"Administrator": is_administrator})).await;
+
+        let state = team.fake.now();
+        let constraints = &state.service_named(RUNNER).unwrap().spec.task.placement.constraints;
+        assert_eq!(constraints[0].to_string(), "node.role==manager");
+    }
+}
