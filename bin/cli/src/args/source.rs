@@ -171,6 +171,10 @@ pub struct SourcePreviews {
     /// File with the age key of the previews, which do not get --age-key.
     #[arg(long, value_name = "FILE", requires = "pattern")]
     pub preview_age_key: Option<PathBuf>,
+    /// Build the previews in this node's engine. This trusts their branches with the node, so it
+    /// should differ from --build-node.
+    #[arg(long, value_name = "NODE", requires = "pattern")]
+    pub preview_build_node: Option<String>,
     /// Receive webhooks for the previews on this second host name, with the same secret.
     #[arg(long, value_name = "HOST", requires_all = ["pattern", "webhook"])]
     pub preview_webhook: Option<String>,

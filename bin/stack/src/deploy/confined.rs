@@ -12,8 +12,9 @@ use crate::json::object;
 
 /// The additional contexts that are not on this machine. Other schemes, such as `cwd://`, are.
 const REMOTE_CONTEXTS: [&str; 3] = ["service:", "docker-image://", "https://"];
-const NO_BUILD_NODE: &str = "this source cannot build: add it with --build-node, or build in CI and set \
-                             `image` and `build: !reset null` in an override file";
+const NO_BUILD_NODE: &str = "this source cannot build: add it with --build-node (--preview-build-node for \
+                             previews), or build in CI and set `image` and `build: !reset null` in an \
+                             override file";
 
 /// Rejects the paths that leave the checkout, and all builds unless the deployment `may_build`.
 pub fn check(project: &Project, may_build: bool) -> Result<(), ComposeErrors> {
@@ -54,6 +55,11 @@ fn check_path(host: &Host, path: &Path) -> Result<(), String> {
 }
 
 fn check_build(host: &Host, build: &Build) -> Result<(), String> {
+    if !build.entitlements.is_empty() || build.network.as_deref() == Some("host") {
+        return Err("a source's build cannot have host access: remove `privileged`, `entitlements` and \
+                    `network: host`, or build in CI"
+            .to_owned());
+    }
     if !build.ssh.is_empty() {
         return Err("ssh would use keys from outside the checkout: use a build secret".to_owned());
     }
@@ -153,6 +159,14 @@ mod tests {
         ] {
             let result = deploy(&format!("services:\n  b:\n    build: {{{keys}}}"), "");
             assert!(result.is_err_and(|it| it.contains("the checkout")), "{keys}");
+        }
+    }
+
+    #[test]
+    fn builds_get_no_host_access() {
+        for keys in ["network: host", "privileged: true", "entitlements: [network.host]"] {
+            let result = deploy(&format!("services:\n  b:\n    build: {{{keys}}}"), "");
+            assert!(result.is_err_and(|it| it.contains("host access")), "{keys}");
         }
     }
 

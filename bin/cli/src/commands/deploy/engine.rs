@@ -124,6 +124,9 @@ impl LocalEngine {
         if self.is_confined {
             let kept = CONFINED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
             command.env_clear().envs(kept);
+            // Buildx runs Git in the context, which can be a committed repository whose configuration
+            // names any program.
+            command.env("BUILDX_GIT_INFO", "false").env("GIT_DIR", "/dev/null");
         } else if !self.variables.is_empty() {
             for name in VARIABLES {
                 command.env_remove(name);
@@ -215,6 +218,20 @@ mod tests {
 
     use super::*;
     use crate::objects::fixture;
+
+    #[test]
+    fn git_finds_no_repository_in_a_confined_build() {
+        let context = tempfile::tempdir().unwrap();
+        let git = |arguments: [&str; 2], engine: &LocalEngine| {
+            let docker = engine.docker();
+            let variables = docker.as_std().get_envs().filter_map(|(name, value)| Some((name, value?)));
+            let mut git = std::process::Command::new("git");
+            git.args(arguments).envs(variables).current_dir(context.path()).output().unwrap().status.success()
+        };
+
+        assert!(git(["init", "--bare"], &LocalEngine::default()));
+        assert!(!git(["rev-parse", "--git-dir"], &LocalEngine::confined()));
+    }
 
     #[test]
     fn slow_or_forbidden_engine_is_not_absent() {

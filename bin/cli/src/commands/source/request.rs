@@ -69,6 +69,11 @@ impl<'a> Requests<'a> {
     fn put(&self, config: &Config, image: &SourceImage) -> PutSource {
         let SourceAdd { permissions, previews, webhook, .. } = self.flags;
         let webhook = if config.is_previews { &previews.preview_webhook } else { webhook };
+        let build_node =
+            if config.is_previews { &previews.preview_build_node } else { &permissions.build_node };
+
+        let mut config = config.clone();
+        config.deploy_args.extend(build_node.is_some().then(|| "--build-node=self".to_owned()));
 
         let request = SourceRequest {
             stack: Some(config.stack.clone()),
@@ -78,18 +83,18 @@ impl<'a> Requests<'a> {
             administrator: Some(permissions.administrator && !config.is_previews),
             grants: (!config.is_previews && !permissions.administrator).then(|| grants(self.flags)),
             outbound: Some(permissions.allow_outbound.clone()),
-            build_node: permissions.build_node.clone(),
+            build_node: build_node.clone(),
             webhook_host: webhook.clone(),
             config: Some(json!(config).to_string()),
             image: Some(image.clone()),
             ..SourceRequest::default()
         };
-        PutSource { name: config.name.clone(), request }
+        PutSource { name: config.name, request }
     }
 }
 
 fn shared_config(flags: &SourceAdd) -> Outcome<Config> {
-    let SourceAdd { project, login, permissions, .. } = flags;
+    let SourceAdd { project, login, .. } = flags;
 
     let mut deploy_args = repeated("file", &project.file);
     deploy_args.extend(repeated("profile", &project.profile));
@@ -97,7 +102,6 @@ fn shared_config(flags: &SourceAdd) -> Outcome<Config> {
     deploy_args.extend(repeated("route", &project.route));
     deploy_args.extend(repeated("path", &project.path));
     deploy_args.extend(project.prune.then(|| "--prune".to_owned()));
-    deploy_args.extend(permissions.build_node.is_some().then(|| "--build-node=self".to_owned()));
 
     Ok(Config {
         name: flags.stack.clone(),

@@ -122,3 +122,14 @@ async fn removing_a_stacks_source_includes_that_of_its_previews() {
     assert_eq!(of_sources(&run("source rm shop", cluster).await.1), [SHOP, PREVIEWS]);
     assert_eq!(of_sources(&run("source rm shop-preview", cluster).await.1), [PREVIEWS]);
 }
+
+#[test]
+fn previews_build_only_on_their_own_node() {
+    for (flag, node) in [("", None), (" --preview-build-node b", Some("b"))] {
+        let flags = parse(&format!("shoal {ADD} --build-node a --previews p/*{flag}"));
+        let request = Requests::read(&flags).unwrap().previews(&SourceImage::default()).unwrap().request;
+
+        assert_eq!(request.build_node.as_deref(), node);
+        assert_eq!(request.config.unwrap().contains("--build-node"), node.is_some());
+    }
+}
