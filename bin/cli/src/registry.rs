@@ -1,7 +1,7 @@
 //! Reads the user's registry credentials from Docker's `config.json` for `--with-registry-auth`.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE};
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE};
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
@@ -29,6 +29,16 @@ pub(crate) fn auth_for(image: &str) -> Outcome<Option<String>> {
         None => from_file(&config, &registry)?,
     };
     Ok(found.map(|auth| URL_SAFE.encode(auth.to_string().as_bytes())))
+}
+
+/// Adds a login to the content of a `config.json`.
+pub(crate) fn add_login(config: &mut Value, registry: &str, user: &str, password: &str) {
+    let entry = json!({"auth": STANDARD.encode(format!("{user}:{password}"))});
+
+    if registry == "docker.io" {
+        config["auths"][DOCKER_HUB_KEY] = entry.clone();
+    }
+    config["auths"][registry] = entry;
 }
 
 fn read(path: &std::path::Path) -> std::io::Result<Value> {

@@ -107,6 +107,9 @@ pub struct SourceProject {
     /// File with the age key that decrypts the repository's SOPS files.
     #[arg(long, value_name = "FILE")]
     pub age_key: Option<PathBuf>,
+    /// Log in to a private registry with the read-only token in a file (repeatable).
+    #[arg(long, value_name = "USER@REGISTRY=FILE")]
+    pub with_registry_auth: Vec<String>,
     /// Enable the services of a profile, or * for all (repeatable).
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub profile: Vec<String>,
@@ -171,6 +174,9 @@ pub struct SourcePreviews {
     /// File with the age key of the previews, which do not get --age-key.
     #[arg(long, value_name = "FILE", requires = "pattern")]
     pub preview_age_key: Option<PathBuf>,
+    /// Registry login of the previews, which do not get --with-registry-auth (repeatable).
+    #[arg(long, value_name = "USER@REGISTRY=FILE", requires = "pattern")]
+    pub preview_registry_auth: Vec<String>,
     /// Build the previews in this node's engine. This trusts their branches with the node, so it
     /// should differ from --build-node.
     #[arg(long, value_name = "NODE", requires = "pattern")]

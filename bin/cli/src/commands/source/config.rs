@@ -31,5 +31,7 @@ pub(super) struct Config {
     pub(super) ssh_key: Option<String>,
     pub(super) known_hosts: Option<String>,
     pub(super) age_key: Option<String>,
+    /// Docker's `config.json`, with the logins of private registries.
+    pub(super) docker_config: Option<String>,
     pub(super) webhook_secret: Option<String>,
 }

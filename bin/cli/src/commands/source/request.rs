@@ -1,7 +1,7 @@
 //! Converts the flags of `source add` to requests.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use shoal_api_types::v1::operations::PutSource;
@@ -12,6 +12,7 @@ use super::config::Config;
 use crate::args::SourceAdd;
 use crate::commands::notify::read_secret;
 use crate::error::{CliError, Outcome};
+use crate::registry::add_login;
 
 /// The sources that one command creates.
 pub(super) struct Requests<'a> {
@@ -31,6 +32,7 @@ impl<'a> Requests<'a> {
         let mut production = Config {
             variables: variables(&project.env)?,
             age_key: content(&project.age_key)?,
+            docker_config: docker_config(&project.with_registry_auth)?,
             ..shared.clone()
         };
         production.deploy_args.extend(repeated("env-file", &project.env_file));
@@ -42,6 +44,7 @@ impl<'a> Requests<'a> {
                 is_previews: true,
                 variables: variables(&previews.preview_env)?,
                 age_key: content(&previews.preview_age_key)?,
+                docker_config: docker_config(&previews.preview_registry_auth)?,
                 ..shared.clone()
             }),
             None => None,
@@ -135,6 +138,23 @@ fn repeated(flag: &str, values: &[String]) -> Vec<String> {
 
 fn content(path: &Option<PathBuf>) -> Outcome<Option<String>> {
     path.as_deref().map(read_secret).transpose()
+}
+
+/// The administrator's own logins are not copied, because they can usually push.
+fn docker_config(logins: &[String]) -> Outcome<Option<String>> {
+    let mut config = json!({});
+
+    for login in logins {
+        let invalid = || CliError::Usage("invalid registry login: expected USER@REGISTRY=FILE".to_owned());
+        let (account, file) = login.split_once('=').ok_or_else(invalid)?;
+        let (user, registry) = account.rsplit_once('@').ok_or_else(invalid)?;
+        if user.is_empty() || registry.is_empty() || registry.contains('/') {
+            return Err(invalid());
+        }
+
+        add_login(&mut config, registry, user, &read_secret(Path::new(file))?);
+    }
+    Ok((!logins.is_empty()).then(|| config.to_string()))
 }
 
 fn variables(flags: &[String]) -> Outcome<BTreeMap<String, String>> {

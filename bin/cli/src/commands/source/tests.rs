@@ -133,3 +133,16 @@ fn previews_build_only_on_their_own_node() {
         assert_eq!(request.config.unwrap().contains("--build-node"), node.is_some());
     }
 }
+
+#[test]
+fn registry_login_is_only_for_production() {
+    let token = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(token.path(), "pw\n").unwrap();
+    let login = format!("a@b@r.example:5000={}", token.path().display());
+    let flags = parse(&format!("shoal {ADD} --previews p/* --with-registry-auth {login}"));
+    let (requests, image) = (Requests::read(&flags).unwrap(), SourceImage::default());
+
+    let config: Value = serde_json::from_str(&requests.production(&image).request.config.unwrap()).unwrap();
+    assert_eq!(config["docker_config"], r#"{"auths":{"r.example:5000":{"auth":"YUBiOnB3"}}}"#);
+    assert!(!requests.previews(&image).unwrap().request.config.unwrap().contains("auths"));
+}

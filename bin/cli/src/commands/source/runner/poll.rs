@@ -28,6 +28,7 @@ use crate::progress::{ProgressDisplay, call_with_retries};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(60);
 const ERROR_BYTES_MAX: usize = 1000;
 const VARIABLES_FILE: &str = "variables.json";
+const DOCKER_DIRECTORY: &str = "docker";
 
 pub(super) struct Poller<'a> {
     client: &'a Client,
@@ -59,6 +60,12 @@ impl<'a> Poller<'a> {
         DirBuilder::new().mode(0o700).create(&directory)?;
         fs::write(directory.join(VARIABLES_FILE), serde_json::to_vec(&config.variables)?)?;
         let repository = Repository::new(config, &directory)?;
+
+        if let Some(logins) = &config.docker_config {
+            let docker = directory.join(DOCKER_DIRECTORY);
+            fs::create_dir(&docker)?;
+            fs::write(docker.join("config.json"), logins)?;
+        }
 
         let mut mask = Mask::default();
         for secret in config.token.iter().chain(&config.age_key).chain(config.variables.values()) {
@@ -194,6 +201,10 @@ impl<'a> Poller<'a> {
         command.arg(format!("--commit={}", target.commit));
         command.arg(format!("--expect-release={}", target.expected_release));
         command.args(is_previews.then(|| format!("--preview={}", target.branch))).args(deploy_args);
+
+        if self.config.docker_config.is_some() {
+            command.arg("--with-registry-auth").env("DOCKER_CONFIG", self.directory.join(DOCKER_DIRECTORY));
+        }
         Ok(command)
     }
 

@@ -255,3 +255,13 @@ async fn sops_files_are_decrypted_and_their_values_are_masked() {
         "KEY=*** link.env ../../not-decrypted (the source failed to decrypt staging/.env)"
     );
 }
+
+#[tokio::test]
+async fn deployment_gets_the_registry_logins() {
+    let mut fixture = Fixture::new().await;
+    fixture.config.docker_config = Some("logins".into());
+    fixture.commit("grep -q logins $DOCKER_CONFIG/config.json");
+
+    assert!(fixture.poll().await[0].ends_with("--with-registry-auth"));
+    assert_eq!(fixture.commit_error(), "");
+}
