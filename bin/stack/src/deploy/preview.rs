@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use shoal_api_types::v1::ProjectSettings;
+use shoal_api_types::v1::{ProjectSettings, StackPreviews};
 use shoal_model::labels::{
     HEAL_WEBHOOK, ROUTE, ROUTE_SERVERS, SCALE, SCALE_HOLD, SCALE_REQUESTS, SCHEDULE, UPDATE_PREFIX,
     VOLUME_AFTER, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE, VOLUME_SINGLE_HOST,
@@ -45,6 +45,11 @@ pub fn name(parent: &str, branch: &str) -> String {
     let mut start = slug(branch);
     start.truncate(limit - CHECKSUM_BYTES);
     slug(&format!("{start}-{:08x}", path_checksum(branch)))
+}
+
+/// Returns whether the maximum allows a deployment of the preview `name`.
+pub fn has_room(enabled: &StackPreviews, name: &str) -> bool {
+    enabled.previews.len() < enabled.maximum as usize || enabled.previews.iter().any(|it| it.name == name)
 }
 
 fn slug(text: &str) -> String {

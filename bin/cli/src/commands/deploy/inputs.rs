@@ -86,8 +86,7 @@ pub(super) async fn find_preview(client: &Client, flags: &DeployArgs) -> Outcome
 
     // A source would treat the cluster's rejection as permanent.
     let name = preview::name(&parent, branch);
-    let is_new = enabled.previews.iter().all(|it| it.name != name);
-    if is_new && enabled.previews.len() >= enabled.maximum as usize {
+    if !preview::has_room(&enabled, &name) {
         return Err(CliError::Temporary(format!(
             "{parent} has its maximum number of previews ({}): remove one with `shoal preview rm {parent} NAME`",
             enabled.maximum

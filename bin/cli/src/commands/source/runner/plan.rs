@@ -7,20 +7,25 @@ use shoal_api_types::v1::SourceBranch;
 /// The newest commit of each branch.
 pub(super) type Heads = BTreeMap<String, String>;
 
+/// The result of a branch that waits for a free preview. Unlike other errors, it is not final.
+pub(super) const NO_ROOM: &str =
+    "the stack has its maximum number of previews: waiting for one to be removed";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Remove { branch: String },
     Deploy { branch: String, commit: String },
 }
 
-/// Only a changed head causes a step, so neither a failed commit nor an expired preview is deployed
-/// again. Removals come first, because they make room for new previews.
+/// Only a changed or waiting head causes a step, so neither a failed commit nor an expired preview is
+/// deployed again. Removals come first, because they make room for new previews.
 pub(super) fn steps(finished: &[SourceBranch], heads: &Heads) -> Vec<Step> {
     let deleted = finished.iter().filter(|it| !heads.contains_key(&it.name));
     let mut steps: Vec<Step> = deleted.map(|it| Step::Remove { branch: it.name.clone() }).collect();
 
     for (branch, commit) in heads {
-        if !finished.iter().any(|it| it.name == *branch && it.commit == *commit) {
+        let result = finished.iter().find(|it| it.name == *branch && it.commit == *commit);
+        if result.is_none_or(|it| it.error.as_deref() == Some(NO_ROOM)) {
             steps.push(Step::Deploy { branch: branch.clone(), commit: commit.clone() });
         }
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_api_types::v1::operations::{InspectSource, ListStacks, RemovePreview, ReportSource};
+use shoal_api_types::v1::operations::{InspectSource, ListPreviews, ListStacks, RemovePreview, ReportSource};
 use shoal_api_types::v1::{GitSource, SourceBranch, SourceReport, StackSummary};
 use shoal_model::preview::stack_name;
 use shoal_stack::deploy::preview;
@@ -145,10 +145,28 @@ impl<'a> Poller<'a> {
         Ok(())
     }
 
+    async fn has_room(&self, branch: &str) -> Outcome<bool> {
+        if !self.config.is_previews {
+            return Ok(true);
+        }
+
+        let stack = &self.config.stack;
+        let all = self.client.call(ListPreviews {}).await?;
+        let enabled = all.iter().find(|it| it.stack == *stack);
+        Ok(enabled.is_none_or(|it| preview::has_room(it, &preview::name(stack, branch))))
+    }
+
     async fn advance(&self, source: &mut GitSource, target: Target) -> Result<(), Failure> {
+        let has_room = self.has_room(&target.branch).await?;
+
         // After an interrupted deployment, either commit can be running. If the old result remained,
         // a force push back to its commit would be ignored.
         source.branches.retain(|it| it.name != target.branch);
+        if !has_room {
+            let error = Some(plan::NO_ROOM.to_owned());
+            source.branches.push(SourceBranch { name: target.branch, commit: target.commit, error });
+            return Ok(());
+        }
         self.report(source).await?;
 
         print_status!("deploying commit {} of {}", target.commit, target.branch);

@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::{Method, Request, Response};
 use parking_lot::Mutex;
 use serde_json::json;
-use shoal_api_types::v1::{GitSource, SourceReport, StackSummary};
+use shoal_api_types::v1::{GitSource, SourceReport, StackPreviews, StackSummary};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -31,6 +31,7 @@ const SETUP: &str = r#"
 struct Node {
     source: GitSource,
     removed: Vec<String>,
+    previews: Vec<StackPreviews>,
 }
 
 async fn respond(node: Arc<Mutex<Node>>, request: Request<Incoming>) -> Response<String> {
@@ -50,6 +51,8 @@ async fn respond(node: Arc<Mutex<Node>>, request: Request<Incoming>) -> Response
         let stack =
             StackSummary { name: "shop-preview-pr-1".into(), release: Some(4), ..StackSummary::default() };
         json!([stack])
+    } else if head.uri.path().ends_with("/previews") {
+        json!(node.previews)
     } else {
         json!(node.source)
     };
@@ -263,5 +266,20 @@ async fn deployment_gets_the_registry_logins() {
     fixture.commit("grep -q logins $DOCKER_CONFIG/config.json");
 
     assert!(fixture.poll().await[0].ends_with("--with-registry-auth"));
+    assert_eq!(fixture.commit_error(), "");
+}
+
+#[tokio::test]
+async fn branch_waits_for_a_free_preview_without_failing_the_poll() {
+    let mut fixture = Fixture::new().await;
+    fixture.config.is_previews = true;
+    fixture.node.lock().previews = vec![StackPreviews { stack: "shop".into(), ..StackPreviews::default() }];
+
+    assert!(fixture.poll().await.is_empty());
+    assert!(fixture.commit_error().contains("maximum"));
+    assert_eq!(fixture.poll_error(), "");
+
+    fixture.node.lock().previews[0].maximum = 1;
+    assert_eq!(fixture.poll().await.len(), 1);
     assert_eq!(fixture.commit_error(), "");
 }
