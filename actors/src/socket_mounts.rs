@@ -26,7 +26,11 @@ impl ApiSockets {
         let wants_engine =
             HostAccess::from_labels(&container.labels).is_ok_and(|access| access.engine_socket);
         for mount in container.mounts.iter_mut().filter(|mount| mount.kind == MountKind::Bind) {
-            if let Some(socket) = self.replacement(Path::new(&mount.source), mount.read_only, wants_engine) {
+            let source = Path::new(&mount.source);
+            // A service cannot know each node's `--engine`, and the usual path can be another engine's.
+            let engine = (wants_engine && is_well_known(source)).then_some(&self.engine);
+
+            if let Some(socket) = self.replacement(source, mount.read_only, wants_engine).or(engine) {
                 mount.source = socket.to_string_lossy().into_owned();
             }
         }
@@ -127,6 +131,8 @@ fn normalize(path: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use shoal_model::Mount;
+
     use super::*;
 
     fn sockets(engine: &Path) -> ApiSockets {
@@ -188,6 +194,22 @@ mod tests {
             assert_eq!(socket(source, true).as_deref(), Some("/s/ro.sock"));
         }
         assert_eq!(socket("/srv/data", false), None);
+    }
+
+    #[test]
+    fn task_that_requests_the_engine_gets_that_of_its_node() {
+        for (source, read_only, expected) in [
+            ("/var/run/docker.sock", false, "/e/engine.sock"),
+            ("/var/run/docker.sock", true, "/s/ro.sock"),
+            ("/srv/data", false, "/srv/data"),
+        ] {
+            let mount = Mount { kind: MountKind::Bind, source: source.into(), read_only, ..Mount::default() };
+            let labels = [("shoal.socket".to_owned(), "engine".to_owned())].into();
+            let mut container = ContainerSpec { labels, mounts: vec![mount], ..ContainerSpec::default() };
+
+            sockets(Path::new("/e/engine.sock")).substitute(&mut container);
+            assert_eq!(container.mounts[0].source, expected);
+        }
     }
 
     #[test]
