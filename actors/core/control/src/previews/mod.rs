@@ -98,7 +98,9 @@ impl Cleanup {
             return Verdict::Wait;
         }
 
-        let is_foreign = owners.values().any(|owner| *owner == CopyOwner::Other);
+        let is_foreign = owners.iter().any(|(node, owner)| {
+            *owner == CopyOwner::Other && !is_kept_anonymous(state, &self.volume, *node)
+        });
         let Some(removal) = self.removal.as_ref().filter(|_| !is_foreign) else {
             return Verdict::Keep(disown(state, &self.volume));
         };
@@ -111,6 +113,12 @@ impl Cleanup {
         });
         if is_settled { Verdict::Delete(removal.clone()) } else { Verdict::Wait }
     }
+}
+
+/// Such a copy has no label. Its pin proves its origin, because it gets only a name that is free.
+fn is_kept_anonymous(state: &State, volume: &str, node: NodeId) -> bool {
+    let mut pins = state.volume(volume).into_iter().flat_map(|it| it.pins.values());
+    pins.any(|pin| pin.node == node && pin.implicit.as_ref().is_some_and(|it| it.directory().is_none()))
 }
 
 fn disown(state: &State, volume: &str) -> Vec<Write> {

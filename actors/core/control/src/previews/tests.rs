@@ -5,12 +5,13 @@ use proptest::prelude::*;
 use shoal_model::labels::STACK_LABEL;
 use shoal_model::release::{Release, ReleaseService};
 use shoal_model::{
-    Author, Content, ContentId, ContentKind, ContentSpec, Digest, EngineNetwork, Meta, Network, NetworkId,
-    NetworkSpec, NodeState, ReleaseId, Secret, Upload, UploadRef, VolumeScope,
+    Author, Content, ContentId, ContentKind, ContentSpec, Digest, EngineNetwork, ImplicitMount,
+    ImplicitSource, Meta, Network, NetworkId, NetworkSpec, NodeState, ReleaseId, Secret, Upload, UploadRef,
+    VolumeScope,
 };
 use shoal_state::ingress::{Certificate, IngressSettings, IngressWrite, Issued, Source};
 use shoal_state::storage::pin_change;
-use shoal_state::store::{ApplyError, Expect};
+use shoal_state::store::{ApplyError, Expect, Record};
 use shoal_state::tenancy::{PreviewSettings, Tenant, TenantGrant};
 use shoal_state::testkit::{self, Cluster, node_id};
 use shoal_state::uploads::UploadWrite;
@@ -175,6 +176,35 @@ fn volume_without_the_label_stays_and_blocks_nothing() {
     lead(&mut cluster, CopyOwner::Other);
     assert!(cluster.state.volume(DATA).is_some());
     assert!(leftovers(&cluster.state).is_empty());
+}
+
+#[test]
+fn kept_anonymous_volume_needs_no_label_on_its_own_node() {
+    const KEPT: &str = "shop-preview-a_db.1.data";
+    let mount = ImplicitMount { target: "/data".into(), source: ImplicitSource::Anonymous("a".repeat(64)) };
+
+    for has_namesake in [false, true] {
+        let mut cluster = cluster();
+        report(&mut cluster, KEPT, 1);
+        pin(&mut cluster, KEPT, "shop-preview-a_db", 1);
+        if has_namesake {
+            report(&mut cluster, KEPT, 2);
+        }
+
+        let mut records: Vec<_> = cluster.state.records().collect();
+        for record in &mut records {
+            if let Record::Volume(_, volume) = record
+                && let Some(pin) = Arc::make_mut(volume).pins.get_mut("shop-preview-a_db")
+            {
+                pin.implicit = Some(mount.clone());
+            }
+        }
+        let state = State::from_records(records).unwrap();
+
+        let cleanup = cleanups(&state).remove(0);
+        let owners = cleanup.nodes.iter().map(|node| (*node, CopyOwner::Other)).collect();
+        assert_eq!(matches!(cleanup.verdict(&state, &owners), Verdict::Delete(_)), !has_namesake);
+    }
 }
 
 #[test]
