@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use shoal_api_types::Node;
 use shoal_api_types::v1::operations::{ListReleases, ListStacks, ListTenants, Whoami};
 use shoal_api_types::v1::{Forecast, ProjectSettings};
+use shoal_model::preview::tenant_name;
 use shoal_stack::api::Transport;
 use shoal_stack::deploy::preview::Preview;
 use shoal_stack::deploy::{addresses, confined, copy, losses, settings};
@@ -43,7 +44,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     let new_ports = deployment.compare_with_cluster(client).await?;
 
     let options = deployment.options();
-    let Deployment { stack, mut project, .. } = deployment;
+    let Deployment { stack, mut project, preview, .. } = deployment;
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
     let builds = Builds::plan(&mut project, &nodes, flags)?;
     for service in &mut project.services {
@@ -76,7 +77,9 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
 
     import::run(client, &stack, &project, &forecast, &paths.imports).await?;
     release(client, &submission, &flags.converge).await?;
-    report::anonymous_volumes(client, &project).await;
+    if preview.is_none() {
+        report::anonymous_volumes(client, &project).await;
+    }
 
     if !flags.converge.detach
         && let Err(error) = report::addresses(client, &stack, &nodes).await
@@ -133,6 +136,13 @@ async fn check_may_create(client: &Client, stack: &str) -> Outcome {
         tenants.into_iter().filter(|it| user.tenants.contains(&it.name)).flat_map(|it| it.stacks).collect();
     if own.iter().any(|it| it == stack) {
         return Ok(());
+    }
+
+    if own.contains(&tenant_name(stack)) {
+        return Err(CliError::Failed(format!(
+            "user {} may not deploy the stack {stack}: pass --preview NAME to deploy a preview of it",
+            user.name
+        )));
     }
     Err(CliError::Failed(format!(
         "user {} may not deploy the stack {stack}: pass -p with one of its stacks ({}), or ask an \
