@@ -1,6 +1,7 @@
 //! `shoal deploy`, run by a deployer whose laptop shares no files with the nodes.
 
 mod compose;
+mod previews;
 mod recovery;
 mod releases;
 mod sources;
@@ -24,6 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light(),
     ours("project_survives_the_manager_that_received_it", recovery::lost_manager).long(),
     ours("project_returns_from_a_bucket", recovery::total_loss).long(),
+    ours("previews_are_isolated_and_expire_while_their_node_is_down", previews::isolate_and_expire).long(),
     ours("git_source_follows_its_branch", sources::follow_branch).before_release(),
 ];
 
