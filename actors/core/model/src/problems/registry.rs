@@ -409,7 +409,7 @@ kinds! {
     }
     SourceStalled = "source-stalled" {
         check: "services",
-        severity: Warning,
+        severity: Critical,
         condition: "A Git source has had no successful poll for five minutes",
         remedy: "Fix the cause. To replace the URL or the credentials, run `shoal source add` again",
     }

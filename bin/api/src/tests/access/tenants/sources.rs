@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_agent::mesh::Perimeter;
 use shoal_control::sources::reconnections;
-use shoal_model::problems::Problem;
+use shoal_model::problems::{Problem, Severity};
 use shoal_model::release::Release;
 use shoal_model::{ContentKind, Digest, ReleaseId};
 use shoal_net::pki::web::pem;
@@ -185,6 +185,7 @@ async fn failures_of_a_source_become_problems_without_audit_records() {
     assert_ok(&team.call(&token, "POST", REPORT, &json!({"Error": "key\u{1b}revoked"})).await);
     assert!(team.source_problems(0).is_empty());
     assert!(team.source_problems(301)[0].cause.ends_with("key revoked"));
+    assert_eq!(team.source_problems(301)[0].severity, Severity::Critical, "all targets must be notified");
 
     let source = team.get(&token, SHOP).await.json();
     assert_eq!(source["PolledAt"], Value::Null);
