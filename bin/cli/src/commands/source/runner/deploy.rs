@@ -61,7 +61,7 @@ async fn relay(stream: Option<impl AsyncRead + Unpin>, mask: &Mask) -> io::Resul
         } else if let Some(error) = line.strip_prefix("ERROR: ") {
             build_error = format!(" ({error})");
         } else if let Some(cause) = cause.as_mut().filter(|it| it.len() < CAUSE_BYTES_MAX) {
-            cause.push(' ');
+            cause.push_str(if line.starts_with(' ') || cause.ends_with(['.', ':']) { " " } else { ". " });
             cause.push_str(line.trim());
         }
     }

@@ -142,11 +142,13 @@ async fn commit_is_deployed_once_with_the_release_as_precondition() {
 #[tokio::test]
 async fn broken_commit_is_reported_with_its_cause_and_not_repeated() {
     let fixture = Fixture::new().await;
-    fixture.commit(r"printf 'step 1\nERROR: no base image\nshoal: failed to build\n  web\n' >&2; exit 1");
+    fixture.commit(
+        r"printf 'step 1\nERROR: no base image\nshoal: failed to build\n  web\nFix it\n' >&2; exit 1",
+    );
 
     assert_eq!(fixture.poll().await.len(), 1);
     assert!(fixture.poll().await.is_empty());
-    assert_eq!(fixture.commit_error(), "failed to build web (no base image)");
+    assert_eq!(fixture.commit_error(), "failed to build web. Fix it (no base image)");
     assert_eq!(fixture.poll_error(), "");
 }
 
