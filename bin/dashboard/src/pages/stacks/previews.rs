@@ -44,6 +44,7 @@ pub(super) fn table<'a>(visit: &'a Visit, all: &'a StackPreviews) -> Table<'a, &
         .column("Commit", |it| Cell::html(cells::commit(it.commit.as_deref().unwrap_or_default())))
         .wide_only()
         .column("Expires", |it| cells::time(&it.expires_at))
+        .wide_only()
         .actions(move |it| Cell::html(remove_button(visit, &all.stack, it)))
         .empty("No previews", markup!("Create one with {}.", code("shoal deploy --preview NAME")))
 }
