@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
+use shoal_control::autoscale::is_asleep;
 use shoal_control::orchestrator::task_counts;
 use shoal_control::traffic::{RouteHealth, page_fault, route_health};
 use shoal_model::ingress::{Middleware, PageServer};
@@ -139,6 +140,10 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
         let RouteHealth { counts, fault, doubt } = route_health(state, cache, route, now).unwrap_or_default();
         let page_error = missing_pages(state, cache, route, now);
 
+        let starts_on_request = matches!(
+            route.action.as_ref().map(|action| &action.upstream),
+            Ok(Upstream::Service(id, _)) if state.service(*id).is_some_and(|it| is_asleep(&it.spec))
+        );
         let lacks_certificate = |host: &&str| {
             route.is_https && host.parse::<IpAddr>().is_err() && ingress::serving(state, host, now).is_none()
         };
@@ -146,7 +151,7 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
             (Err(error), _) => ("invalid", error.clone()),
             _ if !settings.is_enabled => ("off", String::new()),
             (_, Some(host)) => ("no certificate", alerts.get(host).cloned().unwrap_or_default()),
-            _ if tasks == Some(0) => ("no tasks", page_error.unwrap_or_default()),
+            _ if tasks == Some(0) && !starts_on_request => ("no tasks", page_error.unwrap_or_default()),
             _ => match (fault, page_error, doubt) {
                 (Some(fault), ..) => ("failing", fault.to_string()),
                 (None, Some(error), _) => ("degraded", error),

@@ -7,6 +7,7 @@ pub mod previews;
 mod stacks;
 
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_control::autoscale::is_asleep;
 use shoal_control::orchestrator::{TaskCounts, task_counts};
 use shoal_control::problems::failed_job_task;
 pub use shoal_control::problems::{node_name, shown_problems, task_failure, task_message, update_failure};
@@ -59,9 +60,7 @@ pub fn update_status(service: &Service) -> Option<String> {
 
 /// Returns a note if the service is scaled to zero until a client connects.
 fn sleeps(service: &Service) -> Option<String> {
-    let options = service.spec.settings().scale()?;
-    let is_asleep = options.min == 0 && matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 });
-    is_asleep.then(|| "scaled to zero until a client connects".to_owned())
+    is_asleep(&service.spec).then(|| "scaled to zero until a client connects".to_owned())
 }
 
 /// Returns whether a task should stop but its node is down and cannot confirm that it has.

@@ -32,6 +32,11 @@ pub(super) fn isolate_and_expire(lab: &mut Lab, peer: Peer) -> Result<()> {
     }
     ensure_isolation(project, &cluster.virtual_address("app_web")?)?;
 
+    project.run("shoal service scale app-preview-b_web=0")?;
+    let routes = shoal(&cluster, "route ls")?;
+    ensure!(!routes.contains("no tasks"), "an idle preview is not a fault: {routes}");
+    project.fails("sed -i s/httpd/false/ compose.yaml; KEY=test shoal deploy --preview b", "release 2")?;
+
     cluster.kill(2)?;
     cluster.await_state(1, 2, "down", START_MAX)?;
     shoal(&cluster, "preview enable app --lifetime 1s")?;

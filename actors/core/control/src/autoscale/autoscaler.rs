@@ -7,7 +7,7 @@ use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::{MetricsCache, with_traffic};
 use shoal_model::labels::{SCALE, ScaleOptions, is_published};
 use shoal_model::{
-    AuditRecord, ObjectId, Role, ScaleStatus, Service, ServiceId, ServiceMode, TaskId, Timestamp,
+    AuditRecord, ObjectId, Role, ScaleStatus, Service, ServiceId, ServiceMode, ServiceSpec, TaskId, Timestamp,
 };
 use shoal_state::plan::{Action, Step};
 use shoal_state::store::{Expect, State, Write};
@@ -41,6 +41,13 @@ pub enum WakeOutcome {
     Held(Duration),
     /// Like `Held`, but the action that scales the service up from zero must be committed first.
     ScalingUp(Duration, Box<Action>),
+}
+
+/// Returns whether a service is scaled to zero until there is demand for it.
+#[must_use]
+pub fn is_asleep(spec: &ServiceSpec) -> bool {
+    matches!(spec.mode, ServiceMode::Replicated { replicas: 0 })
+        && spec.settings().scale().is_some_and(|options| options.min == 0)
 }
 
 impl Autoscaler {

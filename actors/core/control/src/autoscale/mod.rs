@@ -36,7 +36,7 @@ mod scaler;
 #[cfg(test)]
 mod tests;
 
-pub use autoscaler::{Autoscaler, WakeOutcome, preview, urls};
+pub use autoscaler::{Autoscaler, WakeOutcome, is_asleep, preview, urls};
 pub use load::{ServiceLoad, TaskLoad};
 pub use reason::{Decision, Reason};
 pub use scaler::Scaler;

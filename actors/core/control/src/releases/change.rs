@@ -15,17 +15,22 @@ use shoal_state::store::{State, Write};
 use shoal_state::tenancy;
 
 use crate::admission::{AdmissionError, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
+use crate::autoscale::is_asleep;
 use crate::orchestrator::{JobOutcome, is_run_stopped, job_outcome};
 
 /// Returns the request that creates the service, or updates the one that has its name.
 #[must_use]
 pub fn service_request(state: &State, wanted: &ReleaseService) -> ServiceRequest {
-    match state.service_named(&wanted.spec.name) {
-        None => ServiceRequest::Create { id: wanted.id, spec: current_spec(state, wanted) },
-        Some(service) => {
-            ServiceRequest::Release { target: Target::of(service), spec: current_spec(state, wanted) }
-        }
+    let mut spec = current_spec(state, wanted);
+    let Some(service) = state.service_named(&wanted.spec.name) else {
+        return ServiceRequest::Create { id: wanted.id, spec };
+    };
+
+    // Without a task, a version that cannot start would succeed.
+    if !wanted.specifies_replicas && is_asleep(&spec) && replaces_tasks(state, wanted) {
+        spec.mode = ServiceMode::Replicated { replicas: 1 };
     }
+    ServiceRequest::Release { target: Target::of(service), spec }
 }
 
 /// Returns the spec to deploy now. A user may have rotated a secret while the release waited.

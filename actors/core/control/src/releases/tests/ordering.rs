@@ -1,6 +1,6 @@
 //! Releases that succeed.
 
-use shoal_model::labels::{SCHEDULE, UPDATE_STRATEGY};
+use shoal_model::labels::{SCALE, SCALE_REQUESTS, SCHEDULE, UPDATE_STRATEGY};
 use shoal_model::{ContainerStatus, ObjectId, Promote, TaskId, TaskStatus};
 use shoal_state::store::Write;
 
@@ -47,6 +47,24 @@ fn unchanged_release_keeps_the_replica_count_and_takes_no_time() {
     let began = world.now;
     assert_eq!(world.deploy(&entries), ReleasePhase::Succeeded);
     assert_eq!((world.now, world.images()), (began, vec!["web", "web"]));
+}
+
+#[test]
+fn service_that_is_scaled_to_zero_starts_only_for_a_new_version() {
+    let web = |image| {
+        let scaled = app("web", image).port(8080).label(SCALE.key, "0..1").label(SCALE_REQUESTS.key, "100");
+        [scaled.with(|it| it.specifies_replicas = false)]
+    };
+    let mut world = World::running(&web("web:1"));
+    let id = world.service("web").id;
+
+    for (image, succeeds, replicas) in [("web:1", true, 0), ("web:2", true, 1), ("bad", false, 1)] {
+        world.scale(id, 0);
+        world.run_for(SECOND);
+
+        assert_eq!(world.deploy(&web(image)) == ReleasePhase::Succeeded, succeeds, "{image}");
+        assert_eq!(world.service("web").spec.mode.slots(), Some(replicas), "{image}");
+    }
 }
 
 #[test]
