@@ -21,7 +21,7 @@ pub(super) fn ls(sources: &[GitSource], list: ListArgs) {
 
 fn row(source: &GitSource) -> Vec<String> {
     let drifted: Vec<&str> = source.drift.iter().map(|object| object.name.as_str()).collect();
-    let error = source.error.clone().or_else(|| source.branches.iter().find_map(|it| it.error.clone()));
+    let error = general_error(source).or_else(|| source.branches.iter().find_map(|it| it.error.clone()));
 
     vec![
         source.name.clone(),
@@ -48,7 +48,7 @@ pub(super) fn describe(source: &GitSource) -> String {
         ("State", source.state.clone()),
         ("Commit", source.commit.clone()),
         ("Last poll", last_poll(source)),
-        ("Error", source.error.clone().unwrap_or_default()),
+        ("Error", general_error(source).unwrap_or_default()),
     ];
     fields.retain(|(_, value)| !value.is_empty());
 
@@ -68,6 +68,15 @@ pub(super) fn webhook_url(source: &GitSource) -> Option<String> {
     (!source.webhook_host.is_empty()).then(|| format!("https://{}/", source.webhook_host))
 }
 
+/// Returns the error that no branch has. The cause of a failed release is in the stack's history.
+fn general_error(source: &GitSource) -> Option<String> {
+    let has_failed_release = source.state == "failed" && source.branches.iter().all(|it| it.error.is_none());
+    let stack = if source.is_previews { "STACK" } else { source.stack.as_str() };
+    let hint = has_failed_release.then(|| format!("a release failed: run `shoal stack history {stack}`"));
+
+    source.error.clone().or(hint)
+}
+
 fn last_poll(source: &GitSource) -> String {
     source.polled_at.as_ref().map_or_else(|| "never".to_owned(), |at| output::age(at, clock::now()))
 }
@@ -75,4 +84,23 @@ fn last_poll(source: &GitSource) -> String {
 fn drift(ObjectChange { kind, name, action, fields, .. }: &ObjectChange) -> String {
     let changes: Vec<String> = fields.iter().map(output::field_change).collect();
     format!("{kind} {name}: {}", if changes.is_empty() { action.clone() } else { changes.join(", ") })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::objects::fixture;
+
+    #[test]
+    fn failed_release_points_to_the_history() {
+        for (state, has_hint) in [("failed", true), ("ok", false)] {
+            let source: GitSource = fixture(json!({"Stack": "shop", "State": state}));
+
+            for text in [row(&source).concat(), describe(&source)] {
+                assert_eq!(text.contains("`shoal stack history shop`"), has_hint, "{text}");
+            }
+        }
+    }
 }
