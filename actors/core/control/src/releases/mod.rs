@@ -148,7 +148,7 @@ pub fn waiting_reason(state: &State, release: &Release, wanted: &ReleaseService)
     order.unmet_need(wanted).or_else(|| order.blocker(wanted)).map(|wait| wait.to_string())
 }
 
-/// Returns the keys of the services that run what a release after the last successful one deployed.
+/// Returns the keys of the services that were changed after the last successful release.
 pub(crate) fn changed_services<'a>(state: &'a State, stack: &str) -> Vec<&'a str> {
     let good = state.releases().last_successful(stack);
     let later = state.releases().of_stack(stack).filter(|it| good.is_none_or(|good| it.number > good.number));

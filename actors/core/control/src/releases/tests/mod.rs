@@ -37,7 +37,7 @@ use crate::scheduler::Scheduler;
 
 const STACK: &str = "shop";
 const SECOND: Duration = Duration::from_secs(1);
-/// An image with this digest fails, whatever its name.
+/// An image with this digest fails, regardless of its name.
 const BROKEN: Digest = Digest([0xff; 32]);
 
 /// A service of a stack file.
