@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_model::labels::{
-    ROUTE, ROUTE_MAX_BODY, ROUTE_MIDDLEWARES, ROUTE_RATE_LIMIT, ROUTE_STICKY, STACK_LABEL, VOLUME_BACKUP,
-    VOLUME_DISPOSABLE, VOLUME_DRILL,
+    ROUTE, ROUTE_MAX_BODY, ROUTE_MIDDLEWARES, ROUTE_RATE_LIMIT, ROUTE_STICKY, STACK_LABEL, VOLUME_AFTER,
+    VOLUME_BACKUP, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_DISPOSABLE, VOLUME_DRILL, VOLUME_PAUSE,
+    VOLUME_REPLICAS,
 };
 
 use super::spec::{MOUNTS, below, host_data, is_data_volume, mounts};
@@ -17,6 +18,8 @@ use crate::placement;
 const ORIGINAL_LABELS: [&str; 4] = [ROUTE.key, VOLUME_BACKUP.key, VOLUME_DRILL.key, "traefik."];
 const ROUTE_OPTIONS: [&str; 4] =
     [ROUTE_MIDDLEWARES.key, ROUTE_MAX_BODY.key, ROUTE_RATE_LIMIT.key, ROUTE_STICKY.key];
+const RECOVERY_POINT_OPTIONS: [&str; 4] =
+    [VOLUME_PAUSE.key, VOLUME_BEFORE.key, VOLUME_AFTER.key, VOLUME_COMMAND_TIMEOUT.key];
 
 /// Replaces everything that the files name explicitly with the stack's own. Returns the differences
 /// from the files, as messages.
@@ -222,13 +225,18 @@ fn is_for_original(label: &str) -> bool {
         && !ROUTE_OPTIONS.contains(&label.as_str())
 }
 
-/// Removes the options of the original's routes from services that did not get a route of their own.
+/// Removes the options of the original's routes and backups from services that have none of their own.
 /// The others keep them, because a middleware may restrict access.
-pub fn drop_unused_route_options(project: &mut Project) {
+pub fn drop_unused_options(project: &mut Project) {
     for service in &mut project.services {
         let labels = object(&mut service.spec, "Labels");
         if !labels.contains_key(ROUTE.key) {
             labels.retain(|label, _| !ROUTE_OPTIONS.contains(&label.as_str()));
+        }
+
+        let has_replicas = labels.get(VOLUME_REPLICAS.key).is_some_and(|count| count != "0");
+        if !has_replicas && !labels.contains_key(VOLUME_BACKUP.key) {
+            labels.retain(|label, _| !RECOVERY_POINT_OPTIONS.contains(&label.as_str()));
         }
     }
 }
@@ -335,9 +343,26 @@ configs: {conf: {name: conf, content: x}}
             if has_route {
                 put(&mut copy.services[0].spec, "Labels/shoal.route", "qa.test:80");
             }
-            drop_unused_route_options(&mut copy);
+            drop_unused_options(&mut copy);
 
             assert_eq!(copy.services[0].spec["Labels"][ROUTE_MIDDLEWARES.key] == "auth", has_route);
+        }
+    }
+
+    #[test]
+    fn copy_keeps_the_pause_only_with_recovery_points() {
+        for (label, value, is_kept) in [
+            (VOLUME_BACKUP.key, "daily", true),
+            (VOLUME_REPLICAS.key, "1", true),
+            (VOLUME_REPLICAS.key, "0", false),
+        ] {
+            let mut copy = project("qa");
+            put(&mut copy.services[0].spec, "Labels/shoal.volume.pause", "2s");
+            isolate(&mut copy, "qa").unwrap();
+            put(&mut copy.services[0].spec, &format!("Labels/{label}"), value);
+            drop_unused_options(&mut copy);
+
+            assert_eq!(copy.services[0].spec["Labels"][VOLUME_PAUSE.key] == "2s", is_kept);
         }
     }
 

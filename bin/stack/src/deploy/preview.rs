@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use shoal_api_types::v1::{ProjectSettings, StackPreviews};
 use shoal_model::labels::{
     HEAL_WEBHOOK, ROUTE, ROUTE_SERVERS, SCALE, SCALE_HOLD, SCALE_REQUESTS, SCHEDULE, UPDATE_PREFIX,
-    VOLUME_AFTER, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_PAUSE, VOLUME_SINGLE_HOST,
+    VOLUME_SINGLE_HOST,
 };
 use shoal_model::preview::{is_name, is_production_label, stack_name, tenant_name};
 use shoal_model::{PublishedHost, RouteScheme, path_checksum};
@@ -24,15 +24,7 @@ const CHECKSUM_BYTES: usize = 9;
 /// The length that a name may have even if its parent's is long.
 const NAME_BYTES_MIN: usize = 12;
 /// Prefixes of the labels that a preview omits, in addition to those that the cluster forbids.
-const OMITTED_LABELS: [&str; 7] = [
-    SCALE.key,
-    UPDATE_PREFIX,
-    HEAL_WEBHOOK.key,
-    VOLUME_PAUSE.key,
-    VOLUME_BEFORE.key,
-    VOLUME_AFTER.key,
-    VOLUME_COMMAND_TIMEOUT.key,
-];
+const OMITTED_LABELS: [&str; 3] = [SCALE.key, UPDATE_PREFIX, HEAL_WEBHOOK.key];
 
 /// Returns the name of a branch's preview. If it differs from the branch, it ends with a checksum,
 /// so that `fix/a` and `fix-a` stay apart.
@@ -115,7 +107,7 @@ impl Preview {
             }
         }
 
-        copy::drop_unused_route_options(project);
+        copy::drop_unused_options(project);
         Ok(notes)
     }
 

@@ -270,7 +270,7 @@ impl<'a> Deployment<'a> {
             settings::apply(project, declared);
         } else if preview.is_none() {
             settings::apply(project, remembered);
-            copy::drop_unused_route_options(project);
+            copy::drop_unused_options(project);
         }
         project.apply_defaults(&BTreeMap::new());
 
