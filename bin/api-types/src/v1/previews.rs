@@ -20,6 +20,8 @@ responses! {
         pub lifetime: String,
         /// The routes that the stack has from `shoal deploy --route`, by service.
         pub routes: BTreeMap<String, String>,
+        /// The values of the stack's labels `shoal.route.middlewares`, by service.
+        pub middlewares: BTreeMap<String, String>,
         /// The previews, ordered by name.
         pub previews: Vec<Preview>,
     }

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng as _};
 use shoal_actors::api::{Freshness, NodeApi};
+use shoal_model::labels::{ROUTE_MIDDLEWARES, stack_of};
 use shoal_net::pki::sha256;
 use shoal_state::store::{Command, Expect, State, Write};
 use tokio::sync::watch;
@@ -143,6 +144,21 @@ impl Context {
         let project = state.releases().latest(stack).and_then(|release| release.project.as_ref());
 
         Ok(project.map(|project| project.routes.clone()).unwrap_or_default())
+    }
+
+    /// Like [`Self::routes_for_previews`], for the names of the routes' middlewares.
+    pub(crate) fn middlewares_for_previews(
+        &self,
+        stack: &str,
+    ) -> Result<BTreeMap<String, String>, HttpError> {
+        let state = self.server.node.state()?;
+        let services = state.regular_services().filter(|it| stack_of(&it.spec.labels) == Some(stack));
+
+        let entries = services.filter_map(|service| {
+            let key = service.spec.name.strip_prefix(stack)?.strip_prefix('_')?;
+            Some((key.to_owned(), ROUTE_MIDDLEWARES.stored(&service.spec.labels)?.join(",")))
+        });
+        Ok(entries.collect())
     }
 
     /// Returns a command of this client. That of a deployer can change only one tenant's objects.

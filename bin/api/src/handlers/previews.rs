@@ -30,6 +30,7 @@ pub(crate) async fn list(context: &Context, _: ListPreviews) -> Handled<Vec<v1::
     let mut stacks: Vec<_> = state.tenants().iter().filter_map(|tenant| describe(state, tenant)).collect();
     for previews in &mut stacks {
         previews.routes = context.routes_for_previews(&previews.stack)?;
+        previews.middlewares = context.middlewares_for_previews(&previews.stack)?;
     }
     Ok(snapshot.mark(Reply::list(stacks.into_iter())))
 }

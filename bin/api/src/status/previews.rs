@@ -39,6 +39,7 @@ pub fn describe(state: &State, tenant: &Tenant) -> Option<v1::StackPreviews> {
         maximum: settings.count_max,
         lifetime: format_duration(settings.lifetime),
         routes: BTreeMap::new(),
+        middlewares: BTreeMap::new(),
         previews: previews(state, tenant).into_iter().map(describe_one).collect(),
     })
 }

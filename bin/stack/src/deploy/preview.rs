@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use shoal_api_types::v1::{ProjectSettings, StackPreviews};
 use shoal_model::labels::{
-    HEAL_WEBHOOK, ROUTE, ROUTE_SERVERS, SCALE, SCALE_HOLD, SCALE_REQUESTS, SCHEDULE, UPDATE_PREFIX,
-    VOLUME_SINGLE_HOST,
+    HEAL_WEBHOOK, ROUTE, ROUTE_MIDDLEWARES, ROUTE_SERVERS, SCALE, SCALE_HOLD, SCALE_REQUESTS, SCHEDULE,
+    UPDATE_PREFIX, VOLUME_SINGLE_HOST,
 };
 use shoal_model::preview::{is_name, is_production_label, stack_name, tenant_name};
 use shoal_model::{PublishedHost, RouteScheme, path_checksum};
@@ -57,6 +57,8 @@ pub struct Preview {
     pub domain: String,
     /// The routes that production has through `--route`, by service key.
     pub parent_routes: BTreeMap<String, String>,
+    /// The middlewares of production's running services, by key. The files may not have them.
+    pub parent_middlewares: BTreeMap<String, String>,
 }
 
 impl Preview {
@@ -82,7 +84,18 @@ impl Preview {
     ) -> Result<BTreeSet<String>, ComposeErrors> {
         let mut notes = omit_scheduled_jobs(project);
         let originals = self.original_routes(project, own_routes)?;
-        project.services.iter_mut().for_each(reduce);
+        for service in &mut project.services {
+            if originals.iter().any(|(key, _)| *key == service.key) {
+                notes.extend(self.keep_restrictions(service)?);
+            } else if ports(&service.spec).iter().any(|port| is_public(&service.spec, port)) {
+                // A firewall may protect the port, so it does not become a route by default.
+                notes.insert(format!(
+                    "{0} has no address: to make it public, pass --route {0}={1}:PORT",
+                    service.key, self.domain
+                ));
+            }
+            reduce(service);
+        }
 
         // A preview's name is not known in advance, so all previews share external secrets and configs.
         let (mut external, own): (Vec<_>, Vec<_>) =
@@ -111,6 +124,25 @@ impl Preview {
         Ok(notes)
     }
 
+    /// Keeps a routed service from losing production's access restrictions. Returns a note, if any.
+    fn keep_restrictions(&self, service: &mut Service) -> Result<Option<String>, ComposeErrors> {
+        if let Some(names) = self.parent_middlewares.get(&service.key) {
+            object(&mut service.spec, "Labels")
+                .entry(ROUTE_MIDDLEWARES.key)
+                .or_insert_with(|| names.as_str().into());
+        }
+
+        let Some(label) = router_restriction(&service.spec) else { return Ok(None) };
+        let Some(names) = service.spec["Labels"][ROUTE_MIDDLEWARES.key].as_str() else {
+            let problem = format!(
+                "the preview would be public, because it omits {label}: name its middlewares in the label \
+                 {ROUTE_MIDDLEWARES}"
+            );
+            return Err(ComposeErrors(vec![service.location("deploy").error(problem)]));
+        };
+        Ok(Some(format!("{} has only the middlewares {names}, and omits {label}", service.key)))
+    }
+
     fn host(&self, key: &str) -> String {
         format!("{}-{}.{}", slug(key), self.name, self.domain)
     }
@@ -128,12 +160,6 @@ impl Preview {
         all.routes.extend(settings::declared(project)?.routes);
         all.routes.extend(self.parent_routes.clone());
         all.routes.extend(own_routes.clone());
-
-        let is_open = |it: &Service| ports(&it.spec).iter().any(|port| is_public(&it.spec, port));
-        if all.routes.is_empty() && project.services.iter().any(is_open) {
-            // A route replaces the only public port. With several, the user has to choose.
-            let _ = settings::remember_routes(&mut all, project, std::slice::from_ref(&self.domain));
-        }
 
         let mut routes = Vec::new();
         for service in project.services.iter().filter(|it| it.spec["Labels"][ROUTE_SERVERS.key].is_null()) {
@@ -161,6 +187,19 @@ impl Preview {
         }
         routes.into_values().collect()
     }
+}
+
+/// Returns a label of a Traefik router that may restrict access.
+fn router_restriction(spec: &Value) -> Option<&str> {
+    let maps = [&spec["Labels"], &spec["TaskTemplate"]["ContainerSpec"]["Labels"]];
+
+    maps.into_iter().filter_map(Value::as_object).flatten().find_map(|(label, value)| {
+        let lowercase = label.to_ascii_lowercase();
+        let (_, option) = lowercase.strip_prefix("traefik.http.routers.")?.split_once('.')?;
+        let restricts =
+            matches!(option, "middlewares" | "tls.options") || value.as_str()?.contains("ClientIP");
+        restricts.then_some(label.as_str())
+    })
 }
 
 /// Without its schedule, such a job would run with every release.
@@ -237,11 +276,20 @@ volumes: {data: {name: shop_data}}
 secrets: {pay: {external: true}}
 ";
 
-    fn converted(text: &str, parent_route: Option<&str>) -> Project {
+    fn preview(parent_route: Option<&str>) -> Preview {
         let parent_routes = parent_route.map(|it| ("web".to_owned(), it.to_owned())).into_iter().collect();
-        let preview =
-            Preview { parent: "shop".into(), name: "a".into(), domain: "p.test".into(), parent_routes };
+        let parent_middlewares = BTreeMap::from([("admin".to_owned(), "office".to_owned())]);
+        Preview {
+            parent: "shop".into(),
+            name: "a".into(),
+            domain: "p.test".into(),
+            parent_routes,
+            parent_middlewares,
+        }
+    }
 
+    fn converted(text: &str, parent_route: Option<&str>) -> Project {
+        let preview = preview(parent_route);
         let mut project = compose_project(&preview.stack(), &[("compose.yaml", text)]).0;
         preview.convert(&mut project, &BTreeMap::new()).unwrap();
         project
@@ -292,11 +340,28 @@ secrets: {pay: {external: true}}
     }
 
     #[test]
-    fn only_a_public_port_becomes_a_route() {
-        for (port, expected) in [("8080:80", "my-web-a.p.test:80/https"), ("127.0.0.1:8080:80", "")] {
-            let text = format!("services:\n  my_web: {{image: web, ports: ['{port}']}}");
+    fn published_port_does_not_become_a_route() {
+        let project = converted("services: {web: {image: web, ports: ['8080:80']}}", None);
 
-            assert_eq!(labels(&converted(&text, None), ROUTE.key), [expected]);
+        assert_eq!(labels(&project, ROUTE.key), [""]);
+    }
+
+    #[test]
+    fn preview_inherits_the_middlewares_of_the_running_service() {
+        let project = converted("services: {admin: {image: web, x-shoal: {route: 'a.test:80'}}}", None);
+
+        assert_eq!(labels(&project, ROUTE_MIDDLEWARES.key), ["office"]);
+    }
+
+    #[test]
+    fn route_that_would_bypass_a_traefik_restriction_is_rejected() {
+        for (option, value) in [("middlewares", "auth"), ("rule", "ClientIP(`10.0.0.0/8`)")] {
+            let label = format!("traefik.http.routers.a.{option}");
+            let text = format!("services:\n  web:\n    image: web\n    labels: ['{label}={value}']");
+            let mut project = compose_project("shop-preview-a", &[("compose.yaml", text.as_str())]).0;
+
+            let error = preview(Some("a.test:80")).convert(&mut project, &BTreeMap::new()).unwrap_err();
+            assert!(error.to_string().contains(&label), "{error}");
         }
     }
 }

@@ -92,7 +92,13 @@ pub(super) async fn find_preview(client: &Client, flags: &DeployArgs) -> Outcome
             enabled.maximum
         )));
     }
-    Ok(Some(Preview { parent, name, domain: enabled.domain, parent_routes: enabled.routes }))
+    Ok(Some(Preview {
+        parent,
+        name,
+        domain: enabled.domain,
+        parent_routes: enabled.routes,
+        parent_middlewares: enabled.middlewares,
+    }))
 }
 
 #[cfg(test)]

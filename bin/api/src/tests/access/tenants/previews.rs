@@ -94,3 +94,25 @@ async fn only_members_remove_a_preview() {
     assert_ok(&team.remove(&member, &preview).await);
     assert_eq!(team.get(ROOT, LIST).await.json()[0]["Previews"], json!([]));
 }
+
+#[tokio::test]
+async fn member_sees_the_routes_and_middlewares_of_production() {
+    let team = with_previews().await;
+    let member = team.add_deployer("branches", "shop-preview").await;
+    assert_ok(&team.change_tenant("shop", json!({"GrantsAdd": ["host:a.test", "label:traefik.*"]})).await);
+
+    let mut spec = service_with("shop", "admin", [json!({})]);
+    spec["Labels"]["shoal.route"] = json!("a.test:80");
+    spec["Labels"]["shoal.route.middlewares"] = json!("office");
+    spec["Labels"]["traefik.http.middlewares.office.ipallowlist.sourcerange"] = json!("192.0.2.0/24");
+    assert_ok(&team.try_create(ROOT, "services", &spec).await);
+
+    let mut release = release_of("shop");
+    release["Project"] = json!({"Routes": {"web": "b.test:80/https"}});
+    release["ChangeDialect"] = json!(true);
+    assert_ok(&team.call(ROOT, "POST", "/shoal/v1/stacks/shop/releases", &release).await);
+
+    let listed = team.get(&member, LIST).await.json();
+    assert_eq!(listed[0]["Routes"], release["Project"]["Routes"]);
+    assert_eq!(listed[0]["Middlewares"], json!({"admin": "office"}));
+}
