@@ -7,7 +7,7 @@ use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{EnablePreviews, ListPreviews};
 use shoal_model::units::parse_duration_with_days;
 use shoal_model::{Quoted, parse_host, preview};
-use shoal_state::tenancy::{PreviewSettings, Tenant};
+use shoal_state::tenancy::{PreviewSettings, Quota, Tenant};
 
 use super::tenant_change::new_tenant;
 use super::tenants;
@@ -48,17 +48,34 @@ pub(crate) async fn enable(
     let state = context.read().await?.state;
     let old = state.tenants().of_previews(&name);
     let settings = settings(&name, old.and_then(|tenant| tenant.previews.as_ref()), &request)?;
-    let base = match old {
+    let mut base = match old {
         Some(old) => old.clone().with_previews(settings),
         None => {
             new_tenant(&state, &preview::tenant_name(&name))?;
             Tenant::for_previews(settings)
         }
     };
+    scale_quotas(&mut base, old);
 
     let v1::EnablePreviewsRequest { grants_add, quotas, dry_run, .. } = request;
     let request = v1::TenantRequest { grants_add, quotas, dry_run, ..Default::default() };
     tenants::change(context, &state, &base, request).await
+}
+
+/// Scales the default limits of counts with the maximum number of previews. Other limits are kept.
+fn scale_quotas(tenant: &mut Tenant, old: Option<&Tenant>) {
+    for quota in [Quota::Tasks, Quota::Networks, Quota::Routes, Quota::Volumes, Quota::Changes] {
+        let limit = default_limit(tenant, quota);
+        let is_default = old.is_none_or(|old| old.limit(quota) == default_limit(old, quota));
+        if is_default && limit != tenant.limit(quota) {
+            tenant.limits.insert(quota, limit);
+        }
+    }
+}
+
+fn default_limit(tenant: &Tenant, quota: Quota) -> u64 {
+    let count = tenant.previews.as_ref().map_or(0, |it| it.count_max).max(COUNT_DEFAULT);
+    quota.default_limit() * u64::from(count) / u64::from(COUNT_DEFAULT)
 }
 
 /// Applies a request to the current settings, or to the defaults.

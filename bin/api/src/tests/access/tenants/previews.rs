@@ -1,6 +1,7 @@
 //! Tests of enabling, deploying and listing the previews of a stack.
 
 use serde_json::{Value, json};
+use shoal_state::tenancy::Quota;
 
 use super::{ROOT, Team, assert_ok, assert_rejected, file, joined, service_with, volume};
 use crate::tests::access::{content, network};
@@ -115,4 +116,20 @@ async fn member_sees_the_routes_and_middlewares_of_production() {
     let listed = team.get(&member, LIST).await.json();
     assert_eq!(listed[0]["Routes"], release["Project"]["Routes"]);
     assert_eq!(listed[0]["Middlewares"], json!({"admin": "office"}));
+}
+
+#[tokio::test]
+async fn only_default_quotas_follow_the_maximum() {
+    let team = with_previews().await;
+    let default = Quota::Tasks.default_limit();
+
+    for (body, tasks) in [
+        (json!({"Maximum": 30}), 3 * default),
+        (json!({"Maximum": 5}), default),
+        (json!({"Quotas": ["tasks=7"]}), 7),
+        (json!({"Maximum": 30}), 7),
+    ] {
+        let changed = team.call(ROOT, "POST", ENABLE, &body).await.json();
+        assert_eq!(changed["Tenant"]["Quotas"][0]["Limit"], tasks, "{body}");
+    }
 }
