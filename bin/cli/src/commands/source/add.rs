@@ -29,6 +29,12 @@ pub(super) async fn run(client: &Client, flags: &SourceAdd) -> Outcome {
     check_name(&flags.stack).map_err(CliError::Usage)?;
     let requests = Requests::read(flags)?;
     check_cluster(client, flags).await?;
+    if let Some(node) = requests.shared_build_node() {
+        print_status!(
+            "warning: previews and production are both built on {node}, so any preview branch is trusted \
+             with production's images: pass another node to --preview-build-node"
+        );
+    }
 
     let existing = client.call(ListSources {}).await?;
     let image = Box::pin(image::select(client, flags, &existing)).await?;

@@ -52,6 +52,12 @@ impl<'a> Requests<'a> {
         Ok(Self { flags, shared, production, previews })
     }
 
+    /// Returns the node that would build both production and the previews.
+    pub(super) fn shared_build_node(&self) -> Option<&str> {
+        let of_previews = self.flags.previews.preview_build_node.as_deref();
+        self.flags.permissions.build_node.as_deref().filter(|node| Some(*node) == of_previews)
+    }
+
     /// Returns a temporary source that only polls.
     pub(super) fn trial(&self, image: &SourceImage) -> PutSource {
         let config = Config { name: format!("{}-check", self.flags.stack), ..self.shared.clone() };

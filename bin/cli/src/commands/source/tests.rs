@@ -146,3 +146,12 @@ fn registry_login_is_only_for_production() {
     assert_eq!(config["docker_config"], r#"{"auths":{"r.example:5000":{"auth":"YUBiOnB3"}}}"#);
     assert!(!requests.previews(&image).unwrap().request.config.unwrap().contains("auths"));
 }
+
+#[test]
+fn shared_build_node_is_detected() {
+    for (node, shared) in [("a", Some("a")), ("b", None)] {
+        let flags = parse(&format!("shoal {ADD} --build-node a --previews p/* --preview-build-node {node}"));
+
+        assert_eq!(Requests::read(&flags).unwrap().shared_build_node(), shared);
+    }
+}
