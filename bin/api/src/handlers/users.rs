@@ -110,6 +110,7 @@ pub(crate) async fn renew(
     };
     let state = context.read().await?.state;
     let (base, old) = find_changeable(&state, &name)?;
+    reject_source_user(&state, base)?;
 
     let holder = Holder { name: base.name.clone(), role: base.role.clone(), grants: Arc::clone(&old.grants) };
     let Issued { user, token, mut response } = issue(context, &state, holder, request.expires_in.as_deref())?;
@@ -217,7 +218,10 @@ fn describe(v1::User { role, tenants, .. }: &v1::User) -> String {
 }
 
 pub(crate) async fn remove(context: &Context, RemoveUser { name }: RemoveUser) -> Handled<Empty> {
-    find(&context.read().await?.state, &name)?;
+    let state = context.read().await?.state;
+    let (user, _) = find(&state, &name)?;
+    reject_source_user(&state, user)?;
+
     let write = Write::Token(TokenWrite::Remove(name.to_owned()));
     context.propose_described(write, ObjectId::Cluster, format!("removed user {name}")).await?;
     Ok(Reply::empty_object())
@@ -309,6 +313,18 @@ pub(super) fn find_changeable<'a>(state: &'a State, name: &str) -> Result<(&'a U
         )));
     }
     Ok((user, token))
+}
+
+/// A source would stall, because its service keeps the old token.
+fn reject_source_user(state: &State, user: &User) -> Result<(), HttpError> {
+    let Some(source) = state.sources().iter().find(|it| it.token == user.token) else { return Ok(()) };
+
+    Err(HttpError::conflict(format!(
+        "user {} belongs to a Git source: run `shoal source rm {}` to revoke its token, or repeat `shoal \
+         source add` to replace it",
+        user.name,
+        source.name()
+    )))
 }
 
 fn user_json(user: &User, token: &Token) -> v1::User {

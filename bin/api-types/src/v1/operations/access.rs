@@ -12,7 +12,7 @@ use crate::v1::{
 const NO_USER: Failure = failure(404, "The user does not exist.");
 const NO_TENANT: Failure = failure(404, "The tenant does not exist.");
 const NO_TOKEN: Failure = failure(404, "The token does not exist.");
-const USER_CHANGED: Failure = failure(409, "The user was changed at the same time.");
+const USER_CHANGED: Failure = failure(409, "The user was changed at the same time, or belongs to a source.");
 const OBSTACLES: Failure = failure(409, "The message lists the obstacles and their remedies.");
 
 operations! {
@@ -78,7 +78,7 @@ operations! {
             name,
         },
         response: Empty,
-        errors: [NO_USER, NOT_A_MANAGER],
+        errors: [NO_USER, failure(409, "The user belongs to a Git source."), NOT_A_MANAGER],
     }
 
     /// Change a user.

@@ -51,7 +51,11 @@ operations! {
             name,
         },
         response: Empty,
-        errors: [failure(404, "The stack has no releases."), NOT_A_MANAGER],
+        errors: [
+            failure(404, "The stack has no releases."),
+            failure(409, "The stack has a Git source."),
+            NOT_A_MANAGER
+        ],
     }
 
     /// Remove a preview with everything that it owns, including its volumes.

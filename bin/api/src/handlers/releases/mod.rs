@@ -85,7 +85,15 @@ pub(crate) async fn cancel(context: &Context, CancelRelease { name }: CancelRele
 }
 
 pub(crate) async fn remove(context: &Context, RemoveReleases { name }: RemoveReleases) -> Handled<Empty> {
-    resolve(&context.read_fresh().await?, &name, "latest")?;
+    let state = context.read_fresh().await?;
+    resolve(&state, &name, "latest")?;
+
+    if state.sources().of_stack(&name).is_some() {
+        return Err(HttpError::conflict(format!(
+            "failed to remove stack {name}: its Git source would deploy it again; run `shoal source rm \
+             {name}` first"
+        )));
+    }
 
     context.propose(Vec::new(), vec![ReleaseWrite::RemoveAll { stack: name }.into()]).await?;
     Ok(Reply::empty_object())

@@ -256,3 +256,28 @@ async fn source_runs_only_on_managers() {
         assert_eq!(constraints[0].to_string(), "node.role==manager");
     }
 }
+
+#[tokio::test]
+async fn user_of_a_source_cannot_be_removed_or_renewed() {
+    let team = Team::new().await;
+    let token = team.add_source("shop", json!({})).await;
+    let user = "/shoal/v1/users/source-shop";
+
+    let renewal = team.call(ROOT, "POST", &format!("{user}/renew"), &json!({"Overlap": "0"})).await;
+    assert_rejected(&renewal, 409, &["shoal source add"]);
+    assert_rejected(&team.remove(ROOT, user).await, 409, &["shoal source rm shop"]);
+    assert_ok(&team.call(&token, "POST", REPORT, &json!({})).await);
+}
+
+#[tokio::test]
+async fn stack_is_removed_only_after_its_source() {
+    let team = Team::new().await;
+    let token = team.add_source("shop", json!({})).await;
+    assert_ok(&team.call(&token, "POST", RELEASES, &request("app:1", "x")).await);
+    complete(&team.fake);
+
+    assert_rejected(&team.remove(ROOT, RELEASES).await, 409, &["shoal source rm shop"]);
+
+    assert_ok(&team.remove(ROOT, SHOP).await);
+    assert_ok(&team.remove(ROOT, RELEASES).await);
+}
