@@ -72,6 +72,9 @@ pub struct SourceAdd {
     /// Run the CLI's image from a registry, instead of uploading it.
     #[arg(long, value_name = "NAME", conflicts_with = "package")]
     pub image: Option<String>,
+    /// Do not ask before deleting the earlier releases of a stack that has no tenant yet.
+    #[arg(long, short)]
+    pub yes: bool,
     /// Wait options.
     #[command(flatten)]
     pub converge: ConvergeArgs,

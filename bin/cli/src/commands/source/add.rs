@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use shoal_api_types::v1::GitSource;
 use shoal_api_types::v1::operations::{
-    InspectRemote, InspectSource, ListPreviews, ListSources, PutSource, RemoveSource, Whoami,
+    InspectRemote, InspectSource, ListPreviews, ListSources, ListStacks, ListTenants, PutSource,
+    RemoveSource, Whoami,
 };
 use shoal_stack::objects::check_name;
 use tokio::time::sleep;
@@ -29,6 +30,7 @@ pub(super) async fn run(client: &Client, flags: &SourceAdd) -> Outcome {
     check_name(&flags.stack).map_err(CliError::Usage)?;
     let requests = Requests::read(flags)?;
     check_cluster(client, flags).await?;
+    confirm_adoption(client, flags).await?;
     if let Some(node) = requests.shared_build_node() {
         print_status!(
             "warning: previews and production are both built on {node}, so any preview branch is trusted \
@@ -72,6 +74,23 @@ async fn check_cluster(client: &Client, flags: &SourceAdd) -> Outcome {
         )));
     }
     Ok(())
+}
+
+/// Asks before a stack moves to a new tenant, which cannot keep its releases.
+async fn confirm_adoption(client: &Client, flags: &SourceAdd) -> Outcome {
+    let stack = &flags.stack;
+    if flags.yes || flags.permissions.administrator {
+        return Ok(());
+    }
+
+    let stacks = client.call(ListStacks {}).await?;
+    let has_releases = stacks.iter().any(|it| it.name == *stack && it.release.is_some());
+    if !has_releases || client.call(ListTenants {}).await?.iter().any(|it| it.stacks.contains(stack)) {
+        return Ok(());
+    }
+
+    print_status!("warning: stack {stack} will move to a new tenant, which deletes its earlier releases");
+    output::confirm("You cannot roll back to them afterwards. The stack's services and volumes stay.")
 }
 
 /// Polls once from a temporary source. This machine has other credentials and another network, so

@@ -1,3 +1,5 @@
+use std::io::IsTerminal as _;
+
 use clap::Parser as _;
 use serde_json::{Value, json};
 use shoal_api_types::v1::{GitSource, RemoteAccess, SourceBranch, SourceImage, User};
@@ -21,7 +23,7 @@ fn cluster(path: &str, earlier: usize) -> Option<Value> {
     Some(match (path.rsplit('/').next()?, earlier) {
         ("whoami", _) => json!(User { role: "administrator".into(), ..User::default() }),
         ("remote", _) => json!(RemoteAccess { enabled: true, ..RemoteAccess::default() }),
-        ("previews", _) => json!([]),
+        ("previews" | "stacks" | "tenants", _) => json!([]),
         ("sources", _) => json!([source("shop"), source("shop-preview")]),
         (name, 0) => json!({"Source": source(name)}),
         (name, _) => json!(GitSource { polled_at: Some(String::new()), ..source(name) }),
@@ -153,5 +155,34 @@ fn shared_build_node_is_detected() {
         let flags = parse(&format!("shoal {ADD} --build-node a --previews p/* --preview-build-node {node}"));
 
         assert_eq!(Requests::read(&flags).unwrap().shared_build_node(), shared);
+    }
+}
+
+#[tokio::test]
+async fn losing_releases_needs_confirmation_before_any_change() {
+    fn unowned(path: &str, earlier: usize) -> Option<Value> {
+        match path {
+            "/shoal/v1/stacks" => Some(json!([{"Name": "shop", "Release": 3}])),
+            _ => cluster(path, earlier),
+        }
+    }
+
+    fn owned(path: &str, earlier: usize) -> Option<Value> {
+        match path {
+            "/shoal/v1/tenants" => Some(json!([{"Stacks": ["shop"]}])),
+            _ => unowned(path, earlier),
+        }
+    }
+
+    run(&format!("{ADD} --detach"), owned).await.0.unwrap();
+    for flag in ["--yes", "--administrator"] {
+        run(&format!("{ADD} --detach {flag}"), unowned).await.0.unwrap();
+    }
+
+    // In a terminal, the command would wait for a reply.
+    if !std::io::stdin().is_terminal() {
+        let (outcome, paths) = run(&format!("{ADD} --detach"), unowned).await;
+        assert!(outcome.unwrap_err().to_string().contains("--yes"));
+        assert!(of_sources(&paths).is_empty());
     }
 }
