@@ -108,10 +108,20 @@ async fn try_repository(client: &Client, trial: PutSource) -> Outcome {
     match polled {
         Ok(GitSource { error: None, .. }) => Ok(()),
         Ok(GitSource { error: Some(cause), .. }) | Err(cause) => Err(CliError::Failed(format!(
-            "failed to read the branch {} of {}: {cause}\nNothing was changed.",
-            trial.branch, trial.url
+            "failed to read the branch {} of {}: {cause}\nNothing was changed.{}",
+            trial.branch,
+            trial.url,
+            port_hint(&trial.url).unwrap_or_default()
         ))),
     }
+}
+
+/// Git reads the number in `git@host:2222/app.git` as a directory, which it can also be.
+pub(super) fn port_hint(url: &str) -> Option<String> {
+    let (_, path) = url.split_once(':')?;
+    let port: u16 = path.split_once('/')?.0.parse().ok()?;
+
+    Some(format!(" If {port} is the server's port, use ssh://{url}"))
 }
 
 async fn put(client: &Client, operation: PutSource) -> Outcome<GitSource> {

@@ -4,6 +4,7 @@ use clap::Parser as _;
 use serde_json::{Value, json};
 use shoal_api_types::v1::{GitSource, RemoteAccess, SourceBranch, SourceImage, User};
 
+use super::add::port_hint;
 use super::request::Requests;
 use crate::args::{Cli, CliCommand, SourceAdd, SourceCommand};
 use crate::command_tests::run;
@@ -184,5 +185,14 @@ async fn losing_releases_needs_confirmation_before_any_change() {
         let (outcome, paths) = run(&format!("{ADD} --detach"), unowned).await;
         assert!(outcome.unwrap_err().to_string().contains("--yes"));
         assert!(of_sources(&paths).is_empty());
+    }
+}
+
+#[test]
+fn port_without_a_scheme_gets_a_hint() {
+    assert!(port_hint("git@host:2222/app.git").unwrap().ends_with("ssh://git@host:2222/app.git"));
+
+    for url in ["ssh://git@host:2222/app.git", "git@host:team/app.git"] {
+        assert_eq!(port_hint(url), None);
     }
 }

@@ -76,12 +76,24 @@ impl<'a> Repository<'a> {
         heads.retain(|name, _| *is_previews || name == branch);
 
         if heads.is_empty() && !is_previews {
-            return Err(failed(format!("it has no branch {}", Quoted(branch))));
+            let other = self.default_branch().await.filter(|it| it != branch);
+            let hint = other.map(|it| format!("; for its default branch, use --branch {}", Quoted(&it)));
+            return Err(failed(format!("it has no branch {}{}", Quoted(branch), hint.unwrap_or_default())));
         }
         if heads.len() > BRANCHES_MAX {
             return Err(failed(format!("more than {BRANCHES_MAX} branches match: delete some of them")));
         }
         Ok(heads)
+    }
+
+    async fn default_branch(&self) -> Option<String> {
+        let mut git = self.git(&self.keys);
+        git.args(["ls-remote", "--symref", "--"]).arg(&self.config.url).arg("HEAD");
+        let listing = process::run(&mut git, &[], HEADS_BYTES_MAX, LIST_TIMEOUT).await.ok()?;
+
+        let listing = String::from_utf8_lossy(&listing);
+        let (name, _) = listing.strip_prefix("ref: refs/heads/")?.split_once('\t')?;
+        Some(name.to_owned())
     }
 
     /// Fetches one commit without its history into the empty directory `root`.

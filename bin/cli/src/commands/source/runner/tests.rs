@@ -177,6 +177,7 @@ async fn suspended_source_only_checks_its_branch() {
     fixture.shell("git branch -m other");
     fixture.poll().await;
     assert!(fixture.poll_error().contains("no branch \"main\""));
+    assert!(fixture.poll_error().ends_with("--branch \"other\""));
 }
 
 #[tokio::test]
