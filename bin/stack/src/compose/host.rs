@@ -13,6 +13,7 @@ const TEXT_BYTES_MAX: u64 = 4 << 20;
 const DATA_BYTES_MAX: u64 = 1 << 20;
 /// Minimum number of bytes charged to the memory budget per file, which limits the number of reads.
 const FILE_BYTES_MIN: usize = 4 << 10;
+const LFS_POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
 
 /// A stack file's access to the machine that loads it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,6 +55,33 @@ impl Host {
         Err(io::Error::other("the path is outside the checkout: use a file of the repository"))
     }
 
+    /// Like [`Self::check`], but also fails if a checkout lacks some of the content of `path`.
+    pub(crate) fn check_content(&self, path: &Path) -> io::Result<()> {
+        self.check(path)?;
+        let Self::Confined(root) = self else { return Ok(()) };
+
+        let path = std::path::absolute(path)?;
+        let Ok(resolved) = path.canonicalize() else {
+            let existing = path.ancestors().find(|it| it.exists());
+            return existing.map_or(Ok(()), |it| check_fetched(it, root));
+        };
+
+        let mut pending = vec![resolved];
+        while let Some(next) = pending.pop() {
+            if next.is_symlink() || next.ends_with(".git") {
+                continue;
+            }
+
+            check_fetched(&next, root)?;
+            if next.is_dir() {
+                for entry in next.read_dir()? {
+                    pending.push(entry?.path());
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Describes a regular file or a directory.
     pub(super) fn inspect(&self, path: &Path) -> Option<FileFacts> {
         self.check(path).ok()?;
@@ -68,7 +96,7 @@ impl Host {
 
     /// Reads at most `limit` bytes of a file, or of stdin for `-`.
     fn read(&self, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
-        self.check(path)?;
+        self.check_content(path)?;
 
         let mut bytes = Vec::new();
         match self {
@@ -116,6 +144,23 @@ fn is_in_checkout(path: &Path, root: &Path) -> bool {
     let Ok(resolved) = existing.canonicalize() else { return false };
 
     resolved.strip_prefix(root).is_ok_and(|rest| rest.iter().all(|name| name != ".git"))
+}
+
+/// Rejects an LFS pointer or a submodule. Git creates no other empty directories.
+fn check_fetched(path: &Path, root: &Path) -> io::Result<()> {
+    let kind = if path.is_dir() {
+        path.read_dir()?.next().is_none().then_some("a submodule")
+    } else {
+        let mut start = Vec::new();
+        std::fs::File::open(path)?.take(LFS_POINTER.len() as u64).read_to_end(&mut start)?;
+        (start == LFS_POINTER).then_some("in Git LFS")
+    };
+    let Some(kind) = kind else { return Ok(()) };
+
+    Err(io::Error::other(format!(
+        "{} is {kind}, which a source does not fetch: commit its content, or deploy from CI",
+        path.strip_prefix(root).unwrap_or(path).display()
+    )))
 }
 
 /// Removes `.` and `..` from an absolute path, without following links.

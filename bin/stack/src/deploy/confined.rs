@@ -51,7 +51,7 @@ fn check_path(host: &Host, path: &Path) -> Result<(), String> {
     if !path.is_absolute() {
         return Err("invalid URL: expected a path in the checkout".to_owned());
     }
-    host.check(path).map_err(|error| format!("{}: {error}", path.display()))
+    host.check_content(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 fn check_build(host: &Host, build: &Build) -> Result<(), String> {
@@ -111,8 +111,12 @@ mod tests {
         }
         std::os::unix::fs::symlink("../outside", root.join("link")).unwrap();
 
+        deploy_checkout(&root)
+    }
+
+    fn deploy_checkout(root: &Path) -> Result<(), String> {
         let files = vec![root.join("compose.yaml")];
-        let host = Host::confined(&root).unwrap();
+        let host = Host::confined(root).unwrap();
         let sources = Sources { files, host, dialect: Dialect::Compose, ..Sources::default() };
         let mut loaded = load(&sources).map_err(|it| it.to_string())?;
         project(&mut loaded, "shop", &BTreeSet::new())
@@ -159,6 +163,32 @@ mod tests {
         ] {
             let result = deploy(&format!("services:\n  b:\n    build: {{{keys}}}"), "");
             assert!(result.is_err_and(|it| it.contains("the checkout")), "{keys}");
+        }
+    }
+
+    #[test]
+    fn only_used_submodules_and_lfs_files_are_rejected() {
+        for (keys, cause) in [
+            ("build: ./app", None),
+            ("build: ./site", Some("site/theme is a submodule")),
+            ("env_file: [{path: site/theme/vars, required: false}]", Some("site/theme is a submodule")),
+            ("volumes: ['./assets:/a']", Some("assets/logo is in Git LFS")),
+            ("env_file: assets/logo", Some("assets/logo is in Git LFS")),
+        ] {
+            let text = format!("services:\n  b:\n    image: b\n    {keys}");
+            let dir = directory(&[
+                ("compose.yaml", text.as_str()),
+                ("app/Dockerfile", "FROM scratch"),
+                ("assets/logo", "version https://git-lfs.github.com/spec/v1"),
+            ]);
+            let root = dir.path().canonicalize().unwrap();
+            std::fs::create_dir_all(root.join("site/theme")).unwrap();
+
+            let result = deploy_checkout(&root);
+            match cause {
+                Some(cause) => assert!(result.unwrap_err().contains(cause), "{keys}"),
+                None => assert_eq!(result, Ok(())),
+            }
         }
     }
 

@@ -9,10 +9,9 @@ use super::failure::Failure;
 use super::mask::Mask;
 use super::sops;
 
-/// Enough for an LFS pointer, and for the metadata of a SOPS file.
+/// Enough for the metadata of a SOPS file.
 const TAIL_BYTES: u64 = 64 << 10;
 const ENCRYPTED_FILES_MAX: usize = 200;
-const LFS_POINTER: &str = "version https://git-lfs.github.com/spec/";
 /// An empty file beside the checkout.
 const PLACEHOLDER: &str = "not-decrypted";
 
@@ -80,7 +79,7 @@ impl Drop for Checkout {
     }
 }
 
-/// Finds the encrypted files, and rejects LFS pointers. It never follows a link.
+/// Finds the encrypted files. It never follows a link.
 fn scan(root: &Path) -> Result<Vec<Encrypted>, Failure> {
     let mut found = Vec::new();
     let mut pending = vec![PathBuf::new()];
@@ -95,12 +94,6 @@ fn scan(root: &Path) -> Result<Vec<Encrypted>, Failure> {
             }
         } else if status.is_file() {
             let tail = read_from(&local, status.len().saturating_sub(TAIL_BYTES))?;
-            if tail.starts_with(LFS_POINTER) {
-                return Err(Failure::Broken(format!(
-                    "{} is in Git LFS, which a source does not fetch: commit the file, or deploy from CI",
-                    path.display()
-                )));
-            }
             if let Some(format) = sops::format_of(&path, &tail) {
                 found.push(Encrypted { path, format });
             }

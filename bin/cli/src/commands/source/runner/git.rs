@@ -155,14 +155,7 @@ fn parse_head(line: &str) -> Option<(String, String)> {
 /// Checks the output of `git ls-tree --long`. A small download can expand to any size.
 fn check_tree(listing: &str) -> Result<(), Failure> {
     let mut bytes = 0_u64;
-    for (details, path) in listing.lines().filter_map(|line| line.split_once('\t')) {
-        if details.contains(" commit ") {
-            return Err(Failure::Broken(format!(
-                "{} is a submodule, which a source does not fetch: commit its files, or deploy from CI",
-                Quoted(path)
-            )));
-        }
-
+    for (details, _) in listing.lines().filter_map(|line| line.split_once('\t')) {
         let size = details.rsplit(' ').next().and_then(|size| size.parse::<u64>().ok());
         bytes = bytes.saturating_add(size.unwrap_or(0));
     }

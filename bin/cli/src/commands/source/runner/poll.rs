@@ -208,8 +208,10 @@ impl<'a> Poller<'a> {
     fn command(&self, root: &Path, target: &Target) -> Result<Command, Failure> {
         let Config { stack, directory, is_previews, deploy_args, .. } = self.config;
         let project = root.join(directory);
-        if !project.is_dir() {
-            return Err(Failure::Broken(format!("the commit has no directory {directory}")));
+        if project.read_dir().ok().and_then(|mut entries| entries.next()).is_none() {
+            return Err(Failure::Broken(format!(
+                "the commit has no directory {directory}, or it is a submodule"
+            )));
         }
 
         // The cluster reports a failed release itself, so the source does not wait for the result.

@@ -205,18 +205,19 @@ async fn previews_follow_the_matching_branches() {
 }
 
 #[tokio::test]
-async fn incomplete_checkout_is_not_deployed() {
-    for (change, cause) in [
-        ("git clone -q . library", "is a submodule"),
-        ("echo 'version https://git-lfs.github.com/spec/v1' >logo.png", "logo.png is in Git LFS"),
-    ] {
-        let fixture = Fixture::new().await;
-        fixture.shell(change);
-        fixture.commit("true");
+async fn submodules_and_lfs_files_elsewhere_do_not_fail_the_commit() {
+    let mut fixture = Fixture::new().await;
+    fixture.shell("git clone -q . library && echo 'version https://git-lfs.github.com/spec/v1' >logo.png");
+    // The deployment recognizes a submodule by its empty directory.
+    fixture.commit("rmdir library");
 
-        assert!(fixture.poll().await.is_empty());
-        assert!(fixture.commit_error().contains(cause));
-    }
+    assert_eq!(fixture.poll().await.len(), 1);
+    assert_eq!(fixture.commit_error(), "");
+
+    fixture.config.directory = "library".into();
+    fixture.commit("true");
+    assert!(fixture.poll().await.is_empty());
+    assert!(fixture.commit_error().contains("is a submodule"));
 }
 
 #[tokio::test]
