@@ -26,7 +26,7 @@ pub(super) fn stack_files(here: &Path) -> Result<Vec<PathBuf>, String> {
 }
 
 /// Returns the files in `COMPOSE_FILE`, or else the nearest default file and its override.
-pub(super) fn compose_files(here: &Path, variables: &Variables) -> Result<Vec<PathBuf>, String> {
+pub(super) fn compose_files(here: &Path, host: &Host, variables: &Variables) -> Result<Vec<PathBuf>, String> {
     if let Some(files) = variables.non_empty("COMPOSE_FILE") {
         let usual = if cfg!(windows) { ";" } else { ":" };
         let separator = variables.non_empty("COMPOSE_PATH_SEPARATOR").unwrap_or(usual);
@@ -38,7 +38,10 @@ pub(super) fn compose_files(here: &Path, variables: &Variables) -> Result<Vec<Pa
         files.extend(first_existing(dir, &OVERRIDE_FILES));
         Some(files)
     };
-    here.ancestors().find_map(files_in).ok_or_else(|| not_found(&COMPOSE_FILES, "-f"))
+
+    // If a commit deletes the file, a source must not deploy another project in its place.
+    let levels = if matches!(host, Host::Confined(_)) { 1 } else { usize::MAX };
+    here.ancestors().take(levels).find_map(files_in).ok_or_else(|| not_found(&COMPOSE_FILES, "-f"))
 }
 
 /// Returns the variable files that the environment selects instead of `.env`.
@@ -97,4 +100,24 @@ fn first_existing(dir: &Path, names: &[&str]) -> Option<PathBuf> {
 
 fn not_found(names: &[&str], flag: &str) -> String {
     format!("no Compose file found (looked for {}): specify one with {flag}", names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::compose::Dialect;
+    use crate::compose::testing::directory;
+
+    #[test]
+    fn confined_search_ignores_parent_directories() {
+        let dir = directory(&[("compose.yaml", ""), ("shop/README", "")]);
+        let (confined, shop) = (Host::confined(dir.path()).unwrap(), dir.path().join("shop"));
+        let variables = Variables::new(BTreeMap::new(), Dialect::Compose);
+
+        compose_files(&shop, &Host::Local, &variables).unwrap();
+        compose_files(dir.path(), &confined, &variables).unwrap();
+        assert!(compose_files(&shop, &confined, &variables).unwrap_err().contains("no Compose file"));
+    }
 }

@@ -136,7 +136,7 @@ pub fn load(sources: &Sources) -> Result<LoadedProject> {
 /// Returns whether the current directory belongs to a Compose project, which may be invalid.
 pub fn is_in_project(environment: BTreeMap<String, String>) -> bool {
     let here = working_directory(&environment);
-    discover::compose_files(&here, &Variables::new(environment, Dialect::Compose)).is_ok()
+    discover::compose_files(&here, &Host::Local, &Variables::new(environment, Dialect::Compose)).is_ok()
 }
 
 /// Implements [`load`] for the current directory `here`.
@@ -259,7 +259,7 @@ impl Loader {
         selected.iter().flatten().chain(&nearest).try_for_each(|file| self.read_variables(file))?;
 
         let files = match &sources.files[..] {
-            [] if is_compose => discover::compose_files(here, &self.variables),
+            [] if is_compose => discover::compose_files(here, &sources.host, &self.variables),
             [] => discover::stack_files(here),
             files => Ok(files.to_vec()),
         };
