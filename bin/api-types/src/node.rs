@@ -14,6 +14,14 @@ object! {
     }
 }
 
+impl Node {
+    /// Returns the deadline of the node's maintenance window, if it has one.
+    #[must_use]
+    pub fn maintenance_until(&self) -> Option<&str> {
+        self.status.as_ref()?.maintenance_until.as_deref()
+    }
+}
+
 object! {
     /// The user-configurable settings of a node.
     NodeSpec {
@@ -69,6 +77,8 @@ object! {
         message: String,
         addr: String,
         conditions: Vec<NodeCondition>,
+        /// The deadline of the node's maintenance window. A Shoal extension.
+        maintenance_until: String,
     }
 }
 

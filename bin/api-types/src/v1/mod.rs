@@ -31,6 +31,7 @@ mod explain;
 mod history;
 mod ingress;
 mod logs;
+mod maintenance;
 mod managers;
 mod notifications;
 #[cfg(test)]
@@ -82,6 +83,7 @@ pub use ingress::{
     ReplacedProxy, TraefikEntryPoint, TraefikImport,
 };
 pub use logs::LogRecord;
+pub use maintenance::{EvacuatedTask, Evacuation, MaintenanceRequest, SpreadStatus};
 pub use managers::ManagersRequest;
 pub use notifications::{NotificationTarget, NotificationTargetRequest};
 pub use operation::Operation;

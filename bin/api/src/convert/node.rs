@@ -85,6 +85,7 @@ pub(crate) fn node_json(node: &Node, view: &NodeView) -> types::Node {
             message: non_default(&message.collect::<Vec<_>>().join("; ")),
             addr: Some(addr),
             conditions: non_default(&node.status.conditions.iter().copied().map(condition_json).collect()),
+            maintenance_until: node.maintenance.map(|window| clock::text(window.until)),
         }),
         manager_status: node.manager.as_ref().map(|manager| ManagerStatus {
             leader: non_default(&view.is_leader),

@@ -179,6 +179,7 @@ fn service(spec: ServiceSpec) -> Service {
         previous_spec: None,
         one_off: None,
         image_check: None,
+        is_spreading: false,
         task_spec_version: 5,
         update: None,
         networks: Vec::new(),

@@ -162,6 +162,7 @@ pub(crate) fn service() -> Service {
         previous_spec: None,
         one_off: None,
         image_check: None,
+        is_spreading: false,
         task_spec_version: 0,
         update: Some(UpdateStatus {
             state: UpdateState::Updating,
@@ -417,4 +418,15 @@ pub(crate) fn full_task_spec() -> TaskSpec {
         notation: Notation { overrides: vec![field] },
         ..task_spec()
     }
+}
+
+pub(crate) fn maintenance() -> Vec<u8> {
+    let maintenance = Some(shoal_model::Maintenance { started_at: Timestamp(1), until: Timestamp(2) });
+    let all = (
+        Node { maintenance, ..Node::default() },
+        Service { is_spreading: true, ..service() },
+        Write::NodeMaintenance(node(2), maintenance),
+        Write::ServiceSpreading(service().id, true),
+    );
+    codec::encode(&all, ShoalVersion::new(0, 4)).unwrap()
 }

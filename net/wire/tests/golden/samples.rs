@@ -247,6 +247,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("log search", notifications::log_search()),
         ("stack releases", stack_releases::releases()),
         ("image updates", stack_releases::image_updates()),
+        ("maintenance", maintenance()),
         ("sources", sources::sources()),
         ("uploads", uploads::uploads()),
         ("kept address", kept_address()),

@@ -93,8 +93,8 @@ pub use network::{
     NetworkKind, NetworkSpec, ServiceNetwork, TUNNEL_DEVICE, TaskNetwork,
 };
 pub use node::{
-    Availability, EngineInfo, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
-    Platform, Role,
+    Availability, EngineInfo, Maintenance, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState,
+    NodeStatus, Platform, Role,
 };
 pub use node_keys::{KeyDigest, NodeKeys};
 pub use notation::{FieldOverride, Notation};

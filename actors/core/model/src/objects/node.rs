@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Meta, NodeCondition, NodeId, Resources, StatusReason, Timestamp};
+use crate::fields::Since;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
@@ -154,6 +155,14 @@ pub struct ManagerStatus {
     pub addr: String,
 }
 
+/// A period in which a node is expected to go down and to return with its data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Maintenance {
+    pub started_at: Timestamp,
+    /// The leader ends the window at this time, so no other code has to compare it with a clock.
+    pub until: Timestamp,
+}
+
 /// A member of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
@@ -168,6 +177,8 @@ pub struct Node {
     pub role: Role,
     /// Set while the node is a Raft voter.
     pub manager: Option<ManagerStatus>,
+    #[serde(default, with = "Since::<4>")]
+    pub maintenance: Option<Maintenance>,
 }
 
 impl Node {
@@ -195,15 +206,21 @@ impl Node {
         self.description.as_ref().is_some_and(|it| it.engine.version == "process")
     }
 
+    /// Returns whether the node has a maintenance window.
+    #[must_use]
+    pub const fn in_maintenance(&self) -> bool {
+        self.maintenance.is_some()
+    }
+
     /// Returns whether new tasks may be placed on the node.
     #[must_use]
     pub fn is_schedulable(&self) -> bool {
-        self.accepts_tied_tasks() && self.status.conditions.is_empty()
+        self.accepts_tied_tasks() && self.status.conditions.is_empty() && !self.in_maintenance()
     }
 
     /// Returns whether the node takes the tasks that cannot run elsewhere: those of global services
     /// and jobs, and those whose data it has. Unlike [`Self::is_schedulable`], this holds with a
-    /// full disk.
+    /// full disk and during maintenance.
     #[must_use]
     pub fn accepts_tied_tasks(&self) -> bool {
         self.status.state == NodeState::Ready && self.spec.availability == Availability::Active

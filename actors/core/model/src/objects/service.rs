@@ -573,6 +573,9 @@ pub struct Service {
     /// Set by the leader while the service follows the tag of its image.
     #[serde(with = "ManagersSince::<4>")]
     pub image_check: Option<Box<ImageCheck>>,
+    /// Set from a request to spread the replicas until the leader has finished or given up.
+    #[serde(with = "ManagersSince::<4>")]
+    pub is_spreading: bool,
 }
 
 impl ServiceSpec {
@@ -597,6 +600,7 @@ impl Service {
             networks: Vec::new(),
             one_off: None,
             image_check: None,
+            is_spreading: false,
         }
     }
 

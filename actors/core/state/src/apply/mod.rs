@@ -301,6 +301,9 @@ impl Applying<'_> {
             Write::NodeManager(id, manager) => {
                 self.node_change(id, EventKind::StatusChanged, |node| node.manager = manager)
             }
+            Write::NodeMaintenance(id, window) => {
+                self.node_change(id, EventKind::SpecChanged, |node| node.maintenance = window)
+            }
             Write::NodeRemove(id) => {
                 self.state.nodes_behind.remove(&id);
                 self.state.node_keys.remove(&id);
@@ -356,6 +359,14 @@ impl Applying<'_> {
                 // Clients see no change of the service, so it keeps its revision and its time.
                 if let Some(service) = self.state.services.get_mut(&id) {
                     Arc::make_mut(service).image_check = check;
+                }
+                Ok(())
+            }
+            Write::ServiceSpreading(id, is_spreading) => {
+                // The revision stays, because a new one would mean that an update has started.
+                if let Some(service) = self.state.services.get_mut(&id) {
+                    Arc::make_mut(service).is_spreading = is_spreading;
+                    self.event(ObjectId::Service(id), EventKind::StatusChanged);
                 }
                 Ok(())
             }

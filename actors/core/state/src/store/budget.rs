@@ -185,6 +185,8 @@ impl State {
             | Write::ServiceUpdate(..)
             | Write::ServiceRemove(_)
             | Write::ImageCheck(..)
+            | Write::NodeMaintenance(..)
+            | Write::ServiceSpreading(..)
             | Write::Schedule { .. }
             | Write::Rollout(..)
             | Write::JobRerun(_)

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use shoal_model::{
     AttachmentId, AuditRecord, Cluster, ClusterVolume, Content, ContentId, ImageCheck, KeyDigest,
-    ManagerStatus, Network, NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription, NodeId, NodeSpec,
-    NodeStatus, NodeTrust, ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest, ScaleStatus,
-    ScheduleStatus, Service, ServiceId, ServiceSpec, StopRecord, TaskId, TaskState, TaskStatus, Timestamp,
-    UnlockKey, UpdateStatus, VolumeCopy,
+    Maintenance, ManagerStatus, Network, NetworkAttachment, NetworkId, NextRoot, Node, NodeDescription,
+    NodeId, NodeSpec, NodeStatus, NodeTrust, ObjectId, PinChange, PortConfig, Role, Rollout, RootDigest,
+    ScaleStatus, ScheduleStatus, Service, ServiceId, ServiceSpec, StopRecord, TaskId, TaskState, TaskStatus,
+    Timestamp, UnlockKey, UpdateStatus, VolumeCopy,
 };
 
 use super::{ContainerWrite, NewTask};
@@ -244,6 +244,10 @@ pub enum Write {
     ImageCheck(ServiceId, Option<Box<ImageCheck>>),
     /// Changes a Git source, or records one of its polls.
     Source(Box<SourceWrite>),
+    /// Starts, extends or ends a node's maintenance window. Counts as a change of its spec.
+    NodeMaintenance(NodeId, Option<Maintenance>),
+    /// Sets [`Service::is_spreading`]. A missing service is ignored.
+    ServiceSpreading(ServiceId, bool),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -275,6 +279,8 @@ impl Write {
             Self::TaskDesired(..)
             | Self::TaskRemove(_)
             | Self::NodeRole(..)
+            | Self::NodeMaintenance(..)
+            | Self::ServiceSpreading(..)
             | Self::NodeRemove(_)
             | Self::ServiceRemove(_)
             | Self::NetworkRemove(_)

@@ -149,6 +149,16 @@ impl Write {
                 since: ShoalVersion::new(0, 4),
                 readers: Readers::Managers,
             }),
+            Self::NodeMaintenance(..) => Some(Requirement {
+                subject: "a maintenance window",
+                since: ShoalVersion::new(0, 4),
+                readers: Readers::Nodes,
+            }),
+            Self::ServiceSpreading(..) => Some(Requirement {
+                subject: "a request to spread replicas",
+                since: ShoalVersion::new(0, 4),
+                readers: Readers::Managers,
+            }),
             Self::RunRenew { .. } => Some(Requirement {
                 subject: "a one-off command",
                 since: ShoalVersion::new(0, 4),

@@ -1,0 +1,43 @@
+//! Types for maintenance windows, and for spreading replicas.
+
+use super::responses;
+use crate::object;
+
+object! {
+    /// Starts or extends a maintenance window.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    MaintenanceRequest {
+        /// The time from now until the window expires, from 1 to 86400.
+        seconds: u64,
+    }
+}
+
+responses! {
+    /// The effect of a maintenance window on the tasks that are still on its node.
+    pub struct Evacuation {
+        /// The tasks that have yet to leave the node.
+        pub moving: Vec<EvacuatedTask>,
+        /// The tasks that cannot leave the node.
+        pub staying: Vec<EvacuatedTask>,
+    }
+
+    /// A task on a node that is in maintenance, or is about to be.
+    pub struct EvacuatedTask {
+        /// The name of the task's service.
+        pub service: String,
+        /// The task's name, such as `web.1`.
+        pub task: String,
+        /// How the task moves, or why it stays.
+        pub reason: String,
+        /// Whether the service has no running task during the move, or while the node is down.
+        pub interrupts: bool,
+    }
+
+    /// The services whose stateless replicas are not spread evenly.
+    pub struct SpreadStatus {
+        /// The names of the services that are being spread.
+        pub moving: Vec<String>,
+        /// The names of the others. After a request, these are the services whose move has failed.
+        pub uneven: Vec<String>,
+    }
+}
