@@ -1,4 +1,4 @@
-# Builds the release files with packaging/build. A version tag also creates a draft release.
+# Builds the release files with packaging/build. A version tag also creates a signed draft release.
 name: Release
 
 on:
@@ -9,7 +9,14 @@ on:
 permissions:
   contents: read
 
+env:
+  # The public key that is built into each CLI. See "Signing" in CONTRIBUTING.md.
+  SHOAL_RELEASE_KEY: ${{ vars.RELEASE_PUBLIC_KEY }}
+
 jobs:
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+
   build:
     runs-on: ubuntu-24.04
     # The runner's own glibc is too new for the supported distributions.
@@ -42,6 +49,7 @@ jobs:
               echo "invalid tag \"$GITHUB_REF_NAME\": expected the version in Cargo.toml" >&2
               exit 1
             fi
+            : "${SHOAL_RELEASE_KEY:?set the repository variable RELEASE_PUBLIC_KEY}"
             releases=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases
             options=(--download-url "$releases/download/$GITHUB_REF_NAME")
           fi
@@ -114,21 +122,34 @@ jobs:
           path: target/packages
           if-no-files-found: error
 
+  # Only this job gets the private key, because it runs no code of a dependency.
   draft:
     if: github.ref_type == 'tag'
-    needs: [build, image-arm64, cli]
+    needs: [advisories, build, image-arm64, cli]
+    environment: release
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
       contents: write
     steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
           merge-multiple: true
-      - name: Add the checksums of the CLIs
-        run: sha256sum shoal-cli-*-{macos-*,windows-*,image-arm64.*} >>SHA256SUMS
+          path: release
+      - name: Sign the files of all platforms
+        env:
+          PRIVATE_KEY: ${{ secrets.RELEASE_PRIVATE_KEY }}
+        run: |
+          key=$(mktemp)
+          trap 'rm -f "$key"' EXIT
+          echo "${PRIVATE_KEY:?set the secret RELEASE_PRIVATE_KEY}" >"$key"
+          url=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME
+          packaging/finish --signing-key "$key" --download-url "$url" release/shoal*
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
-        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." release/*
