@@ -1,5 +1,7 @@
 //! Arguments of `shoal cluster` and `shoal node add`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 
 use crate::host::SshHost;
@@ -65,13 +67,28 @@ pub struct SetupArgs {
     pub install: InstallArgs,
 }
 
+/// Flags that select the trusted packages.
+#[derive(Debug, Clone, Default, Args)]
+pub struct SignatureArgs {
+    /// File with the OpenSSH public key that must have signed the packages [default: the key of this
+    /// release, if it has one].
+    #[arg(long, value_name = "FILE", env = "SHOAL_SIGNING_KEY")]
+    pub signing_key: Option<PathBuf>,
+    /// Accept packages without a signature, such as your own build.
+    #[arg(long)]
+    pub allow_unsigned: bool,
+}
+
 /// Flags of the commands that install the package.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct InstallArgs {
     /// A deb or rpm package, or a directory or https:// address with packages and SHA256SUMS
     /// [default: the download address of this release, if it has one].
     #[arg(long, value_name = "FILE|DIR|URL")]
     pub package: Option<String>,
+    /// Verification options.
+    #[command(flatten)]
+    pub signature: SignatureArgs,
     /// Do not ask for confirmation.
     #[arg(long, short)]
     pub yes: bool,

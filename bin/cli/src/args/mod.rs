@@ -39,7 +39,7 @@ pub use access::{
     UserUpdate,
 };
 pub use backup::{BackupCommand, BackupFile, DestinationCommand, DestinationCredentials};
-pub use cluster::{ClusterCommand, ClusterCreate, ClusterUpgrade, InstallArgs, SetupArgs};
+pub use cluster::{ClusterCommand, ClusterCreate, ClusterUpgrade, InstallArgs, SetupArgs, SignatureArgs};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use deploy::{BuildArgs, ConfinedArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};

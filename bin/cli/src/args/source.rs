@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 
-use super::{ConvergeArgs, ListArgs};
+use super::{ConvergeArgs, ListArgs, SignatureArgs};
 use crate::completion;
 use crate::output::Format;
 
@@ -69,10 +69,14 @@ pub struct SourceAdd {
     /// [default: the image of an existing source, or else the download address of this release].
     #[arg(long, value_name = "FILE|DIR|URL")]
     pub package: Option<String>,
+    /// Verification options.
+    #[command(flatten)]
+    pub signature: SignatureArgs,
     /// Run the CLI's image from a registry, instead of uploading it.
     #[arg(long, value_name = "NAME", conflicts_with = "package")]
     pub image: Option<String>,
-    /// Do not ask before deleting the earlier releases of a stack that has no tenant yet.
+    /// Do not ask before deleting the earlier releases of a stack that has no tenant yet, or
+    /// before using an unverified image.
     #[arg(long, short)]
     pub yes: bool,
     /// Wait options.

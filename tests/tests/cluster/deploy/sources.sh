@@ -80,7 +80,7 @@ create_repository() {
 add_source() {
   shoal remote enable
   shoal ingress enable
-  shoal source add app "$http" "${token[@]}" "${settings[@]}" --package ~/image.tar
+  shoal source add app "$http" "${token[@]}" "${settings[@]}" --package ~/image.tar --allow-unsigned
   await_site
 }
 

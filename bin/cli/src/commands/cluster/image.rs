@@ -9,9 +9,9 @@ use shoal_api_types::v1::operations::{ListSources, SetSourceImage};
 use shoal_api_types::v1::{GitSource, SourceImage};
 use shoal_image_archive::{SavedImage, temporary_file};
 
-use super::plan;
+use super::plan::{self, Package};
 use super::source::Source;
-use crate::args::SourceAdd;
+use crate::args::{InstallArgs, SourceAdd};
 use crate::client::{Client, encode};
 use crate::error::{CliError, Outcome};
 use crate::objects::get_list;
@@ -20,6 +20,7 @@ use crate::upload;
 
 /// The name of the uploaded image, and of the stack that receives it.
 const NAME: &str = "shoal-source";
+const UNVERIFIED_QUESTION: &str = "Git sources will run in this image, with their credentials.";
 
 /// Returns the image for a source, and uploads it if necessary.
 pub(crate) async fn select(
@@ -31,17 +32,17 @@ pub(crate) async fn select(
         return Ok(SourceImage { name: Some(name.clone()), uploads: None });
     }
 
+    let install =
+        InstallArgs { package: flags.package.clone(), signature: flags.signature.clone(), yes: flags.yes };
+
     // The source that is being replaced comes first.
     let similar = existing.iter().min_by_key(|source| source.name != flags.stack);
     match (flags.package.as_deref(), similar) {
         (None, Some(source)) => of_service(client, source).await,
-        (Some(path), _) if Path::new(path).is_file() => {
-            let id = send(client, path, File::open(path)).await?;
-            Ok(SourceImage { name: Some(format!("{NAME}:local")), uploads: Some(vec![id]) })
-        }
-        (location, _) => {
+        (Some(path), _) if Path::new(path).is_file() => of_file(client, path, &install).await,
+        _ => {
             let nodes: Vec<Node> = get_list(client, "/nodes").await?;
-            of_release(client, &Source::open(location).await?, &nodes).await?.ok_or_else(|| {
+            of_release(client, &Source::open(&install).await?, &nodes).await?.ok_or_else(|| {
                 CliError::failed(
                     "failed to find the CLI's image, in which a source runs: pass --package with \
                      shoal-cli-VERSION-image-ARCH.tar.gz or its directory, or --image with its name in a \
@@ -90,19 +91,37 @@ async fn of_service(client: &Client, source: &GitSource) -> Outcome<SourceImage>
     Ok(SourceImage { name: Some(source.image.clone()), uploads })
 }
 
+async fn of_file(client: &Client, path: &str, install: &InstallArgs) -> Outcome<SourceImage> {
+    let release = Source::at(path, install).await?;
+    release.confirm(UNVERIFIED_QUESTION)?;
+
+    let id = match release.packages.first() {
+        Some(package) => send_package(client, &release, package).await?,
+        // The user's own archive can have any name.
+        None => send(client, path, File::open(path)).await?,
+    };
+    Ok(SourceImage { name: Some(format!("{NAME}:local")), uploads: Some(vec![id]) })
+}
+
 /// Uploads the release's images for the nodes' architectures. Returns `None` if it has none.
 async fn of_release(client: &Client, release: &Source, nodes: &[Node]) -> Outcome<Option<SourceImage>> {
     let packages = plan::images(&release.packages, nodes);
+    let Some(first) = packages.first() else { return Ok(None) };
+    release.confirm(UNVERIFIED_QUESTION)?;
 
     let mut uploads = Vec::new();
     for package in &packages {
-        let data = release.fetch(package).await?.data;
-        let file = temporary_file().and_then(move |mut file| file.write_all(&data).map(|()| file));
-        uploads.push(send(client, &package.name, file).await?);
+        uploads.push(send_package(client, release, package).await?);
     }
 
-    let Some(first) = packages.first() else { return Ok(None) };
     Ok(Some(SourceImage { name: Some(format!("{NAME}:{}", first.version)), uploads: Some(uploads) }))
+}
+
+async fn send_package(client: &Client, release: &Source, package: &Package) -> Outcome<String> {
+    let data = release.fetch(package).await?.data;
+    let file = temporary_file().and_then(move |mut file| file.write_all(&data).map(|()| file));
+
+    send(client, &package.name, file).await
 }
 
 /// Uploads an archive, and returns the image's ID. `origin` is for messages.
@@ -154,7 +173,9 @@ mod tests {
         std::fs::write(dir.path().join("SHA256SUMS"), sums.concat()).unwrap();
         std::fs::write(dir.path().join("shoal-cli-0.5.0-dev-image-arm64.tar.gz"), archive()).unwrap();
 
-        let release = Source::open(dir.path().to_str()).await.unwrap();
+        let package = Some(dir.path().display().to_string());
+        let release =
+            Source::open(&InstallArgs { package, yes: true, ..InstallArgs::default() }).await.unwrap();
         let node: Node = fixture(json!({"Description": {"Platform": {"Architecture": "aarch64"}}}));
         upgrade(&Client::new(Host::Unix(socket)), &release, &[node], "0.5.0-dev").await.unwrap();
 

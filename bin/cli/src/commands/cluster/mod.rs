@@ -7,7 +7,10 @@
 mod facts;
 pub(super) mod image;
 mod plan;
+#[cfg(test)]
+mod release_tests;
 mod session;
+mod signature;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -39,7 +42,7 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
     let ClusterCreate { setup, name, .. } = args;
     let managers = plan::manager_count(args.managers, setup.hosts.len()).map_err(CliError::Usage)?;
     let config_dir = check_context(name, &setup.hosts)?;
-    let source = Source::open(setup.install.package.as_deref()).await?;
+    let source = Source::open(&setup.install).await?;
     let (sessions, facts) = inspect(&setup.hosts, interface(setup)).await;
     let earlier = plan::earlier_manager(&facts);
     let client = sessions[earlier.unwrap_or(0)].client();
@@ -89,7 +92,7 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
 pub(crate) async fn add(client: &Client, setup: &SetupArgs, role: Role) -> Outcome {
     join_token(client, role).await?;
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
-    let source = Source::open(setup.install.package.as_deref()).await?;
+    let source = Source::open(&setup.install).await?;
     let (sessions, facts) = inspect(&setup.hosts, interface(setup)).await;
     let goal = Goal {
         nodes: &nodes,

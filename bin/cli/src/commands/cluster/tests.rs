@@ -9,6 +9,7 @@ use super::facts::Facts;
 use super::plan::{self, Checked, Goal, Package, Step};
 use super::session::quote;
 use super::source::Source;
+use crate::args::InstallArgs;
 use crate::objects::fixture;
 use crate::process;
 
@@ -244,11 +245,13 @@ async fn package_with_a_wrong_checksum_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("shoal_0.4.0_amd64.deb");
     std::fs::write(&file, "content").unwrap();
-    let source = Source::open(file.to_str()).await.unwrap();
+    let mut args = InstallArgs { package: Some(file.display().to_string()), ..InstallArgs::default() };
+    let source = Source::open(&args).await.unwrap();
     assert_eq!(source.load(&[&Step::Install(source.packages[0].clone())]).await.unwrap().len(), 1);
     std::fs::write(dir.path().join("SHA256SUMS"), SUMS).unwrap();
     for location in [file.as_path(), dir.path()] {
-        let source = Source::open(location.to_str()).await.unwrap();
+        args.package = Some(location.display().to_string());
+        let source = Source::open(&args).await.unwrap();
         let error = source.load(&[&Step::Install(source.packages[0].clone())]).await.err().unwrap();
         assert!(error.to_string().contains("checksum differs"), "{error}");
     }

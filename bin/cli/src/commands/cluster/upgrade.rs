@@ -27,7 +27,7 @@ pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
             "failed to start the upgrade: {problem}; run `shoal doctor`, and repair or remove the node"
         ))
     })?;
-    let source = Source::open(args.install.package.as_deref()).await?;
+    let source = Source::open(&args.install).await?;
     let hosts = if args.hosts.is_empty() {
         nodes.iter().map(plan::ssh_host).collect::<Checked<Vec<SshHost>>>().map_err(CliError::Failed)?
     } else {
