@@ -70,12 +70,13 @@ mod client_tests;
 #[cfg(test)]
 mod command_tests;
 #[cfg(test)]
+mod name_tests;
+#[cfg(test)]
 mod reference_tests;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser as _};
 use shoal_stack::{compose, parse, versions};
 use tokio::sync::OnceCell;
 
@@ -100,6 +101,10 @@ use shoal_api_types::SystemVersion;
 const DOCKER_EQUIVALENTS: [(&str, &str); 3] =
     [("ls", "shoal service ls"), ("compose", "shoal deploy"), ("scale", "shoal service scale SERVICE=COUNT")];
 
+#[cfg(not(target_os = "linux"))]
+const NEEDS_LINUX: &str = "this command needs Linux, because it works on the machine that runs it: run it \
+    on a node, or in a Linux virtual machine";
+
 /// Runs the CLI. `args[0]` is the program name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     platform::run_main(|| parse_and_perform(args))
@@ -107,9 +112,9 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 
 fn parse_and_perform(args: Vec<OsString>) -> ExitCode {
     // If a shell requested completions, this prints them and exits.
-    clap_complete::CompleteEnv::with_factory(Cli::command).complete();
+    clap_complete::CompleteEnv::with_factory(args::command).complete();
     let tried = args.clone();
-    let cli = match Cli::try_parse_from(args) {
+    let cli = match args::parse_command_line(args) {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
             print_status!("{}", shoal_config::redact(error.to_string().trim_end()));
@@ -157,7 +162,8 @@ async fn perform(cli: Cli) -> Outcome {
     let (cell, scope) = (OnceCell::new(), scope(&cli.subcommand));
     let connect = async || connection::connect(&cli.connection, scope).await.map(Client::from);
     // An incorrect unlock key is also rejected with 401.
-    let is_unlock = matches!(cli.subcommand, CliCommand::Swarm(SwarmCommand::Unlock));
+    let is_unlock =
+        matches!(cli.subcommand, CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Unlock)));
     let client = async || cell.get_or_try_init(|| Box::pin(connect())).await;
     match (Box::pin(run_subcommand(cli.subcommand, client)).await, cell.get()) {
         (Err(CliError::Client(ClientError::Rejected { status, message })), Some(client)) if !is_unlock => {
@@ -196,11 +202,13 @@ async fn explain_rejection(client: &Client, status: u16, message: String) -> Str
 
 fn scope(subcommand: &CliCommand) -> Scope {
     match subcommand {
-        CliCommand::Swarm(
+        CliCommand::Cluster(ClusterCommand::Swarm(
             SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave { .. } | SwarmCommand::Unlock,
-        )
+        ))
         | CliCommand::Volume(VolumeCommand::Export { .. } | VolumeCommand::Import { .. })
-        | CliCommand::Backup(BackupCommand::Restore { .. } | BackupCommand::Download { from: Some(_), .. })
+        | CliCommand::Cluster(ClusterCommand::Backup(
+            BackupCommand::Restore { .. } | BackupCommand::Download { from: Some(_), .. },
+        ))
         | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => Scope::Node,
         CliCommand::Migrate(_) => Scope::WithoutDocker,
         _ => Scope::Cluster,
@@ -215,27 +223,39 @@ async fn run_subcommand<'a>(
     project::expand_names(&mut subcommand, &client).await?;
 
     match subcommand {
-CliCommand::Deploy(flags) if flags.print => Box::pin(commands::deploy::print(&flags)).await,
-CliCommand::Deploy(flags) => Box::pin(commands::deploy::run(client().await?, &flags)).await,
-CliCommand::Ps(args) => commands::ps::run(client().await?, &args).await,
-#[cfg(not(target_os = "linux"))]
-CliCommand::Up(_) | CliCommand::Down(_) | CliCommand::DemoServer(_) | CliCommand::DialStdio { .. } | CliCommand::Migrate(_) | CliCommand::MigrateReader { .. } | CliCommand::Volume(VolumeCommand::Store(_)) | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => Err(CliError::Usage(
-"this command needs Linux, because it works on the machine that runs it: run it on a node, or in \
-             a Linux virtual machine".into())),
+        CliCommand::Deploy(flags) if flags.print => Box::pin(commands::deploy::print(&flags)).await,
+        CliCommand::Deploy(flags) => Box::pin(commands::deploy::run(client().await?, &flags)).await,
+        CliCommand::Ps(args) => commands::ps::run(client().await?, &args).await,
+        #[cfg(not(target_os = "linux"))]
+        CliCommand::Demo(_)
+        | CliCommand::Up(_)
+        | CliCommand::Down(_)
+        | CliCommand::DemoServer(_)
+        | CliCommand::DialStdio { .. }
+        | CliCommand::Migrate(_)
+        | CliCommand::MigrateReader { .. }
+        | CliCommand::Volume(VolumeCommand::Store(_))
+        | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => {
+            Err(CliError::Usage(NEEDS_LINUX.into()))
+        }
         #[cfg(target_os = "linux")]
-CliCommand::Up(flags) => up::up(&flags).await,
+        CliCommand::Demo(args::DemoCommand::Up(flags)) | CliCommand::Up(flags) => up::up(&flags).await,
         #[cfg(target_os = "linux")]
-CliCommand::Down(flags) => up::down(&flags).await,
+        CliCommand::Demo(args::DemoCommand::Down(flags)) | CliCommand::Down(flags) => up::down(&flags).await,
         CliCommand::Cluster(ClusterCommand::Create(args)) => Box::pin(cluster::create(&args)).await,
         CliCommand::Cluster(ClusterCommand::Upgrade(args)) => {
             Box::pin(cluster::upgrade::run(client().await?, &args)).await
         }
-        CliCommand::Swarm(subcommand) => swarm::run(client().await?, subcommand).await,
+        CliCommand::Cluster(ClusterCommand::Swarm(subcommand)) => {
+            swarm::run(client().await?, subcommand).await
+        }
         CliCommand::Node(subcommand) => node::run(client().await?, subcommand).await,
         CliCommand::Network(subcommand) => network::run(client().await?, subcommand).await,
         CliCommand::Catalog(subcommand) => discovery::catalog(client().await?, subcommand).await,
         CliCommand::Kv(subcommand) => discovery::kv(client().await?, subcommand).await,
-        CliCommand::Backup(subcommand) => backup::run(client().await?, subcommand).await,
+        CliCommand::Cluster(ClusterCommand::Backup(subcommand)) | CliCommand::Backup(subcommand) => {
+            backup::run(client().await?, subcommand).await
+        }
         CliCommand::Token(subcommand) => token::run(client().await?, subcommand).await,
         CliCommand::Remote(subcommand) => remote::run(client().await?, subcommand).await,
         CliCommand::Preview(subcommand) => commands::preview::run(client().await?, subcommand).await,
@@ -244,10 +264,10 @@ CliCommand::Down(flags) => up::down(&flags).await,
         CliCommand::Whoami { format } => user::whoami(client().await?, format).await,
         CliCommand::Audit(args) => audit::run(client().await?, &args).await,
         #[cfg(target_os = "linux")]
-CliCommand::DialStdio { socket } => dial_stdio::run(socket),
+        CliCommand::DialStdio { socket } => dial_stdio::run(socket),
         CliCommand::Peer(subcommand) => peer::run(client().await?, subcommand).await,
         #[cfg(target_os = "linux")]
-CliCommand::Volume(VolumeCommand::Store(flags)) => commands::volume_store::run(&flags),
+        CliCommand::Volume(VolumeCommand::Store(flags)) => commands::volume_store::run(&flags),
         CliCommand::Volume(subcommand) => volume::run(client().await?, subcommand).await,
         CliCommand::Secret(subcommand) => content::run(client().await?, "secrets", subcommand).await,
         CliCommand::Config(subcommand) => content::run(client().await?, "configs", subcommand).await,
@@ -257,9 +277,9 @@ CliCommand::Volume(VolumeCommand::Store(flags)) => commands::volume_store::run(&
         CliCommand::Source(subcommand) => Box::pin(commands::source::run(client().await?, subcommand)).await,
         CliCommand::Container(subcommand) => container::run(client().await?, subcommand).await,
         #[cfg(target_os = "linux")]
-CliCommand::Migrate(args) => Box::pin(migrate::run(client().await?, &args)).await,
+        CliCommand::Migrate(args) => Box::pin(migrate::run(client().await?, &args)).await,
         #[cfg(target_os = "linux")]
-CliCommand::MigrateReader { print } => migrate::reader(print).await,
+        CliCommand::MigrateReader { print } => migrate::reader(print).await,
         CliCommand::Plan(args) => plan::run(client().await?, *args).await,
         CliCommand::Apply(args) => plan::apply(client().await?, &args).await,
         CliCommand::Run(flags) => Box::pin(commands::run::run(client().await?, flags)).await,
@@ -280,7 +300,7 @@ CliCommand::MigrateReader { print } => migrate::reader(print).await,
         CliCommand::Info { format } => system::info(client().await?, format).await,
         CliCommand::Version { format } => system::version(client().await?, format).await,
         #[cfg(target_os = "linux")]
-CliCommand::DemoServer(flags) => demo::serve(flags.listen).await.map_err(CliError::failed),
+        CliCommand::DemoServer(flags) => demo::serve(flags.listen).await.map_err(CliError::failed),
         CliCommand::Labels => {
             print(shoal_model::labels::reference_text().trim_end());
             Ok(())
@@ -297,5 +317,6 @@ CliCommand::DemoServer(flags) => demo::serve(flags.listen).await.map_err(CliErro
 #[doc(hidden)]
 pub async fn run_quietly(args: &[&str]) -> Outcome {
     output::mute(true);
-    Box::pin(perform(Cli::try_parse_from(args).map_err(CliError::failed)?)).await
+    let words = args.iter().copied().map(OsString::from).collect();
+    Box::pin(perform(args::parse_command_line(words).map_err(CliError::failed)?)).await
 }

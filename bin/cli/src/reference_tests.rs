@@ -1,8 +1,8 @@
 //! Generates `docs/reference/cli.md` from the clap definitions and checks that it is up to date.
 
-use clap::{Arg, Command, CommandFactory as _};
+use clap::{Arg, Command};
 
-use crate::args::Cli;
+use crate::args;
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cli.md");
 const INTRODUCTION: &str = "\
@@ -12,12 +12,30 @@ const INTRODUCTION: &str = "\
 
 Shoal has two programs: the client [`shoal`](#shoal) and the daemon [`node`](#node). Every command
 accepts `--help`, and the connection options of `shoal` apply to all of its subcommands.
+
+`create` makes something new, such as a cluster or a user. `add` connects something that exists
+outside the cluster, such as a host or a Git repository.
+
+Docker's names and those of earlier versions work too, but the help omits them:
+
+| Alias | Name |
+|---|---|
+| `swarm`, `backup` | `cluster`, `cluster backup` |
+| `up`, `down` | `demo up`, `demo down` |
+| `migrate` | `import-swarm` |
+| `token` | `consul-token` |
+| `user add` | `user create` |
+| `service promote`, `volume promote` | `service approve`, `volume failover` |
+| `service logs`, `stack logs` | `logs`. The aliases keep Docker's flags and output |
+| `plan service`, `plan stack`, `plan show` | `--dry-run` on `service`, `stack` and `apply` commands |
+| `plan node`, `plan load`, `plan container` | `simulate` |
+| `list`, `remove` | `ls`, `rm` |
 ";
 
 #[test]
 fn cli_reference_is_up_to_date() {
     let mut blocks = Vec::new();
-    for command in [Cli::command(), shoal_config::command()] {
+    for command in [args::command(), shoal_config::command()] {
         let mut command = command.disable_help_flag(true);
         command.build();
         describe(&command, &[], &mut blocks);
@@ -41,10 +59,6 @@ fn describe(command: &Command, parents: &[&Command], blocks: &mut Vec<String>) {
     blocks.extend(command.get_long_about().or_else(|| command.get_about()).map(sentences));
     let usage = command.clone().render_usage().to_string();
     blocks.push(format!("```text\n{}\n```", usage.trim_start_matches("Usage: ")));
-    let aliases: Vec<_> = command.get_visible_aliases().collect();
-    if !aliases.is_empty() {
-        blocks.push(format!("Aliases: {}", code_list(aliases)));
-    }
 
     let subcommands: Vec<_> = command.get_subcommands().filter(|it| !it.is_hide_set()).collect();
     blocks.extend(table(

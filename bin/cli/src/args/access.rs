@@ -52,7 +52,7 @@ pub struct RemoteEnable {
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
     /// Create a user, write its credentials to a Docker context file, and print its token.
-    #[command(visible_alias = "create")]
+    #[command(name = "create", alias = "add")]
     Add(UserAdd),
     /// Change a user's role, tenant or grants. Its credentials stay the same.
     Update(UserUpdate),
@@ -69,7 +69,7 @@ pub enum UserCommand {
         credentials: Credentials,
     },
     /// List users.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -85,7 +85,7 @@ pub enum UserCommand {
         format: Format,
     },
     /// Remove users, revoke their credentials and close their connections.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// User names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::users))]
@@ -146,7 +146,7 @@ pub struct UserUpdate {
 #[derive(Debug, Subcommand)]
 pub enum TenantCommand {
     /// Create a tenant, which adopts the objects of its stacks.
-    #[command(visible_alias = "add")]
+    #[command(alias = "add")]
     Create {
         /// Tenant name.
         name: String,
@@ -176,7 +176,7 @@ pub enum TenantCommand {
         settings: TenantSettings,
     },
     /// List tenants with their usage.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -192,7 +192,7 @@ pub enum TenantCommand {
         format: Format,
     },
     /// Remove tenants without users. Their stacks keep running, and return to the administrators.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Tenant names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::tenants))]

@@ -26,7 +26,7 @@ pub enum BackupCommand {
         output: Option<PathBuf>,
     },
     /// List this manager's backups.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -68,7 +68,7 @@ pub enum BackupCommand {
         #[arg(short, long)]
         detach: bool,
         /// Only list what would be restored. Changes nothing, and contacts no other node.
-        #[arg(long, conflicts_with_all = ["detach", "advertise_addr"])]
+        #[arg(long = "dry-run", alias = "trial", conflicts_with_all = ["detach", "advertise_addr"])]
         trial: bool,
     },
     /// Make this node leave its working cluster for the restored copy that is waiting for it.
@@ -145,7 +145,7 @@ pub enum DestinationCommand {
         yes: bool,
     },
     /// Stop backing up to the destination. No backup is deleted.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm,
 }
 

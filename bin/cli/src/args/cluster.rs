@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+use super::{BackupCommand, SwarmCommand};
 use crate::host::SshHost;
 
 /// Subcommands of `cluster`.
@@ -13,6 +14,12 @@ pub enum ClusterCommand {
     Create(ClusterCreate),
     /// Upgrade Shoal over SSH, one node at a time. Stop at the first problem.
     Upgrade(ClusterUpgrade),
+    /// Back up and restore the cluster state, and set up the storage for all backups.
+    #[command(subcommand, after_help = "To back up the data in a volume, run `shoal volume backup`.")]
+    Backup(BackupCommand),
+    /// The commands that Docker has under `swarm`.
+    #[command(flatten)]
+    Swarm(SwarmCommand),
 }
 
 /// Flags of `cluster create`.

@@ -15,7 +15,7 @@ use crate::{completion, parse};
 #[derive(Debug, Subcommand)]
 pub enum ContainerCommand {
     /// List the cluster containers of all nodes, including stopped ones.
-    #[command(visible_aliases = ["list", "ps"])]
+    #[command(aliases = ["list", "ps"])]
     Ls {
         /// Only list the containers of this node.
         #[arg(long, add = ArgValueCandidates::new(completion::nodes))]
@@ -45,7 +45,7 @@ pub enum ContainerCommand {
 #[derive(Debug, Subcommand)]
 pub enum PlanContainerCommand {
     /// Preview where `docker run` would place a container. Fails if no node is suitable.
-    #[command(visible_alias = "create")]
+    #[command(alias = "create")]
     Run(Box<RunArgs>),
 }
 

@@ -26,7 +26,7 @@ pub enum ContentCommand {
         converge: ConvergeArgs,
     },
     /// List secrets or configs.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -42,7 +42,7 @@ pub enum ContentCommand {
         format: Format,
     },
     /// Remove one or more secrets or configs.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// IDs or names.
         #[arg(required = true)]

@@ -39,7 +39,7 @@ pub struct DeployArgs {
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub profile: Vec<String>,
     /// Remove services that are no longer in the project.
-    #[arg(long, visible_alias = "prune")]
+    #[arg(long, alias = "prune")]
     pub remove_orphans: bool,
     /// Send your registry credentials to the cluster.
     #[arg(long)]

@@ -26,14 +26,14 @@ pub enum TokenCommand {
         expires_in: Option<String>,
     },
     /// List the tokens and their grants.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
         list: ListArgs,
     },
     /// Revoke tokens and end their blocking queries.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Token names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::tokens))]
@@ -70,7 +70,7 @@ pub enum KvCommand {
         write: WriteArgs,
     },
     /// List the keys that start with a prefix.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Prefix. By default, list all keys.
         prefix: Option<String>,
@@ -82,7 +82,7 @@ pub enum KvCommand {
         list: ListArgs,
     },
     /// Delete a key.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Key.
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -100,7 +100,7 @@ pub enum KvCommand {
 #[derive(Debug, Subcommand)]
 pub enum CatalogCommand {
     /// List the services and their tags.
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     Services {
         /// Read options.
         #[command(flatten)]

@@ -153,7 +153,7 @@ pub struct TraefikSource {
 #[derive(Debug, Subcommand)]
 pub enum RouteCommand {
     /// List the HTTP routes with their targets and problems.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -165,7 +165,7 @@ pub enum RouteCommand {
 #[derive(Debug, Subcommand)]
 pub enum CertificateCommand {
     /// List the certificates with their expiry and problems.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -192,7 +192,7 @@ pub enum CertificateCommand {
         detach: bool,
     },
     /// Remove certificates that come from secrets or that no route uses.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Certificate names.
         #[arg(required = true)]

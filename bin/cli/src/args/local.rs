@@ -1,8 +1,17 @@
-//! Arguments of `shoal up`, `down`, `top`, `ui` and the demo server.
+//! Arguments of `shoal demo`, `top`, `ui` and the demo server.
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, Subcommand};
+
+/// Subcommands of `demo`.
+#[derive(Debug, Subcommand)]
+pub enum DemoCommand {
+    /// Start a local three-node cluster with a demo service.
+    Up(UpArgs),
+    /// Stop and remove the local cluster.
+    Down(DownArgs),
+}
 
 /// Location of the local cluster.
 #[derive(Debug, Clone, Args)]

@@ -1,4 +1,6 @@
-//! CLI definition. Subcommands and flags use the same names as the Docker CLI.
+//! CLI definition. Each idea has one visible name. Earlier names and Docker's are hidden aliases.
+//!
+//! `create` makes something new, and `add` connects something that exists outside the cluster.
 
 // Doc comments here are help texts, in which brackets mark optional parts.
 #![allow(rustdoc::broken_intra_doc_links)]
@@ -10,6 +12,8 @@ mod container;
 mod content;
 mod deploy;
 mod discovery;
+mod dry_run;
+mod help;
 mod ingress;
 mod local;
 mod migrate;
@@ -30,9 +34,10 @@ mod swarm;
 pub(crate) mod values;
 mod volume;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 pub use access::{
     AuditArgs, Credentials, RemoteCommand, RemoteEnable, TenantCommand, TenantSettings, UserAdd, UserCommand,
@@ -45,7 +50,7 @@ pub use content::{ContentCommand, ContentCreate};
 pub use deploy::{BuildArgs, ConfinedArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
 pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand, TraefikSource};
-pub use local::{DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
+pub use local::{DemoCommand, DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
 pub use migrate::MigrateArgs;
 pub use monitoring::{LogSearchArgs, NotifyAdd, NotifyCommand};
 pub use network::{NetworkCommand, NetworkCreate};
@@ -90,6 +95,39 @@ pub struct Cli {
     pub subcommand: CliCommand,
 }
 
+/// Returns the complete definition: that of [`Cli`], with the grouped help and `--dry-run`.
+pub(crate) fn command() -> Command {
+    complete(Cli::command(), &[]).override_help(help::OVERVIEW)
+}
+
+fn complete(command: Command, path: &[&str]) -> Command {
+    let command = match path {
+        ["service", "create" | "update"] => help::group_service_flags(command),
+        _ => command,
+    };
+
+    dry_run::add_flags(command, path).mut_subcommands(|subcommand| {
+        let name = subcommand.get_name().to_owned();
+        let mut path: Vec<&str> = path.to_vec();
+        path.push(&name);
+        complete(subcommand, &path)
+    })
+}
+
+/// Parses a command line. All spellings of a command give the same value.
+pub(crate) fn parse_command_line(words: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let matches = command().try_get_matches_from(words)?;
+    let Cli { connection, subcommand } = Cli::from_arg_matches(&matches)?;
+
+    let subcommand = match subcommand {
+        CliCommand::Up(flags) => CliCommand::Demo(DemoCommand::Up(flags)),
+        CliCommand::Down(flags) => CliCommand::Demo(DemoCommand::Down(flags)),
+        CliCommand::Backup(backup) => CliCommand::Cluster(ClusterCommand::Backup(backup)),
+        other => dry_run::resolve(other, &matches)?,
+    };
+    Ok(Cli { connection, subcommand })
+}
+
 /// Top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
@@ -97,16 +135,18 @@ pub enum CliCommand {
     Deploy(Box<DeployArgs>),
     /// List the tasks of the Compose project in this directory.
     Ps(ProjectPsArgs),
-    /// Start a local three-node cluster with a demo service.
+    /// Try Shoal with a three-node cluster on this machine.
+    #[command(subcommand)]
+    Demo(DemoCommand),
+    /// Alias of `demo up`.
+    #[command(hide = true)]
     Up(UpArgs),
-    /// Stop and remove the cluster started by `shoal up`.
+    /// Alias of `demo down`.
+    #[command(hide = true)]
     Down(DownArgs),
-    /// Install or upgrade Shoal on your hosts, over SSH.
-    #[command(subcommand)]
+    /// Create, upgrade, reboot, configure and back up the cluster.
+    #[command(subcommand, alias = "swarm")]
     Cluster(ClusterCommand),
-    /// Create, join, leave and configure a cluster.
-    #[command(subcommand)]
-    Swarm(SwarmCommand),
     /// Manage nodes.
     #[command(subcommand)]
     Node(NodeCommand),
@@ -123,13 +163,15 @@ pub enum CliCommand {
     #[command(subcommand)]
     Source(SourceCommand),
     /// Move stacks from a Docker Swarm on the same hosts to Shoal, or back.
+    #[command(name = "import-swarm", alias = "migrate")]
     Migrate(MigrateArgs),
     /// Show the containers that Docker clients created through the cluster endpoint.
     #[command(subcommand)]
     Container(ContainerCommand),
-    /// Preview a change without applying it (dry run).
+    /// Show what would happen if nodes failed or left, a container started, or the load persisted.
+    #[command(name = "simulate", alias = "plan")]
     Plan(Box<PlanArgs>),
-    /// Apply a saved plan, unless the state it depends on has changed.
+    /// Apply a plan that `--dry-run --out` has saved, unless the state it depends on has changed.
     Apply(ApplyArgs),
     /// Manage overlay networks, in which services find each other by name.
     #[command(subcommand)]
@@ -149,11 +191,11 @@ pub enum CliCommand {
     /// Read and write the key-value store.
     #[command(subcommand)]
     Kv(KvCommand),
-    /// Back up and restore the cluster state.
-    #[command(subcommand)]
+    /// Alias of `cluster backup`.
+    #[command(subcommand, hide = true)]
     Backup(BackupCommand),
     /// Manage the tokens for the Consul API.
-    #[command(subcommand)]
+    #[command(subcommand, name = "consul-token", alias = "token")]
     Token(TokenCommand),
     /// Manage access to the API and the dashboard over TLS.
     #[command(subcommand)]
@@ -196,7 +238,7 @@ pub enum CliCommand {
     /// Show up to a month of metrics and changes for a service, node or task. Without a name, show
     /// all changes.
     History(HistoryArgs),
-    /// Search the logs of all nodes, including those of replaced tasks and removed services.
+    /// Show, follow or search logs, including those of replaced tasks and removed services.
     #[command(after_help = "Exit codes: 0 success, 1 failure or the logs of a node are missing.")]
     Logs(LogSearchArgs),
     /// Manage the targets that are notified of outages and failed deployments.
@@ -243,7 +285,7 @@ pub enum CliCommand {
     /// Run the HTTP server of the demo service.
     #[command(hide = true)]
     DemoServer(DemoServerArgs),
-    /// Run the temporary task through which `migrate` reads secrets.
+    /// Run the temporary task through which `import-swarm` reads secrets.
     #[command(hide = true)]
     MigrateReader {
         /// Print the mounted secrets instead of waiting.

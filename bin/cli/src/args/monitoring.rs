@@ -60,7 +60,7 @@ pub enum NotifyCommand {
     /// Send a test message to a new target, and add it if that succeeds.
     Add(Box<NotifyAdd>),
     /// List the targets, with the result of their last delivery.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -72,7 +72,7 @@ pub enum NotifyCommand {
         names: Vec<String>,
     },
     /// Remove targets, with their undelivered events.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Names of targets.
         #[arg(required = true)]

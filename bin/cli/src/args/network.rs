@@ -16,7 +16,7 @@ pub enum NetworkCommand {
     /// Create a cluster network.
     Create(Box<NetworkCreate>),
     /// List overlay networks and this node's local networks.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -52,7 +52,7 @@ pub enum NetworkCommand {
         filter: Vec<(String, String)>,
     },
     /// Remove one or more networks.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Network IDs or names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::networks))]

@@ -14,7 +14,7 @@ use crate::parse;
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// List nodes.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -77,7 +77,7 @@ pub enum NodeCommand {
         nodes: Vec<String>,
     },
     /// Permanently remove one or more nodes from the cluster.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Node IDs or names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::nodes))]

@@ -32,7 +32,7 @@ pub enum PeerCommand {
         exports: PeerExports,
     },
     /// List the peers and the unused tokens.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -61,7 +61,7 @@ pub enum PeerCommand {
         no_exports: bool,
     },
     /// Remove peers and their unused tokens, and close their connections.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Datacenter names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::peers))]

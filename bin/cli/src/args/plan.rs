@@ -1,4 +1,4 @@
-//! Arguments of `shoal plan` and `shoal apply`.
+//! Arguments of `shoal simulate`, `--dry-run` and `shoal apply`.
 
 use std::path::PathBuf;
 
@@ -48,10 +48,10 @@ pub struct PlanFlags {
 #[derive(Debug, Subcommand)]
 pub enum PlanCommand {
     /// Preview a change to services.
-    #[command(subcommand)]
+    #[command(subcommand, hide = true)]
     Service(PlanServiceCommand),
     /// Preview a change to stacks.
-    #[command(subcommand)]
+    #[command(subcommand, hide = true)]
     Stack(PlanStackCommand),
     /// Preview the placement of a cluster container.
     #[command(subcommand)]
@@ -62,6 +62,7 @@ pub enum PlanCommand {
     /// Preview how the current load would scale autoscaled services.
     Load,
     /// Show a saved plan.
+    #[command(hide = true)]
     Show {
         /// Plan file.
         file: PathBuf,
@@ -150,7 +151,7 @@ pub struct NodeNames {
 /// Flags of `apply`.
 #[derive(Debug, Clone, Args)]
 pub struct ApplyArgs {
-    /// Plan file written by `shoal plan --out`.
+    /// Plan file written by `--dry-run --out`.
     pub file: PathBuf,
     /// Wait options.
     #[command(flatten)]

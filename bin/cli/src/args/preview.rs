@@ -18,7 +18,7 @@ pub enum PreviewCommand {
         stack: String,
     },
     /// List previews with their addresses.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Only list the previews of this stack.
         #[arg(add = ArgValueCandidates::new(completion::stacks))]
@@ -28,7 +28,7 @@ pub enum PreviewCommand {
         list: ListArgs,
     },
     /// Remove previews before they expire, and delete their volumes.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Stack of which the previews are copies.
         #[arg(add = ArgValueCandidates::new(completion::stacks))]

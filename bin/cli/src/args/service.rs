@@ -15,7 +15,7 @@ pub enum ServiceCommand {
     /// Create a service.
     Create(Box<CreateArgs>),
     /// List services.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Filter services, such as name=web, label=KEY=VALUE or mode=global (repeatable).
         #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse::pair)]
@@ -34,6 +34,7 @@ pub enum ServiceCommand {
         ps: PsArgs,
     },
     /// Fetch the logs of a service or task.
+    #[command(hide = true)]
     Logs(LogsArgs),
     /// Display detailed information on one or more services.
     Inspect {
@@ -82,6 +83,7 @@ pub enum ServiceCommand {
     },
     /// Continue a rollout that is waiting for approval: start more canaries or switch traffic to
     /// the new tasks.
+    #[command(name = "approve", alias = "promote")]
     Promote {
         /// Service ID or name.
         #[arg(add = ArgValueCandidates::new(completion::services))]
@@ -106,7 +108,7 @@ pub enum ServiceCommand {
         converge: ConvergeArgs,
     },
     /// Remove one or more services.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Service IDs or names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::services))]

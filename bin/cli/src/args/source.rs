@@ -13,10 +13,10 @@ use crate::output::Format;
 #[derive(Debug, Subcommand)]
 pub enum SourceCommand {
     /// Make a stack follow a Git branch. Repeat the command to replace all of its settings.
-    #[command(visible_alias = "create")]
+    #[command(alias = "create")]
     Add(Box<SourceAdd>),
     /// List the sources with their commits, last polls and errors.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -37,7 +37,7 @@ pub enum SourceCommand {
         name: String,
     },
     /// Remove sources and their credentials. The stacks keep running.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Source names. A stack's name includes the source of its previews.
         #[arg(required = true, value_name = "NAME")]
@@ -127,7 +127,7 @@ pub struct SourceProject {
     #[arg(long, value_name = "PATH=files|empty")]
     pub path: Vec<String>,
     /// Remove services that are no longer in the project. Their volumes are kept.
-    #[arg(long, visible_alias = "remove-orphans")]
+    #[arg(long, alias = "remove-orphans")]
     pub prune: bool,
 }
 

@@ -12,7 +12,7 @@ use crate::completion;
 #[derive(Debug, Subcommand)]
 pub enum StackCommand {
     /// Create or update a stack as one release. Unchanged services are left alone.
-    #[command(visible_alias = "up")]
+    #[command(alias = "up")]
     Deploy(Box<StackDeploy>),
     /// List the releases of a stack, or show the steps and changes of one.
     History {
@@ -51,7 +51,7 @@ pub enum StackCommand {
         files: ProjectArgs,
     },
     /// List stacks.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -76,6 +76,7 @@ pub enum StackCommand {
         ps: PsArgs,
     },
     /// Fetch the logs of all services in a stack.
+    #[command(hide = true)]
     Logs {
         /// Stack name.
         #[arg(add = ArgValueCandidates::new(completion::stacks))]
@@ -85,7 +86,7 @@ pub enum StackCommand {
         options: LogOptions,
     },
     /// Remove one or more stacks with their networks, secrets and configs. Volumes are kept by default.
-    #[command(visible_aliases = ["remove", "down"])]
+    #[command(aliases = ["remove", "down"])]
     Rm {
         /// Stack names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::stacks))]

@@ -1,4 +1,4 @@
-//! Arguments of `shoal swarm`.
+//! Arguments of the `shoal cluster` commands that Docker has under `swarm`.
 
 use std::path::PathBuf;
 
@@ -7,10 +7,10 @@ use clap::{Args, Subcommand, ValueEnum};
 use crate::output::Format;
 use crate::parse;
 
-/// Subcommands of `swarm`.
+/// Subcommands of `cluster` for membership, settings and keys.
 #[derive(Debug, Subcommand)]
 pub enum SwarmCommand {
-    /// Initialize a cluster on this node.
+    /// Start a cluster on this node, after installing Shoal by hand.
     Init(Box<InitArgs>),
     /// Join a cluster as a worker or manager, depending on the token.
     Join(JoinArgs),

@@ -14,7 +14,7 @@ use crate::output::Format;
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// List the named volumes of all nodes.
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// Output options.
         #[command(flatten)]
@@ -40,7 +40,7 @@ pub enum VolumeCommand {
     /// Delete volumes and their replicas on all nodes. Backups are kept.
     ///
     /// It lists the data, and asks first. No service may mount the volumes.
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Volume names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::volumes))]
@@ -97,7 +97,8 @@ pub enum VolumeCommand {
     /// Start a volume's services on a replica, after the volume's node was lost.
     ///
     /// The writes since the replica's last update are lost. If the old node returns, it keeps its
-    /// data under another name. Volumes that the same tasks mount are promoted together.
+    /// data under another name. Volumes that the same tasks mount fail over together.
+    #[command(name = "failover", alias = "promote")]
     Promote(VolumePromote),
     /// Back up a volume to the backup destination now.
     Backup {
@@ -222,7 +223,7 @@ pub struct VolumeDrill {
     pub converge: ConvergeArgs,
 }
 
-/// Flags of `volume promote`.
+/// Flags of `volume failover`.
 #[derive(Debug, Args)]
 pub struct VolumePromote {
     /// Volume name.
@@ -231,7 +232,7 @@ pub struct VolumePromote {
     /// ID or name of the replica's node [default: the one with the newest replica].
     #[arg(add = ArgValueCandidates::new(completion::nodes))]
     pub node: Option<String>,
-    /// Promote even if the volume's own node has the current data, or the replica is not consistent.
+    /// Fail over even if the volume's own node has the current data, or the replica is not consistent.
     #[arg(long, short)]
     pub force: bool,
     /// Do not ask for confirmation.

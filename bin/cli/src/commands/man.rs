@@ -3,15 +3,14 @@
 use std::io;
 use std::path::Path;
 
-use clap::CommandFactory as _;
 use clap_mangen::Man;
 
-use crate::args::Cli;
+use crate::args;
 
 /// Writes man pages for `shoal`, each subcommand and the daemon. The daemon's page is named
 /// `shoal-node`, after its systemd service, because another program already has the page `node`.
 pub(crate) fn write(dir: &Path) -> io::Result<()> {
-    clap_mangen::generate_to(Cli::command(), dir.join("man1"))?;
+    clap_mangen::generate_to(args::command(), dir.join("man1"))?;
     let mut page = Vec::new();
     Man::new(shoal_config::command()).title("shoal-node").section("8").render(&mut page)?;
     std::fs::write(dir.join("man8/shoal-node.8"), page)

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use super::json::put;
 use super::{create, environment, update};
 use crate::args::{
-    Cli, CliCommand, CreateArgs, NetworkCommand, NodeCommand, ServiceCommand, SwarmCommand, UpdateArgs,
-    values,
+    Cli, CliCommand, ClusterCommand, CreateArgs, NetworkCommand, NodeCommand, ServiceCommand, SwarmCommand,
+    UpdateArgs, values,
 };
 
 fn subcommand(line: &str) -> CliCommand {
@@ -333,7 +333,7 @@ fn env_flags_override_env_files() {
 
 #[test]
 fn swarm_init_and_join_match_golden_requests() {
-    let CliCommand::Swarm(SwarmCommand::Init(flags)) =
+    let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Init(flags))) =
         subcommand("shoal swarm init --advertise-addr 10.0.0.1 --cert-expiry 48h --task-history-limit 2")
     else {
         panic!("init")
@@ -343,7 +343,7 @@ fn swarm_init_and_join_match_golden_requests() {
         "Spec": {"CAConfig": {"NodeCertExpiry": 172_800_000_000_000_i64}, "Orchestration": {"TaskHistoryRetentionLimit": 2}},
     });
     assert_eq!(crate::commands::swarm::init_body(&flags), golden);
-    let CliCommand::Swarm(SwarmCommand::Init(flags)) = subcommand(
+    let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Init(flags))) = subcommand(
         "shoal swarm init --default-addr-pool 10.1.0.0/16 --default-addr-pool 10.2.0.0/16 --default-addr-pool-mask-length 26",
     ) else {
         panic!("init")
@@ -353,7 +353,7 @@ fn swarm_init_and_join_match_golden_requests() {
         (&body["DefaultAddrPool"], &body["SubnetSize"]),
         (&json!(["10.1.0.0/16", "10.2.0.0/16"]), &json!(26))
     );
-    let CliCommand::Swarm(SwarmCommand::Join(flags)) =
+    let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Join(flags))) =
         subcommand("shoal swarm join --token T --availability drain 10.0.0.1:2377 10.0.0.2:2377")
     else {
         panic!("join")
@@ -377,7 +377,7 @@ fn failure_delay_and_drain_deadline_flags_set_labels() {
 
     let mut spec = json!({});
     for (delay, labels) in [("never", json!({"shoal.failure.delay": "never"})), ("default", json!({}))] {
-        let CliCommand::Swarm(SwarmCommand::Update(flags)) =
+        let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Update(flags))) =
             subcommand(&format!("shoal swarm update --failure-delay {delay}"))
         else {
             panic!("swarm update")

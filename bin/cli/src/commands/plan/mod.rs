@@ -1,5 +1,5 @@
-//! `shoal plan` and `shoal apply`. A plan runs the normal command with a dry-run client; see
-//! [`Planning`].
+//! `--dry-run`, `shoal simulate` and `shoal apply`. A plan runs the normal command with a dry-run
+//! client; see [`Planning`].
 
 pub(super) mod render;
 
@@ -25,7 +25,7 @@ use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::progress::{Goal, ReleaseWatch, is_scheduled, watch_all};
 
-/// Runs `shoal plan`, which previews a change.
+/// Previews a change.
 pub(crate) async fn run(client: &Client, args: PlanArgs) -> Outcome {
     match run_plan(client, args.subcommand, &args.flags).await {
         Ok(true) if args.flags.detailed_exitcode => Err(CliError::Exited(2)),
@@ -165,11 +165,11 @@ fn read(file: &Path) -> Outcome<Plan> {
         .and_then(|open| open.take(shoal_api_types::v1::PLAN_BYTES_MAX as u64).read_to_end(&mut bytes));
     read.map_err(|error| failed(error.to_string()))?;
     let plan: Plan = serde_json::from_slice(&bytes).map_err(|error| {
-        failed(format!("invalid plan: expected a file written by `shoal plan --out`: {error}"))
+        failed(format!("invalid plan: expected a file written by `--dry-run --out`: {error}"))
     })?;
     if plan.format.as_deref().is_none_or(str::is_empty) {
         return Err(failed(
-            "invalid plan: expected a file written by `shoal plan --out`: Format is missing".into(),
+            "invalid plan: expected a file written by `--dry-run --out`: Format is missing".into(),
         ));
     }
     Ok(plan)
