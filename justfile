@@ -58,9 +58,9 @@ deny:
 # Start a cluster on this machine. Stop it with `just down`.
 up *ARGS:
     cargo build --profile demo --locked
-    ./target/demo/shoal up {{ARGS}}
+    ./target/demo/shoal demo up {{ARGS}}
 down *ARGS:
-    ./target/demo/shoal down {{ARGS}}
+    ./target/demo/shoal demo down {{ARGS}}
 
 # Run the default or the given CI stages: `just ci --list`, `just ci format clippy tests`.
 ci *STAGES:

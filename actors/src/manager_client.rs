@@ -19,7 +19,7 @@ pub(crate) const TOTAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The response to a node for which [`shoal_state::store::State::is_suspended`] is true.
 pub(crate) const SUSPENDED: &str =
-    "this node has not recovered from a restore yet: run `shoal backup status`";
+    "this node has not recovered from a restore yet: run `shoal cluster backup status`";
 
 /// A client for requests that any manager can handle. Cheap to clone.
 #[derive(Clone)]

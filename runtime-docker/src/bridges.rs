@@ -336,7 +336,7 @@ async fn find_network(docker: &Docker, network: &NetworkInfo) -> Result<Lookup, 
         Some(None) if named.as_ref().is_some_and(|found| found.scope.as_deref() == Some("swarm")) => {
             return Err(ControllerError::Unavailable(format!(
                 "the Docker Swarm on this host also has a network named {plain:?}: move it with \
-                 `shoal migrate`, or use a different name for the cluster network"
+                 `shoal import-swarm`, or use a different name for the cluster network"
             )));
         }
         Some(None) => {

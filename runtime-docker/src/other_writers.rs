@@ -16,7 +16,7 @@ use crate::labels;
 
 /// Checks that no running task of another node has a writable mount of a volume that `task` writes
 /// to. Shoal containers that were created after `started_at` are ignored: they belong to a running
-/// node that shares the engine, as in `shoal up`.
+/// node that shares the engine, as in `shoal demo up`.
 ///
 /// # Errors
 /// Returns [`ControllerError::Unavailable`], so that the task waits instead of failing.
@@ -64,7 +64,7 @@ fn conflict(
         if !swarm_node.is_empty() && label(container, labels::NODE_ID) == swarm_node {
             return Some(format!(
                 "service {} of the Docker Swarm on this host is writing to volume {volume}: stop it, or \
-                 move it with `shoal migrate`",
+                 move it with `shoal import-swarm`",
                 label(container, labels::SERVICE_NAME)
             ));
         }

@@ -77,7 +77,7 @@ replica() {
 
 open_firewall() {
   ufw allow 9323/tcp >/dev/null
-  expect 'shoal backup key' shoal doctor
+  expect 'shoal cluster backup key' shoal doctor
   shoal backup key >/dev/null
   eventually shoal doctor --strict
 }

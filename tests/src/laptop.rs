@@ -94,7 +94,7 @@ impl<'lab> Checkout<'lab> {
         self.0.0
     }
 
-    /// Connects `shoal` to the cluster as a new deployer, with these flags of `shoal user add`.
+    /// Connects `shoal` to the cluster as a new deployer, with these flags of `shoal user create`.
     pub fn log_in(self, cluster: &Cluster<'_>, flags: &str) -> Result<()> {
         let script = format!(
             "export SHOAL_HOST=unix://{}; shoal remote enable

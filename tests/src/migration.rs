@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, Peer};
 use crate::lab::{self, DOCKER_TIMEOUT, Lab, binary};
 use crate::sh;
 
-/// Timeout for `shoal migrate`, which is longer than the command's own.
+/// Timeout for `shoal import-swarm`, which is longer than the command's own.
 const MIGRATE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Forms both clusters with `h1` as their manager, and returns the Shoal cluster.
@@ -48,7 +48,7 @@ pub fn deploy(lab: &Lab, stack: &str, yaml: &str) -> Result<()> {
     swarm(lab, &format!("stack deploy --resolve-image never --compose-file {path} {stack}")).map(drop)
 }
 
-/// Returns a `shoal migrate` command. `args` is split at spaces.
+/// Returns a `shoal import-swarm` command. `args` is split at spaces.
 pub fn command(lab: &Lab, args: &str) -> Result<Command> {
     let (host, mut command) = (lab.host(1), sh::command(binary("shoal")?));
     command.arg(format!("--host=unix://{}", host.node_socket().display()));
@@ -57,12 +57,12 @@ pub fn command(lab: &Lab, args: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs `shoal migrate` and returns its output, whatever the exit code.
+/// Runs `shoal import-swarm` and returns its output, whatever the exit code.
 pub fn try_migrate(lab: &Lab, args: &str) -> Result<sh::Output> {
-    sh::run(&mut command(lab, args)?, MIGRATE_TIMEOUT).context("failed to run `shoal migrate`")
+    sh::run(&mut command(lab, args)?, MIGRATE_TIMEOUT).context("failed to run `shoal import-swarm`")
 }
 
-/// Runs `shoal migrate --yes`, which must succeed, and returns its output.
+/// Runs `shoal import-swarm --yes`, which must succeed, and returns its output.
 pub fn migrate(lab: &Lab, args: &str) -> Result<String> {
     let output = try_migrate(lab, &format!("--yes {args}"))?;
     ensure!(output.ok(), "shoal migrate {args} exited with {:?}:\n{}", output.code, output.text());

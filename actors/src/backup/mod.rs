@@ -23,7 +23,7 @@ use shoal_state::store::State;
 
 use crate::error::ApiError;
 
-const NO_KEY: &str = "the cluster has no backup key: run `shoal backup key` and store the key";
+const NO_KEY: &str = "the cluster has no backup key: run `shoal cluster backup key` and store the key";
 
 /// The settings of a manager's backups.
 #[derive(Clone)]

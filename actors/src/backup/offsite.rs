@@ -41,7 +41,7 @@ const READ_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OffsiteError {
-    #[error("the cluster has no backup destination: run `shoal backup destination set`")]
+    #[error("the cluster has no backup destination: run `shoal cluster backup destination set`")]
     NoDestination,
     #[error(transparent)]
     Repository(#[from] RepositoryError),

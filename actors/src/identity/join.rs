@@ -32,7 +32,7 @@ pub enum JoinError {
     /// The token was issued for a different root CA than the manager's.
     #[error(
         "the CA of {0} does not match the join token: the token belongs to another cluster or \
-         predates a CA rotation (`swarm ca --rotate`); run `swarm join-token` on a manager to get \
+         predates a CA rotation (`cluster ca --rotate`); run `shoal cluster join-token` on a manager to get \
          the current token"
     )]
     WrongCa(SocketAddr),

@@ -38,7 +38,7 @@ const CALLS_MAX: usize = 32;
 /// The size from which a command gets no more records.
 const COMMAND_BYTES: usize = 128 << 10;
 const UNKNOWN_CA: &str = "has a certificate from an unknown CA: if the CA was rotated after the backup, run \
-                          `shoal swarm leave --force` here and restore a newer backup";
+                          `shoal cluster leave --force` here and restore a newer backup";
 
 type Addresses = BTreeMap<NodeId, SocketAddr>;
 

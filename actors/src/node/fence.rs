@@ -81,7 +81,7 @@ impl Member {
         if !is_rival && status.leader.is_some() && called_since >= self.node.0.time_scale.of(RIVAL_MIN) {
             tracing::warn!(
                 epoch,
-                "a restored copy of this cluster is running: stop it, or run `shoal backup follow` to \
+                "a restored copy of this cluster is running: stop it, or run `shoal cluster backup follow` to \
                  switch to it"
             );
             files.save_epoch(RIVAL, epoch).await.map_err(internal)?;
@@ -118,7 +118,7 @@ impl Member {
         self.fence.lock().approved = None;
         result.map_err(|_| {
             conflict(
-                "failed to follow a restored cluster: run `shoal backup status` on its manager for \
+                "failed to follow a restored cluster: run `shoal cluster backup status` on its manager for \
                 the reason",
             )
         })?

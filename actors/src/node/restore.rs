@@ -278,7 +278,7 @@ fn check_worker(member: &Member, backup: &State, advertise: Option<&str>) -> Res
     if identity.role == Role::Manager {
         return Err(ApiError::Conflict(
             "this node is a manager and has the cluster's state: if the other managers are lost, run \
-             `shoal swarm init --force-new-cluster`"
+             `shoal cluster init --force-new-cluster`"
                 .into(),
         ));
     }

@@ -1,4 +1,4 @@
-//! Paths in the directory of the local cluster that `shoal up` starts.
+//! Paths in the directory of the local cluster that `shoal demo up` starts.
 
 use std::path::{Path, PathBuf};
 

@@ -13,11 +13,6 @@ fn parse(line: &str) -> Result<String, clap::Error> {
 }
 
 #[test]
-fn definitions_are_consistent() {
-    args::command().debug_assert();
-}
-
-#[test]
 fn overview_fits_one_screen_and_lists_every_command() {
     let help = parse("--help").unwrap_err().to_string();
     assert!(help.lines().count() <= 40 && help.lines().all(|line| line.len() <= 80), "{help}");

@@ -155,7 +155,7 @@ pub(super) fn engine(text: &str) -> Result<Engine, InvalidValue> {
 }
 
 const JOIN_REMEDY: &str =
-    "expected TOKEN@ADDR:PORT[,ADDR:PORT…] with the token and address from `shoal swarm join-token`";
+    "expected TOKEN@ADDR:PORT[,ADDR:PORT…] with the token and address from `shoal cluster join-token`";
 
 /// Parses `TOKEN@ADDR:PORT[,…]`. Errors may quote the addresses but never the token.
 pub(super) fn join(text: &str) -> Result<JoinTarget, InvalidValue> {

@@ -65,7 +65,7 @@ pub(crate) async fn log_out(Extension(context): Extension<Arc<Context>>, headers
 }
 
 fn form(visit: &Visit) -> Response {
-    let hint = markup!("Administrators create tokens with {}.", code("shoal user add"));
+    let hint = markup!("Administrators create tokens with {}.", code("shoal user create"));
     let form = Form::new("login", "Log in").field(Field::password("token", "Token").required().hint(hint));
     let mut page = Page::new("Log in");
     let form = page.render_form(visit, form);

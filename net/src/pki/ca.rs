@@ -200,7 +200,7 @@ impl fmt::Debug for JoinToken {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected SWMTKN-1-DIGEST-SECRET, where DIGEST has 50 and SECRET has 25 characters (0-9, a-z): \
-     copy the whole token from `swarm join-token`"
+     copy the whole token from `shoal cluster join-token`"
 )]
 pub struct ParseTokenError;
 

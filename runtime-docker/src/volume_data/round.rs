@@ -196,7 +196,7 @@ fn require_files(volumes: &[Receiving<'_>], points: &[StoredPoint]) -> io::Resul
         if loses_files {
             let name = &receiving.volume.name;
             return Err(conflict(format!(
-                "volume {name} has lost all its files, so its last copy is kept: run `shoal volume promote {name} \
+                "volume {name} has lost all its files, so its last copy is kept: run `shoal volume failover {name} \
                  --force` to go back to it, or add a file to the volume"
             )));
         }

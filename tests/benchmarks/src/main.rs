@@ -73,7 +73,7 @@ enum Benchmark {
     Logs,
     /// Published ports, compared with HAProxy and nginx
     Mesh(mesh::Options),
-    /// Downtime of a stack during `shoal migrate`
+    /// Downtime of a stack during `shoal import-swarm`
     Migrate(migrate::Options),
     /// Overlay network throughput and latency
     Overlay(overlay::Options),

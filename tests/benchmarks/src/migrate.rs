@@ -1,4 +1,4 @@
-//! Measures a stack's downtime during `shoal migrate`, compared with restarting it in Docker Swarm.
+//! Measures a stack's downtime during `shoal import-swarm`, compared with restarting it in Docker Swarm.
 //!
 //! The stack is a web server with a volume, a secret and an overlay network. A client requests its
 //! host port every 10 ms, because Swarm's routing mesh needs IPVS, which lab hosts may lack. The

@@ -30,7 +30,7 @@ impl Cluster<'_> {
             guide.lines().filter_map(|line| line.trim().strip_prefix('h')?.split_once("$ shoal "))
         {
             let printed =
-                output.split_once("shoal swarm join --token ").map(|(_, rest)| rest.split_whitespace());
+                output.split_once("shoal cluster join --token ").map(|(_, rest)| rest.split_whitespace());
             let argument = |word| match word {
                 "cluster.backup" => Some(file.as_str()),
                 "backup.key" => Some(key.as_str()),

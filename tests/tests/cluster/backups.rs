@@ -135,7 +135,7 @@ fn restore_on_new_host(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     cluster.restart(1)?;
     eventually("h1 to refuse", || {
-        ensure_contains(&cluster.shoal(4, &["backup", "status"])?, "shoal backup follow")
+        ensure_contains(&cluster.shoal(4, &["backup", "status"])?, "shoal cluster backup follow")
     })?;
     cluster.shoal(1, &["backup", "follow"])?;
     await_recovery(&cluster, 4)?;
@@ -150,7 +150,7 @@ fn restore_in_place(lab: &mut Lab, peer: Peer) -> Result<()> {
     let mut cluster = Cluster::new(lab, peer);
     cluster.lab.host_mut(1).start_node(&["--backup-interval", "1s", "--backup-keep", "2"])?;
     cluster.init(1)?;
-    ensure_contains(&cluster.try_shoal(1, &["backup", "create"])?.text(), "shoal backup key")?;
+    ensure_contains(&cluster.try_shoal(1, &["backup", "create"])?.text(), "shoal cluster backup key")?;
     cluster.create(1, "db", 1, &DATA)?;
     cluster.await_tasks("db", 1)?;
     let (backup, before) = (Backup::take(&cluster)?, containers(&cluster)?);

@@ -1,6 +1,6 @@
 //! Runs the shell blocks of the quick start and the guides.
 //!
-//! The blocks of a page run in one shell, with their own home directory and `shoal up` cluster. The
+//! The blocks of a page run in one shell, with their own home directory and `shoal demo up` cluster. The
 //! lab's hosts work on different pages in parallel.
 
 use std::collections::BTreeSet;
@@ -34,7 +34,7 @@ const PAGE_MAX: Duration = Duration::from_secs(600);
 const QUICK_START_SETUP: &str = r#"cargo() { [ "$*" = "build --profile demo" ]; }"#;
 /// Setup for the guides, which assume a running cluster.
 const GUIDE_SETUP: &str = r#"PATH=$PWD/target/demo:$PATH
-    shoal up --no-demo
+    shoal demo up --no-demo
     export SHOAL_HOST=unix://$HOME/.local/state/shoal/node1/shoal.sock"#;
 /// Setup for the tutorial, whose base images cannot be pulled.
 const TUTORIAL_SETUP: &str = include_str!("deploy/guestbook-images.sh");
@@ -58,7 +58,7 @@ impl Page {
     fn cost(&self) -> usize {
         let count =
             |commands: &[&str]| commands.iter().map(|it| self.script.matches(it).count()).sum::<usize>();
-        count(&["create"]) + 2 * count(&["shoal up", "update", "rollback", "promote", "deploy"])
+        count(&["create"]) + 2 * count(&["shoal demo up", "update", "rollback", "promote", "deploy"])
     }
 
     fn run(&self, host: &Host) -> Result<()> {
@@ -78,7 +78,7 @@ impl Page {
             &home,
             &format!("{setup}\nPS4='+ ${{SECONDS}}s, line $LINENO: '; set -x; . ./page.sh"),
         );
-        let cleanup = shell(host, &home, "target/demo/shoal down");
+        let cleanup = shell(host, &home, "target/demo/shoal demo down");
         println!("{}: {:.0?}", self.path.display(), started.elapsed());
         result.and(cleanup).with_context(|| {
             let log = fs::read_to_string(home.join("output.log")).unwrap_or_default();
@@ -130,7 +130,7 @@ fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
     ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
     let directories = secret_directories(lab.host(1))?;
     let left: Vec<_> = directories.difference(&directories_before).collect();
-    ensure!(left.is_empty(), "`shoal down` did not remove {left:?}");
+    ensure!(left.is_empty(), "`shoal demo down` did not remove {left:?}");
     Ok(())
 }
 

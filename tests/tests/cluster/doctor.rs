@@ -64,7 +64,7 @@ fn faketime() -> Result<String> {
 fn network_faults(lab: &mut Lab, peer: Peer) -> Result<()> {
     let (library, wrapper) = (faketime()?, lab.host(4).dir().join("node-with-wrong-clock"));
     let mut cluster = Cluster::form(lab, peer, 1, 2)?;
-    await_problem(&cluster, 1, &["--local"], "self warning backups", "shoal backup key")?;
+    await_problem(&cluster, 1, &["--local"], "self warning backups", "shoal cluster backup key")?;
     cluster.shoal(1, &["backup", "key"])?;
     eventually("a healthy cluster", || {
         let problems = problems(&cluster, 1, &[])?;

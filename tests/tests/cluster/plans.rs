@@ -1,4 +1,4 @@
-//! Checks that the predictions of dry runs (`shoal plan`) match the results of applying them.
+//! Checks that the predictions of dry runs match the results of applying them.
 
 use std::collections::BTreeMap;
 

@@ -54,7 +54,7 @@ fn unsupported_fields(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&cluster.docker_fails(1, &network)?, "Ingress")?;
     let privileged = ["--container-label", "shoal.privileged=true", "busybox:latest"];
     let privileged = cluster.docker_fails(1, &[&create[..], &privileged].concat())?;
-    ensure_contains(&privileged, "shoal swarm update --allow privileged")?;
+    ensure_contains(&privileged, "shoal cluster update --allow privileged")?;
     let constraint = cluster
         .docker_fails(1, &[&create[..], &["--constraint", "node.colour==red", "busybox:latest"]].concat())?;
     ensure_contains(&constraint, "node.colour")?;

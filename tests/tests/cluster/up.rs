@@ -1,4 +1,4 @@
-//! Tests the local demo cluster of `shoal up` and `shoal down`.
+//! Tests the local demo cluster of `shoal demo up` and `shoal demo down`.
 
 use std::net::UdpSocket;
 use std::path::PathBuf;
@@ -44,7 +44,7 @@ fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
     for expected in ["The cluster is ready with 3 managers.", "4/4", " 8080->8080/tcp", "Stop "] {
         ensure_contains(&output, expected)?;
     }
-    // `shoal up` must print a demo response for each address, and each address must serve one.
+    // `shoal demo up` must print a demo response for each address, and each address must serve one.
     for address in ADDRESSES {
         let line = output.lines().find(|line| line.contains(&format!("http://{address}:8080 ")));
         ensure!(line.is_some_and(|line| line.contains(" demo.")), "no response from {address}: {output}");
@@ -58,12 +58,12 @@ fn up_and_down(lab: &mut Lab, _: Peer) -> Result<()> {
     down(host, &before)
 }
 
-/// Runs `shoal down`, and checks that the host has nothing but the traces in `before`.
+/// Runs `shoal demo down`, and checks that the host has nothing but the traces in `before`.
 fn down(host: &Host, before: &str) -> Result<()> {
     ensure!(!leftovers(host, before)?.is_empty(), "the cluster did not change the host");
     let output = shoal(host, &["down"])?;
     let left = leftovers(host, before)?;
-    ensure!(left.is_empty(), "`shoal down` has left {left:#?}: {output}");
+    ensure!(left.is_empty(), "`shoal demo down` has left {left:#?}: {output}");
     ensure!(!dir(host).exists(), "the demo's directory was not removed");
     Ok(())
 }

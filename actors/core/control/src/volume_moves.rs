@@ -68,7 +68,7 @@ pub enum MoveError {
     Unsuitable { volume: String, node: String, why: String },
     #[error("no other node can take volume {0}: `shoal volume move {0} NODE` shows the reason for a node")]
     NoTarget(String),
-    #[error("service {0} is held after a restore: see `shoal backup status`")]
+    #[error("service {0} is held after a restore: see `shoal cluster backup status`")]
     Held(String),
     #[error("the pins or mounts of the volumes changed during the move")]
     Changed,

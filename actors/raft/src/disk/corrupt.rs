@@ -18,7 +18,7 @@ pub const IDENTITY_REMEDY: &str = "to recover, restore the file from a backup of
 /// forget votes and entries that it has acknowledged.
 pub const RAFT_REMEDY: &str = "to recover, move the data directory aside and join the cluster again; \
     if no other manager is left, move raft and identity out of the data directory and run \
-    `shoal backup restore` (see docs/operations/troubleshooting.md)";
+    `shoal cluster backup restore` (see docs/operations/troubleshooting.md)";
 
 /// Renames a corrupt cache so that a new one can be created.
 ///

@@ -31,7 +31,7 @@ use crate::types::{LogId, RaftNode, SnapshotMeta, StoredMembership, Vote};
 /// The reason that a backup or checkpoint cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    #[error("invalid backup: expected a file from `shoal backup create` or the backup directory")]
+    #[error("invalid backup: expected a file from `shoal cluster backup create` or the backup directory")]
     NotBackup,
     #[error(
         "failed to decrypt the backup: wrong backup key, or a damaged header; use the key that was \

@@ -27,7 +27,7 @@ object! {
         grants: Vec<String>,
         /// Addresses of nodes that the source itself may reach, as `ADDRESS[@PORT]`.
         outbound: Vec<String>,
-        /// The configuration of `shoal source run`, which is stored as a secret.
+        /// The configuration of `source run`, which is stored as a secret.
         config: String,
         /// The image with the CLI. Defaults to that of the source that is replaced.
         image: SourceImage,

@@ -113,7 +113,7 @@ impl Authenticator {
             (.., Caller::Unverified(Some(certificate))) => Credential::Certificate(*certificate),
             (.., Caller::Unverified(None)) => {
                 return Err(HttpError::unauthorized(
-                    "authentication required: use a user's client certificate or token (see `shoal user add`)",
+                    "authentication required: use a user's client certificate or token (see `shoal user create`)",
                 ));
             }
             (.., caller) => return Ok(caller.clone()),

@@ -170,7 +170,7 @@ pub(crate) fn root_warnings(state: &State) -> Vec<String> {
     if let Some(since) = state.root_key_exposed().filter(|_| !runs && !is_automatic) {
         let since = clock::text(since);
         warnings.push(format!(
-            "a node that was a manager until {since} knows the root CA key: run `shoal swarm ca \
+            "a node that was a manager until {since} knows the root CA key: run `shoal cluster ca \
              --rotate` to replace the key"
         ));
     }
@@ -178,7 +178,7 @@ pub(crate) fn root_warnings(state: &State) -> Vec<String> {
         let since = clock::text(since);
         warnings.push(format!(
             "a node that was a manager until {since} knows the backup key, which opens all later \
-             backups: run `shoal backup key --rotate`, and store the new key"
+             backups: run `shoal cluster backup key --rotate`, and store the new key"
         ));
     }
     warnings

@@ -1,6 +1,6 @@
 //! Sends requests to the cluster's Docker engines, ordered from most to least trusted.
 //!
-//! Nodes can share an engine, as they do in `shoal up`. Such an engine must be asked only once.
+//! Nodes can share an engine, as they do in `shoal demo up`. Such an engine must be asked only once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -37,7 +37,7 @@ async fn swarm_networks(context: &Context) -> Vec<types::Network> {
 /// Returns the error for a network name that the Swarm uses.
 pub(crate) fn network_name_error(name: &str) -> HttpError {
     HttpError::conflict(format!(
-        "network {name} belongs to the Docker Swarm on this host: move it with `shoal migrate`, remove it \
+        "network {name} belongs to the Docker Swarm on this host: move it with `shoal import-swarm`, remove it \
          from the Swarm, or use another name"
     ))
 }
@@ -48,7 +48,7 @@ pub(crate) async fn check_service(
     spec: &types::ServiceSpec,
     before: Option<&ServiceSpec>,
 ) -> Result<(), HttpError> {
-    // `shoal migrate` validates its services while the Swarm still runs them.
+    // `shoal import-swarm` validates its services while the Swarm still runs them.
     if MIGRATE_RUN.is_set(spec.labels()) {
         return Ok(());
     }
@@ -90,7 +90,7 @@ fn check_against(
         let other = service.name();
         if name == Some(other) {
             return Err(HttpError::conflict(format!(
-                "service {other} already runs in the Docker Swarm on this host: move it with `shoal migrate`, \
+                "service {other} already runs in the Docker Swarm on this host: move it with `shoal import-swarm`, \
                  remove it from the Swarm, or use another name"
             )));
         }
@@ -98,7 +98,7 @@ fn check_against(
         if let Some((number, protocol)) = published.iter().find(|port| ports.contains(port)) {
             return Err(HttpError::conflict(format!(
                 "port '{number}' ({protocol}) is published by service {other} of the Docker Swarm on this \
-                 host: move it with `shoal migrate`, or use another port"
+                 host: move it with `shoal import-swarm`, or use another port"
             )));
         }
     }

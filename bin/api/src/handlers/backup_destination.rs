@@ -27,8 +27,11 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const VERIFY_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 pub(super) fn require_offsite(state: &State) -> Result<&Offsite, HttpError> {
-    let missing =
-        || HttpError::conflict("the cluster has no backup destination: run `shoal backup destination set`");
+    let missing = || {
+        HttpError::conflict(
+            "the cluster has no backup destination: run `shoal cluster backup destination set`",
+        )
+    };
     state.protection().offsite.as_deref().ok_or_else(missing)
 }
 
@@ -96,7 +99,7 @@ pub(crate) async fn set(
     let known = state.protection().offsite.as_ref().filter(|it| it.destination.url == destination.url);
     let key = known.map(|offsite| &offsite.key).or_else(|| state.backup_key()).cloned().ok_or_else(|| {
         HttpError::conflict(
-            "the cluster has no backup key: run `shoal backup key`, and store the key outside the cluster",
+            "the cluster has no backup key: run `shoal cluster backup key`, and store the key outside the cluster",
         )
     })?;
     context.api.check_destination(destination.clone(), key.clone()).await?;

@@ -244,7 +244,7 @@ fn status_json(context: &Context, state: &State) -> v1::RestoreStatus {
                 id,
                 format!(
                     "runs unknown containers ({count}): check them with `docker ps`, then remove them with \
-                     `shoal backup resume --node {}`, which keeps their volumes",
+                     `shoal cluster backup resume --node {}`, which keeps their volumes",
                     node_name(state, id)
                 ),
             ),
@@ -276,7 +276,7 @@ fn status_json(context: &Context, state: &State) -> v1::RestoreStatus {
         Some(v1::Unrecovered { id: service.id.to_string(), name: service.spec.name.clone(), reason })
     });
     let unverified = "no node knows the changes after the backup, so users, tokens and nodes that were \
-        removed since then have access again: check `shoal user ls`, `shoal token ls` and `shoal node ls`";
+        removed since then have access again: check `shoal user ls`, `shoal consul-token ls` and `shoal node ls`";
     v1::RestoreStatus {
         missing_managers: missing.into_iter().map(|id| node_name(state, *id).to_owned()).collect(),
         waiting_services: waiting.collect(),

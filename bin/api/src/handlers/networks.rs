@@ -117,7 +117,7 @@ async fn check_name_on_engine(context: &Context, spec: &NetworkSpec) -> Result<(
         return Ok(());
     };
     if network["Scope"] == SCOPE {
-        // `shoal migrate` validates its networks in a dry run, while the Swarm still has them.
+        // `shoal import-swarm` validates its networks in a dry run, while the Swarm still has them.
         let is_migrating = context.dry_run.is_some() && MIGRATE_RUN.is_set(&spec.labels);
         return if is_migrating { Ok(()) } else { Err(swarm_conflicts::network_name_error(name)) };
     }

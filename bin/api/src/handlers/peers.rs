@@ -68,7 +68,7 @@ pub(crate) async fn create_token(
     if !is_datacenter_name(&name) {
         return Err(HttpError::invalid(format!(
             "invalid datacenter name {name:?}: expected the other cluster's name, which is set with \
-             `shoal swarm update --datacenter`"
+             `shoal cluster update --datacenter`"
         )));
     }
     let token = Profile::of(&state).and_then(|profile| PeerToken::generate(datacenter, &profile));

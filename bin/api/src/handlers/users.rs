@@ -308,7 +308,7 @@ pub(super) fn find_changeable<'a>(state: &'a State, name: &str) -> Result<(&'a U
     let is_restored = state.recovery().is_some_and(|recovery| token.created_at < recovery.restored_at);
     if is_restored && state.awaited_nodes().any(|(_, awaited)| awaited == Awaited::Report) {
         return Err(HttpError::conflict(format!(
-            "failed to change user {name}: not all nodes have reported since the restore; see `shoal backup \
+            "failed to change user {name}: not all nodes have reported since the restore; see `shoal cluster backup \
              status`, or remove the user and add it again"
         )));
     }

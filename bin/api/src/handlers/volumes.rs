@@ -155,7 +155,7 @@ pub(crate) async fn remove(
         return Ok(response);
     }
     context.api.volume_removed(name, copy);
-    // The nodes of `shoal up` share one engine.
+    // The nodes of `shoal demo up` share one engine.
     if let (Ok(state), Some(own)) = (context.api.state(), context.api.local().node_id) {
         let others =
             state.nodes().map(|node| node.id).filter(|id| *id != own && shares_engine(context, own, *id));

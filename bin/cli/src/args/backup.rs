@@ -1,4 +1,4 @@
-//! Arguments of `shoal backup`.
+//! Arguments of `shoal cluster backup`.
 
 use std::path::PathBuf;
 

@@ -62,7 +62,7 @@ pub struct SetupArgs {
     /// one that receives the SSH connection].
     #[arg(long, value_name = "NAME")]
     pub advertise_interface: Option<String>,
-    /// Accept hosts that are in a Docker Swarm, for example to run `shoal migrate` afterwards.
+    /// Accept hosts that are in a Docker Swarm, for example to run `shoal import-swarm` afterwards.
     #[arg(long)]
     pub allow_swarm: bool,
     /// Leave /var/run/docker.sock to the engine. By default, Shoal serves it on hosts that are not in

@@ -1,4 +1,4 @@
-//! Arguments of `shoal container` and `shoal plan container`.
+//! Arguments of `shoal container` and `shoal simulate container`.
 
 use std::path::PathBuf;
 

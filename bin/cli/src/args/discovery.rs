@@ -1,4 +1,4 @@
-//! Arguments of `shoal token`, `shoal kv` and `shoal catalog`.
+//! Arguments of `shoal consul-token`, `shoal kv` and `shoal catalog`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

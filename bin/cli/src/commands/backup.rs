@@ -1,4 +1,4 @@
-//! The `shoal backup` commands.
+//! The `shoal cluster backup` commands.
 
 use std::fs::File;
 use std::io::{self, Read, Write as _};
@@ -77,8 +77,9 @@ pub(crate) async fn run(client: &Client, subcommand: BackupCommand) -> Outcome {
                 Some(name) => Some(name),
                 None => client.call(ListBackups {}).await?.backups.into_iter().next().map(|it| it.name),
             };
-            let name = name
-                .ok_or_else(|| CliError::failed("this manager has no backups: run `shoal backup create`"))?;
+            let name = name.ok_or_else(|| {
+                CliError::failed("this manager has no backups: run `shoal cluster backup create`")
+            })?;
             download(client, &name, &output).await?;
             output::print(&name);
         }
@@ -129,7 +130,7 @@ async fn restore(
     output::print(&format!("This node is now the manager of {}.", describe(&contents)));
     print_status!("The join tokens have changed. {NOT_RESTORED}");
     if contents.autolock {
-        print_status!("The unlock key is the one in the backup: run `shoal swarm unlock-key` now.");
+        print_status!("The unlock key is the one in the backup: run `shoal cluster unlock-key` now.");
     }
     if let Ok(destination) = backup_destination::configured(client).await {
         backup_destination::warn_read_only(&destination);
@@ -140,7 +141,7 @@ async fn restore(
     print_status!("Waiting for the nodes and services...");
     if wait_for(client, RECOVERY_TIMEOUT, |status| !status.in_progress).await?.in_progress {
         return Err(CliError::NotConverged(
-            "timed out waiting for the nodes: run `shoal backup status`".into(),
+            "timed out waiting for the nodes: run `shoal cluster backup status`".into(),
         ));
     }
     // The user has to bring those managers back, and the services may depend on them.
@@ -153,7 +154,7 @@ async fn restore(
         let token = swarm["JoinTokens"]["Manager"].as_str().unwrap_or_default();
         output::print(&format!(
             "\nNext, run this command on each of these managers that has lost its data directory: {}\n\n    \
-             shoal swarm join --token {token} {addr}",
+             shoal cluster join --token {token} {addr}",
             status.missing_managers.join(", ")
         ));
     }
@@ -177,7 +178,7 @@ async fn resume(client: &Client, services: Vec<String>, nodes: Vec<String>) -> O
 
 fn ls(status: &BackupList, list: &ListArgs) {
     if !status.has_key {
-        print_status!("warning: no backups are taken until you run `shoal backup key`");
+        print_status!("warning: no backups are taken until you run `shoal cluster backup key`");
     }
     if let Some(error) = &status.last_error {
         print_status!("warning: the last backup failed: {error}");
@@ -253,7 +254,7 @@ fn read_key(path: &Path) -> io::Result<String> {
     if bytes.trim_ascii().iter().all(u8::is_ascii_graphic) {
         return Ok(String::from_utf8_lossy(bytes.trim_ascii()).into_owned());
     }
-    Err(io::Error::other("expected one line with the output of `shoal backup key`"))
+    Err(io::Error::other("expected one line with the output of `shoal cluster backup key`"))
 }
 
 /// Returns the first status that `is_final` accepts, or the last one within `limit`.
@@ -327,13 +328,13 @@ fn status_text(status: &RestoreStatus) -> String {
         "HELD SERVICE",
         &status.held_services,
         "Their tasks are neither started nor stopped. Most are released when their nodes return or their \
-         secrets exist again. Otherwise, run `shoal backup resume SERVICE`.",
+         secrets exist again. Otherwise, run `shoal cluster backup resume SERVICE`.",
     );
     let waiting =
         section("WAITING SERVICE", &status.waiting_services, "`shoal service ps SERVICE` shows their tasks.");
     let result = match is_complete(status) {
         true => "All nodes and services have recovered.",
-        false => "The recovery is not complete. `shoal backup status --wait` waits for it.",
+        false => "The recovery is not complete. `shoal cluster backup status --wait` waits for it.",
     };
     let warnings = status.warnings.iter().map(|warning| format!("warning: {warning}"));
     let sections = [dropped_text(&status.dropped), nodes, services, waiting].into_iter().flatten();

@@ -1,4 +1,4 @@
-//! The `shoal backup destination` commands.
+//! The `shoal cluster backup destination` commands.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -88,7 +88,7 @@ async fn take_over(client: &Client, is_confirmed: bool) -> Outcome {
 pub(super) fn warn_read_only(destination: &BackupDestination) {
     print_status!(
         "warning: this cluster only reads from the backup destination {}, and stores no backups. Unless this \
-         is a rehearsal, run `shoal backup destination takeover`.",
+         is a rehearsal, run `shoal cluster backup destination takeover`.",
         destination.url
     );
 }
@@ -152,7 +152,7 @@ pub(super) fn request(url: String, flags: DestinationCredentials) -> Outcome<Des
 
 fn describe(destination: &BackupDestination) -> String {
     if destination.url.is_empty() {
-        return "The cluster has no backup destination: run `shoal backup destination set`.".into();
+        return "The cluster has no backup destination: run `shoal cluster backup destination set`.".into();
     }
 
     let text = |status: &WorkStatus| match status.error.as_str() {
@@ -160,7 +160,7 @@ fn describe(destination: &BackupDestination) -> String {
         error => format!("{}: {error}", work_text(status)),
     };
     let uploads = if destination.is_read_only {
-        "none: the destination is read-only until `shoal backup destination takeover`".to_owned()
+        "none: the destination is read-only until `shoal cluster backup destination takeover`".to_owned()
     } else {
         text(&destination.uploads)
     };

@@ -1,4 +1,4 @@
-//! `shoal swarm ca`: prints or rotates the cluster's root CA certificate.
+//! `shoal cluster ca`: prints or rotates the cluster's root CA certificate.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(client: &Client, flags: &CaArgs) -> Outcome {
         let now = client.get_as("/swarm").await?;
         if !is_requested_ca(&cluster, &decode(&spec)?, &now) {
             let remedy = "the rotation was reverted or superseded by another, so the cluster does not use \
-                 the requested root CA: run `shoal swarm ca` to print the current one";
+                 the requested root CA: run `shoal cluster ca` to print the current one";
             return Err(CliError::Failed(remedy.into()));
         }
         output::print(

@@ -1,4 +1,4 @@
-//! The `shoal container` commands and `shoal plan container`.
+//! The `shoal container` commands and `shoal simulate container`.
 
 use serde_json::{Map, Value, json};
 use shoal_api_types::v1::operations::{ExplainContainer, ExplainScheduling, ListContainers};
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn run_flags_become_a_create_request() {
-        let line = "shoal plan container run -e constraint:a==b -l k=v -m 1m --cpus 0.5 -p 127.0.0.1:8080:80 \
+        let line = "shoal simulate container run -e constraint:a==b -l k=v -m 1m --cpus 0.5 -p 127.0.0.1:8080:80 \
                     -p 53/udp -v data:/data -v /cache -dit --rm -P bb sh -c true";
         let CliCommand::Plan(plan) = Cli::parse_from(line.split_whitespace()).subcommand else { panic!() };
         let PlanCommand::Container(PlanContainerCommand::Run(args)) = plan.subcommand else { panic!() };

@@ -67,7 +67,7 @@ async fn enable(client: &Client, flags: PreviewEnable) -> Outcome {
     );
     print_status!("Point *.{domain} to the ingress, and run `shoal deploy --preview NAME`.");
     if response.tenant.users.is_empty() {
-        print_status!("For a CI job, run `shoal user add {tenant}-ci --role deployer --tenant {tenant}`.");
+        print_status!("For a CI job, run `shoal user create {tenant}-ci --role deployer --tenant {tenant}`.");
     }
     Ok(())
 }

@@ -59,7 +59,7 @@ async fn enable(client: &Client, flags: RemoteEnable) -> Outcome {
     if rotate_ca {
         print_status!("\nClients now need the new CA certificate, which `shoal remote ca` prints.");
     } else {
-        print_status!("\nTo create credentials, run `shoal user add NAME --role ROLE`.");
+        print_status!("\nTo create credentials, run `shoal user create NAME --role ROLE`.");
     }
     let failed: Vec<&str> = checks.iter().filter(|it| it.problem.is_some()).map(|it| &*it.addr).collect();
     if failed.is_empty() {

@@ -1,4 +1,4 @@
-//! The `shoal swarm` commands.
+//! The `shoal cluster` commands.
 
 use serde_json::{Value, json};
 use shoal_api_types::v1::ManagersRequest;
@@ -142,7 +142,7 @@ async fn init(client: &Client, flags: &InitArgs) -> Outcome {
     let id = id.as_str().unwrap_or_default();
     output::print(&format!("Cluster initialized: this node ({id}) is now a manager.\n"));
     show_join(client, TokenRole::Worker).await?;
-    output::print("\nTo add a manager, run: shoal swarm join-token manager");
+    output::print("\nTo add a manager, run: shoal cluster join-token manager");
     if flags.settings.autolock == Some(true) { unlock::show(client).await } else { Ok(()) }
 }
 
@@ -203,7 +203,7 @@ async fn show_join(client: &Client, role: TokenRole) -> Outcome {
     let addr = here.map_or("", Peer::addr);
     let role = name(role);
     output::print(&format!(
-        "To add a {role}, run this command on the new node:\n\n    shoal swarm join --token \
+        "To add a {role}, run this command on the new node:\n\n    shoal cluster join --token \
          {token} {addr}"
     ));
     Ok(())

@@ -1,4 +1,4 @@
-//! The `shoal token` commands.
+//! The `shoal consul-token` commands.
 
 use shoal_api_types::v1::operations::{CreateToken, ListTokens, RemoveToken};
 use shoal_api_types::v1::{ApiToken, CreateTokenRequest};

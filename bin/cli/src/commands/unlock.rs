@@ -1,4 +1,4 @@
-//! The `shoal swarm unlock` and `shoal swarm unlock-key` commands.
+//! The `shoal cluster unlock` and `shoal cluster unlock-key` commands.
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 
@@ -52,7 +52,9 @@ pub(crate) async fn unlock_key(client: &Client, rotate: bool, quiet: bool, forma
     if rotate {
         let cluster: WithJson<Swarm> = client.get_as("/swarm").await?;
         if !cluster.spec.has_autolock() {
-            return Err(CliError::failed("autolock is off: enable it with `shoal swarm update --autolock`"));
+            return Err(CliError::failed(
+                "autolock is off: enable it with `shoal cluster update --autolock`",
+            ));
         }
         let version = cluster.version_index();
         let path = format!("/swarm/update?version={version}&rotateManagerUnlockKey=true");
@@ -91,7 +93,7 @@ pub(crate) async fn show(client: &Client) -> Outcome {
 fn explain(key: &str) {
     output::print(&format!(
         "A manager is locked after it restarts. To unlock it, run this command on the manager and \
-         enter the key below:\n\n    shoal swarm unlock\n\n    {key}\n\nStore the key safely, and \
+         enter the key below:\n\n    shoal cluster unlock\n\n    {key}\n\nStore the key safely, and \
          not on a manager's disk. Without it, a locked manager cannot be started."
     ));
 }

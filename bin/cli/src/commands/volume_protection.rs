@@ -183,7 +183,7 @@ pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -
     if !problem.is_empty() {
         return Err(CliError::failed(format!(
             "the new backup may not be restorable, because the last verification has failed: {problem}\n\
-             Repair the repository, run `shoal backup destination verify`, and back up again."
+             Repair the repository, run `shoal cluster backup destination verify`, and back up again."
         )));
     }
     output::print(&format!("Volume {name} is backed up."));

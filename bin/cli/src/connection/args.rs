@@ -11,10 +11,10 @@ use crate::host::HostList;
 pub struct ConnectionArgs {
     /// Node API to connect to: unix:///PATH, ssh://[USER@]HOST[:PORT][/SOCKET], tcp://HOST:PORT (TLS) or
     /// http://HOST:PORT (tunnel). Separate several managers with commas [default: SHOAL_HOST,
-    /// SHOAL_CONTEXT, Docker's host or context, unix:///run/shoal/shoal.sock, or your `shoal up` cluster].
+    /// SHOAL_CONTEXT, Docker's host or context, unix:///run/shoal/shoal.sock, or your `shoal demo up` cluster].
     #[arg(long, short = 'H', global = true, help_heading = "Connection", value_name = "URL")]
     pub host: Option<HostList>,
-    /// Docker context to connect to, a file from `shoal user add`, or "default" for the local node.
+    /// Docker context to connect to, a file from `shoal user create`, or "default" for the local node.
     #[arg(long, global = true, help_heading = "Connection", value_name = "NAME|FILE")]
     pub context: Option<String>,
     /// CA certificate for verifying the node (tcp:// only).

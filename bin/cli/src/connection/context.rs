@@ -47,7 +47,8 @@ impl DockerContext {
     }
 
     fn from_archive(name: &str, archive: &[u8]) -> Outcome<Self> {
-        let invalid = || unusable(name, "expected a file from `shoal user add` or `docker context export`");
+        let invalid =
+            || unusable(name, "expected a file from `shoal user create` or `docker context export`");
         let mut files = unpack(archive).map_err(|_| invalid())?;
         let metadata = files.remove(Path::new(METADATA_FILE)).ok_or_else(invalid)?;
         let tls = TlsFiles::collect(|file| {
@@ -154,7 +155,7 @@ mod tests {
     fn other_files_are_rejected_without_being_quoted() {
         for content in ["", "secret", &"secret".repeat(500)] {
             let error = DockerContext::from_archive("ci", content.as_bytes()).err().unwrap().to_string();
-            assert!(error.contains("shoal user add") && !error.contains("secret"), "{error}");
+            assert!(error.contains("shoal user create") && !error.contains("secret"), "{error}");
         }
     }
 

@@ -209,7 +209,7 @@ impl Connection {
             }
             (_, Host::Unix(_) | Host::Plain(_)) => {
                 "Is `node` running there? Use --host or SHOAL_HOST to select another node, or run \
-                 `shoal up` to start a local cluster."
+                 `shoal demo up` to start a local cluster."
             }
             (_, Host::Tls(_)) => {
                 "Check that the port is reachable, and compare the address and the CA certificate with \

@@ -12,7 +12,7 @@ use crate::local_dir::{self, NODES};
 const STICKY: u32 = 0o1000;
 
 /// Returns the daemon's default socket or, if that does not exist, a running node of this user's
-/// `shoal up` cluster.
+/// `shoal demo up` cluster.
 pub(crate) fn default_socket() -> PathBuf {
     let requested = std::env::var_os("SHOAL_DIR").map(PathBuf::from);
     let cluster = local_dir::path(requested.as_deref()).ok();

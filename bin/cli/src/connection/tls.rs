@@ -118,7 +118,7 @@ impl Credentials {
     pub(crate) fn new(files: &TlsFiles, token: Option<&str>) -> Outcome<Self> {
         let authorization = token.map(|token| HeaderValue::try_from(format!("Bearer {}", token.trim())));
         let authorization = authorization.transpose().map_err(|_| {
-            CliError::Usage("invalid SHOAL_TOKEN: expected the token that `shoal user add` printed".into())
+            CliError::Usage("invalid SHOAL_TOKEN: expected the token that `shoal user create` printed".into())
         })?;
         Ok(Self { config: files.load()?, authorization })
     }

@@ -56,7 +56,7 @@ pub(super) fn headline(release: &Release) -> String {
         "awaiting_promotion" => {
             let held = release.steps.iter().filter(|step| step.phase == "awaiting_promotion");
             let commands: Vec<_> =
-                held.map(|step| format!("`shoal service promote {}`", step.service)).collect();
+                held.map(|step| format!("`shoal service approve {}`", step.service)).collect();
             format!("awaits promotion: run {} to continue", commands.join(" and "))
         }
         phase => phase_text(phase),

@@ -199,7 +199,7 @@ impl<'a> Watch<'a> {
         let name = self.name;
         let gave_up = |why: String| {
             let hint = format!(
-                "Run `shoal service logs {name}` to see task output, `shoal service ps {name}` to \
+                "Run `shoal logs {name}` to see task output, `shoal service ps {name}` to \
                  see why each task exited, `shoal service update {name}` to change the service, or \
                  `shoal service rm {name}` to remove it."
             );

@@ -334,7 +334,7 @@ fn env_flags_override_env_files() {
 #[test]
 fn swarm_init_and_join_match_golden_requests() {
     let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Init(flags))) =
-        subcommand("shoal swarm init --advertise-addr 10.0.0.1 --cert-expiry 48h --task-history-limit 2")
+        subcommand("shoal cluster init --advertise-addr 10.0.0.1 --cert-expiry 48h --task-history-limit 2")
     else {
         panic!("init")
     };
@@ -344,7 +344,7 @@ fn swarm_init_and_join_match_golden_requests() {
     });
     assert_eq!(crate::commands::swarm::init_body(&flags), golden);
     let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Init(flags))) = subcommand(
-        "shoal swarm init --default-addr-pool 10.1.0.0/16 --default-addr-pool 10.2.0.0/16 --default-addr-pool-mask-length 26",
+        "shoal cluster init --default-addr-pool 10.1.0.0/16 --default-addr-pool 10.2.0.0/16 --default-addr-pool-mask-length 26",
     ) else {
         panic!("init")
     };
@@ -354,7 +354,7 @@ fn swarm_init_and_join_match_golden_requests() {
         (&json!(["10.1.0.0/16", "10.2.0.0/16"]), &json!(26))
     );
     let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Join(flags))) =
-        subcommand("shoal swarm join --token T --availability drain 10.0.0.1:2377 10.0.0.2:2377")
+        subcommand("shoal cluster join --token T --availability drain 10.0.0.1:2377 10.0.0.2:2377")
     else {
         panic!("join")
     };
@@ -378,7 +378,7 @@ fn failure_delay_and_drain_deadline_flags_set_labels() {
     let mut spec = json!({});
     for (delay, labels) in [("never", json!({"shoal.failure.delay": "never"})), ("default", json!({}))] {
         let CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Update(flags))) =
-            subcommand(&format!("shoal swarm update --failure-delay {delay}"))
+            subcommand(&format!("shoal cluster update --failure-delay {delay}"))
         else {
             panic!("swarm update")
         };
@@ -401,8 +401,7 @@ fn node_update_changes_only_given_fields() {
 
 #[test]
 fn clap_definitions_are_valid() {
-    use clap::CommandFactory as _;
-    Cli::command().debug_assert();
+    crate::args::command().debug_assert();
     shoal_config::command().debug_assert();
 }
 

@@ -236,7 +236,7 @@ fn find(path: &str) -> Option<(&str, &'static str, Route)> {
 fn unmatched(path: &str) -> Outcome {
     if path.starts_with("acl/") {
         // Clients recognize this status and these first words.
-        let message = "ACL support disabled: manage tokens with `shoal token`";
+        let message = "ACL support disabled: manage tokens with `shoal consul-token`";
         return Err(Error::new(StatusCode::UNAUTHORIZED, message));
     }
     match UNSUPPORTED.iter().find(|(_, prefixes)| prefixes.iter().any(|prefix| path.starts_with(prefix))) {

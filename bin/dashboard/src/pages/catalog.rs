@@ -67,7 +67,7 @@ pub(crate) async fn list(visit: &Visit) -> Result<Page, HttpError> {
     if labels.and_then(|labels| labels.get(CONSUL_API.key)).is_none_or(|value| value != "true") {
         let remedy = markup!(
             "The Consul API is off, so the catalog does not list the cluster's tasks. An administrator can turn it on with {}.",
-            code("shoal swarm update --consul-api"),
+            code("shoal cluster update --consul-api"),
         );
         page.block("off", alert(Tone::Info, remedy));
     }

@@ -103,7 +103,7 @@ fn credentials(created: &CreateUserResponse) -> Page {
             markup!(
                 "Save the three files below in a directory and set {} to it. To get a Docker context file instead, create users with {}.",
                 code("DOCKER_CERT_PATH"),
-                code("shoal user add"),
+                code("shoal user create"),
             ),
         );
     page.panel("details", "Access", details.html());

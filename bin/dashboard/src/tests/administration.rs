@@ -47,7 +47,7 @@ async fn new_deployer_gets_certificates_and_a_tenant_with_its_grants() {
         ("ExpiresIn", "1h"),
     ];
     let expected =
-        ["Download ca.pem", "Download cert.pem", "BEGIN CERTIFICATE", "PRIVATE KEY", "shoal user add"];
+        ["Download ca.pem", "Download cert.pem", "BEGIN CERTIFICATE", "PRIVATE KEY", "shoal user create"];
     browser.post("/ui/users", &fields).await.expect(200, &expected);
     browser.get("/ui/users").await.expect(200, &[">shop<"]);
     browser.get("/ui/tenants").await.expect(200, &[">shop<", "0/100", ">network:proxy<"]);

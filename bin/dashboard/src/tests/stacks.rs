@@ -398,7 +398,7 @@ async fn stack_page_resolves_a_waiting_update_and_links_to_the_failed_task() {
     browser.set_update("shop_web", UpdateState::AwaitsPromotion(Promotion::Step { step: 1, steps: 1 }));
     let waiting =
         browser.get(page).await.expect(200, &[">Promote<", ">Roll back<", " of 1 tasks up to date"]);
-    assert!(!waiting.text.contains("shoal service promote"));
+    assert!(!waiting.text.contains("shoal service approve"));
 
     let failed = TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
     browser.fake.apply(vec![Write::TaskStatus(id, failed)]);

@@ -501,7 +501,9 @@ impl Service {
         let forbidden =
             self.host_access.iter().filter(|(key, _)| !allowed.contains(key) && !allowed.contains(&"all"));
         let problem = "the cluster does not allow this: remove it, or run";
-        forbidden.map(|(key, at)| at.error(format!("{problem} `shoal swarm update --allow {key}`"))).collect()
+        forbidden
+            .map(|(key, at)| at.error(format!("{problem} `shoal cluster update --allow {key}`")))
+            .collect()
     }
 
     /// Removes host access, such as `privileged`, that is not in `allowed`. Returns a warning for
@@ -513,7 +515,9 @@ impl Service {
                 EXTENSION.to_owned()
             } else {
                 object(&mut self.spec, CONTAINER_LABELS).remove(&format!("{LABEL_PREFIX}{key}"));
-                format!("ignored, as in the Docker CLI: run `shoal swarm update --allow {key}` to enable it")
+                format!(
+                    "ignored, as in the Docker CLI: run `shoal cluster update --allow {key}` to enable it"
+                )
             };
             warnings.push(location.error(problem).to_string());
         }

@@ -76,7 +76,7 @@ fn database(id: ServiceId) -> Write {
     Write::ServiceCreate(Box::new(Service::new(id, spec)))
 }
 
-/// Returns the writes of `shoal backup resume` for everything that it lists.
+/// Returns the writes of `shoal cluster backup resume` for everything that it lists.
 fn resumption(state: &State) -> Step {
     let nodes = state.awaited_nodes().filter(|(_, it)| matches!(it, Awaited::Confirmation(_)));
     let writes = nodes

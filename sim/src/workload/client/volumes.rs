@@ -42,7 +42,7 @@ fn advice(state: &State, task: &Task) -> Option<String> {
 /// Returns the volume name from the command that a message suggests.
 /// This operator pins the volume in all cases. The one of `runner::backups` restores and promotes.
 fn suggested_volume(message: &str) -> Option<&str> {
-    let hints = ["`shoal volume pin ", "`shoal volume restore ", "`shoal volume promote "];
+    let hints = ["`shoal volume pin ", "`shoal volume restore ", "`shoal volume failover "];
     let (_, arguments) = hints.into_iter().find_map(|hint| message.split_once(hint))?;
     arguments.split([' ', '`']).next()
 }

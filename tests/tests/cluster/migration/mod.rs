@@ -1,4 +1,4 @@
-//! `shoal migrate` between a real Docker Swarm and a Shoal cluster on the same hosts.
+//! `shoal import-swarm` between a real Docker Swarm and a Shoal cluster on the same hosts.
 
 mod lifecycle;
 

@@ -22,7 +22,7 @@ pub(super) fn total_loss(lab: &mut Lab, peer: Peer) -> Result<()> {
     let s3 = S3::start(lab, 5)?;
     let mut cluster = Cluster::form(lab, peer, 1, 1)?;
     let set = format!("backup destination set {} {}", s3.url, s3.flags);
-    ensure_fails(&cluster, &set, "shoal backup key")?;
+    ensure_fails(&cluster, &set, "shoal cluster backup key")?;
     let key = file(cluster.lab, "backup.key", &shoal(&cluster, "backup key")?)?;
     ensure_fails(&cluster, &set.replace("id minio", "id other"), "key")?;
     shoal(&cluster, &set)?;

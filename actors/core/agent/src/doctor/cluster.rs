@@ -12,7 +12,7 @@ use super::{
 const CLOCK_WARNING: Duration = Duration::from_secs(2);
 const CLOCK_ERROR: Duration = Duration::from_secs(300);
 
-const REJOIN: &str = "Run `shoal swarm leave --force`, then join again with a token";
+const REJOIN: &str = "Run `shoal cluster leave --force`, then join again with a token";
 const NOT_A_MEMBER: &str = "the node is not an active member of a cluster";
 
 pub(super) fn membership(mut check: Check, facts: &NodeFacts) -> Vec<Finding> {
@@ -23,7 +23,7 @@ pub(super) fn membership(mut check: Check, facts: &NodeFacts) -> Vec<Finding> {
             with_cause("the node has not finished starting or joining", reason),
             "If this persists, read the daemon's log (journalctl -u shoal-node)",
         ),
-        Membership::Locked => check.fail("the manager is locked", "Run `shoal swarm unlock`"),
+        Membership::Locked => check.fail("the manager is locked", "Run `shoal cluster unlock`"),
         Membership::Invalid(reason) => check.fail(with_cause("the membership is invalid", reason), REJOIN),
     }
     check.into_problems()

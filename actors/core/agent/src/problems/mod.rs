@@ -165,7 +165,7 @@ fn of_backups(backups: &BackupFacts, now: Timestamp) -> Option<Problem> {
     if let Some(error) = &backups.last_error {
         let directory = &backups.directory;
         let remedy =
-            format!("Make {directory} writable and free space in it, then run `shoal backup create`");
+            format!("Make {directory} writable and free space in it, then run `shoal cluster backup create`");
         let cause = format!("the last backup failed: {error}");
         return Some(Problem::local(ProblemKind::BackupFailed, cause).with_remedy(remedy));
     }
@@ -174,7 +174,8 @@ fn of_backups(backups: &BackupFacts, now: Timestamp) -> Option<Problem> {
     match backups.interval {
         None if age.is_none_or(|age| age > MANUAL_BACKUP_AGE_MAX) => {
             let cause = format!("automatic backups are off, and {}", backups.summary(now));
-            let remedy = "Set backup-interval in the daemon's configuration, or run `shoal backup create`";
+            let remedy =
+                "Set backup-interval in the daemon's configuration, or run `shoal cluster backup create`";
             Some(Problem::local(ProblemKind::BackupOverdue, cause).with_remedy(remedy))
         }
         Some(interval) if age > Some(interval.saturating_mul(BACKUP_INTERVALS_MAX)) => {

@@ -50,7 +50,7 @@ pub enum AdmissionError {
     /// Holds the name of the service.
     #[error(
         "service {0} has an update awaiting promotion, which a rolling update would deploy to all tasks: \
-         first run `shoal service promote --all {0}` or `shoal service rollback {0}`"
+         first run `shoal service approve --all {0}` or `shoal service rollback {0}`"
     )]
     AwaitsPromotion(String),
     #[error(transparent)]

@@ -82,7 +82,7 @@ pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
     let node = state.node(task.node_id.filter(|_| task.is_live() && task.occupies_node())?)?;
     let service = state.service(task.service_id)?;
     if state.is_held(service.id) {
-        return Some("the service is held after a restore: run `shoal backup status`".into());
+        return Some("the service is held after a restore: run `shoal cluster backup status`".into());
     }
     let name = node.name();
     if is_unreachable(node, task) {

@@ -104,7 +104,7 @@ fn two_managers_and_a_missing_backup_key_are_warnings_with_a_remedy() {
     let found = find(&cluster, &MetricsCache::default());
     assert!(found.iter().all(|problem| problem.severity == Severity::Warning), "{found:?}");
     assert!(
-        matches!(&found[..], [two, key] if two.remedy().contains("shoal node promote") && key.remedy().contains("shoal backup key")),
+        matches!(&found[..], [two, key] if two.remedy().contains("shoal node promote") && key.remedy().contains("shoal cluster backup key")),
         "{found:?}"
     );
 }

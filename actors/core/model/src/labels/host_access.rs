@@ -101,7 +101,7 @@ impl HostAccess {
 /// A service needs a permission that the cluster does not grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster does not allow {0}: run `shoal swarm update --allow {0}`, and \
+    "the cluster does not allow {0}: run `shoal cluster update --allow {0}`, and \
      repeat the current permissions because the flag replaces them"
 )]
 pub struct NotAllowed(pub &'static str);

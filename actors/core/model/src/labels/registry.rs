@@ -254,7 +254,7 @@ registry! {
         VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
             Service, text("a list of volume names or mount paths, or *");
         /// Marks the nodes that use one Docker Engine, so that a volume that all of them report is
-        /// one copy. Set by `shoal up`.
+        /// one copy. Set by `shoal demo up`.
         SHARED_ENGINE: bool = "shoal.shared-engine",
             Node, values::BOOLEAN, default "false";
         /// Gives the service's data the meaning that it has on a single host. Replicas and services
@@ -382,34 +382,34 @@ registry! {
             Container, values::SOCKET, default "cluster";
     }
     "Cluster" => {
-        /// The permissions that services may use. Set by `shoal swarm update --allow`.
+        /// The permissions that services may use. Set by `shoal cluster update --allow`.
         ALLOW: () = "shoal.allow",
             Cluster, values::PERMISSION_LIST;
         /// Whether the CA is rotated after a node that held its key stops being a manager. Set by
-        /// `shoal swarm update --rotate-ca`.
+        /// `shoal cluster update --rotate-ca`.
         ROTATE_CA: bool = "shoal.rotate-ca",
             Cluster, values::ROTATION, default "manual";
         /// The shortest TTL that a session of the key-value store may have.
         SESSION_TTL_MIN: Duration = "shoal.session-ttl-min",
             Cluster, values::SESSION_TTL, default "10s";
-        /// The size up to which the cluster state may grow. Set by `shoal swarm update
+        /// The size up to which the cluster state may grow. Set by `shoal cluster update
         /// --state-budget`.
         STATE_BUDGET: u64 = "shoal.state-budget",
             Cluster, values::BUDGET, default "256m";
         /// Minimum Shoal version of nodes. Raising it finalizes an upgrade and cannot be undone.
-        /// Set by `shoal swarm update --min-version`.
+        /// Set by `shoal cluster update --min-version`.
         MIN_VERSION: ShoalVersion = "shoal.release",
             Cluster, values::VERSION;
     }
     "Migration" => {
-        /// Set by `shoal migrate` on a service that runs in the other cluster, or is moving.
+        /// Set by `shoal import-swarm` on a service that runs in the other cluster, or is moving.
         /// Records the settings needed to start it again.
         MIGRATE_STANDBY: String = "shoal.migrate.standby",
             Service, text("a JSON object");
-        /// Set by `shoal migrate` on the objects that it is working on.
+        /// Set by `shoal import-swarm` on the objects that it is working on.
         MIGRATE_RUN: String = "shoal.migrate.run",
             Service | Network, text("a random ID");
-        /// Set by `shoal migrate --back`. Names the constraint that it added to keep a Swarm
+        /// Set by `shoal import-swarm --back`. Names the constraint that it added to keep a Swarm
         /// service with its volume, which the next migration removes.
         MIGRATE_CONSTRAINT: String = "shoal.migrate.constraint",
             Service, text("a constraint");
@@ -475,7 +475,7 @@ registry! {
         /// The move that has created a volume.
         VOLUME_MOVE: String = "shoal.volume.move",
             Engine, text("a move ID");
-        /// Identifies the build of the demo image that `shoal up` creates.
+        /// Identifies the build of the demo image that `shoal demo up` creates.
         DEMO_DIGEST: String = "shoal.demo.digest",
             Engine, text("a digest");
     }

@@ -68,7 +68,7 @@ impl fmt::Display for Promotion {
                 f.write_str("the new tasks are running alongside the old ones, without traffic")?
             }
         }
-        write!(f, "; continue with `shoal service promote` or the label {UPDATE_PROMOTE}=next, or roll back")
+        write!(f, "; continue with `shoal service approve` or the label {UPDATE_PROMOTE}=next, or roll back")
     }
 }
 

@@ -72,7 +72,7 @@ kinds! {
         check: "cluster",
         severity: Warning,
         condition: "The state uses 80% of its budget. Critical at 100%",
-        remedy: "Remove unused objects, or run `shoal swarm update --state-budget SIZE`",
+        remedy: "Remove unused objects, or run `shoal cluster update --state-budget SIZE`",
         form: Form::Predicate,
         released_key: Some("state-budget"),
     }
@@ -88,7 +88,7 @@ kinds! {
         check: "backups",
         severity: Warning,
         condition: "The cluster has no backup key, so its state is not backed up",
-        remedy: "Run `shoal backup key`, and store the key outside the cluster",
+        remedy: "Run `shoal cluster backup key`, and store the key outside the cluster",
         delay: Duration::from_secs(300),
     }
     UserExpiring = "user-expiring" {
@@ -104,7 +104,7 @@ kinds! {
         check: "certificates",
         severity: Warning,
         condition: "The cluster's CA expires within 30 days. Critical once it has expired",
-        remedy: "Run `shoal swarm ca --rotate` on a manager",
+        remedy: "Run `shoal cluster ca --rotate` on a manager",
         source: Source::AllManagers,
     }
     PeerUnreachable = "peer-unreachable" {
@@ -306,7 +306,7 @@ kinds! {
         check: "backups",
         severity: Critical,
         condition: "A manager's last backup failed",
-        remedy: "Make the backup directory writable and free space in it, then run `shoal backup create`",
+        remedy: "Make the backup directory writable and free space in it, then run `shoal cluster backup create`",
         source: Source::Node,
     }
     BackupOverdue = "backup-overdue" {
@@ -314,7 +314,7 @@ kinds! {
         severity: Warning,
         condition: "A manager's last backup is three intervals old or, without automatic backups, a week. \
                     Its first automatic backup has not finished after 10 minutes",
-        remedy: "Run `shoal backup create`, and read the daemon's log if it fails",
+        remedy: "Run `shoal cluster backup create`, and read the daemon's log if it fails",
         source: Source::Node,
         delay: Duration::from_secs(60),
     }
@@ -358,7 +358,7 @@ kinds! {
         check: "services",
         severity: Critical,
         condition: "A task of a job or cron job has failed, and no retry or later run has succeeded",
-        remedy: "Read its output with `shoal service logs SERVICE`, then run the job again or remove it",
+        remedy: "Read its output with `shoal logs SERVICE`, then run the job again or remove it",
         form: Form::Predicate,
         released_key: Some("{subject}"),
     }
@@ -477,7 +477,7 @@ kinds! {
         check: "trends",
         severity: Warning,
         condition: "A service keeps restarting more than three times an hour",
-        remedy: "Read its output with `shoal service logs SERVICE`",
+        remedy: "Read its output with `shoal logs SERVICE`",
         source: Source::Metrics,
         released_key: Some("{subject}-restarts"),
     }
@@ -526,7 +526,7 @@ kinds! {
         check: "routes",
         severity: Critical,
         condition: "Most requests of a route fail, or no task listens on its port",
-        remedy: "Check the route's port, and read `shoal service logs SERVICE`. If a change caused it, roll \
+        remedy: "Check the route's port, and read `shoal logs SERVICE`. If a change caused it, roll \
                  that back",
     }
     CertificateFailing = "certificate-failing" {
@@ -573,7 +573,7 @@ kinds! {
         severity: Warning,
         condition: "The last backup of a volume failed. Critical if the newest one is too old, or there is \
                     no destination",
-        remedy: "Run `shoal backup destination inspect`, and fix the cause",
+        remedy: "Run `shoal cluster backup destination inspect`, and fix the cause",
         released_key: Some("volume-{subject}-backup"),
     }
     ReplicaFailing = "replica-failing" {
@@ -637,14 +637,14 @@ kinds! {
         severity: Critical,
         condition: "The cluster stores no backups, because it was restored or its quorum was recovered, or \
                     another cluster has taken over the backup destination",
-        remedy: "Run `shoal backup destination takeover`. If the other cluster is still in use, set another \
+        remedy: "Run `shoal cluster backup destination takeover`. If the other cluster is still in use, set another \
                  destination instead",
     }
     UploadFailing = "upload-failing" {
         check: "volumes",
         severity: Warning,
         condition: "The last upload of the cluster's backup failed. Critical if the newest one is too old",
-        remedy: "Run `shoal backup destination inspect`, and fix the cause",
+        remedy: "Run `shoal cluster backup destination inspect`, and fix the cause",
         released_key: Some("volume--upload"),
     }
     RetentionFailing = "retention-failing" {
@@ -657,7 +657,7 @@ kinds! {
         check: "volumes",
         severity: Critical,
         condition: "The verification of the backup destination has failed or is overdue",
-        remedy: "Run `shoal backup destination inspect`, and fix the cause",
+        remedy: "Run `shoal cluster backup destination inspect`, and fix the cause",
         released_key: Some("volume--verification"),
     }
 }

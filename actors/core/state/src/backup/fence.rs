@@ -18,7 +18,9 @@ pub const RIVAL_MIN: Duration = Duration::from_secs(10);
 /// The reason that a node does not follow a restored cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("its old cluster is still working: run `shoal backup follow` on the node to leave that one")]
+    #[error(
+        "its old cluster is still working: run `shoal cluster backup follow` on the node to leave that one"
+    )]
     Working,
     #[error("a CA rotation began after the backup: the node follows after 60 s without a leader")]
     OldRoot,

@@ -48,9 +48,9 @@ impl FromStr for BackupName {
                 is_automatic: parts.next()? == "auto",
             })
         };
-        parse()
-            .filter(|name| name.to_string() == text)
-            .ok_or_else(|| format!("invalid backup name {text:?}: expected a name from `shoal backup ls`"))
+        parse().filter(|name| name.to_string() == text).ok_or_else(|| {
+            format!("invalid backup name {text:?}: expected a name from `shoal cluster backup ls`")
+        })
     }
 }
 

@@ -28,7 +28,8 @@ const SLACK: Duration = Duration::from_secs(60);
 const FIRST_COPY_TIME: Duration = Duration::from_secs(3600);
 /// The cluster's backups count as daily, because each manager has its own interval.
 const UPLOAD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-const NO_DESTINATION: &str = "the cluster has no backup destination: run `shoal backup destination set`";
+const NO_DESTINATION: &str =
+    "the cluster has no backup destination: run `shoal cluster backup destination set`";
 
 /// Returns the problems of the backup destination and of all protected volumes.
 #[must_use]

@@ -157,7 +157,7 @@ pub(super) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
 #[must_use]
 pub fn unknown_mounts_warning(state: &State) -> Option<&'static str> {
     let warning = "replicas and backups lack anonymous volumes, including those that an image declares, until \
-                   the upgrade is finalized: run `shoal swarm update --min-version 0.4`";
+                   the upgrade is finalized: run `shoal cluster update --min-version 0.4`";
     (state.needs() < REPORTED_SINCE).then_some(warning)
 }
 

@@ -11,7 +11,7 @@ use crate::tables::protection::{ProtectionWrite, Work, WorkChange};
 
 /// Explains why a cluster stores no backups.
 pub const READ_ONLY: &str = "this cluster only reads from the backup destination (it was restored or \
-    recovered, or another cluster has taken over): unless the other cluster is still in use, run `shoal backup \
+    recovered, or another cluster has taken over): unless the other cluster is still in use, run `shoal cluster backup \
     destination takeover`";
 
 fn if_supported(state: &State, write: ProtectionWrite) -> Option<Write> {

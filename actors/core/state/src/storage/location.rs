@@ -50,7 +50,7 @@ pub enum VolumeConflict {
     Split { first: String, second: String },
     #[error(
         "volume {volume} may be on a node that has not recovered from the restore ({nodes}): see `shoal \
-         backup status`. To start with an empty volume, run `shoal volume pin {volume} NODE --allow-empty`"
+         cluster backup status`. To start with an empty volume, run `shoal volume pin {volume} NODE --allow-empty`"
     )]
     Unlisted { volume: String, nodes: String },
     #[error("{0}")]
@@ -191,7 +191,7 @@ pub fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &
         let name = node_names(state, &[node].into());
         return format!(
             "volume {volume} is on node {name}, which has not recovered from the restore: see `shoal \
-             backup status`"
+             cluster backup status`"
         );
     }
     let mut pins = state.volume(volume).into_iter().flat_map(|volume| volume.pins.values());

@@ -42,7 +42,7 @@ fn protected_copy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
 
     let replica = if point.consistency == Consistency::Inconsistent { "an inconsistent" } else { "a" };
     Some(format!(
-        "Node {} has {replica} replica: to continue without the later writes, run `shoal volume promote {volume}`",
+        "Node {} has {replica} replica: to continue without the later writes, run `shoal volume failover {volume}`",
         node.name()
     ))
 }

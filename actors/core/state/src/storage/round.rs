@@ -89,7 +89,7 @@ impl RoundVolume {
         let stamp = stamp.ok_or_else(|| fault(&"has been taken over during the round"))?;
 
         if point.is_some_and(|point| point.id == stamp.id && point.version() > stamp.version()) {
-            return Err(fault(&"is older than its replica, which is kept: see `shoal volume promote`"));
+            return Err(fault(&"is older than its replica, which is kept: see `shoal volume failover`"));
         }
         Ok(stamp)
     }

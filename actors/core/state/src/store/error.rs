@@ -98,7 +98,7 @@ pub enum ApplyError {
     /// Holds the budget in bytes. See [`State::usage`](super::State::usage).
     #[error(
         "the cluster state would exceed its budget of {}: remove unused services, secrets, configs or \
-         keys, or raise the budget with `shoal swarm update --state-budget SIZE`",
+         keys, or raise the budget with `shoal cluster update --state-budget SIZE`",
         format_size_floor(*.0)
     )]
     OverBudget(u64),

@@ -80,7 +80,7 @@ pub enum PeeringError {
     InvalidToken,
     #[error(
         "the peering token is for datacenter {expected}, not {actual}: create a token for {actual}, or \
-         run `shoal swarm update --datacenter {expected}`"
+         run `shoal cluster update --datacenter {expected}`"
     )]
     WrongDatacenter { expected: String, actual: String },
     #[error("peer {0} is a different cluster: run `shoal peer rm {0}` first")]
@@ -91,7 +91,7 @@ pub enum PeeringError {
     TooMany,
     #[error(
         "this cluster and a peer cannot both be named {0}: give each cluster its own name with \
-         `shoal swarm update --datacenter NAME`"
+         `shoal cluster update --datacenter NAME`"
     )]
     SameName(String),
 }

@@ -378,7 +378,7 @@ fn service_obstacles(state: &State, tenant: &Tenant, service: &Service) -> Vec<O
 
     let earlier = earlier_revisions(state, service);
     if let Some(problem) = earlier.iter().flat_map(|spec| check_revision(state, service, spec)).next() {
-        let remedy = format!("wait for its update to finish, or run `shoal service promote --all {name}`");
+        let remedy = format!("wait for its update to finish, or run `shoal service approve --all {name}`");
         found.push(Obstacle::new(&format!("an earlier revision of service {name}"), problem, remedy));
     }
     found

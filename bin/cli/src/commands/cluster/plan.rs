@@ -159,7 +159,7 @@ pub(super) fn setup(hosts: &[Checked<Facts>], goal: &Goal<'_>) -> Vec<Checked<Se
             if goal.has_interface && node.addr() != facts.address {
                 return Err(format!(
                     "its node advertises {} instead of {:?}: omit --advertise-interface, or start again \
-                     after `shoal swarm leave --force` on the host, which deletes the node's cluster data",
+                     after `shoal cluster leave --force` on the host, which deletes the node's cluster data",
                     sanitize(node.addr()),
                     facts.address
                 ));
@@ -209,7 +209,7 @@ fn member<'a>(facts: &Facts, nodes: &'a [Node]) -> Checked<Option<&'a Node>> {
     match (facts.state.as_str(), nodes.iter().find(|node| node.id() == facts.node_id)) {
         ("active", Some(node)) => Ok(Some(node)),
         ("active", None) => Err("it is a node of another cluster: omit the host, or remove it from that \
-                                 cluster and run `shoal swarm leave` on it"
+                                 cluster and run `shoal cluster leave` on it"
             .into()),
         ("", _) if facts.has_identity => {
             Err("it has the data of a node, but no daemon responds: run `shoal doctor` on the host".into())
@@ -374,7 +374,7 @@ pub(super) fn ssh_host(node: &Node) -> Checked<SshHost> {
 /// Checks that a restarted daemon runs `version` and has rejoined its cluster.
 pub(super) fn check_restarted(facts: &Facts, version: &str) -> Checked<()> {
     match facts.state.as_str() {
-        "locked" => Err("the manager is locked: run `shoal swarm unlock` on it".into()),
+        "locked" => Err("the manager is locked: run `shoal cluster unlock` on it".into()),
         "" => Err("the daemon does not respond".into()),
         _ if facts.running != version => Err(format!("the daemon runs version {:?}", facts.running)),
         "active" if facts.has_leader => Ok(()),

@@ -92,7 +92,7 @@ async fn suggest_finalizing(client: &Client, plans: &[Upgrade]) -> Outcome {
 
     print_status!(
         "The cluster stores the new details of {version} only after the upgrade is finalized. When you no \
-         longer need to downgrade, run: shoal swarm update --min-version {}",
+         longer need to downgrade, run: shoal cluster update --min-version {}",
         version.numbers()
     );
     Ok(())

@@ -103,7 +103,7 @@ pub(crate) async fn print(flags: &DeployArgs) -> Outcome {
     Ok(())
 }
 
-/// Fails if Compose has the project in the node's own engine, as it can with `shoal up`. Both use the
+/// Fails if Compose has the project in the node's own engine, as it can with `shoal demo up`. Both use the
 /// same names for volumes and networks, so two databases would write to the same files.
 async fn check_compose_is_down(client: &Client, stack: &str) -> Outcome {
     // Only the node's socket always gives access to its engine.

@@ -135,7 +135,7 @@ fn explain_unit(unit: &Unit, silent: &str) -> Finding {
     match (property("LoadState="), property("ActiveState="), property("SubState=")) {
         ("not-found", ..) => daemon_error(
             "the service shoal-node is not installed",
-            "Install the package, or run `shoal up` for a local cluster",
+            "Install the package, or run `shoal demo up` for a local cluster",
         ),
         ("masked", ..) => daemon_error(
             "the service shoal-node is masked",

@@ -31,7 +31,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of attempts to update an object whose version keeps changing.
 const UPDATE_ATTEMPTS: u32 = 20;
 
-/// One invocation of `shoal migrate`.
+/// One invocation of `shoal import-swarm`.
 pub(super) struct Run {
     pub(super) clusters: Clusters,
     /// Random ID with which this run marks the services that it writes.
@@ -290,7 +290,9 @@ pub(super) fn service_path(name: &str) -> String {
 }
 
 fn interference(service: &str, side: Side) -> CliError {
-    CliError::Failed(format!("service {service} was changed in {side} by a user or another `shoal migrate`"))
+    CliError::Failed(format!(
+        "service {service} was changed in {side} by a user or another `shoal import-swarm`"
+    ))
 }
 
 /// Replaces the spec of the object at `path` with the result of `edit`. Returns `false` if that is

@@ -1,4 +1,4 @@
-//! `shoal migrate`: moves stacks between a Docker Swarm and a Shoal cluster on the same hosts.
+//! `shoal import-swarm`: moves stacks between a Docker Swarm and a Shoal cluster on the same hosts.
 //!
 //! [`state`] reads both clusters, [`plan`] selects the objects to move, [`steps`] orders the
 //! changes, and [`apply`] makes them. Both directions use the same code.
@@ -53,7 +53,7 @@ pub(crate) async fn run(shoal: &Client, args: &MigrateArgs) -> Outcome {
     }
     if shoal.get("/info").await?["Swarm"]["ControlAvailable"] != true {
         return Err(CliError::Usage(format!(
-            "{} is not an unlocked manager of a Shoal cluster: run `shoal swarm init` or `shoal swarm \
+            "{} is not an unlocked manager of a Shoal cluster: run `shoal cluster init` or `shoal cluster \
              join` first, or specify a manager with --host",
             shoal.host()
         )));

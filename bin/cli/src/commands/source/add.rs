@@ -142,7 +142,7 @@ async fn put(client: &Client, operation: PutSource) -> Outcome<GitSource> {
 async fn watch_first_commit(client: &Client, added: &GitSource, flags: &ConvergeArgs) -> Outcome {
     let GitSource { name, stack, service, .. } = added;
     if !flags.quiet {
-        print_status!("Waiting for the release. To follow a build, run `shoal service logs -f {service}`");
+        print_status!("Waiting for the release. To follow a build, run `shoal logs -f {service}`");
     }
 
     let has_release = |source: &GitSource| source.latest_release > added.latest_release;

@@ -111,7 +111,7 @@ async fn wait_active(layout: &Layout, client: &Client, index: usize) -> Outcome<
         let name = local_dir::node_name(index);
         if state == "locked" {
             return Err(CliError::Failed(format!(
-                "{name} is locked because autolock is on: unlock it with `shoal --host {} swarm \
+                "{name} is locked because autolock is on: unlock it with `shoal --host {} cluster \
                  unlock`",
                 client.host()
             )));

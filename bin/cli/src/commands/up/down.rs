@@ -1,4 +1,4 @@
-//! `shoal down`: stops and removes the local cluster.
+//! `shoal demo down`: stops and removes the local cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -205,7 +205,7 @@ async fn remove_leftovers(layout: &Layout, record: &ClusterRecord, all_left: boo
     // Fail so that the cluster's state file is kept and the next `down` can find the containers.
     removed.map_err(|error| match error {
         CliError::Client(error) if error.is_unreachable() => CliError::Failed(format!(
-            "{error}\nThe nodes are stopped. To remove their containers, run `shoal down` again when \
+            "{error}\nThe nodes are stopped. To remove their containers, run `shoal demo down` again when \
              the engine is reachable."
         )),
         error => error,

@@ -46,7 +46,7 @@ pub(crate) async fn choose(requested: Option<&str>, root: &Path) -> Outcome<Choi
         },
         None => {
             // Ignore `DOCKER_HOST` if it still points to the cluster endpoint of an earlier
-            // `shoal up`.
+            // `shoal demo up`.
             let is_engine = |host: &String| {
                 host.strip_prefix("unix://").is_some_and(|path| !Path::new(path).starts_with(root))
             };

@@ -88,7 +88,7 @@ impl Layout {
             Err(DataDirError::Locked { pid, .. }) => {
                 let who = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
                 Err(CliError::Failed(format!(
-                    "another `shoal up` or `shoal down`{who} is running in {}: wait for it to \
+                    "another `shoal demo up` or `shoal demo down`{who} is running in {}: wait for it to \
                      finish",
                     path.display()
                 )))

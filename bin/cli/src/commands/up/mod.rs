@@ -1,4 +1,4 @@
-//! `shoal up` and `shoal down`: a local three-node cluster with a demo service.
+//! `shoal demo up` and `shoal demo down`: a local three-node cluster with a demo service.
 //!
 //! Both commands are idempotent: they inspect the current state and perform only the missing steps.
 

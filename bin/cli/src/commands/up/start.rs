@@ -1,4 +1,4 @@
-//! `shoal up`: starts the local cluster.
+//! `shoal demo up`: starts the local cluster.
 
 use std::net::{TcpListener, UdpSocket};
 
@@ -21,8 +21,8 @@ pub(crate) async fn up(flags: &UpArgs) -> Outcome {
     tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(
-            "stopped waiting: nodes that have started keep running. Run `shoal up` to continue, or \
-             `shoal down` to remove the cluster.".into(),
+            "stopped waiting: nodes that have started keep running. Run `shoal demo up` to continue, or \
+             `shoal demo down` to remove the cluster.".into(),
         )),
         done = start_all(flags) => done,
     }
@@ -69,8 +69,8 @@ async fn new_record(flags: &UpArgs, layout: &Layout) -> Outcome<ClusterRecord> {
 fn with_recovery_hints(layout: &Layout, error: CliError) -> CliError {
     let root = layout.root().display();
     let message = format!(
-        "{error}\nSee the node logs in {root}/node*/node.log. Run `shoal up` to continue, or \
-         `shoal down` to remove the cluster and everything in it."
+        "{error}\nSee the node logs in {root}/node*/node.log. Run `shoal demo up` to continue, or \
+         `shoal demo down` to remove the cluster and everything in it."
     );
     match error {
         CliError::NotConverged(_) => CliError::NotConverged(message),
@@ -212,7 +212,7 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
         .collect();
     lines.push(("Metrics", metrics.join(" ")));
     let consul: Vec<_> = (0..usize::from(NODES)).map(|index| addr(index, CONSUL_HTTP_PORT)).collect();
-    lines.push(("Consul API", format!("{} (after `{shoal} swarm update --consul-api`)", consul.join(" "))));
+    lines.push(("Consul API", format!("{} (after `{shoal} cluster update --consul-api`)", consul.join(" "))));
     match engine::client(&record.engine) {
         Some(_) => {
             lines.push(("Your app", format!("{shoal} deploy (in the directory of its compose.yaml)")));
@@ -238,7 +238,7 @@ async fn summary(layout: &Layout, record: &ClusterRecord, flags: &UpArgs) -> Out
         None => lines.push(("Processes", "ps -C shoal -o pid,args".to_owned())),
     }
     lines.push(("Logs", format!("{root}/node1/node.log (node2, node3)")));
-    lines.push(("Stop", format!("{shoal} down{dir}")));
+    lines.push(("Stop", format!("{shoal} demo down{dir}")));
     let text: String = lines.iter().map(|(name, value)| format!("{name:<11} {value}\n")).collect();
     output::print(&format!("\n{text}"));
     Ok(())
