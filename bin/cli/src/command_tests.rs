@@ -130,6 +130,21 @@ async fn logs_of_a_removed_service_are_still_searched() {
 }
 
 #[tokio::test]
+async fn logs_that_are_not_retained_are_read_from_the_tasks_unless_filtered() {
+    for (command, reads_tasks) in [("logs web", true), ("logs --grep error web", false)] {
+        let (outcome, paths) = run(command, |path, _| match path {
+            "/services/web" => Some(service("web")),
+            "/shoal/v1/logs" | "/services/web-id/logs" => Some(Value::Null),
+            _ => None,
+        })
+        .await;
+
+        outcome.unwrap();
+        assert_eq!(paths.iter().any(|path| path == "/services/web-id/logs"), reads_tasks, "{command}");
+    }
+}
+
+#[tokio::test]
 async fn stack_logs_reads_every_service_even_if_one_fails() {
     let (outcome, mut paths) = run("stack logs --tail 5 shop", |path, _| match path {
         "/services" => Some(json!([service("db"), service("web")])),

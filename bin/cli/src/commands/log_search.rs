@@ -9,8 +9,8 @@ use shoal_api_types::v1::LogRecord;
 use shoal_api_types::v1::operations::SearchLogs;
 use shoal_stack::objects::list_in_stack;
 
-use super::logs::until_interrupted;
-use crate::args::LogSearchArgs;
+use super::logs::{run_all, until_interrupted};
+use crate::args::{LogOptions, LogSearchArgs};
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::names::{self, Kind};
@@ -24,7 +24,40 @@ const FOLLOW_OVERLAP: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(client: &Client, args: &LogSearchArgs) -> Outcome {
     check_names(client, args).await?;
+
+    if is_plain(args) && last(client, query(args, None), 1).await?.is_empty() {
+        return Box::pin(print_from_tasks(client, args)).await;
+    }
     until_interrupted(print(client, args)).await
+}
+
+/// Returns whether the flags select either services or a stack, and need no search.
+fn is_plain(args: &LogSearchArgs) -> bool {
+    args.services.is_empty() == args.stack.is_some()
+        && [&args.task, &args.since, &args.until, &args.grep, &args.regex].iter().all(|it| it.is_none())
+        && args.stream.is_empty()
+        && args.format == Format::Table
+}
+
+/// Covers the process runtime and nodes with `task-log-retention = "off"`, which retain nothing.
+async fn print_from_tasks(client: &Client, args: &LogSearchArgs) -> Outcome {
+    let mut services = match &args.stack {
+        Some(stack) => list_in_stack::<Service>(client, "/services?", stack).await?,
+        None => Vec::new(),
+    };
+    for name in args.services.iter().flat_map(|names| names.split(',')) {
+        services.push(names::service(client, name).await?);
+    }
+
+    let options = LogOptions {
+        follow: args.follow,
+        tail: args.tail.map_or_else(|| "all".to_owned(), |count| count.to_string()),
+        since: None,
+        timestamps: !args.raw,
+        raw: args.raw,
+    };
+    print_status!("No log lines are retained. Reading the output of the current tasks.");
+    run_all(client, &services, &options).await
 }
 
 /// Rejects a service or stack that neither exists nor has left any logs.
