@@ -40,6 +40,7 @@ mod service;
 mod swarm;
 mod system;
 mod task;
+pub mod terms;
 pub mod v1;
 
 pub use container::{

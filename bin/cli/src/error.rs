@@ -1,6 +1,9 @@
 //! CLI errors and their exit codes.
 
+use std::ffi::OsString;
+
 use hyper::StatusCode;
+use shoal_api_types::terms;
 use shoal_api_types::v1::{ErrorResponse, Rejection};
 use shoal_stack::api::plain;
 
@@ -60,9 +63,19 @@ impl CliError {
         }
     }
 
+    /// Returns the message without the paths of API fields. `args` is the command line.
+    pub(crate) fn in_user_terms(&self, args: &[OsString]) -> String {
+        let Self::Client(ClientError::Rejected { message, .. }) = self else {
+            return terms::reword(&self.to_string());
+        };
+
+        let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
+        terms::reword_error(message, &args)
+    }
+
     /// Names the action that has failed. A temporary error remains one.
     pub(crate) fn failed_to(self, action: &str) -> Self {
-        let message = format!("failed to {action}: {self}");
+        let message = format!("failed to {action}: {}", self.in_user_terms(&[]));
         if self.is_temporary() { Self::Temporary(message) } else { Self::Failed(message) }
     }
 
@@ -121,6 +134,14 @@ pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> ClientError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_errors_of_the_api_start_with_a_field() {
+        let rejected = CliError::from(ClientError::Rejected { status: 400, message: "ExpiresIn: a".into() });
+
+        assert_eq!(rejected.in_user_terms(&["--expires-in".into()]), "--expires-in: a");
+        assert_eq!(CliError::failed("Dockerfile: a").in_user_terms(&[]), "Dockerfile: a");
+    }
 
     #[test]
     fn outages_and_lost_races_are_temporary_but_rejections_are_not() {

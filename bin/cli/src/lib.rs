@@ -148,7 +148,7 @@ fn parse_and_perform(args: Vec<OsString>) -> ExitCode {
         // The command has already printed its own output.
         Err(CliError::Exited(code)) => ExitCode::from(code),
         Err(error) => {
-            print_status!("shoal: {}", shoal_config::redact(&error.to_string()));
+            print_status!("shoal: {}", shoal_config::redact(&error.in_user_terms(&tried)));
             ExitCode::from(if is_confined && error.is_temporary() {
                 error::EXIT_TEMPORARY
             } else {

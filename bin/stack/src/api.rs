@@ -134,7 +134,10 @@ pub(crate) fn outcome(CallResponse { status, body }: CallResponse) -> Result<Val
 pub fn warnings(response: &Value) -> impl Iterator<Item = String> + use<> {
     let all = decode::<shoal_api_types::ServiceUpdated>(response).unwrap_or_default().warnings;
     let for_docker = ["the first run is due", "the credentials of user"];
-    all.into_iter().flatten().filter(move |warning| !for_docker.iter().any(|it| warning.starts_with(it)))
+    all.into_iter()
+        .flatten()
+        .filter(move |warning| !for_docker.iter().any(|it| warning.starts_with(it)))
+        .map(|warning| shoal_api_types::terms::reword(&warning))
 }
 
 /// Strips the gRPC prefix that the API adds to error messages for Docker clients.

@@ -97,15 +97,17 @@ impl Submission {
     fn trace(&self, Rejection { kind, name, message, .. }: &Rejection) -> ComposeError {
         let Project { services, networks, contents, location, .. } = &self.project;
         let message = plain(message);
+        let problem = types::terms::reword_error(message, &[]);
+
         let found = match kind.as_str() {
             "service" => services.iter().find(|it| it.key == *name).map(|it| it.rejection(message)),
-            "network" => networks.iter().find(|it| it.name == *name).map(|it| it.location.error(message)),
+            "network" => networks.iter().find(|it| it.name == *name).map(|it| it.location.error(&problem)),
             kind => contents
                 .iter()
                 .find(|it| it.kind.singular() == kind && it.name == *name)
-                .map(|it| it.location.error(message)),
+                .map(|it| it.location.error(&problem)),
         };
-        found.unwrap_or_else(|| location.error(format!("{kind} {name}: {message}")))
+        found.unwrap_or_else(|| location.error(format!("{kind} {name}: {problem}")))
     }
 }
 
@@ -286,6 +288,7 @@ configs:
     fn rejections_name_file_line_and_key() {
         let rejections = [
             ("service", "web", 409, "Spec.TaskTemplate.ContainerSpec.Image: a"),
+            ("service", "db", 403, "Spec.TaskTemplate.Resources.Limits.MemoryBytes: e"),
             ("service", "web", 400, "DependsOn: b"),
             ("service", "web", 403, "PreStart.1: c"),
             ("config", "app_conf", 409, "d"),
@@ -299,6 +302,7 @@ configs:
         let error = submission(FILE).unwrap().rejected(&rejections);
 
         let expected = "stack.yml:4: services.web.image: a\n\
+                        stack.yml:2: services.db: deploy.resources.limits.memory: e\n\
                         stack.yml:5: services.web.depends_on: b\n\
                         stack.yml:9: services.web.pre_start[1]: c\n\
                         stack.yml:11: configs.conf: d\n\
@@ -311,6 +315,6 @@ configs:
     fn negative_file_mode_is_rejected_at_its_key() {
         let error =
             submission(&FILE.replace("[conf]", "[{source: conf, mode: -1}]")).err().unwrap().to_string();
-        assert!(error.starts_with("stack.yml:6: services.web.configs: "), "{error}");
+        assert!(error.starts_with("stack.yml:6: services.web.configs: mode: "), "{error}");
     }
 }

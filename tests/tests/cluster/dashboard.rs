@@ -165,7 +165,7 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     )?;
 
     browser.follow("Revisions")?;
-    browser.wait_for("the difference", &shows("diff", "+ TaskTemplate.ContainerSpec.Image: bb:2"))?;
+    browser.wait_for("the difference", &shows("diff", "+ image: bb:2"))?;
     browser.wait_for(
         "the audit log entry",
         "/image bb:1 -> bb:2.* on h1/.test(document.getElementById('changes').innerText)",

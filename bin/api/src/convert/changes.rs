@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use shoal_api_types::terms;
 use shoal_api_types::v1::FieldChange;
 use shoal_model::{ObjectId, ServiceSpec, UploadRef, units};
 use shoal_state::store::State;
@@ -21,46 +22,6 @@ const VALUE_CHARS_MAX: usize = 200;
 /// Number of hex digits shown of a digest.
 const DIGEST_CHARS: usize = 12;
 
-/// The paths in a stack file of those API fields for which snake case does not yield them.
-const RENAMED: &[(&str, &str)] = &[
-    ("Labels", "deploy.labels"),
-    ("Mode", "deploy"),
-    ("Mode.Replicated", "deploy"),
-    ("Mode.ReplicatedJob", "deploy"),
-    ("Mode.ReplicatedJob.TotalCompletions", "deploy.replicas"),
-    ("UpdateConfig", "deploy.update_config"),
-    ("RollbackConfig", "deploy.rollback_config"),
-    ("EndpointSpec", ""),
-    ("EndpointSpec.Mode", "deploy.endpoint_mode"),
-    ("TaskTemplate", ""),
-    ("TaskTemplate.Placement", "deploy.placement"),
-    ("TaskTemplate.Placement.MaxReplicas", "deploy.placement.max_replicas_per_node"),
-    ("TaskTemplate.RestartPolicy", "deploy.restart_policy"),
-    ("TaskTemplate.Resources", "deploy.resources"),
-    ("TaskTemplate.Resources.Limits.NanoCPUs", "deploy.resources.limits.cpus"),
-    ("TaskTemplate.Resources.Limits.MemoryBytes", "deploy.resources.limits.memory"),
-    ("TaskTemplate.Resources.Reservations.NanoCPUs", "deploy.resources.reservations.cpus"),
-    ("TaskTemplate.Resources.Reservations.MemoryBytes", "deploy.resources.reservations.memory"),
-    ("TaskTemplate.LogDriver", "logging"),
-    ("TaskTemplate.LogDriver.Name", "logging.driver"),
-    ("TaskTemplate.ContainerSpec", ""),
-    ("TaskTemplate.ContainerSpec.Command", "entrypoint"),
-    ("TaskTemplate.ContainerSpec.Args", "command"),
-    ("TaskTemplate.ContainerSpec.Env", "environment"),
-    ("TaskTemplate.ContainerSpec.Dir", "working_dir"),
-    ("TaskTemplate.ContainerSpec.Groups", "group_add"),
-    ("TaskTemplate.ContainerSpec.OpenStdin", "stdin_open"),
-    ("TaskTemplate.ContainerSpec.Mounts", "volumes"),
-    ("TaskTemplate.ContainerSpec.Hosts", "extra_hosts"),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Nameservers", "dns"),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Search", "dns_search"),
-    ("TaskTemplate.ContainerSpec.DNSConfig.Options", "dns_opt"),
-    ("TaskTemplate.ContainerSpec.CapabilityAdd", "cap_add"),
-    ("TaskTemplate.ContainerSpec.CapabilityDrop", "cap_drop"),
-    ("TaskTemplate.ContainerSpec.Privileges", "security_opt"),
-];
-/// API fields whose keys are chosen by users.
-const MAPS: [&str; 4] = ["Labels", "Env", "Sysctls", "Options"];
 const DURATIONS: [&str; 8] = [
     "delay",
     "interval",
@@ -152,7 +113,7 @@ impl Settings {
         }
 
         let mut settings = Self::default();
-        settings.add_renamed("", "", &json, state);
+        settings.add_renamed("", &json, state);
         settings.add("image.digest", &image_digests(spec), state);
         for files in spec.task.container.mounts.iter().filter_map(|mount| mount.files.as_ref()) {
             settings.add(&format!("files.{}", files.path), &json!(upload_text(files.upload)), state);
@@ -199,19 +160,14 @@ impl Settings {
         }
     }
 
-    /// Adds the API's field `api_path`, which a stack file calls `path`.
-    fn add_renamed(&mut self, api_path: &str, path: &str, value: &Value, state: &State) {
-        let Some(fields) = value.as_object().filter(|_| !MAPS.contains(&last_key(api_path))) else {
-            return self.add(path, value, state);
+    /// Adds the API's field `path` under its key in a stack file.
+    fn add_renamed(&mut self, path: &str, value: &Value, state: &State) {
+        let Some(fields) = value.as_object().filter(|_| !terms::MAPS.contains(&last_key(path))) else {
+            return self.add(&terms::key(path), value, state);
         };
 
         for (key, value) in fields {
-            let api_path = join(api_path, key);
-            let path = match RENAMED.iter().find(|(field, _)| *field == api_path) {
-                Some((_, renamed)) => (*renamed).to_owned(),
-                None => join(path, &snake_case(key)),
-            };
-            self.add_renamed(&api_path, &path, value, state);
+            self.add_renamed(&join(path, key), value, state);
         }
     }
 
@@ -246,17 +202,6 @@ fn join(path: &str, key: &str) -> String {
 
 fn last_key(path: &str) -> &str {
     path.rsplit('.').next().unwrap_or_default()
-}
-
-fn snake_case(name: &str) -> String {
-    let mut words = String::new();
-    for letter in name.chars() {
-        if letter.is_ascii_uppercase() && words.ends_with(|last: char| last.is_ascii_lowercase()) {
-            words.push('_');
-        }
-        words.push(letter);
-    }
-    words.to_ascii_lowercase()
 }
 
 fn text(path: &str, value: &Value, state: &State) -> String {

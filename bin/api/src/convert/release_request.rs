@@ -132,7 +132,7 @@ pub(crate) fn pre_start(
 
     let convert = |(step, json): (usize, &v1::PreStart)| {
         command(json.clone(), service.clone(), state).map_err(|error| {
-            let problem = error.message.trim_start_matches("Spec.TaskTemplate.ContainerSpec.");
+            let problem = types::terms::reword(&error.message);
             HttpError { status: error.status, message: format!("PreStart.{step}: {problem}") }
         })
     };

@@ -139,7 +139,7 @@ async fn rejected_release_names_each_service_and_changes_nothing() {
 
     assert_eq!(reply.status, 400);
     assert_eq!(column(&reply.json()["Rejections"], "Name"), ["web", "worker"]);
-    assert!(reply.message().contains("web: PreStart.0: Image: "), "{}", reply.message());
+    assert!(reply.message().contains("web: PreStart.0: image: "), "{}", reply.message());
     assert_eq!(try_post(&server, RELEASES, &json!({"Prune": true})).await.status, 400);
     assert!(fake.now() == before);
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use serde_json::Value;
 use shoal_api_types::v1::Schedule;
 use shoal_api_types::v1::operations::ListSchedules;
-use shoal_api_types::{Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, Task};
+use shoal_api_types::{
+    Mount, Network, NetworkTarget, Port, Service, ServiceCreated, ServiceSpec, Task, terms,
+};
 use shoal_model::labels::{
     FAILURE_DELAY, HEAL_WEBHOOK, JOB_DEADLINE, PLACEMENT_STRATEGY, PRIORITY, ROUTE, SCALE, SCHEDULE,
     UPDATE_PROMOTE, UPDATE_STRATEGY,
@@ -111,34 +113,11 @@ pub(crate) fn registry_headers(wanted: bool, image: &str) -> Outcome<Vec<(&'stat
     Ok(registry::auth_for(image)?.map(|auth| ("x-registry-auth", auth)).into_iter().collect())
 }
 
-/// Maps API fields to the flags that set them. Subfields and list indices match too.
-const FLAGS: [(&str, &str); 17] = [
-    ("Spec.Name", "--name"),
-    ("Spec.Mode.Replicated.Replicas", "--replicas"),
-    ("Spec.EndpointSpec.Ports", "--publish"),
-    ("Spec.TaskTemplate.Resources.Limits.MemoryBytes", "--limit-memory"),
-    ("Spec.TaskTemplate.Resources.Limits.NanoCPUs", "--limit-cpu"),
-    ("Spec.TaskTemplate.Resources.Limits.Pids", "--limit-pids"),
-    ("Spec.TaskTemplate.Resources.Reservations.MemoryBytes", "--reserve-memory"),
-    ("Spec.TaskTemplate.Resources.Reservations.NanoCPUs", "--reserve-cpu"),
-    ("Spec.TaskTemplate.Placement.Constraints", "--constraint"),
-    ("Spec.TaskTemplate.Networks", "--network"),
-    ("Spec.TaskTemplate.RestartPolicy.MaxAttempts", "--restart-max-attempts"),
-    ("Spec.TaskTemplate.ContainerSpec.Env", "--env"),
-    ("Spec.TaskTemplate.ContainerSpec.Mounts", "--mount"),
-    ("Spec.TaskTemplate.ContainerSpec.Hostname", "--hostname"),
-    ("Spec.TaskTemplate.ContainerSpec.StopSignal", "--stop-signal"),
-    ("Spec.TaskTemplate.ContainerSpec.StopGracePeriod", "--stop-grace-period"),
-    ("Spec.TaskTemplate.ContainerSpec.Healthcheck", "--health-cmd"),
-];
-
 /// Replaces the API field name in an error with the flag that the user typed.
 fn with_flag_name(error: ClientError) -> CliError {
     let error_text = error.to_string();
-    let named = FLAGS.iter().find_map(|(field, flag)| {
-        let (behind, problem) = error_text.strip_prefix(field)?.split_once(": ")?;
-        (behind.is_empty() || behind.starts_with('.')).then(|| format!("{flag}: {problem}"))
-    });
+    let named = terms::split_field(&error_text)
+        .and_then(|(field, problem)| Some(format!("{}: {problem}", terms::flag(field)?)));
     named.map_or(CliError::Client(error), CliError::Usage)
 }
 

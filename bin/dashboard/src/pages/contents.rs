@@ -137,10 +137,7 @@ pub(crate) async fn create(visit: &Visit, kind: ContentKind) -> Result<Outcome, 
         data: Some(STANDARD.encode(visit.text("data"))),
         ..ContentSpec::default()
     };
-    visit.post::<ContentCreated>(&format!("/{kind}s/create"), spec).await.map_err(|mut error| {
-        error.message = error.message.replacen("Spec.Name:", "name:", 1).replacen("Spec.Data:", "data:", 1);
-        error
-    })?;
+    visit.post::<ContentCreated>(&format!("/{kind}s/create"), spec).await?;
     Ok(Outcome::Redirect(url(kind, &name)))
 }
 

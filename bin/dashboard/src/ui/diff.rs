@@ -1,6 +1,7 @@
 //! Line-by-line comparison of two texts.
 
 use serde_json::Value;
+use shoal_api_types::terms;
 
 use super::blocks::empty_state;
 use super::html::{Html, markup};
@@ -77,8 +78,8 @@ fn align<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Line<'a>> {
     lines
 }
 
-/// Formats JSON as one `Path.To.Field: value` line per value, so that each line of a [`diff`] can
-/// be read on its own.
+/// Formats a service's spec as one `stack.file.key: value` line per value, so that each line of a
+/// [`diff`] can be read on its own.
 pub(crate) fn flatten(value: &Value) -> String {
     fn lines(path: &str, value: &Value) -> String {
         let child = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
@@ -86,8 +87,11 @@ pub(crate) fn flatten(value: &Value) -> String {
             Value::Null => String::new(),
             Value::Object(fields) => fields.iter().map(|(name, value)| lines(&child(name), value)).collect(),
             Value::Array(items) => items.iter().map(|item| lines(path, item)).collect(),
-            Value::String(text) if !text.contains('\n') => format!("{path}: {text}\n"),
-            other => format!("{path}: {other}\n"),
+            Value::String(text) if !text.contains('\n') => format!("{}: {text}\n", terms::key(path)),
+            Value::Number(nanos) if path.ends_with(".NanoCPUs") => {
+                format!("{}: {}\n", terms::key(path), nanos.as_f64().unwrap_or_default() / 1e9)
+            }
+            other => format!("{}: {other}\n", terms::key(path)),
         }
     }
     lines("", value)

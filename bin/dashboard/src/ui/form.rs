@@ -2,6 +2,7 @@
 //! the `do` field.
 
 use askama::Template;
+use shoal_api_types::terms::reword_error;
 
 use super::blocks::alert;
 use super::html::{Html, Tone};
@@ -169,8 +170,8 @@ impl Form {
         let name = name.rsplit('.').next().unwrap_or(name);
         match (visible.iter().position(|field| field.name.eq_ignore_ascii_case(name)), &mut visible[..]) {
             (Some(at), fields) => problem.clone_into(&mut fields[at].error),
-            (None, [only]) => only.error.clone_from(&error.message),
-            (None, _) => self.error = alert(Tone::Bad, &error.message),
+            (None, [only]) => only.error = reword_error(&error.message, &[]),
+            (None, _) => self.error = alert(Tone::Bad, reword_error(&error.message, &[])),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use askama::Template;
 use shoal_api::extension::{Context, Permission, escape};
+use shoal_api_types::terms::{reword, reword_error};
 
 use super::assets::assets_version;
 use super::blocks::alert;
@@ -121,8 +122,9 @@ impl Layout {
 /// Renders the document for a visit, with the warnings or the error of its action.
 pub(crate) fn document(visit: &Visit, page: Page, warnings: &[String]) -> Html {
     let error = visit.error.as_ref().filter(|_| !page.shows_error);
-    let error = error.map(|error| alert(Tone::Bad, &error.message));
-    let warning = |warning: &String| alert(Tone::Warning, format!("Completed with a warning: {warning}"));
+    let error = error.map(|error| alert(Tone::Bad, reword_error(&error.message, &[])));
+    let warning =
+        |warning: &String| alert(Tone::Warning, format!("Completed with a warning: {}", reword(warning)));
     let live = format!("/ui/live?index={}&of={}", visit.state.applied(), escape(&visit.url_with(&[])));
     Html::of(&Layout {
         live: if page.refresh_interval.is_some() { live } else { String::new() },

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use shoal_api_types::Network;
+use shoal_api_types::{Network, terms};
 
 use super::error::{ComposeErrors, Result, SourcePosition};
 use super::project::{Kind, STACK_LABEL, project};
@@ -108,7 +108,7 @@ const NOT_COMPARED: [&str; 5] = ["ForceUpdate", "Runtime", "Secrets", "Configs",
 #[derive(Debug)]
 pub struct Export {
     pub text: String,
-    /// The settings that the file does not reproduce, such as `shop_web: TaskTemplate.Placement`.
+    /// The settings that the file does not reproduce, such as `shop_web: deploy.placement`.
     pub omitted: Vec<String>,
 }
 
@@ -124,10 +124,12 @@ pub fn export(stack: &str, specs: &[Value], networks: &[Network]) -> Result<Expo
     let mut omitted = Vec::new();
     for spec in &specs {
         let name = text(spec, "/Name");
+        let mut paths = Vec::new();
         match loaded.get(name) {
-            Some(generated) => missing(&format!("{name}: "), spec, generated, &mut omitted),
-            None => omitted.push(format!("{name}: Name")),
+            Some(generated) => missing("", spec, generated, &mut paths),
+            None => paths.push("Name".to_owned()),
         }
+        omitted.extend(paths.iter().map(|path| format!("{name}: {}", terms::key(path))));
     }
     Ok(Export { text: yaml, omitted })
 }
@@ -406,7 +408,6 @@ volumes: {data: {driver_opts: {type: tmpfs}}, shared: {external: true}}
     fn settings_that_the_file_lacks_are_listed() {
         let original = specs("services: {web: {image: a, security_opt: [no-new-privileges], isolation: x}}");
         let omitted = export("app", &original, &[]).unwrap().omitted;
-        let fields = ["Isolation", "Privileges.NoNewPrivileges"];
-        assert_eq!(omitted, fields.map(|field| format!("app_web: TaskTemplate.ContainerSpec.{field}")));
+        assert_eq!(omitted, ["app_web: isolation", "app_web: security_opt.no_new_privileges"]);
     }
 }

@@ -1,49 +1,20 @@
 //! Traces the node's rejection of a service spec back to a line of the stack file.
 
+use shoal_api_types::terms;
+
 use super::error::ComposeError;
 use super::fields::At;
 use super::merge::compose_subject;
 use super::project::Service;
 use super::tree::Data;
 
-/// Maps API field prefixes to the Compose keys that they come from. The first match wins.
-const KEYS: [(&str, &str); 28] = [
-    ("Labels", "deploy.labels"),
-    ("Mode", "deploy.replicas"),
-    ("UpdateConfig", "deploy.update_config"),
-    ("RollbackConfig", "deploy.rollback_config"),
-    ("EndpointSpec.Mode", "deploy.endpoint_mode"),
-    ("EndpointSpec.Ports", "ports"),
-    ("Placement.Constraints", "deploy.placement.constraints"),
-    ("Placement", "deploy.placement"),
-    ("Resources", "deploy.resources"),
-    ("RestartPolicy", "deploy.restart_policy"),
-    ("LogDriver", "logging"),
-    ("Networks", "networks"),
-    ("ContainerSpec.Image", "image"),
-    ("ContainerSpec.Labels", "labels"),
-    ("ContainerSpec.Env", "environment"),
-    ("ContainerSpec.Hostname", "hostname"),
-    ("ContainerSpec.Hosts", "extra_hosts"),
-    ("ContainerSpec.DNSConfig.Nameservers", "dns"),
-    ("ContainerSpec.DNSConfig.Search", "dns_search"),
-    ("ContainerSpec.Healthcheck", "healthcheck"),
-    ("ContainerSpec.Mounts", "volumes"),
-    ("ContainerSpec.Secrets", "secrets"),
-    ("ContainerSpec.Configs", "configs"),
-    ("ContainerSpec.Ulimits", "ulimits"),
-    ("ContainerSpec.StopSignal", "stop_signal"),
-    ("ContainerSpec.StopGracePeriod", "stop_grace_period"),
-    ("ContainerSpec.OomScoreAdj", "oom_score_adj"),
-    ("ContainerSpec.Privileges", "security_opt"),
-];
 /// Compose lists whose items have the same order in the file and in the spec.
 const ORDER_PRESERVING_KEYS: [&str; 2] = ["deploy.placement.constraints", "dns"];
 
 impl Service {
     /// Converts an API error message into an error with the file, line and key that caused it.
     pub(crate) fn rejection(&self, message: &str) -> ComposeError {
-        let (field, problem) = message.split_once(": ").unwrap_or_default();
+        let (field, problem) = terms::split_field(message).unwrap_or_default();
         if field == "DependsOn" {
             return self.at_key("depends_on").error(problem);
         }
@@ -51,28 +22,25 @@ impl Service {
             let steps = self.at_key("pre_start");
             let index = rest.split('.').nth(1).and_then(|index| index.parse::<usize>().ok());
             let step = index.and_then(|index| steps.items().ok()?.into_iter().nth(index));
-            return step.unwrap_or(steps).error(problem);
+            return step.unwrap_or(steps).error(terms::reword(problem));
         }
 
-        let field = field.strip_prefix("Spec.").unwrap_or_default();
-        let field = field.strip_prefix("TaskTemplate.").unwrap_or(field);
-        let found = KEYS.iter().find_map(|(prefix, key)| Some((*key, field.strip_prefix(prefix)?)));
-        // Port conflicts have Swarm's message, which names no field.
-        let found = found.or_else(|| message.contains("port '").then_some(("ports", "")));
-        let (keys, rest) = found.unwrap_or_default();
-        let rest = rest.trim_start_matches('.');
-
-        let mut at = self.at();
-        let label = keys.ends_with("labels").then_some(rest);
-        for key in keys.split('.').chain(label) {
-            let Data::Map(entries) = &at.node.data else { return at.error(message) };
-            let Some(entry) = entries.iter().find(|entry| entry.key == key) else { return at.error(message) };
-            at = At::new(format!("{}.{key}", at.path), &entry.value);
+        if field.is_empty() {
+            // Port conflicts have Swarm's message, which names no field.
+            let key = if message.contains("port '") { "ports" } else { "" };
+            return descend(self.at(), key).0.error(terms::reword(message));
         }
-        let index = rest.split('.').next().and_then(|index| index.parse::<usize>().ok());
-        let item = index.and_then(|index| self.item(&at, keys, index));
-        let is_exact = label.is_some() || item.is_some() || (rest.is_empty() && !field.is_empty());
-        item.unwrap_or(at).error(if is_exact { problem } else { message })
+
+        let key = terms::key(field);
+        let (at, rest) = descend(self.at(), &key);
+        let found = key.strip_suffix(rest).unwrap_or_default().trim_end_matches('.');
+        let index = field.split('.').find_map(|index| index.parse::<usize>().ok());
+
+        match index.and_then(|index| self.item(&at, found, index)) {
+            Some(item) => item.error(problem),
+            None if rest.is_empty() => at.error(problem),
+            None => at.error(format!("{rest}: {problem}")),
+        }
     }
 
     /// Returns the item of the list at `keys` that has `index` in the spec.
@@ -86,4 +54,18 @@ impl Service {
         let target = self.spec["TaskTemplate"]["ContainerSpec"]["Mounts"][index]["Target"].as_str()?;
         items.rfind(|item| compose_subject(item.node, keys) == target.trim_end_matches('/'))
     }
+}
+
+/// Follows `path` as far as the file has it, and returns the remainder.
+fn descend<'a, 'p>(at: At<'a>, path: &'p str) -> (At<'a>, &'p str) {
+    let node = at.node;
+    let Data::Map(entries) = &node.data else { return (at, path) };
+
+    // The key of a label contains dots.
+    let found =
+        [(path, ""), path.split_once('.').unwrap_or((path, ""))].into_iter().find_map(|(key, rest)| {
+            let entry = entries.iter().find(|entry| entry.key == key)?;
+            Some((At::new(format!("{}.{key}", at.path), &entry.value), rest))
+        });
+    found.map_or((at, path), |(child, rest)| descend(child, rest))
 }

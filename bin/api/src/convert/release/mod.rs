@@ -3,7 +3,7 @@
 mod changes;
 mod steps;
 
-use shoal_api_types::v1;
+use shoal_api_types::{terms, v1};
 use shoal_control::problems::task_failure;
 use shoal_model::UpdateFailure;
 use shoal_model::release::{FailureCause, Origin, ProjectSettings, Release, ReleaseFailure};
@@ -62,7 +62,7 @@ fn failure_json(state: &State, release: &Release, failure: &ReleaseFailure) -> v
         (FailureCause::Update(UpdateFailure::TaskFailed(_)), Some(task)) => {
             format!("the update of {} failed: {}", failure.service, task_failure(state, task))
         }
-        _ => failure.to_string(),
+        _ => terms::reword(&failure.to_string()),
     };
 
     v1::ReleaseFailure {

@@ -282,6 +282,21 @@ fn table() -> Vec<(&'static str, Vec<Field>)> {
 }
 
 #[test]
+fn every_field_has_a_term_for_users() {
+    let internal =
+        ["task_template", "container_spec", "endpoint_spec", "dns_config", "nano_", "mounts", ".0"];
+
+    for (_, path, _) in table().into_iter().flat_map(|(_, fields)| fields) {
+        let path = path.trim_start_matches("Spec.").replace("[]", ".0");
+        let shown = types::terms::reword_error(&format!("{path}: invalid"), &[]);
+
+        assert_eq!(types::terms::reword(&format!("Spec.{path}: invalid")), shown);
+        assert!(!shown.contains(char::is_uppercase), "{path}: {shown}");
+        assert!(!internal.iter().any(|name| shown.contains(name)), "{path}: {shown}");
+    }
+}
+
+#[test]
 fn every_field_of_request_types_is_in_table() {
     for (request, fields) in [
         ("POST /services/create", fields_of::<types::ServiceSpec>()),
