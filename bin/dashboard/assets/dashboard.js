@@ -202,12 +202,22 @@ const TASK_COLORS = 8;
 // Colors are assigned in order of appearance, because hashing would let two tasks share one by chance.
 const taskColors = new Map();
 let isLogStale = false;
+const pendingLines = [];
 
+// An event often has a single line, and keeping the scroll position forces a layout. Lines are
+// therefore rendered once per frame.
 function log(lines) {
+  clearStaleLog();
+  if (!pendingLines.length) requestAnimationFrame(renderLog);
+  for (const line of lines) pendingLines.push(line);
+  // A covered window may get no frames.
+  if (pendingLines.length >= LINES_MAX) renderLog();
+}
+
+function renderLog() {
   const all = $("log");
   const isAtBottom = all.scrollTop + all.clientHeight >= all.scrollHeight - 30;
-  clearStaleLog();
-  for (const { time, task, id, origin, is_stderr: isStderr, text } of lines) {
+  for (const { time, task, id, origin, is_stderr: isStderr, text } of pendingLines.splice(0)) {
     const at = new Date(time);
     const stamp = isNaN(at) ? "" : `${logTime.format(at)}${time.slice(19, 23)}`;
     if (!taskColors.has(id)) taskColors.set(id, `t${taskColors.size % TASK_COLORS}`);
@@ -219,13 +229,15 @@ function log(lines) {
     let previous = all.lastChild;
     while (time && previous?.time > time) previous = previous.previousSibling;
     all.insertBefore(line, previous ? previous.nextSibling : all.firstChild);
-    if (all.childNodes.length > LINES_MAX) all.firstChild.remove();
   }
+  for (let excess = all.childNodes.length - LINES_MAX; excess > 0; excess--) all.firstChild.remove();
   if (isAtBottom) all.scrollTop = all.scrollHeight;
 }
 
 function clearStaleLog() {
-  if (isLogStale) $("log").replaceChildren();
+  if (!isLogStale) return;
+  $("log").replaceChildren();
+  pendingLines.length = 0;
   isLogStale = false;
 }
 
