@@ -164,7 +164,11 @@ pub(crate) fn age(stamp: &str, now: OffsetDateTime) -> String {
 /// Formats a future RFC 3339 timestamp as a time such as `in 5 minutes`.
 pub(crate) fn time_until(stamp: &str, now: OffsetDateTime) -> String {
     let Ok(then) = OffsetDateTime::parse(stamp, &Rfc3339) else { return String::new() };
-    format!("in {}", span((then - now).whole_seconds().max(0)))
+    let seconds = (then - now).whole_seconds().max(0);
+
+    // Rounding down would turn a new period of 3 days into 2.
+    let (size, unit) = time_unit(seconds);
+    format!("in {}", counted((seconds + size / 2) / size, unit))
 }
 
 /// Asks whether to continue.
@@ -199,13 +203,18 @@ pub(crate) fn short_age(stamp: &str, now: OffsetDateTime) -> String {
 }
 
 fn span(seconds: i64) -> String {
-    let (count, unit) = match seconds {
-        0..=119 => (seconds, "second"),
-        120..=7199 => (seconds / 60, "minute"),
-        7200..=172_799 => (seconds / 3600, "hour"),
-        _ => (seconds / 86_400, "day"),
-    };
-    counted(count, unit)
+    let (size, unit) = time_unit(seconds);
+    counted(seconds / size, unit)
+}
+
+/// Returns the length in seconds and the name of the unit in which a period is shown.
+const fn time_unit(seconds: i64) -> (i64, &'static str) {
+    match seconds {
+        0..=119 => (1, "second"),
+        120..=7199 => (60, "minute"),
+        7200..=172_799 => (3600, "hour"),
+        _ => (86_400, "day"),
+    }
 }
 
 #[cfg(test)]
@@ -234,6 +243,14 @@ mod tests {
         let out = table_with_max_width(&["ID", "ERROR"], &rows, 40);
         assert!(out.lines().all(|line| line.chars().count() <= 40) && out.contains(&"1".repeat(12)), "{out}");
         assert!(table_with_max_width(&["ID", "ERROR"], &rows, 3).contains("1111111…"));
+    }
+
+    #[test]
+    fn remaining_time_is_rounded_to_the_nearest_unit() {
+        let now = OffsetDateTime::parse("2026-01-01T00:00:05Z", &Rfc3339).unwrap();
+
+        assert_eq!(time_until("2026-01-04T00:00:00Z", now), "in 3 days");
+        assert_eq!(time_until("2026-01-03T01:00:00Z", now), "in 2 days");
     }
 
     #[test]

@@ -77,7 +77,7 @@ function renderTimes() {
     const elapsed = Math.round((Date.now() - at) / 1000);
     const seconds = Math.abs(elapsed);
     const [size, unit] = seconds < 120 ? [1, "s"] : seconds < 7200 ? [60, "min"] : seconds < 172800 ? [3600, "h"] : [86400, "days"];
-    const amount = `${Math.floor(seconds / size)} ${unit}`;
+    const amount = `${(elapsed < 0 ? Math.round : Math.floor)(seconds / size)} ${unit}`;
     const text = seconds < 2 ? "now" : elapsed < 0 ? `in ${amount}` : `${amount} ago`;
     if (time.textContent !== text) Object.assign(time, { textContent: text, title: at.toLocaleString() });
   }
