@@ -5,7 +5,7 @@ use shoal_model::problems::{Object, Problem, Severity, Subject};
 
 use super::without_cli_advice;
 use crate::links;
-use crate::ui::{Html, Page, code, link, markup, muted, status};
+use crate::ui::{Html, Page, link, markup, muted, status, with_code};
 
 /// Returns the status word for an object with these problems, of which the most severe is first.
 pub(super) fn health(problems: &[Problem]) -> Option<&'static str> {
@@ -46,9 +46,4 @@ fn problem_row(problem: &Problem) -> Html {
         with_code(without_cli_advice(&problem.message())),
         muted(markup!("Remedy: {}", with_code(problem.remedy())))
     )
-}
-
-/// Renders the parts of `text` that are in backticks as code.
-fn with_code(text: &str) -> Html {
-    text.split('`').enumerate().map(|(at, part)| if at % 2 == 1 { code(part) } else { part.into() }).collect()
 }

@@ -5,7 +5,9 @@ use shoal_api::status::{node_name, task_message};
 use shoal_model::{Task, TaskState};
 
 use super::{services, tasks};
-use crate::ui::{Card, Details, Html, Page, Tone, alert, capitalized, code, link, markup, status, time};
+use crate::ui::{
+    Card, Details, Html, Page, Tone, alert, capitalized, code, link, markup, status, time, with_code,
+};
 use crate::visit::Visit;
 use crate::{charts, links, logs, revisions};
 
@@ -20,7 +22,7 @@ pub(crate) async fn show(visit: &Visit, id: &str) -> Result<Page, HttpError> {
         page.crumb(&service.spec.name, &services::url(service));
     }
     if matches!(Tone::of(health), Tone::Bad | Tone::Warning) {
-        page.block("message", alert(Tone::of(health), capitalized(&task_message(state, &task))));
+        page.block("message", alert(Tone::of(health), with_code(&capitalized(&task_message(state, &task)))));
     }
     if task.status.container.as_ref().is_some_and(|it| it.fault == shoal_model::ContainerFault::Unhealthy) {
         super::log_search::add_last_lines(&mut page, visit, task.id).await;

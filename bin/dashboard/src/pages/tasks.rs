@@ -11,7 +11,7 @@ use shoal_state::store::State;
 use super::{image_name, node_cell};
 use crate::links;
 use crate::revisions::release;
-use crate::ui::{Cell, Table, muted};
+use crate::ui::{Cell, Table, muted, with_code};
 use crate::visit::Visit;
 
 /// Returns a status word. The replacement of a crashed task is `restarting` during its delay.
@@ -45,7 +45,7 @@ pub(crate) fn table<'a>(
     ended.sort_by_key(|task| Reverse((task.meta.created_at, task.id)));
     let message = |task: &&Arc<Task>| {
         let text = task_message(state, task);
-        Cell::html(muted(&text)).matching(text)
+        Cell::html(muted(with_code(&text))).matching(text)
     };
     Table::new("tasks", live.into_iter().chain(ended), |task| task.id.to_string())
         .column("Task", |task| Cell::link(name(task), links::task(task.id)))
@@ -54,6 +54,7 @@ pub(crate) fn table<'a>(
             let (html, text) = release(state, task);
             Cell::html(html).matching(text)
         })
+        .wide_only()
         .column("Node", |task| node_cell(state, task.node_id))
         .wide_only()
         .column("Image", |task| Cell::code(image_name(&task.spec.container.image)))
@@ -61,6 +62,5 @@ pub(crate) fn table<'a>(
         .column("Created", |task| Cell::time(task.meta.created_at))
         .wide_only()
         .column("Message", message)
-        .wide_only()
         .empty("No tasks", "Tasks appear here when they are scheduled.")
 }

@@ -14,7 +14,7 @@ use shoal_api_types::v1::{
 use super::{bytes_text, cells};
 use crate::links;
 use crate::pages::Outcome;
-use crate::ui::{Button, Cell, Field, Form, Html, Page, Table, Tone, alert, badge, hash};
+use crate::ui::{Button, Cell, Field, Form, Html, Page, Table, Tone, alert, badge, hash, with_code};
 use crate::visit::Visit;
 
 pub(crate) async fn list(visit: &Visit) -> Result<Page, HttpError> {
@@ -196,10 +196,10 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
         page.action(Button::new("Back up now", "backup").html());
     }
     if !volume.alerts.is_empty() {
-        page.block("alerts", alert(Tone::Warning, volume.alerts.join(". ")));
+        page.block("alerts", alert(Tone::Warning, with_code(&volume.alerts.join(". "))));
     }
     if !volume.message.is_empty() {
-        page.block("problem", alert(Tone::Warning, &volume.message));
+        page.block("problem", alert(Tone::Warning, with_code(&volume.message)));
     }
     page.table(visit, copies_table(&volume, may_change));
     if volume.size.is_some() {

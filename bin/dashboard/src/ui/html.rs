@@ -146,6 +146,11 @@ pub(crate) fn code(text: &str) -> Html {
     markup!("<code>{}</code>", text)
 }
 
+/// Renders the parts of `text` that are in backticks as code.
+pub(crate) fn with_code(text: &str) -> Html {
+    text.split('`').enumerate().map(|(at, part)| if at % 2 == 1 { code(part) } else { part.into() }).collect()
+}
+
 /// Returns a block of preformatted text.
 pub(crate) fn pre(text: &str) -> Html {
     markup!(r#"<pre class="code">{}</pre>"#, text)
@@ -168,6 +173,11 @@ pub(crate) fn time_of_text(text: &str) -> Html {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commands_in_backticks_become_escaped_code() {
+        assert_eq!(with_code("run `a <b` now").as_str(), "run <code>a &#60;b</code> now");
+    }
 
     #[test]
     fn markup_escapes_strings_but_not_html() {

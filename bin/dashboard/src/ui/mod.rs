@@ -47,6 +47,7 @@ pub(crate) use self::diff::{diff, flatten};
 pub(crate) use self::form::{Button, Field, Form};
 pub(crate) use self::html::{
     Html, Tone, badge, capitalized, code, link, link_button, markup, muted, pre, status, time, time_of_text,
+    with_code,
 };
 pub(crate) use self::layout::{document, plain_document};
 pub(crate) use self::page::Page;

@@ -141,6 +141,7 @@ pub(crate) fn list(visit: &Visit) -> Page {
             .column("Services", |stack| cells::services(stack.services.iter().map(|it| &it.spec.name)))
             .wide_only()
             .column("Running tasks", |stack| Cell::number(stack.running_tasks(state)))
+            .wide_only()
             .column("Updated", |stack| Cell::time(stack.updated_at(state)))
             .wide_only()
             .empty("No stacks", hint);
