@@ -250,7 +250,10 @@ impl OffsiteBackups {
                 }
                 let StoredReplica { id, digest } = result?;
                 let content = content_mark(point.content, digest);
-                stored.push(StoredBackup { snapshot: LastSnapshot { id, content }, at });
+                stored.push(StoredBackup {
+                    snapshot: LastSnapshot { id, content, is_empty: !point.has_files },
+                    at,
+                });
             }
             Ok(stored)
         };

@@ -123,6 +123,8 @@ responses! {
         pub replicas: Vec<VolumeReplica>,
         /// The backups at the destination. Null if the volume neither has nor requests any.
         pub backups: Option<WorkStatus>,
+        /// Whether the newest backup is known to have no files.
+        pub is_backup_empty: bool,
         /// The attempts to run a drill. One succeeds if it has a result. Null if there was none.
         pub drills: Option<WorkStatus>,
         /// The result of the last drill, if any.

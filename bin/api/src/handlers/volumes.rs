@@ -222,6 +222,8 @@ fn volume_json(
         wanted_replicas: policy.replicas,
         replicas: replicas.collect(),
         backups: has_backups.then(|| status(&record.backups)),
+        is_backup_empty: record.backups.succeeded_at.is_some()
+            && record.last_snapshot.as_ref().is_some_and(|it| it.is_empty),
         drills: (record.drills != Drills::default()).then(|| status(&record.drills.status)),
         last_drill: record.drills.last.as_ref().map(|it| drill_json(it, shows_output(context, state, name))),
         takeover: record.takeover.as_ref().map(|(_, status)| status_json(status)),

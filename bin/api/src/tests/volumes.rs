@@ -52,7 +52,7 @@ async fn volume_reports_pins_copies_and_node_state() {
             "Generation": null, "LastUsedAt": null,
         }],
         "Size": 0, "WantedReplicas": 0, "Replicas": [], "Backups": null, "Takeover": null,
-        "TakeoverError": "", "Alerts": [],
+        "TakeoverError": "", "Alerts": [], "IsBackupEmpty": false,
         "Drills": null, "LastDrill": null, "Mount": null, "UnprotectedMounts": [],
     }]);
     assert_eq!(server.call("GET", "/shoal/v1/volumes", "").await.json(), expected);

@@ -102,6 +102,11 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
     Ok(())
 }
 
+fn backup_text(volume: &Volume) -> String {
+    let prefix = if volume.is_backup_empty { "empty, " } else { "" };
+    volume.backups.as_ref().map(|status| format!("{prefix}{}", work_text(status))).unwrap_or_default()
+}
+
 fn table(volumes: &[Volume]) -> String {
     let row = |volume: &Volume| {
         vec![
@@ -113,7 +118,7 @@ fn table(volumes: &[Volume]) -> String {
             names(volume.services.iter()),
             volume.size.map(|bytes| format_size(bytes as f64)).unwrap_or_default(),
             volume_protection::replicas_text(volume),
-            volume.backups.as_ref().map(work_text).unwrap_or_default(),
+            backup_text(volume),
         ]
     };
     let rows: Vec<_> = volumes.iter().map(row).collect();
@@ -206,6 +211,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn backup_without_files_is_marked() {
+        for is_empty in [true, false] {
+            let volume =
+                json!({"Backups": {"SucceededAt": "2026-01-01T00:00:00Z"}, "IsBackupEmpty": is_empty});
+            let shown = table(&[serde_json::from_value(volume).unwrap()]);
+
+            assert_eq!(shown.contains("empty, "), is_empty, "{shown}");
+        }
+    }
 
     #[test]
     fn table_separates_pins_from_copies() {

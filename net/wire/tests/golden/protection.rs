@@ -25,6 +25,11 @@ pub(crate) fn waits_and_retention() -> Vec<u8> {
     codec::encode(&(writes, Offsite { retention, ..Offsite::default() }), ShoalVersion::new(0, 4)).unwrap()
 }
 
+pub(crate) fn empty_backup() -> Vec<u8> {
+    let snapshot = LastSnapshot { id: "a".into(), content: 1, is_empty: true };
+    codec::encode(&snapshot, ShoalVersion::new(0, 4)).unwrap()
+}
+
 pub(crate) fn protection() -> Vec<u8> {
     let (stamp, time, at) =
         (VolumeStamp::new(VolumeId::from_u128(3)), Duration::from_millis(4), Timestamp(5));
@@ -52,8 +57,10 @@ pub(crate) fn protection() -> Vec<u8> {
     };
     let (promotion, restore) =
         (takeover(TakeoverData::Replica(stamp)), takeover(TakeoverData::Restored("b".into())));
-    let (failure, snapshot) =
-        (Failure { message: "c".into(), is_disk_fault: true }, LastSnapshot { id: "d".into(), content: 9 });
+    let (failure, snapshot) = (
+        Failure { message: "c".into(), is_disk_fault: true },
+        LastSnapshot { id: "d".into(), content: 9, is_empty: false },
+    );
     let status = WorkStatus {
         requested_at: Some(at),
         succeeded_at: None,

@@ -227,6 +227,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("ingress limits and servers of 0.4", ingress::limits_and_servers()),
         ("route report", route_report()),
         ("waits and retention", protection::waits_and_retention()),
+        ("empty backup", protection::empty_backup()),
         ("oom kills", oom_kills()),
         ("implicit volumes", mounts::implicit()),
         ("one-off jobs", one_offs::one_offs()),

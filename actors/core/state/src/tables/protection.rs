@@ -197,6 +197,9 @@ pub struct LastSnapshot {
     pub id: String,
     /// Derived from the [`RecoveryPoint::content`] that it has, and from its digest if it has one.
     pub content: u64,
+    /// Whether the volume is known to have had no files.
+    #[serde(with = "InfoSince::<4>")]
+    pub is_empty: bool,
 }
 
 /// A user's request for a drill. Fields that are not set have the values of a scheduled one.

@@ -615,12 +615,16 @@ fn upload_is_skipped_only_for_unchanged_data_whose_backup_still_exists() {
     };
     assert!(!is_skipped(&world, &listed, false));
 
-    world.write(ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content: 1 }).of("data"));
+    world.write(
+        ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content: 1, is_empty: false }).of("data"),
+    );
     assert!(is_skipped(&world, &listed, false));
     assert!(!is_skipped(&world, &listed, true));
     assert!(!is_skipped(&world, &[], false));
 
-    world.write(ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content: 2 }).of("data"));
+    world.write(
+        ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content: 2, is_empty: false }).of("data"),
+    );
     assert!(!is_skipped(&world, &listed, false));
 }
 
@@ -629,7 +633,9 @@ fn upload_is_skipped_only_if_the_source_confirms_the_standby() {
     let mut world = protected(&[("volume.backup", "daily"), ("volume.replicas", "1")]);
     let listed = [Snapshot { id: "abcd".into(), ..Snapshot::default() }];
     let content = content_mark(1, Some([7; 32]));
-    world.write(ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content }).of("data"));
+    world.write(
+        ProtectionChange::BackedUp(LastSnapshot { id: "ab".into(), content, is_empty: false }).of("data"),
+    );
 
     let group = Group::of(&world.state, "data").unwrap();
     for (digest, is_skipped) in [(Some([7; 32]), true), (Some([8; 32]), false), (None, false)] {
