@@ -357,6 +357,17 @@ fn stopped_node_closes_its_port_and_keeps_open_connections() {
 }
 
 #[test]
+fn closing_node_refuses_new_clients_and_still_reaches_other_nodes() {
+    let (entry, _other) = Node::pair(task(Duration::ZERO));
+    let client = entry.established(KEEP_ALIVE_REQUEST);
+
+    entry.mesh.set_presence(Presence::Closing);
+
+    eventually("the port is closed", || !entry.is_open());
+    assert!(is_served(&client, KEEP_ALIVE_REQUEST));
+}
+
+#[test]
 fn retired_proxy_serves_its_connections_until_it_is_closed() {
     let node = Node::start(task(Duration::ZERO));
     let clients = [KEEP_ALIVE_REQUEST, OPAQUE_REQUEST].map(|bytes| (node.established(bytes), bytes));

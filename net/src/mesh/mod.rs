@@ -82,6 +82,8 @@ const NO_SCTP: &str = "the routing mesh does not support SCTP";
 const PARTIAL_DATAGRAMS_MAX: usize = 1_024;
 /// How long to wait for aborted connections to close their sockets.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a stopping daemon keeps its tunnel for the clients that have already connected.
+pub(crate) const CLOSING_PERIOD: Duration = Duration::from_secs(2);
 
 /// Whether the daemon, and therefore the tunnel to other nodes, is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -89,10 +91,19 @@ pub enum Presence {
     Connected,
     /// The daemon is probably restarting. Clients prefer local tasks, and otherwise wait.
     Away,
+    /// The daemon stops after [`CLOSING_PERIOD`]. All ports are closed, and the clients that have
+    /// already connected still reach all tasks.
+    Closing,
     /// Only local tasks get clients, and ports without them are closed.
     Gone,
     /// The daemon was stopped on purpose. All ports are closed.
     Stopped,
+}
+
+impl Presence {
+    fn rejects_clients(self) -> bool {
+        matches!(self, Self::Closing | Self::Stopped)
+    }
 }
 
 pub(crate) struct Shared {
@@ -107,7 +118,7 @@ pub(crate) struct Shared {
     ports_changed: watch::Sender<()>,
     /// Set when a newer proxy has taken over the listeners.
     retired: watch::Sender<bool>,
-    presence: Mutex<Presence>,
+    presence: watch::Sender<Presence>,
     origins: watch::Sender<Origins>,
     silent_nodes: RwLock<BTreeSet<NodeId>>,
     flows: Flows,
@@ -126,7 +137,7 @@ impl Shared {
     }
 
     fn presence(&self) -> Presence {
-        *self.presence.lock()
+        *self.presence.borrow()
     }
 
     /// Returns whether a backend is worth trying, given the state of the daemon.
@@ -170,7 +181,7 @@ impl Traffic {
             changed: watch::Sender::default(),
             ports_changed: watch::Sender::default(),
             retired: watch::Sender::default(),
-            presence: Mutex::new(Presence::Connected),
+            presence: watch::Sender::new(Presence::Connected),
             origins: watch::Sender::default(),
             silent_nodes: RwLock::default(),
             flows: Flows::default(),
@@ -232,7 +243,7 @@ impl Traffic {
     }
 
     fn set_presence(&self, presence: Presence) {
-        *self.shared.presence.lock() = presence;
+        self.shared.presence.send_replace(presence);
         if presence >= Presence::Gone {
             self.vacate(self.shared.table().tasks_on(|node| node != self.shared.node));
         }

@@ -39,7 +39,7 @@ use crate::handover;
 use crate::host::addresses::networks_of;
 use crate::host::namespace::Namespace;
 use crate::limits::LogLimit;
-use crate::mesh::{Addresses, Leader, MeshStats};
+use crate::mesh::{Addresses, CLOSING_PERIOD, Leader, MeshStats};
 use crate::runtime::threads::EventThread;
 
 /// Time after which a silent proxy is replaced. It is long, because that ends its connections.
@@ -315,7 +315,7 @@ impl ProxyClient {
                 sleep(RETRY.min_delay()).await;
             }
         };
-        let _ = timeout(END_TIMEOUT, finished).await;
+        let _ = timeout(CLOSING_PERIOD + END_TIMEOUT, finished).await;
     }
 
     /// Makes the proxies close their connections, clean up the host and exit.

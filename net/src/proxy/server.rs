@@ -27,7 +27,7 @@ use crate::dns::{self, DnsServer};
 use crate::driver::Driver;
 use crate::handover;
 use crate::limits::open_files;
-use crate::mesh::{self, MeshStats, Presence, RESTART_TIMEOUT};
+use crate::mesh::{self, CLOSING_PERIOD, MeshStats, Presence, RESTART_TIMEOUT};
 
 const TICK: Duration = Duration::from_secs(2);
 /// How long a proxy with nothing to serve waits for a daemon. The engine may be restarting containers.
@@ -125,6 +125,8 @@ struct Server {
     tables: RefCell<Tables>,
     /// How and when the last session has ended, or `None` while there is one.
     ended: Cell<Option<(Ended, Instant)>>,
+    /// Whether the session lasts only for the rest of the [`CLOSING_PERIOD`].
+    is_closing: Cell<bool>,
     is_retired: Cell<bool>,
     changed: Notify,
 }
@@ -170,6 +172,7 @@ impl Server {
             calls,
             tables: RefCell::default(),
             ended: Cell::new(Some((Ended::Lost, Instant::now()))),
+            is_closing: Cell::new(false),
             is_retired: Cell::new(false),
             changed: Notify::new(),
         })
@@ -177,6 +180,7 @@ impl Server {
 
     fn presence(&self) -> Presence {
         match self.ended.get() {
+            None if self.is_closing.get() => Presence::Closing,
             None => Presence::Connected,
             Some((Ended::Lost, at)) if at.elapsed() < RESTART_TIMEOUT => Presence::Away,
             Some((Ended::Lost, _)) => Presence::Gone,
@@ -274,13 +278,28 @@ impl Server {
         set_ended(None);
         let Self { names, child, driver, calls, tables, .. } = self;
         let session = Session { names, broker: child.as_ref().map(|it| &it.broker), driver, calls, tables };
-        set_ended(Some(session.run(&mut stream, &hello).await));
+        let (ended, heard_at) = session.run(&mut stream, &hello).await;
+        if ended == Ended::Stopped {
+            self.close_ports().await;
+        }
+
+        set_ended(Some((ended, heard_at)));
         self.changed.notify_one();
         // The daemon waits for the end of the stream, which the exit of this process causes.
         if matches!(self.ended.get(), Some((Ended::Left, _))) {
             std::future::pending::<()>().await;
         }
         Ok(())
+    }
+
+    /// Closes the ports while the tunnel still works. The daemon waits for the end of its session.
+    async fn close_ports(&self) {
+        let Some(child) = self.child.as_ref().filter(|child| child.broker.is_serving()) else { return };
+
+        self.is_closing.set(true);
+        child.broker.set_presence(self.presence());
+        tokio::time::sleep(CLOSING_PERIOD).await;
+        self.is_closing.set(false);
     }
 
     async fn query(&self, mut stream: UnixStream) -> io::Result<()> {

@@ -208,7 +208,7 @@ impl Listeners {
             Presence::Gone => {
                 route.backends.iter().any(|it| it.node == host.node && !host.local_tasks.has_exited(it.task))
             }
-            Presence::Stopped => false,
+            Presence::Closing | Presence::Stopped => false,
         };
         let addresses = addresses.into_iter().filter(|_| is_open);
         let bind_addresses = addresses.map(|address| BindAddress { protocol, number, address }).collect();

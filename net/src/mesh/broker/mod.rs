@@ -299,7 +299,7 @@ impl Broker {
         }
 
         self.host.traffic.notify(Event::Presence(presence));
-        if presence.max(before) >= Presence::Gone {
+        if presence.max(before) >= Presence::Closing {
             listeners.follow(&self.host);
         }
     }

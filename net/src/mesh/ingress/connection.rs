@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
@@ -27,10 +28,10 @@ use super::socket::Socket;
 use super::watchdog::{TICK, Verdict, Watchdog};
 use super::{handler, hello, proxy_header};
 use crate::host::addresses::canonical;
-use crate::mesh::Shared;
 use crate::mesh::client::{Client, Open};
 use crate::mesh::permits::ConnectionPermit;
 use crate::mesh::stats::add;
+use crate::mesh::{CLOSING_PERIOD, Shared};
 
 /// The limit for the PROXY header, and again for the TLS handshake.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -152,6 +153,7 @@ pub(super) async fn serve_http(
     let builder = builder(ledger);
     let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket.clone()), service));
     let mut watchdog = Watchdog::default();
+    let mut closing = pin!(closing_time(&downstream.shared).fuse());
     loop {
         tokio::select! {
             biased;
@@ -160,6 +162,7 @@ pub(super) async fn serve_http(
                 Verdict::Finish => connection.as_mut().graceful_shutdown(),
                 Verdict::Close => return Err(io::ErrorKind::TimedOut.into()),
             },
+            () = &mut closing => connection.as_mut().graceful_shutdown(),
             served = poll_fn(|cx| take_turn(connection.as_mut(), &socket, ledger, cx)) => {
                 break served?.map_err(io::Error::other)?;
             }
@@ -174,6 +177,13 @@ pub(super) async fn serve_http(
     Ok(())
 }
 
+/// Resolves when the clients of a stopping node must move to another node. By then, the ports are
+/// closed, and busy HTTP/1 connections have ended with a response.
+async fn closing_time(shared: &Shared) {
+    let _ = shared.presence.subscribe().wait_for(|presence| presence.rejects_clients()).await;
+    sleep(CLOSING_PERIOD / 2).await;
+}
+
 /// Returns the response to a request, adapted to its connection.
 async fn respond(downstream: &Downstream, account: &Arc<Account>, request: Request<Incoming>) -> Response {
     let version = request.version();
@@ -186,7 +196,8 @@ async fn respond(downstream: &Downstream, account: &Arc<Account>, request: Reque
     }
 
     // Closing an idle connection instead would race with its next request.
-    if version < Version::HTTP_2 && *downstream.shared.retired.borrow() {
+    let is_last = *downstream.shared.retired.borrow() || downstream.shared.presence().rejects_clients();
+    if version < Version::HTTP_2 && is_last {
         response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
     }
     response

@@ -13,7 +13,7 @@ pub(super) const PATH: &str = "/.well-known/shoal/health";
 
 pub(super) fn respond(shared: &Shared, site: &Site) -> Response {
     let can_serve =
-        site.config.listeners.is_some() && shared.presence() < Presence::Gone && !is_cut_off(shared, site);
+        site.config.listeners.is_some() && shared.presence() < Presence::Closing && !is_cut_off(shared, site);
 
     let mut response = body::status(if can_serve { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE });
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

@@ -8,6 +8,7 @@ use shoal_model::TaskId;
 use super::fixture::{
     Call, Fixture, REQUEST, RESPONSE, Stub, advance, backend, call, full, get, post, response, settle,
 };
+use crate::mesh::Presence;
 
 /// Returns the tasks that get several such requests.
 async fn tasks_of(fixture: &Fixture, request: impl Fn() -> Call) -> BTreeSet<TaskId> {
@@ -263,4 +264,23 @@ async fn retired_proxy_closes_a_connection_only_after_a_response() {
 
     assert!(client.read_head().await.contains("connection: close\r\n"));
     assert_eq!(client.read_to_end().await, "hello");
+}
+
+#[tokio::test]
+async fn stopping_node_serves_a_last_request_and_then_closes_idle_connections() {
+    let fixture = Fixture::with_app();
+    let mut busy = fixture.connect(REQUEST).await;
+    busy.read_until("hello").await;
+    let mut idle = fixture.connect(REQUEST).await;
+    idle.read_until("hello").await;
+
+    fixture.mesh.set_presence(Presence::Closing);
+    settle().await;
+    busy.write(REQUEST).await;
+
+    assert!(busy.read_head().await.contains("connection: close\r\n"));
+    assert_eq!(busy.read_to_end().await, "hello");
+
+    advance(2).await;
+    assert_eq!(idle.read_to_end().await, "");
 }
