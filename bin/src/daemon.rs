@@ -43,8 +43,11 @@ use shoal_config::{ApiListen, DataDir, Engine, NodeConfig, Start};
 const START_RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 /// Timeout for a graceful shutdown.
 const STOP_MAX: Duration = Duration::from_secs(20);
+/// Timeout for stopping the tasks of a host that shuts down. The unit's `TimeoutStopSec` must exceed
+/// the sum of this and [`STOP_MAX`].
+const TASKS_STOP_MAX: Duration = Duration::from_secs(90);
 /// Timeout for querying `systemctl`.
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(1);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Name of the metrics history file in the data directory.
 const METRICS_FILE: &str = "metrics";
@@ -133,6 +136,10 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     }
     join_task.abort();
     trim_task.abort();
+    if is_host_stopping {
+        stop_tasks(&node).await;
+    }
+
     let stopping = async {
         // Stop the API first, so that it accepts no requests that would not be carried out.
         let _ = stop.send(true);
@@ -142,7 +149,6 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
             let _ = metrics.await;
         }
         if is_host_stopping {
-            tracing::info!("host is shutting down; its tasks will stop");
             node.stop_with_host().await;
         } else {
             node.stop().await;
@@ -158,6 +164,14 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     drop(dir);
     tracing::info!("stopped");
     Ok(if reason == StopReason::Failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Must precede the end of the APIs, through which a stopping database releases its leader lock.
+async fn stop_tasks(node: &Node) {
+    tracing::info!("host is shutting down; stopping its tasks");
+    if tokio::time::timeout(TASKS_STOP_MAX, node.stop_tasks()).await.is_err() {
+        tracing::warn!("failed to stop all tasks in time; the engine stops the others");
+    }
 }
 
 fn pass_on_sockets(data_dir: &Path) {

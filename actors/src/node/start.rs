@@ -123,6 +123,14 @@ impl Node {
         self.stop_with_host().await;
     }
 
+    /// Drains and stops the tasks of a host that is shutting down, while their networks still work.
+    /// The node starts no task afterwards.
+    pub async fn stop_tasks(&self) {
+        if let Some(member) = self.member() {
+            member.runtime.runner.stop_with_host().await;
+        }
+    }
+
     /// Stops the node because the host and its containers are shutting down. No restart is
     /// announced, so the managers give the node no grace period before replacing its tasks.
     pub async fn stop_with_host(&self) {

@@ -20,7 +20,7 @@ use super::guards::Guards;
 use super::handle::Shared;
 use super::messages::{
     ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StepDone, StepProgress,
-    StoppedTasks, Wake,
+    StopWithHost, StoppedTasks, Wake,
 };
 use super::records::Records;
 use super::steps::{Gates, Step, UNHEALTHY_DRAIN_TIMEOUT};
@@ -72,6 +72,7 @@ pub struct TaskRunnerActor {
     steps: u64,
     /// Whether the node is leaving the cluster. Further assignments are then ignored.
     leaving: bool,
+    is_host_stopping: bool,
 }
 
 impl TaskRunnerActor {
@@ -94,6 +95,7 @@ impl TaskRunnerActor {
             clock,
             steps: 0,
             leaving: false,
+            is_host_stopping: false,
         }
     }
 
@@ -201,6 +203,7 @@ impl TaskRunnerActor {
             self.guard(id, ctx);
             let now = self.now();
             let Some(entry) = self.tasks.get_mut(&id) else { return };
+            entry.local.is_host_stopping = self.is_host_stopping;
             if let Some(action) = entry.step.as_ref().map(|step| step.action) {
                 if !interrupts(&entry.task, &entry.local, action) {
                     return;
@@ -387,6 +390,21 @@ impl Handler<Leave> for TaskRunnerActor {
         self.leaving = true;
         self.reassign(Vec::new(), self.tasks.keys().copied().collect(), true, ctx);
         self.allow_sweep(ctx);
+    }
+}
+
+impl Handler<StopWithHost> for TaskRunnerActor {
+    type Result = bool;
+
+    fn handle(&mut self, _: StopWithHost, ctx: &mut Self::Context) -> bool {
+        if !std::mem::replace(&mut self.is_host_stopping, true) {
+            let ids: Vec<TaskId> = self.tasks.keys().copied().collect();
+            self.drive_all(&ids, ctx);
+        }
+
+        let is_stopping =
+            |entry: &Entry| entry.step.is_some() || matches!(entry.local.container, Container::Running(_));
+        !self.tasks.values().any(is_stopping)
     }
 }
 

@@ -12,10 +12,14 @@ use tokio::time::Instant;
 
 use super::actor::TaskRunnerActor;
 use super::guards::LeaseGranted;
-use super::messages::{ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StoppedTasks};
+use super::messages::{
+    ChangeAssignments, Leave, Running, RunningTask, SetComplete, Shutdown, StopWithHost, StoppedTasks,
+};
 use super::outage::EngineUnavailable;
 use super::outbox::Outbox;
 use super::{Clock, Limits, Reports, Stats, TaskStore};
+
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the task runner has stopped")]
@@ -84,6 +88,14 @@ impl TaskRunnerHandle {
     /// Returns an error if the runner has stopped.
     pub async fn leave(&self) -> Result<(), RunnerStopped> {
         self.addr.send(Leave).await.map_err(|_| RunnerStopped)
+    }
+
+    /// Drains and stops all containers, because the host is shutting down. Tasks that have not
+    /// started wait for the next runner. Does not return while the engine hangs.
+    pub(crate) async fn stop_with_host(&self) {
+        while matches!(self.addr.send(StopWithHost).await, Ok(false)) {
+            tokio::time::sleep(STOP_POLL_INTERVAL).await;
+        }
     }
 
     /// Adds or updates the tasks in `changed`, and stops and removes the tasks in `removed`.

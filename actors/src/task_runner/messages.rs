@@ -18,6 +18,11 @@ pub(super) struct SetComplete(pub(super) Vec<Arc<Task>>);
 #[rtype(result = "()")]
 pub(super) struct Leave;
 
+/// Stops all containers and starts no others. Returns whether all have stopped.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub(super) struct StopWithHost;
+
 /// New, changed and removed tasks.
 #[derive(Message)]
 #[rtype(result = "()")]

@@ -385,3 +385,40 @@ fn mounts_are_reported_after_an_upgrade_and_again_until_the_managers_store_them(
         }
     });
 }
+
+#[test]
+fn host_shutdown_withdraws_and_drains_a_task_before_it_stops() {
+    run(async {
+        let mut node = Node::new();
+        node.fake.alter(|world| world.hang_drains = true);
+        node.runner.set_complete(tasks([1])).await.unwrap();
+        node.until_state(1, TaskState::Running).await;
+
+        let runner = node.runner.clone();
+        let stopping = actix_rt::spawn(async move { runner.stop_with_host().await });
+        node.until("the task has left the routes", |node| node.status(1).is_unhealthy()).await;
+        assert!(matches!(node.fake.state(id(1)), Some(RunState::Running { .. })));
+
+        stopping.await.unwrap();
+        assert!(node.fake.calls_of(id(1)).ends_with(&[Action::Drain, Action::Stop]));
+
+        node.until_state(1, TaskState::Failed).await;
+        assert_eq!(node.status(1).error, "the host is shutting down");
+        assert_eq!(node.status(1).container.unwrap().fault, shoal_model::ContainerFault::None);
+    });
+}
+
+#[test]
+fn task_assigned_during_a_host_shutdown_starts_after_the_boot() {
+    run(async {
+        let mut node = Node::new();
+        node.runner.stop_with_host().await;
+
+        node.runner.set_complete(tasks([1])).await.unwrap();
+        node.pass(10).await;
+        assert_eq!(node.fake.state(id(1)), None);
+
+        node.restart().await;
+        node.until_state(1, TaskState::Running).await;
+    });
+}

@@ -93,7 +93,8 @@ pub fn interrupts(task: &Task, local: &Local, in_progress: Action) -> bool {
         return !matches!(in_progress, Action::Inspect | Action::Stop | Action::Remove);
     }
     let ends = local.removed || task.desired >= TaskState::Shutdown || local.status.state.is_terminal();
-    ends && matches!(in_progress, Action::Prepare | Action::WaitHealthy | Action::Wait)
+    (ends || local.is_host_stopping)
+        && matches!(in_progress, Action::Prepare | Action::WaitHealthy | Action::Wait)
 }
 
 /// Returns whether the next step is to start the container, ignoring [`Local::hold`].
@@ -186,6 +187,11 @@ fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
     }
     match (state, &local.container) {
         (_, Container::Unknown) => Next::Do(Action::Inspect),
+        (_, Container::Absent | Container::Created) if local.is_host_stopping => Next::Idle,
+        // An unhealthy task leaves the routes of all nodes before it stops.
+        (_, Container::Running(_)) if local.is_host_stopping && local.status.has_started() => {
+            Next::Report(TaskStatus { error: HOST_STOPPING.into(), ..unhealthy(local, now) })
+        }
         (TaskState::Preparing, Container::Absent) => Next::Do(Action::Prepare),
         (TaskState::Preparing, _) => report(TaskState::Ready),
         (_, Container::Absent) => Next::Report(failed(local, now, "the task's container no longer exists")),
@@ -204,12 +210,19 @@ fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
 /// Stops an unhealthy container before reporting the task as failed, so that it never overlaps its
 /// replacement. It was already reported as unhealthy and receives no traffic.
 fn give_up(local: &Local, now: Timestamp) -> Next {
-    let why = &local.status.error;
+    let mut status = failed(local, now, &local.status.error);
+    if status.error == HOST_STOPPING
+        && let Some(container) = &mut status.container
+    {
+        // No health check has failed.
+        container.fault = ContainerFault::None;
+    }
+
     match &local.container {
         Container::Unknown => Next::Do(Action::Inspect),
         Container::Running(_) => Next::Do(halt(local)),
-        Container::Exited(exit) => Next::Report(with_exit(failed(local, now, why), exit)),
-        Container::Created | Container::Absent => Next::Report(failed(local, now, why)),
+        Container::Exited(exit) => Next::Report(with_exit(status, exit)),
+        Container::Created | Container::Absent => Next::Report(status),
     }
 }
 
@@ -244,6 +257,7 @@ pub fn with_updated_message(local: &Local, now: Timestamp) -> Option<TaskStatus>
 
 /// Error message for an unhealthy task whose health check gave no details.
 const UNHEALTHY: &str = "unhealthy container";
+const HOST_STOPPING: &str = "the host is shutting down";
 const LEASE_EXPIRED: &str = "lease expired: the node lost contact with the leader and stopped the task";
 
 pub(super) fn moved(local: &Local, now: Timestamp, state: TaskState) -> TaskStatus {

@@ -94,6 +94,8 @@ pub struct Local {
     pub hold: Option<String>,
     /// The node's lease expired while the task may have been running, so it must stop.
     pub is_lease_expired: bool,
+    /// The host is shutting down, so a running container must stop, and no other may start.
+    pub is_host_stopping: bool,
 }
 
 impl Local {
