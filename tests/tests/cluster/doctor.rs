@@ -71,7 +71,9 @@ fn network_faults(lab: &mut Lab, peer: Peer) -> Result<()> {
         ensure!(problems.is_empty(), "{problems:#?}");
         Ok(())
     })?;
-    ensure_contains(&cluster.try_shoal(1, &["doctor"])?.stdout, "Checked 3 nodes")?;
+    let report = cluster.try_shoal(1, &["doctor"])?.stdout;
+    ensure_contains(&report, "Checked 3 nodes")?;
+    ensure_contains(&report, "if the only manager fails: h1")?;
 
     for worker in [2, 3] {
         eventually("the workers to discover each other", || {

@@ -11,6 +11,7 @@
 //! - [`image_updates`]: reports or deploys the new digests of tags.
 //! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
+//! - [`redundancy`]: the single points of failure.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`release_admission`]: admits a release of a stack as a whole.
 //! - [`previews`]: removes expired previews and their volumes.
@@ -35,6 +36,7 @@ pub mod previews;
 pub mod problems;
 #[cfg(test)]
 mod recovery_tests;
+pub mod redundancy;
 pub mod release_admission;
 pub mod releases;
 pub mod scheduler;

@@ -1,6 +1,6 @@
 //! Probes whether the host names of the routes lead to this cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -29,10 +29,17 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum number of names that are checked at once, and of the addresses of one name.
 const PROBES_MAX: (usize, usize) = (32, 8);
 
+#[derive(Debug, Default)]
+pub(super) struct HostNames {
+    pub findings: Vec<Finding>,
+    /// The names whose clients have no second address to try.
+    pub with_one_address: Vec<String>,
+}
+
 /// Checks how this node reaches the public host names. Returns nothing if the ingress is off.
-pub(super) async fn check(context: &Context, state: &State) -> Vec<Finding> {
+pub(super) async fn check(context: &Context, state: &State) -> HostNames {
     let Some(settings) = state.ingress().enabled() else {
-        return Vec::new();
+        return HostNames::default();
     };
     let nodes = status::ingress::nodes(state, &context.api.node_metrics());
     let routes = ingress::routes(state);
@@ -66,20 +73,46 @@ pub(super) async fn check(context: &Context, state: &State) -> Vec<Finding> {
         all => format!("names that reach this cluster: {} of {all}", results.len()),
     };
 
+    let single = hosts.keys().zip(&results).filter(|(_, result)| is_one_host(&result.addresses));
+    let with_one_address = single.map(|(host, _)| (*host).to_owned()).collect();
+
     let finding =
         |status, message, remedy| Finding { check: "host-names".to_owned(), status, message, remedy };
-    let errors = results.into_iter().filter_map(Result::err);
+    let errors = results.into_iter().filter_map(|result| result.error);
     let warnings: Vec<_> = errors.map(|error| finding(Status::Warning, error, remedy.clone())).collect();
-    if warnings.is_empty() { vec![finding(Status::Ok, summary, String::new())] } else { warnings }
+    let findings =
+        if warnings.is_empty() { vec![finding(Status::Ok, summary, String::new())] } else { warnings };
+
+    HostNames { findings, with_one_address }
 }
 
-/// Requires that each address of a name leads to the ingress of this cluster.
-async fn check_host(settings: &IngressSettings, target: ProbeTarget, is_https: bool) -> Result<(), String> {
-    let (host, cluster) = (target.name.as_str(), target.cluster.as_str());
+/// An IPv4 and an IPv6 address usually belong to the same host.
+fn is_one_host(addresses: &BTreeSet<IpAddr>) -> bool {
+    let ipv4 = addresses.iter().filter(|ip| ip.is_ipv4()).count();
+    ipv4.max(addresses.len() - ipv4) == 1
+}
+
+struct CheckedName {
+    addresses: BTreeSet<IpAddr>,
+    error: Option<String>,
+}
+
+async fn resolve(host: &str) -> Result<BTreeSet<IpAddr>, String> {
     let resolved = timeout(PROBE_TIMEOUT, lookup_host((host, 0)))
         .await
         .map_err(|_| format!("failed to resolve {host}: timed out"))?;
     let addresses = resolved.map_err(|error| format!("failed to resolve {host}: {error}"))?;
+    Ok(addresses.take(PROBES_MAX.1).map(|addr| addr.ip()).collect())
+}
+
+/// Requires that each address of a name leads to the ingress of this cluster.
+async fn check_host(settings: &IngressSettings, target: ProbeTarget, is_https: bool) -> CheckedName {
+    let (host, cluster) = (target.name.as_str(), target.cluster.as_str());
+    let addresses = match resolve(host).await {
+        Ok(addresses) => addresses,
+        Err(error) => return CheckedName { addresses: BTreeSet::new(), error: Some(error) },
+    };
+
     let check = async |ip: IpAddr| {
         if !target.allows(ip) {
             return Err(format!("{host} resolves to {ip}, which was not checked because it is not public"));
@@ -102,7 +135,10 @@ async fn check_host(settings: &IngressSettings, target: ProbeTarget, is_https: b
             Err(format!("{host} resolves to {ip}, where port {port} is not reachable"))
         }
     };
-    join_all(addresses.take(PROBES_MAX.1).map(|addr| check(addr.ip()))).await.into_iter().collect()
+
+    let checks = Vec::from_iter(addresses.iter().map(|ip| check(*ip)));
+    let error = join_all(checks).await.into_iter().find_map(Result::err);
+    CheckedName { addresses, error }
 }
 
 /// Returns the start of a server's response to the challenge that identifies a cluster.
@@ -123,11 +159,23 @@ async fn probe(addr: SocketAddr, host: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn second_host_needs_a_second_address_of_the_same_family() {
+        let is_one = |text: &str| {
+            is_one_host(&text.split_whitespace().map(|ip| ip.parse::<IpAddr>().unwrap()).collect())
+        };
+
+        assert!(is_one("192.0.2.1"));
+        assert!(is_one("192.0.2.1 2001:db8::1"));
+        assert!(!is_one("192.0.2.1 192.0.2.2"));
+        assert!(!is_one(""));
+    }
+
     #[tokio::test]
     async fn internal_address_of_a_tenants_name_is_not_probed() {
         let target = ProbeTarget { name: "127.0.0.1".into(), is_tenants: true, ..ProbeTarget::default() };
 
-        let error = check_host(&IngressSettings::default(), target, true).await.unwrap_err();
+        let error = check_host(&IngressSettings::default(), target, true).await.error.unwrap();
         assert!(error.contains("was not checked"), "{error}");
     }
 }

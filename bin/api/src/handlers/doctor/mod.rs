@@ -8,6 +8,7 @@ use shoal_agent::doctor::{Finding, NodeReport, Status};
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::Diagnose;
 use shoal_control::admission::all_ambiguous_names;
+use shoal_control::redundancy;
 use shoal_model::Timestamp;
 use shoal_model::problems::{Form, Problem, ProblemKind, Severity, Source, Subject};
 use shoal_model::units::format_duration;
@@ -28,6 +29,7 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
 
     let names = async { Some(host_names::check(context, whole_cluster?).await) };
     let (mut reports, names) = tokio::join!(context.api.diagnose(is_local), names);
+    let names = names.unwrap_or_default();
 
     let mut problems =
         state.as_ref().map(|state| context.api.problems(state, clock::now())).unwrap_or_default();
@@ -44,15 +46,36 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
 
     if let Some(own) = reports.first_mut() {
         own.findings.extend(whole_cluster.into_iter().flat_map(summaries));
-        own.findings.extend(names.unwrap_or_default());
+        own.findings.extend(names.findings);
     }
 
     let mut diagnosis = diagnosis(&reports, &problems);
-    if let Some(own) = diagnosis.nodes.first_mut() {
-        own.findings.extend(whole_cluster.into_iter().flat_map(ambiguous_names));
+    if let Some(own) = diagnosis.nodes.first_mut()
+        && let Some(state) = whole_cluster
+    {
+        own.findings.extend(ambiguous_names(state));
+        own.findings.extend(single_points_of_failure(state, &names.with_one_address));
     }
 
     Ok(Reply::json(&diagnosis))
+}
+
+/// Returns a notice for each kind of single point of failure.
+fn single_points_of_failure(state: &State, single_address_names: &[String]) -> Vec<v1::Finding> {
+    let finding = |status: &str, message: String, remedy: &str| v1::Finding {
+        check: "redundancy".to_owned(),
+        status: status.to_owned(),
+        message,
+        remedy: remedy.to_owned(),
+    };
+
+    let risks = redundancy::risks(state, single_address_names);
+    if risks.is_empty() {
+        return vec![finding(Status::Ok.name(), "no further single point of failure".to_owned(), "")];
+    }
+
+    let notice = Severity::Notice.as_str();
+    risks.iter().map(|(risk, names)| finding(notice, risk.message(names), risk.remedy())).collect()
 }
 
 /// Returns a notice for each ambiguous name, because `docker stack deploy` discards the warnings of
