@@ -5,18 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use shoal_agent::logs::{LogLine, LogStream};
+use shoal_model::labels::DATACENTER;
 use shoal_model::problems::ProblemKind;
 use shoal_model::{NodeId, sanitize_text};
-use shoal_state::catalog::datacenter;
 use shoal_state::notifications::{Level, Notice, Subject, Target};
 use shoal_state::store::State;
 
 use super::urgency;
+use super::wording::{abridged, without_advice};
 
 /// Chat services and ntfy truncate or reject messages of about 4 kB.
 const TEXT_BYTES_MAX: usize = 3_800;
 const LINE_CHARS_MAX: usize = 200;
-const TITLE_CHARS_MAX: usize = 150;
+/// The name of a cluster that has none, as in the context that `shoal cluster create` saves.
+const DEFAULT_NAME: &str = "shoal";
 
 /// An event in a message, or a summary of events.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +94,7 @@ impl Item {
 pub struct Message {
     /// The ID of the newest event. It stays the same if the message is sent again.
     pub id: String,
-    /// The name of the cluster's datacenter.
+    /// The cluster's name.
     pub cluster: String,
     /// The events of the cluster and its nodes, then the others, then the summaries.
     pub items: Vec<Item>,
@@ -120,7 +122,8 @@ impl Message {
     }
 
     pub(super) fn new(state: &State, id: String, items: Vec<Item>) -> Self {
-        Self { id, cluster: datacenter(state).to_owned(), items, dropped: 0 }
+        let name = state.cluster().and_then(|cluster| DATACENTER.stored(&cluster.spec.labels));
+        Self { id, cluster: name.unwrap_or_else(|| DEFAULT_NAME.to_owned()), items, dropped: 0 }
     }
 
     /// Returns the first of the most urgent events.
@@ -129,18 +132,18 @@ impl Message {
         self.items.iter().min_by_key(|item| urgency(item.notice.level))
     }
 
-    /// Returns one line, such as `[dc1] Critical: node h2 is down (and 1 more)`.
+    /// Returns one line, such as `[shoal] Critical: node h2 is down (and 1 more)`.
     #[must_use]
     pub fn title(&self) -> String {
         let main = self.main_item().map(Item::headline).unwrap_or_default();
-        let ellipsis = if main.chars().count() > TITLE_CHARS_MAX { "..." } else { "" };
+        let main = abridged(without_advice(&main));
 
         let more = match self.items.iter().map(|item| item.summarized.len().max(1)).sum::<usize>() {
             0 | 1 => String::new(),
             count => format!(" (and {} more)", count - 1),
         };
 
-        format!("[{}] {main:.TITLE_CHARS_MAX$}{ellipsis}{more}", self.cluster)
+        format!("[{}] {main}{more}", self.cluster)
     }
 
     /// Returns the message as plain text. If it is too long, the log lines are cut.

@@ -18,6 +18,7 @@ mod releases;
 mod shares;
 #[cfg(test)]
 mod tests;
+mod wording;
 
 use std::sync::Arc;
 
@@ -72,10 +73,11 @@ pub fn notice(key: String, level: Level, subject: Subject, text: &str, at: Times
     Notice { key, occurrence: String::new(), level, subject, text, at, task: None }
 }
 
-/// Returns the event that ends `problem`.
+/// Returns the event that ends `problem`. It omits the advice, which could now do harm.
 #[must_use]
 pub fn resolution(problem: &Notice, at: Timestamp) -> Notice {
-    Notice { level: Level::Resolved, at, task: None, ..problem.clone() }
+    let text = wording::without_advice(&problem.text).to_owned();
+    Notice { level: Level::Resolved, text, at, task: None, ..problem.clone() }
 }
 
 fn service_subject(state: &State, name: &str) -> Subject {

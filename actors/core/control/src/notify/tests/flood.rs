@@ -61,7 +61,7 @@ fn lost_node_leads_the_next_message_and_each_owners_flood_is_summarized() {
 
     let message = world.send("ops").message;
     assert!(
-        message.title().starts_with("[dc1] Critical: node h1 is down (and 91 more)"),
+        message.title().starts_with("[shoal] Critical: node h1 is down (and 91 more)"),
         "{}",
         message.title()
     );

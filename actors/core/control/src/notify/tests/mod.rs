@@ -252,7 +252,7 @@ fn failing_target_is_reported_to_the_others() {
     world.pass(9);
     assert_eq!(
         world.batch("mail").message.title(),
-        "[dc1] Critical: the cluster fails to notify chat: refused"
+        "[shoal] Critical: the cluster fails to notify chat: refused"
     );
 }
 
@@ -298,6 +298,24 @@ fn direct_message_has_the_kind_and_the_remedy_of_its_problem() {
 
     let found = Vec::from_iter(message.items.iter().map(|item| (item.kind, item.remedy())));
     assert_eq!(found, [(kind, Some(ProblemKind::NoLeader.declaration().remedy)), (kind, None)]);
+}
+
+#[test]
+fn advice_is_in_neither_the_title_nor_the_resolution() {
+    let mut world = World::new();
+    world.add("ops", false);
+    let cause = "is full. Delete something";
+    world.others =
+        vec![Problem::new(ProblemKind::StateBudget, model::Subject::Cluster, cause).critical_if(true)];
+    world.pass(10);
+
+    let message = world.send("ops").message;
+    assert_eq!(message.title(), "[shoal] Critical: the cluster is full");
+    assert!(message.text().contains(cause));
+
+    world.others.clear();
+    world.pass(20);
+    assert!(world.send("ops").message.text().starts_with("Resolved: the cluster is full\n"));
 }
 
 proptest! {
