@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use shoal_control::notify::{
     self, Attempt, Batch, Message, Notifier, Observation, Pace, is_wanted, notice, resolution,
 };
-use shoal_control::problems::{problems, undecided_keys};
+use shoal_control::problems::{is_leader_loss_planned, problems, undecided_keys};
 use shoal_model::problems::ProblemKind;
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{Backoff, BoxFuture, NodeId, Timestamp, sanitize_text};
@@ -277,6 +277,10 @@ impl Notifications {
             }
 
             let state = self.raft.state();
+            if is_leader_loss_planned(&state, self.node, (self.clock)()) {
+                continue;
+            }
+
             let text = format!(
                 "manager {} has no contact with a majority of the managers: tasks keep running, but if the \
                  quorum is lost, nothing is changed or replaced",

@@ -18,6 +18,15 @@ const RESOLVE_AFTER: Duration = Duration::from_secs(15);
 /// Replaces [`RESOLVE_AFTER`] for a problem that has returned within this time after its
 /// resolution.
 const FLAPPING_TIME: Duration = Duration::from_secs(300);
+/// Time after a node's maintenance in which the [`LAGGING`] problems still count as planned.
+const RECOVERY_TIME: Duration = Duration::from_secs(120);
+/// The problems that outlast their cause, until the next copy or enough successful requests.
+const LAGGING: [ProblemKind; 4] = [
+    ProblemKind::RouteFailing,
+    ProblemKind::ReplicaFailing,
+    ProblemKind::ReplicasMissing,
+    ProblemKind::VolumeBackupFailing,
+];
 
 /// The leader's view of the problems at one moment.
 #[derive(Debug, Default)]
@@ -105,10 +114,12 @@ impl Conditions {
             }
         }
 
-        for key in &observation.undecided_keys {
+        // Maintenance does not resolve a problem that was sent before it.
+        let planned = observation.problems.iter().filter(|problem| problem.is_planned).map(Problem::key);
+        for key in observation.undecided_keys.iter().cloned().chain(planned) {
             conditions
                 .undecided
-                .extend([Level::Critical, Level::Warning].map(|level| notice_key(key, level)));
+                .extend([Level::Critical, Level::Warning].map(|level| notice_key(&key, level)));
         }
 
         conditions
@@ -135,6 +146,8 @@ impl Sighting {
 #[derive(Debug, Default)]
 pub struct Notifier {
     sightings: BTreeMap<String, Sighting>,
+    /// When each subject last had a planned problem.
+    planned_at: BTreeMap<problems::Subject, Timestamp>,
 }
 
 impl Notifier {
@@ -154,7 +167,8 @@ impl Notifier {
         let mut writes: Vec<_> =
             unused.map(|(name, outbox)| outbox.write(name, OutboxChange::Remove)).collect();
 
-        let observation = if targets.is_empty() { Observation::default() } else { observe() };
+        let mut observation = if targets.is_empty() { Observation::default() } else { observe() };
+        self.allow_recovery(&mut observation.problems, now);
         let conditions = Conditions::of(state, &observation, now);
         self.record(state, &conditions, now);
 
@@ -184,6 +198,18 @@ impl Notifier {
     /// Returns the kind of problem that `notice` reports, if this leader has seen it recently.
     pub(super) fn kind_of(&self, notice: &Notice) -> Option<ProblemKind> {
         self.sightings.get(&notice.key)?.kind
+    }
+
+    fn allow_recovery(&mut self, found: &mut [Problem], now: Timestamp) {
+        self.planned_at.retain(|_, at| *at <= now && now.since(*at) < RECOVERY_TIME);
+
+        for problem in found {
+            if problem.is_planned {
+                self.planned_at.insert(problem.subject.clone(), now);
+            } else if LAGGING.contains(&problem.kind) && self.planned_at.contains_key(&problem.subject) {
+                *problem = problem.clone().planned();
+            }
+        }
     }
 
     fn record(&mut self, state: &State, conditions: &Conditions, now: Timestamp) {

@@ -9,6 +9,7 @@ mod cluster;
 mod images;
 mod ingress;
 mod jobs;
+mod maintenance;
 mod memory;
 mod nodes;
 mod releases;
@@ -30,6 +31,7 @@ use shoal_state::protection;
 use shoal_state::store::State;
 
 pub use self::jobs::failed_job_task;
+pub use self::maintenance::is_leader_loss_planned;
 pub use self::nodes::stale_entry;
 pub use crate::task_text::{join_reasons, node_name, task_failure, task_message, update_failure};
 
@@ -59,6 +61,7 @@ pub fn problems(
     found.extend(ingress::problems(state, cache, now));
     found.extend(protection::problems(state, now));
 
+    maintenance::mark_planned(state, &mut found, now);
     drop_symptoms(&mut found);
     found.sort();
     found

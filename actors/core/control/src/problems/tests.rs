@@ -4,8 +4,11 @@ use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_agent::problems::ProblemReport;
 use shoal_model::host::{Disk, DiskSpace};
+use shoal_model::labels::STACK_LABEL;
 use shoal_model::problems::Severity;
-use shoal_model::{ManagerStatus, Metric, NodeState, Role, ServiceId, ServiceMode, Slot, TaskId, TaskState};
+use shoal_model::{
+    Maintenance, ManagerStatus, Metric, NodeState, Role, ServiceId, ServiceMode, Slot, TaskId, TaskState,
+};
 use shoal_state::store::{NewTask, Write};
 use shoal_state::testkit::{Cluster, assign, cluster_record, create_node, node, node_id, service};
 
@@ -191,4 +194,54 @@ fn overview_keeps_the_warning_of_a_node_during_an_outage_of_many_services() {
     let shown = shown_problems(&found);
     assert_eq!(shown.len(), SHOWN_MAX);
     assert_eq!(shown.last().copied(), Some(&warning));
+}
+
+/// Starts the maintenance of a node, and returns its deadline.
+fn open_window(cluster: &mut Cluster, node: u128) -> Timestamp {
+    let until = NOW.plus(Duration::from_mins(15));
+    cluster.write(Write::NodeMaintenance(node_id(node), Some(Maintenance { started_at: NOW, until })));
+    until
+}
+
+#[test]
+fn maintenance_explains_only_its_node_and_the_stacks_that_it_interrupts() {
+    let mut cluster = cluster(3);
+    let services = [
+        ("db", "shop", 2, TaskState::Running),
+        ("web", "shop", 1, TaskState::Failed),
+        ("cache", "shop", 4, TaskState::Running),
+        ("blog", "blog", 1, TaskState::Failed),
+    ];
+    for (number, (name, stack, node, status)) in (1..).zip(services) {
+        let mut created = service(number, name);
+        created.spec.labels.insert(STACK_LABEL.into(), stack.into());
+        cluster.write(Write::ServiceCreate(Box::new(created)));
+
+        let task = TaskId::from_u128(number);
+        cluster.write(Write::TaskCreate(NewTask::new(task, ServiceId::from_u128(number), Slot::Replica(1))));
+        cluster.write(assign(task, node_id(node), NOW));
+        cluster.report(task, status);
+    }
+
+    open_window(&mut cluster, 2);
+    cluster.node_state(node_id(2), NodeState::Down);
+    cluster.node_state(node_id(4), NodeState::Down);
+
+    let found = find(&cluster, &MetricsCache::default());
+    let names = |severity: Severity| {
+        Vec::from_iter(found.iter().filter(|it| it.severity == severity).map(|it| it.subject.object().name()))
+    };
+    assert_eq!(names(Severity::Notice), ["h2", "db", "web"]);
+    assert_eq!(names(Severity::Critical), ["h4", "blog", "cache"]);
+}
+
+#[test]
+fn loss_of_the_leader_is_planned_only_if_the_quorum_needs_the_node() {
+    for (managers, is_planned) in [(2, true), (3, false)] {
+        let mut cluster = cluster(managers);
+        let deadline = open_window(&mut cluster, 2);
+
+        assert_eq!(is_leader_loss_planned(&cluster.state, node_id(1), NOW), is_planned);
+        assert!(!is_leader_loss_planned(&cluster.state, node_id(1), deadline));
+    }
 }

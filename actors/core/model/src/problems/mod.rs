@@ -43,6 +43,8 @@ pub struct Problem {
     pub task: Option<TaskId>,
     /// Set if the kind [is an event](Declaration::is_event).
     pub occurrence: Option<Occurrence>,
+    /// Whether the maintenance of a node explains the problem.
+    pub is_planned: bool,
 }
 
 /// One occurrence of an event, such as a failed update.
@@ -67,6 +69,7 @@ impl Problem {
             specific_remedy: None,
             task: None,
             occurrence: None,
+            is_planned: false,
         }
     }
 
@@ -80,6 +83,12 @@ impl Problem {
     #[must_use]
     pub fn with_severity(self, severity: Severity) -> Self {
         Self { severity, ..self }
+    }
+
+    /// Makes the problem a notice, because the maintenance of a node explains it.
+    #[must_use]
+    pub fn planned(self) -> Self {
+        Self { severity: Severity::Notice, is_planned: true, ..self }
     }
 
     /// Makes the problem critical if `is_critical`, and otherwise a warning.

@@ -17,6 +17,12 @@ show it. This page lists the kinds of problems by the check under which `shoal d
 
 A problem is shown at once, and sent to notification targets once it has lasted for the given time.
 Targets get critical problems, and with `--all` warnings too. Notices are not sent.
+
+While a node is in maintenance, as during `shoal cluster reboot`, the problems that follow from its
+absence are notices. They concern the node's status and networking, its services, and the copies of
+its volumes. If a service runs on no other node, they include the missing tasks and failing routes
+of its whole stack. Other problems are sent as usual, and so are these once the maintenance ends or
+passes its deadline. Routes, replicas and backups then get two minutes to recover.
 ";
 
 /// Returns the reference page in Markdown.

@@ -1,4 +1,5 @@
 mod flood;
+mod maintenance;
 
 use std::time::Duration;
 
