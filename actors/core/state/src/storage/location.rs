@@ -7,13 +7,13 @@ use std::time::Duration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::{SHARED_ENGINE, STACK_LABEL, Storage, VolumeMount, has_one_writer};
 use shoal_model::{
-    Node, NodeId, NodeState, OneOff, PinCause, PinChange, Purpose, Service, Slot, Task, TaskState, Volume,
-    VolumeClaim, VolumePin, VolumeScope,
+    Node, NodeId, OneOff, PinCause, PinChange, Purpose, Service, Slot, Task, TaskState, Volume, VolumeClaim,
+    VolumePin, VolumeScope,
 };
 
 use super::claims::{DataFault, data_fault, mounts};
 use super::implicit::{described, implicit_volumes, storage_of};
-use super::remedy::recovery_remedy;
+use super::remedy::unavailable_remedy;
 use super::single_host::{Companions, is_single_host};
 use crate::store::State;
 
@@ -201,14 +201,7 @@ pub fn unavailable_message(state: &State, volume: &str, node: NodeId, problem: &
             pins.find(|pin| pin.node == node).map_or_else(|| node.to_string(), |pin| pin.hostname.clone())
         }
     };
-    let remedy = if state.node(node).is_some_and(|it| it.status.state == NodeState::Ready) {
-        Some(format!("To take its data to another node, run `shoal volume move {volume} NODE`"))
-    } else {
-        recovery_remedy(state, volume, node)
-    };
-    let remedy = remedy.unwrap_or_else(|| {
-        format!("Bring the node back. If another node has the data, run `shoal volume pin {volume} NODE`")
-    });
+    let remedy = unavailable_remedy(state, volume, node);
     format!("volume {} is on node {name}, which {problem}. {remedy}", described(state, volume))
 }
 

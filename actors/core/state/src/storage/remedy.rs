@@ -1,10 +1,37 @@
 //! Finds the best remaining data of a volume, so that messages name it before any remedy that loses
 //! more.
 
-use shoal_model::NodeId;
+use shoal_model::{Availability, NodeId, NodeState};
 
 use crate::store::State;
 use crate::tables::protection::Consistency;
+
+/// Returns the advice for a task that waits for the node of its volume, the least harmful first.
+pub(super) fn unavailable_remedy(state: &State, volume: &str, id: NodeId) -> String {
+    let recovery = || {
+        recovery_remedy(state, volume, id).unwrap_or_else(|| {
+            format!("Bring the node back. If another node has the data, run `shoal volume pin {volume} NODE`")
+        })
+    };
+    let Some(node) = state.node(id) else { return recovery() };
+
+    let mut sentences = Vec::new();
+    if node.spec.availability != Availability::Active {
+        sentences.push(format!(
+            "To start tasks there again with all data, run `shoal node update --availability active {}`",
+            node.name()
+        ));
+    }
+
+    sentences.push(if node.status.state == NodeState::Ready {
+        format!("To take its data to another node, run `shoal volume move {volume} NODE`")
+    } else if node.in_maintenance() {
+        "The node is in maintenance: wait for it to return".to_owned()
+    } else {
+        recovery()
+    });
+    sentences.join(". ")
+}
 
 /// Names the data that remains of a volume without its copy on `lost`, and the command that continues
 /// from it. No command has `--force`, so each one still reports a loss before it accepts it.

@@ -381,6 +381,25 @@ fn task_with_pinned_volume_stays_on_drained_node_and_its_update_waits() {
 }
 
 #[test]
+fn advice_for_a_planned_absence_starts_with_what_loses_no_data() {
+    let mut world = database();
+    let task = world.live_in(1);
+    world.availability(n(3), Availability::Drain);
+
+    for status in [NodeState::Ready, NodeState::Down] {
+        world.node_state(n(3), status);
+        let reason = hold_reason(&world.state, &task).unwrap();
+        assert_eq!(reason.split('`').nth(1), Some("shoal node update --availability active h3"));
+    }
+
+    let window =
+        shoal_model::Maintenance { started_at: world.now, until: world.now.plus(Duration::from_secs(60)) };
+    world.write(Write::NodeMaintenance(n(3), Some(window)));
+    let reason = hold_reason(&world.state, &task).unwrap();
+    assert!(reason.contains("maintenance") && !reason.contains("shoal volume"), "{reason}");
+}
+
+#[test]
 fn services_that_share_a_new_volume_run_on_the_same_node() {
     for (mode, task, expected) in [
         (ONE, with_volume("data"), vec![1]),
