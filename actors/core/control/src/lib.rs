@@ -7,6 +7,7 @@
 //! - [`dispatcher`] and [`liveness`]: node sessions and failure detection.
 //! - [`containers`] and [`volume_moves`]: cluster containers, and moves of local volumes.
 //! - [`volume_protection`]: the replicas and backups of volumes.
+//! - [`node_data`]: the data that only certain nodes have, and how to save it.
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
 //! - [`image_updates`]: reports or deploys the new digests of tags.
 //! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
@@ -30,6 +31,7 @@ pub mod dry_run;
 pub mod heal;
 pub mod image_updates;
 pub mod liveness;
+pub mod node_data;
 pub mod notify;
 pub mod orchestrator;
 pub mod previews;

@@ -123,45 +123,72 @@ pub fn plan_moves(
         if moves.iter().any(|it| it.source == source && it.volumes.contains(&volume)) {
             continue;
         }
-        let volumes = group(state, source, &volume);
-        let mut planned = VolumeMove {
-            id: MoveId::random(rng),
-            volumes,
-            source,
-            target: source,
-            phase: MovePhase::Copying,
-            message: String::new(),
-            copied_bytes: 0,
-            index: 0,
-            created_at: now,
-        };
-        let others = || state.volume_moves().map(Arc::as_ref).chain(&moves);
-        check_source(state, &planned)?;
-        let verdicts = verdicts(state, &mut scheduler, &planned, now);
-        let is_suitable = |node: &NodeId| check_target(state, &planned, *node, &verdicts).is_ok();
-        let load = |node: &NodeId| {
-            let of_node = verdicts.iter().map(|(_, it)| it).filter(|it| it.node == *node);
-            let (replicas, tasks) = of_node.fold((0, 0), |(sum, _), it| (sum + it.service_tasks, it.tasks));
-            let incoming = others().filter(|it| it.phase.is_undecided() && it.target == *node).count();
-            let point = |volume: &String| state.protection().replica(volume, *node)?.point;
-            (
-                planned.volumes.iter().filter(|it| point(it).is_none()).count(),
-                replicas as usize + incoming,
-                tasks,
-            )
-        };
-        let best = || state.nodes().map(|node| node.id).filter(is_suitable).min_by_key(load);
-        planned.target = request.target.or_else(best).ok_or_else(|| MoveError::NoTarget(volume.clone()))?;
-        if others().any(|other| overlaps(other, &planned)) {
-            return Err(MoveError::InProgress(volume));
-        }
-        check_target(state, &planned, planned.target, &verdicts)?;
-        if others().filter(|it| !it.phase.is_finished()).count() >= MOVES_MAX {
-            return Err(MoveError::TooMany);
-        }
-        moves.push(planned);
+        let target = request.target.map_or(Target::AnyExcept(&[]), Target::Node);
+        let planned = plan_move(state, &mut scheduler, &volume, source, target, &moves, now)?;
+        moves.push(VolumeMove { id: MoveId::random(rng), ..planned });
     }
     Ok(moves)
+}
+
+/// The nodes that may receive a volume.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Target<'a> {
+    Node(NodeId),
+    AnyExcept(&'a [NodeId]),
+}
+
+/// Returns the move of a volume's group, without an ID. The `earlier` moves start with it.
+pub(crate) fn plan_move(
+    state: &State,
+    scheduler: &mut Scheduler,
+    volume: &str,
+    source: NodeId,
+    target: Target<'_>,
+    earlier: &[VolumeMove],
+    now: Timestamp,
+) -> Result<VolumeMove, MoveError> {
+    let mut planned = VolumeMove {
+        id: MoveId::default(),
+        volumes: group(state, source, volume),
+        source,
+        target: source,
+        phase: MovePhase::Copying,
+        message: String::new(),
+        copied_bytes: 0,
+        index: 0,
+        created_at: now,
+    };
+    check_source(state, &planned)?;
+
+    let others = || state.volume_moves().map(Arc::as_ref).chain(earlier);
+    let verdicts = verdicts(state, scheduler, &planned, now);
+    let is_suitable = |node: &NodeId| check_target(state, &planned, *node, &verdicts).is_ok();
+    let load = |node: &NodeId| {
+        let of_node = verdicts.iter().map(|(_, it)| it).filter(|it| it.node == *node);
+        let (replicas, tasks) = of_node.fold((0, 0), |(sum, _), it| (sum + it.service_tasks, it.tasks));
+        let incoming = others().filter(|it| it.phase.is_undecided() && it.target == *node).count();
+        let point = |volume: &String| state.protection().replica(volume, *node)?.point;
+        (planned.volumes.iter().filter(|it| point(it).is_none()).count(), replicas as usize + incoming, tasks)
+    };
+    planned.target = match target {
+        Target::Node(node) => node,
+        Target::AnyExcept(excluded) => {
+            let nodes = state.nodes().map(|node| node.id).filter(|node| !excluded.contains(node));
+            nodes
+                .filter(is_suitable)
+                .min_by_key(load)
+                .ok_or_else(|| MoveError::NoTarget(volume.to_owned()))?
+        }
+    };
+
+    if others().any(|other| overlaps(other, &planned)) {
+        return Err(MoveError::InProgress(volume.to_owned()));
+    }
+    check_target(state, &planned, planned.target, &verdicts)?;
+    if others().filter(|it| !it.phase.is_finished()).count() >= MOVES_MAX {
+        return Err(MoveError::TooMany);
+    }
+    Ok(planned)
 }
 
 /// Returns the step that takes back the moves of a volume or a service, and their number. If the
@@ -342,7 +369,7 @@ fn advance(moving: &VolumeMove, to: MovePhase, message: &str) -> Write {
     Write::VolumeMove(Box::new(write))
 }
 
-fn name_of(state: &State, node: NodeId) -> String {
+pub(crate) fn name_of(state: &State, node: NodeId) -> String {
     node_names(state, &BTreeSet::from([node]))
 }
 

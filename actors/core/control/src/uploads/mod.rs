@@ -90,7 +90,7 @@ pub(crate) fn unavailable(state: &State, spec: &ServiceSpec) -> Option<String> {
     })
 }
 
-fn is_manager(state: &State, id: NodeId) -> bool {
+pub(crate) fn is_manager(state: &State, id: NodeId) -> bool {
     state.node(id).is_some_and(|node| node.manager.is_some() && node.spec.role == Role::Manager)
 }
 

@@ -40,7 +40,7 @@ pub use self::doubt::Doubt;
 pub use self::drills::{CheckError, plan_check};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::preflight::{PreflightPlan, plan_preflight, takeover_warnings};
-pub use self::replicas::{REPLACE_DELAY, add_replicas};
+pub use self::replicas::{PendingReplica, REPLACE_DELAY, add_replicas, pending_replicas};
 pub use self::schedule::release_times;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
 pub use self::slots::{Owner, Pool, SlotId, Slots};
@@ -161,7 +161,7 @@ impl Planner<'_> {
     }
 }
 
-fn is_ready(state: &State, node: NodeId) -> bool {
+pub(crate) fn is_ready(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|it| it.status.state == NodeState::Ready) && !state.is_suspended(node)
 }
 

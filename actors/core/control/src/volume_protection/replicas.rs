@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_model::{Node, NodeId};
-use shoal_state::protection::{Failure, Group, ProtectionChange};
+use shoal_model::{Node, NodeId, Timestamp};
+use shoal_state::protection::{Failure, Group, ProtectionChange, WorkStatus, copy_age_max, groups};
 use shoal_state::store::{State, Write};
 
-use super::{Job, JobVersion, PlannedJob, Planner, Volumes, spec_version};
+use super::{Job, JobVersion, PlannedJob, Planner, Volumes, is_ready, spec_version};
 use crate::scheduler::{Filter, NodeVerdict, Scheduler};
 
 /// Time for which a replica's node may be unavailable before another node gets a replica.
@@ -101,7 +101,7 @@ impl Planner<'_> {
         let requested = group.policy.replicas;
         if replicas.len() < requested
             && holders.len() < requested + SPARE_REPLICAS_MAX
-            && let Some(node) = self.choose_node(group, &holders)
+            && let Some(node) = choose_node(self.state, group, &holders, self.now)
         {
             self.commit(add_replicas(self.state, &group.volumes, node));
         }
@@ -153,32 +153,74 @@ impl Planner<'_> {
             }
         }
     }
+}
 
-    /// Returns the suitable node with the fewest replicas.
-    fn choose_node(&self, group: &Group<'_>, holders: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let state = self.state;
-        let is_free = |node: &Node| node.is_schedulable() && group.suits(node) && !holders.contains(&node.id);
-        let mut nodes: BTreeSet<NodeId> = state.nodes().filter(|it| is_free(it)).map(|it| it.id).collect();
-        nodes.retain(|node| state.has_reported_volumes(*node) && self.is_ready(*node));
-        if nodes.is_empty() {
-            return None;
-        }
-
-        let mut scheduler = Scheduler::new(state);
-        let mut verdicts: Vec<NodeVerdict> = Vec::new();
-        for service in &group.services {
-            verdicts.extend(scheduler.explain(state, service, self.now));
-        }
-        for verdict in &verdicts {
-            if verdict.rejections.iter().any(|rejection| rejection.filter != Filter::Volume) {
-                nodes.remove(&verdict.node);
-            }
-        }
-
-        let load = |node: &NodeId| {
-            let replicas = state.protection().volumes.values().filter(|it| it.replicas.contains_key(node));
-            (replicas.count(), verdicts.iter().find(|it| it.node == *node).map(|it| it.tasks))
-        };
-        nodes.into_iter().min_by_key(load)
+/// Returns the suitable node with the fewest replicas.
+fn choose_node(
+    state: &State,
+    group: &Group<'_>,
+    holders: &BTreeSet<NodeId>,
+    now: Timestamp,
+) -> Option<NodeId> {
+    let is_free = |node: &Node| node.is_schedulable() && group.suits(node) && !holders.contains(&node.id);
+    let mut nodes: BTreeSet<NodeId> = state.nodes().filter(|it| is_free(it)).map(|it| it.id).collect();
+    nodes.retain(|node| state.has_reported_volumes(*node) && is_ready(state, *node));
+    if nodes.is_empty() {
+        return None;
     }
+
+    let mut scheduler = Scheduler::new(state);
+    let mut verdicts: Vec<NodeVerdict> = Vec::new();
+    for service in &group.services {
+        verdicts.extend(scheduler.explain(state, service, now));
+    }
+    for verdict in &verdicts {
+        if verdict.rejections.iter().any(|rejection| rejection.filter != Filter::Volume) {
+            nodes.remove(&verdict.node);
+        }
+    }
+
+    let load = |node: &NodeId| {
+        let replicas = state.protection().volumes.values().filter(|it| it.replicas.contains_key(node));
+        (replicas.count(), verdicts.iter().find(|it| it.node == *node).map(|it| it.tasks))
+    };
+    nodes.into_iter().min_by_key(load)
+}
+
+/// A replica that a group needs, and that has yet to be created or brought up to date.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingReplica {
+    pub volumes: Volumes,
+    pub node: NodeId,
+    pub updates: WorkStatus,
+}
+
+/// Returns the next replica of each group that has too few fresh ones. It omits those that cannot
+/// be made now, so that a caller can wait until none is left.
+#[must_use]
+pub fn pending_replicas(state: &State, now: Timestamp) -> Vec<PendingReplica> {
+    let all = groups(state);
+    let working = all.iter().filter(|group| group.round(group.source).is_some());
+    working.filter_map(|group| pending_replica(state, group, now)).collect()
+}
+
+fn pending_replica(state: &State, group: &Group<'_>, now: Timestamp) -> Option<PendingReplica> {
+    let age_max = copy_age_max(group.policy.replica_interval);
+    let is_usable = |id: &NodeId| is_ready(state, *id) && state.node(*id).is_some_and(|it| group.suits(it));
+    let is_fresh = |id: &NodeId| {
+        group.current_point_on(*id).is_some_and(|point| now.since(point.at) <= age_max)
+            && update_failures(state, group, *id).next().is_none()
+    };
+
+    let holders = group.holders();
+    let (fresh, late): (Vec<_>, Vec<_>) = holders.iter().copied().filter(is_usable).partition(is_fresh);
+    if fresh.len() >= group.policy.replicas {
+        return None;
+    }
+
+    let node = late.into_iter().min_by_key(|node| update_failures(state, group, *node).count());
+    let node = node.or_else(|| choose_node(state, group, &holders, now))?;
+    let replica = state.protection().replica(group.volumes.first()?, node);
+    let updates = replica.map(|it| it.updates.clone()).unwrap_or_default();
+    Some(PendingReplica { volumes: group.volumes.clone(), node, updates })
 }

@@ -107,6 +107,12 @@ impl VolumeMove {
         // The name must stay within 255 characters.
         format!("{volume:.240}.moved-{:.8}", self.id.to_string())
     }
+
+    /// Returns the volume from which a [retired name](Self::retired_name) was derived.
+    #[must_use]
+    pub fn original_name(retired: &str) -> Option<&str> {
+        retired.rsplit_once(".moved-").filter(|(_, id)| id.len() == 8).map(|(volume, _)| volume)
+    }
 }
 
 /// A change to the volume moves.

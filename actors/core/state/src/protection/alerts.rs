@@ -49,6 +49,12 @@ pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
     found
 }
 
+/// Returns the age beyond which a copy that is updated at this interval is too old.
+#[must_use]
+pub const fn copy_age_max(interval: Duration) -> Duration {
+    interval.saturating_mul(2).saturating_add(SLACK)
+}
+
 /// Work that has failed, or whose last success is too old.
 struct Lapse {
     cause: String,
@@ -58,7 +64,7 @@ struct Lapse {
 impl Lapse {
     /// `work` names the work, as in `the backup of volume data`.
     fn of(work: &str, status: &WorkStatus, interval: Duration, now: Timestamp) -> Option<Self> {
-        let age_max = interval.saturating_mul(2).saturating_add(SLACK);
+        let age_max = copy_age_max(interval);
         let lateness = match (status.succeeded_at, status.requested_at) {
             (Some(at), _) if now.since(at) > age_max => {
                 Some(format!("is {} old", format_duration(now.since(at))))

@@ -16,7 +16,7 @@ mod read_only;
 mod revert;
 mod takeover;
 
-pub use alerts::{loss_with_node, problems, unprotected_volumes, warnings};
+pub use alerts::{copy_age_max, loss_with_node, problems, unprotected_volumes, warnings};
 pub use commands::{CommandExit, command_timeout, without_output};
 pub use consistency::{INCONSISTENT, is_inconsistent};
 pub use drill::{

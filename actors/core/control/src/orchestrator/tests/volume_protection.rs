@@ -2,6 +2,7 @@
 
 mod drills;
 mod image_updates;
+mod node_data;
 mod removal;
 
 use shoal_model::{FoundCopy, Mount, MountKind, MoveWrite, VolumeId, VolumeStamp};

@@ -1,0 +1,118 @@
+//! Finds the volumes, replicas and mounts that no move takes along.
+
+use std::collections::BTreeSet;
+
+use shoal_model::labels::is_disposable;
+use shoal_model::{Node, NodeId, Service, Volume, VolumeMove, VolumeScope, WritableKind};
+use shoal_state::protection::{Group, groups, mounts_lost_with};
+use shoal_state::storage::{Uncovered, data_fault, has_mount, pinned_services, scope_on};
+
+use super::{Leaving, NodeData, Rescue};
+use crate::volume_protection::is_ready;
+
+const PER_NODE: &str = "its service has separate data on each node, which is not moved";
+
+impl Leaving<'_> {
+    pub(super) fn unpinned_volumes(&self, node: &Node) -> Vec<NodeData> {
+        let mut found = Vec::new();
+        for (name, volume) in self.state.volumes() {
+            if scope_on(self.state, name, node.id) != Some(VolumeScope::Local)
+                || pinned_services(self.state, name, node.id).next().is_some()
+            {
+                continue;
+            }
+
+            let rescue =
+                self.work_in_progress(name, node.id).or_else(|| self.unpinned_copy(name, volume, node));
+            found.extend(rescue.map(|it| self.volume_data(node.id, BTreeSet::from([name.to_owned()]), it)));
+        }
+        found
+    }
+
+    /// Returns `None` if the copy has no data that matters.
+    fn unpinned_copy(&self, name: &str, volume: &Volume, node: &Node) -> Option<Rescue> {
+        let state = self.state;
+        let users: Vec<_> = state.services().filter(|service| has_mount(state, service, name)).collect();
+        let is_used = !users.is_empty();
+        if self.is_outdated(name, volume, node.id) || is_used && users.iter().all(|it| can_recreate(it, name))
+        {
+            return None;
+        }
+
+        if is_used && volume.pins.is_empty() && volume.copies.keys().any(|other| self.stays(*other)) {
+            return Some(Rescue::Optional(PER_NODE.to_owned()));
+        }
+        Some(Rescue::Impossible(if is_ready(state, node.id) {
+            format!(
+                "no service is pinned to it: save it with `shoal volume export {name} --node {0}`, and delete \
+                 it with `shoal volume rm {name} --node {0}`",
+                node.name()
+            )
+        } else {
+            "no service is pinned to it, and the node is not ready".to_owned()
+        }))
+    }
+
+    /// Returns whether a pinned volume continues the data of this copy. That volume must be intact,
+    /// or be listed itself.
+    fn is_outdated(&self, name: &str, volume: &Volume, node: NodeId) -> bool {
+        let state = self.state;
+        let own = volume.found_on(node).stamp();
+        let original = if own.is_some() { Some(name) } else { VolumeMove::original_name(name) };
+        let Some(original) = original else { return false };
+
+        state.volume(original).into_iter().flat_map(|it| it.pins.values()).any(|pin| {
+            let is_later = own.is_none_or(|own| {
+                pin.claim.stamp.is_some_and(|it| it.id == own.id && it.generation > own.generation)
+            });
+            let is_intact = is_ready(state, pin.node) && data_fault(state, original, pin.node).is_none();
+            is_later && (is_intact || !self.stays(pin.node))
+        })
+    }
+
+    /// Returns the replicas that have the newest remaining data of their volumes.
+    pub(super) fn last_replicas(&self, node: &Node) -> Vec<NodeData> {
+        let last = |group: &Group<'_>| {
+            let at = group.point_on(node.id)?.at;
+            let has_equal = self.remaining().any(|other| {
+                is_ready(self.state, other.id) && group.point_on(other.id).is_some_and(|it| it.at >= at)
+            });
+            if has_equal || group.source == node.id || group.round(group.source).is_some() {
+                return None;
+            }
+
+            let rescue = Rescue::Impossible(format!(
+                "the volume itself is not available: bring its node back, or run `shoal volume failover {}`",
+                group.volumes.first()?
+            ));
+            Some(self.data(node.id, &format!("the replica of volume {}", group.name()), rescue))
+        };
+        groups(self.state).iter().filter_map(last).collect()
+    }
+
+    /// Returns the data of running tasks that is in no named or pinned volume.
+    pub(super) fn mounts(&self, node: &Node) -> Vec<NodeData> {
+        let mut found = Vec::new();
+        for lost in mounts_lost_with(self.state, &BTreeSet::from([node.id])) {
+            let rescue = match &lost.reason {
+                Uncovered::Shared | Uncovered::System => continue,
+                Uncovered::PerNode if lost.mount.kind == WritableKind::Named => continue,
+                Uncovered::PerNode => Rescue::Optional(PER_NODE.to_owned()),
+                reason => Rescue::Impossible(reason.to_string()),
+            };
+            found.push(self.data(node.id, &lost.name(), rescue));
+        }
+        found
+    }
+}
+
+/// Returns whether a volume is disposable for a service, or has its project files.
+fn can_recreate(service: &Service, volume: &str) -> bool {
+    service.spec.task.container.mounts.iter().any(|mount| {
+        let is_volume = match mount.source.split_once("{{") {
+            Some((prefix, _)) => !prefix.is_empty() && volume.starts_with(prefix),
+            None => mount.source == volume,
+        };
+        is_volume && (mount.files.is_some() || is_disposable(mount, &service.spec.labels))
+    })
+}
