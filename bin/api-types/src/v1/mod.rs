@@ -33,6 +33,7 @@ mod ingress;
 mod logs;
 mod maintenance;
 mod managers;
+mod node_data;
 mod notifications;
 #[cfg(test)]
 mod openapi;
@@ -85,6 +86,7 @@ pub use ingress::{
 pub use logs::LogRecord;
 pub use maintenance::{EvacuatedTask, Evacuation, MaintenanceRequest, SpreadStatus};
 pub use managers::ManagersRequest;
+pub use node_data::{NodeData, PendingReplica, RetiredCopy};
 pub use notifications::{NotificationTarget, NotificationTargetRequest};
 pub use operation::Operation;
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};

@@ -22,6 +22,7 @@ pub(super) mod logs;
 pub(super) mod names;
 mod network_instances;
 pub(super) mod networks;
+pub(super) mod node_data;
 pub(super) mod nodes;
 pub(super) mod notifications;
 pub(super) mod overview;

@@ -4,9 +4,9 @@
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, names, notifications, overview, peers, plans, port_forward, ports, preview_removal,
-    previews, releases, remote, runs, schedules, sources, swarm, tenants, tokens, uploads, users,
-    volume_drills, volume_import, volume_moves, volume_protection, volume_removal, volumes,
+    ingress, log_search, names, node_data, notifications, overview, peers, plans, port_forward, ports,
+    preview_removal, previews, releases, remote, runs, schedules, sources, swarm, tenants, tokens, uploads,
+    users, volume_drills, volume_import, volume_moves, volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -84,6 +84,8 @@ fn volumes_routes(routes: Routes) -> Routes {
         .operation(volumes::inspect)
         .operation(volumes::pin)
         .operation(volumes::unpin)
+        .operation(node_data::list)
+        .operation(node_data::list_pending_replicas)
         .operation(volume_removal::plan)
         .operation(volume_removal::remove)
         .operation(volume_moves::list)

@@ -41,6 +41,18 @@ async fn pin(server: &Server, volume: &str, request: Value) -> Reply {
 }
 
 #[tokio::test]
+async fn node_data_lists_only_the_volumes_of_the_given_nodes() {
+    let (_fake, server) = with_database().await;
+
+    let both = server.call("GET", "/shoal/v1/node-data?nodes=host1,host2", "").await.json();
+    assert_eq!(both[0]["Name"], "volume data on host1");
+    assert_eq!(server.call("GET", "/shoal/v1/node-data?nodes=host2", "").await.json(), json!([]));
+
+    assert_eq!(server.call("GET", "/shoal/v1/node-data?nodes=other", "").await.status, 404);
+    assert_eq!(server.call("GET", "/shoal/v1/node-data", "").await.status, 400);
+}
+
+#[tokio::test]
 async fn volume_reports_pins_copies_and_node_state() {
     let (fake, server) = with_database().await;
     let id = OWN.to_string();

@@ -52,6 +52,15 @@ pub(super) async fn run(client: &Client, request: &MoveRequest, flags: &Converge
     }
 }
 
+/// Moves volumes as one step of a longer command, which keeps standard output and Ctrl-C to itself.
+pub(super) async fn run_step(client: &Client, request: MoveRequest) -> Outcome {
+    for moving in client.call(MoveVolumes { request }).await?.moves {
+        let text = outcome(&follow(client, &moving, false).await?).map_err(CliError::Failed)?;
+        print_status!("{text}");
+    }
+    Ok(())
+}
+
 /// Returns the last state of a move.
 async fn follow(client: &Client, started: &VolumeMove, is_quiet: bool) -> Outcome<VolumeMove> {
     let (mut draw, name) = (ProgressOutput::new(is_quiet), started.volumes.join(", "));

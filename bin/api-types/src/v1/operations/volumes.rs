@@ -4,8 +4,8 @@ use super::{Failure, INVALID, NOT_A_MANAGER, failure};
 use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
-    Archive, CancelMovesResponse, Created, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse,
-    Volume, VolumeMove, VolumeRemovalPlan, VolumeRemovalRequest,
+    Archive, CancelMovesResponse, Created, MoveRequest, MoveResponse, NodeData, PendingReplica, PinRequest,
+    PinResponse, UnpinResponse, Volume, VolumeMove, VolumeRemovalPlan, VolumeRemovalRequest,
 };
 
 const NO_VOLUME: Failure = failure(404, "The volume does not exist.");
@@ -47,6 +47,24 @@ operations! {
         request: VolumeRemovalRequest,
         response: Empty,
         errors: [INVALID, NO_VOLUME, NOT_REMOVABLE, NOT_A_MANAGER],
+    }
+
+    /// List the data that only certain nodes have, and how to save it.
+    ListNodeData: Get "/node-data" {
+        access: Administer,
+        query: {
+            /// The IDs or names of the nodes, separated by commas.
+            nodes: Option<String>,
+        },
+        response: Vec<NodeData>,
+        errors: [INVALID, failure(404, "A node does not exist."), NOT_A_MANAGER],
+    }
+
+    /// List the replicas that volumes are waiting for.
+    ListPendingReplicas: Get "/pending-replicas" {
+        access: Administer,
+        response: Vec<PendingReplica>,
+        errors: [NOT_A_MANAGER],
     }
 
     /// Inspect a volume.

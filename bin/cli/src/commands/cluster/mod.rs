@@ -15,6 +15,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 pub(crate) mod upgrade;
+mod volumes;
 
 use std::path::PathBuf;
 

@@ -1,0 +1,284 @@
+//! Saves the data of nodes that reboot or leave. Nodes are given by ID.
+//!
+//! The managers choose each action. The data is listed again after every one, so that the next
+//! target reflects the new load, and an interrupted command can be repeated.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_api_types::v1::operations::{ListNodeData, ListPendingReplicas, PlanVolumeRemoval, RemoveVolume};
+use shoal_api_types::v1::{MoveRequest, NodeData, RetiredCopy, VolumeRemovalRequest};
+use shoal_model::units::{format_duration, format_size};
+use tokio::time::{Instant, sleep};
+
+use crate::args::{ConvergeArgs, VolumePromote, VolumeRestore};
+use crate::client::Client;
+use crate::commands::{volume_move, volume_protection};
+use crate::error::{CliError, Outcome};
+use crate::progress::{ProgressDisplay, call_with_retries};
+
+const POLL: Duration = Duration::from_millis(500);
+/// Time without progress after which a wait fails.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Time for which the updates of a replica may fail.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The switchovers before a node reboots.
+#[derive(Debug, Default)]
+pub(super) struct SwitchPlan {
+    pub(super) lines: Vec<String>,
+    /// The services that continue on another node.
+    pub(super) services: Vec<String>,
+}
+
+/// The fate of the data on nodes that leave.
+#[derive(Debug, Default)]
+pub(super) struct RemovalPlan {
+    pub(super) lines: Vec<String>,
+    /// The data that [`evacuate`] cannot save.
+    pub(super) losses: Vec<String>,
+    /// The volumes for which `lines` announce lost writes.
+    recovered: BTreeSet<String>,
+}
+
+impl RemovalPlan {
+    fn new(all: &[NodeData], is_replaced: bool) -> Self {
+        let mut plan = Self::default();
+        for data in all {
+            match data.action.as_str() {
+                "switch" | "move" | "promote" | "restore" | "wait" | "warn" => plan.lines.push(line(data)),
+                "add-node" if is_replaced && data.loses_writes => plan.lines.push(line(data)),
+                "add-node" if is_replaced => plan.lines.push(format!("{}: move to the new node", data.name)),
+                _ => plan.losses.push(line(data)),
+            }
+            if data.loses_writes {
+                plan.recovered.extend(data.volumes.iter().cloned());
+            }
+        }
+        plan
+    }
+
+    /// A node can fail after the confirmation, which then does not cover its lost writes.
+    fn covers(&self, data: &NodeData) -> bool {
+        match data.action.as_str() {
+            "switch" | "move" | "wait" => true,
+            "promote" | "restore" => data.volumes.iter().all(|volume| self.recovered.contains(volume)),
+            _ => false,
+        }
+    }
+}
+
+fn line(data: &NodeData) -> String {
+    format!("{}: {}", data.name, data.message)
+}
+
+pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<SwitchPlan> {
+    let mut plan = SwitchPlan::default();
+    for data in list(client, &[node.to_owned()]).await? {
+        match data.action.as_str() {
+            _ if data.services.is_empty() => {}
+            "switch" | "wait" => {
+                plan.lines.push(line(&data));
+                plan.lines.extend(
+                    data.retired_copies.iter().map(|it| format!("delete the outdated copy {}", it.name)),
+                );
+                plan.services.extend(data.services);
+            }
+            "move" | "add-node" => {
+                plan.lines.push(format!("{} stays: no usable node has a replica", data.name))
+            }
+            _ => plan.lines.push(format!("{} stays: {}", data.name, data.message)),
+        }
+    }
+    Ok(plan)
+}
+
+/// Moves the node's replicated volumes to their replicas, and waits until their tasks run.
+pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome {
+    let nodes = [node.to_owned()];
+
+    // Each switchover leaves another full copy behind.
+    for data in list(client, &nodes).await? {
+        for copy in &data.retired_copies {
+            match delete(client, copy).await {
+                Ok(()) => print_status!("Deleted the outdated copy {}.", copy.name),
+                Err(error) => {
+                    print_status!("warning: failed to delete the outdated copy {}: {error}", copy.name)
+                }
+            }
+        }
+    }
+
+    let is_selected =
+        |data: &NodeData| matches!(data.action.as_str(), "switch" | "wait") && !data.volumes.is_empty();
+    Box::pin(save_all(client, &nodes, is_selected)).await
+}
+
+async fn delete(client: &Client, RetiredCopy { name, node_id }: &RetiredCopy) -> Outcome {
+    let client = client.clone().with_timeout(STALL_TIMEOUT);
+    let node = Some(node_id.clone());
+
+    let query = PlanVolumeRemoval { volume: Some(name.clone()), node: node.clone(), stack: None };
+    for removal in client.call(query).await?.volumes {
+        let request = VolumeRemovalRequest { confirmation: Some(removal.confirmation), node: node.clone() };
+        client.call(RemoveVolume { name: name.clone(), request }).await?;
+    }
+    Ok(())
+}
+
+/// Waits until all volumes have fresh replicas, as far as there are nodes for them.
+pub(super) async fn await_replicas(client: &Client) -> Outcome {
+    let mut waiting = Waiting::new();
+    loop {
+        let pending = call_with_retries(client, &ListPendingReplicas {}, &ProgressDisplay::new(true)).await?;
+        let Some(replica) = pending.iter().max_by_key(|it| it.status.copied_bytes) else { return Ok(()) };
+
+        let name = format!("the replica of volume {} on {}", replica.volumes.join(", "), replica.node);
+        let status = &replica.status;
+        if status.error.is_empty() || status.copied_bytes > 0 {
+            let copied = format_size(status.copied_bytes as f64);
+            waiting.pause(format!("{name} is not up to date ({copied} copied)"), STALL_TIMEOUT).await?;
+        } else {
+            waiting.pause(format!("{name} has failed: {}", status.error), FAILURE_TIMEOUT).await?;
+        }
+    }
+}
+
+/// With `is_replaced`, a new node joins before the data is saved.
+pub(super) async fn plan_removal(
+    client: &Client,
+    nodes: &[String],
+    is_replaced: bool,
+) -> Outcome<RemovalPlan> {
+    Ok(RemovalPlan::new(&list(client, nodes).await?, is_replaced))
+}
+
+/// Moves the volumes of live nodes, and recovers those of dead ones. [`losses`] has the rest.
+pub(super) async fn evacuate(client: &Client, nodes: &[String], confirmed: &RemovalPlan) -> Outcome {
+    Box::pin(save_all(client, nodes, |data| confirmed.covers(data))).await
+}
+
+/// Describes the data that is lost if the nodes leave now.
+pub(super) async fn losses(client: &Client, nodes: &[String]) -> Outcome<Vec<String>> {
+    let describe = |data: &NodeData| match data.action.as_str() {
+        "warn" => None,
+        _ if data.target_id.is_some() => Some(format!("{}: to save it, {}", data.name, data.message)),
+        _ => Some(line(data)),
+    };
+    Ok(list(client, nodes).await?.iter().filter_map(describe).collect())
+}
+
+async fn list(client: &Client, nodes: &[String]) -> Outcome<Vec<NodeData>> {
+    if nodes.is_empty() {
+        return Ok(Vec::new());
+    }
+    call_with_retries(client, &ListNodeData { nodes: Some(nodes.join(",")) }, &ProgressDisplay::new(true))
+        .await
+}
+
+/// Carries out the selected actions until none is left.
+async fn save_all(client: &Client, nodes: &[String], is_selected: impl Fn(&NodeData) -> bool) -> Outcome {
+    let mut waiting = Waiting::new();
+    let mut attempted = BTreeSet::new();
+    loop {
+        let all = list(client, nodes).await?;
+        let next = all.into_iter().filter(&is_selected).min_by_key(|data| data.action == "wait");
+        let Some(data) = next else { return Ok(()) };
+
+        if data.action == "wait" {
+            waiting.pause(line(&data), STALL_TIMEOUT).await?;
+        } else if attempted.insert((data.node_id.clone(), data.volumes.clone())) {
+            print_status!("{}", line(&data));
+            save(client, data).await?;
+        } else {
+            return Err(CliError::failed(format!(
+                "failed to save {}: see `shoal volume inspect`",
+                data.name
+            )));
+        }
+    }
+}
+
+/// A promotion or a restore is only started, and is then listed with the action `wait`.
+async fn save(client: &Client, data: NodeData) -> Outcome {
+    let volume =
+        data.volumes.first().cloned().ok_or_else(|| CliError::failed("the manager has named no volume"))?;
+    let node = data.target_id;
+    let converge = ConvergeArgs { detach: true, ..ConvergeArgs::default() };
+
+    match data.action.as_str() {
+        "promote" => {
+            let flags = VolumePromote { volume, node, force: false, yes: true, converge };
+            Box::pin(volume_protection::promote(client, flags)).await
+        }
+        "restore" => {
+            let flags = VolumeRestore {
+                volume,
+                backup: None,
+                path: None,
+                name: None,
+                node,
+                replace: true,
+                force: false,
+                yes: true,
+                converge,
+            };
+            Box::pin(volume_protection::restore(client, flags)).await
+        }
+        _ => {
+            volume_move::run_step(client, MoveRequest { name: Some(volume), from: Some(data.node_id), node })
+                .await
+        }
+    }
+}
+
+/// A wait that lasts for as long as it makes progress, because a copy can take hours.
+struct Waiting {
+    reason: String,
+    since: Instant,
+}
+
+impl Waiting {
+    fn new() -> Self {
+        Self { reason: String::new(), since: Instant::now() }
+    }
+
+    /// Sleeps until the next check. Fails once the reason has been the same for `limit`.
+    async fn pause(&mut self, reason: String, limit: Duration) -> Outcome {
+        if reason != self.reason {
+            print_status!("Waiting: {reason}");
+            *self = Self { reason, since: Instant::now() };
+        } else if self.since.elapsed() > limit {
+            return Err(CliError::failed(format!("no progress for {}: {reason}", format_duration(limit))));
+        }
+
+        sleep(POLL).await;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn data(action: &str, loses_writes: bool) -> NodeData {
+        NodeData { volumes: vec!["data".into()], action: action.into(), loses_writes, ..NodeData::default() }
+    }
+
+    #[test]
+    fn writes_are_lost_only_if_the_plan_has_announced_it() {
+        let restore = data("restore", true);
+
+        assert!(!RemovalPlan::new(&[data("move", false)], true).covers(&restore));
+        assert!(!RemovalPlan::new(&[data("add-node", false)], true).covers(&restore));
+        assert!(RemovalPlan::new(&[data("add-node", true)], true).covers(&restore));
+    }
+
+    #[test]
+    fn data_without_a_known_rescue_is_a_loss() {
+        let all = ["move", "warn", "add-node", "lose", "unknown"].map(|action| data(action, false));
+
+        assert_eq!(RemovalPlan::new(&all, false).losses.len(), 3);
+        assert_eq!(RemovalPlan::new(&all, true).losses.len(), 2);
+    }
+}
