@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(super) struct Slots {
     of: BTreeMap<TaskId, (ServiceId, Slot, u64)>,
     /// Tasks that may overlap with their replacement. This applies if the task's node was lost or
-    /// removed, or if its service uses start-first or runs two revisions at once.
+    /// removed, if it is moved, or if its service uses start-first or runs two revisions at once.
     excused: BTreeSet<TaskId>,
     /// When each task was first seen with a stop request. The task's replacement waits for the stop
     /// for at most [`STOP_LIMIT`].
@@ -37,6 +37,13 @@ fn starts_first(state: &State, id: ServiceId) -> bool {
             };
             first(&service.spec) || service.previous_spec.as_ref().is_some_and(first)
         })
+}
+
+fn may_move(state: &State, task: &Task) -> bool {
+    let spreads =
+        state.service(task.service_id).is_some_and(|it| it.is_spreading || it.spec.settings().rebalances());
+    let evacuates = task.node_id.and_then(|id| state.node(id)).is_some_and(|node| node.in_maintenance());
+    task.spec.lease.is_none() && (spreads || evacuates)
 }
 
 fn is_lost(state: &State, task: &Task) -> bool {
@@ -70,7 +77,8 @@ impl Slots {
             // Tasks that their node reported as finished are not exempt. Other checkers report such
             // tasks if their containers still run.
             let again = task.node_id.is_some_and(|node| found_again.contains(&node));
-            if again || is_lost(state, task) || starts_first(state, task.service_id) {
+            if again || is_lost(state, task) || may_move(state, task) || starts_first(state, task.service_id)
+            {
                 self.excused.insert(task.id);
             }
             if task.desired > TaskState::Running {

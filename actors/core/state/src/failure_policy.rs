@@ -28,7 +28,8 @@ pub enum FailurePolicy {
     ReplaceAfter(Duration),
     /// The task is not replaced, because the named local volume is on that node.
     Pinned(String),
-    /// The task is not replaced, because its service is global or its failure delay is `never`.
+    /// The task is not replaced, because its service is global, its failure delay is `never`, or it
+    /// has a writable mount on a node in maintenance.
     Keep,
 }
 
@@ -40,6 +41,9 @@ impl FailurePolicy {
         }
         if let Some(volume) = pinned_volumes(state, service, task).into_iter().next() {
             return Self::Pinned(volume);
+        }
+        if node.in_maintenance() && Storage::of(task, &service.spec.labels).is_writable {
+            return Self::Keep;
         }
         Self::configured(state, &service.spec.labels, node).unwrap_or_else(|| {
             Self::ReplaceAfter(match service.spec.mode {

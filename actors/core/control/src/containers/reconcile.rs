@@ -137,6 +137,8 @@ impl ContainerReconciler {
                 String::new()
             } else if state.is_suspended(node.id) {
                 format!("node {name} has not recovered from a restore: the container may run elsewhere")
+            } else if node.in_maintenance() && container.spec.has_writable_mount {
+                format!("node {name} is in maintenance: the container is kept until it returns")
             } else if let Some(obstacle) = obstacle(state, container, node.id) {
                 wake_times.extend(self.rechecks.then(|| now.plus(RECHECK_INTERVAL)));
                 format!("node {name} is down: {obstacle}")

@@ -16,6 +16,8 @@ mod global;
 mod job_outcome;
 mod job_run;
 mod jobs;
+mod maintenance;
+mod mobility;
 mod node_impact;
 mod node_loss;
 mod once;
@@ -55,6 +57,8 @@ pub(crate) use convergence::Convergence;
 pub use counts::{TaskCounts, task_counts};
 pub use job_outcome::{JobOutcome, job_outcome};
 pub(crate) use job_run::is_run_stopped;
+pub use maintenance::{Departure, Evacuee, evacuation};
+pub use mobility::{Obstacle, is_uneven};
 pub use node_loss::hold_reason;
 pub use outdated::{has_outdated_spec, outdated};
 pub use pass::STOP_LIMIT;
@@ -89,8 +93,10 @@ pub struct Orchestrator {
     /// marks them dirty.
     watched: BTreeSet<ServiceId>,
     history_limit: u64,
-    /// When each service last started a rebalancing move.
-    moves: BTreeMap<ServiceId, Timestamp>,
+    /// Nodes that have a maintenance window.
+    in_maintenance: BTreeSet<NodeId>,
+    /// When a move of each service last failed.
+    failed_moves: BTreeMap<ServiceId, Timestamp>,
     wake_times: BTreeMap<ServiceId, Timestamp>,
     wakes: BTreeSet<(Timestamp, ServiceId)>,
     /// The service to start with if the previous plan was full.
@@ -111,6 +117,7 @@ impl Orchestrator {
             services,
             nodes: state.nodes().map(|node| node.id).collect(),
             known: state.nodes().map(|node| (node.id, Arc::clone(node))).collect(),
+            in_maintenance: state.nodes().filter(|node| node.in_maintenance()).map(|node| node.id).collect(),
             history_limit: history_limit(state),
             ..Self::default()
         }
@@ -162,6 +169,12 @@ impl Orchestrator {
 
     fn observe_node(&mut self, state: &State, id: NodeId) {
         let now = state.node(id);
+        if now.is_some_and(|node| node.in_maintenance()) {
+            self.in_maintenance.insert(id);
+        } else {
+            self.in_maintenance.remove(&id);
+        }
+
         let before = match now {
             Some(node) => self.known.insert(id, Arc::clone(node)),
             None => self.known.remove(&id),
@@ -185,7 +198,7 @@ impl Orchestrator {
     pub fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
         self.take_due(now);
         let evicted = self.evict(state);
-        let mut plan = Plan::default();
+        let mut plan = self.expire_windows(state, now);
         for id in self.turn() {
             if plan.steps.len() >= STEPS_PER_PLAN {
                 self.resume_at = Some(id);
@@ -193,9 +206,9 @@ impl Orchestrator {
                 break;
             }
             let mut pass = ReconcilePass::new(state, PassTimes { since: self.since, now }, rng, &evicted);
-            pass.moved_at = self.moves.remove(&id);
+            pass.move_failed_at = self.failed_moves.remove(&id);
             reconcile::reconcile(&mut pass, id);
-            self.moves.extend(pass.moved_at.map(|at| (id, at)));
+            self.failed_moves.extend(pass.move_failed_at.map(|at| (id, at)));
             if pass.awaits_running {
                 self.watched.insert(id);
             } else {
@@ -213,6 +226,18 @@ impl Orchestrator {
         }
         if let Some((at, _)) = self.wakes.first() {
             plan.wake(*at);
+        }
+        plan
+    }
+
+    fn expire_windows(&self, state: &State, now: Timestamp) -> Plan {
+        let mut plan = Plan::default();
+        for node in self.in_maintenance.iter().filter_map(|id| state.node(*id)) {
+            maintenance::expire(node, now, &mut plan);
+        }
+
+        if !plan.is_empty() {
+            plan.wake(now.plus(RETRY));
         }
         plan
     }

@@ -103,6 +103,7 @@ pub(super) fn differs(before: &Node, now: &Node) -> bool {
         || before.status.conditions != now.status.conditions
         || (now.status.state != NodeState::Ready && before.status != now.status)
         || before.spec != now.spec
+        || before.in_maintenance() != now.in_maintenance()
         || before.role != now.role
         || before.description != now.description
 }

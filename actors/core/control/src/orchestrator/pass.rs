@@ -86,8 +86,8 @@ pub(super) struct ReconcilePass<'a> {
     wake_at: Option<Timestamp>,
     /// Whether the service is waiting for a task to start running.
     pub(super) awaits_running: bool,
-    /// When this leader last started a rebalancing move for the service.
-    pub(super) moved_at: Option<Timestamp>,
+    /// When this leader last abandoned a move of one of the service's tasks.
+    pub(super) move_failed_at: Option<Timestamp>,
     /// How many more tasks may leave drained nodes in this pass. Computed on first use.
     pub(super) drain_budget: Option<u64>,
 }
@@ -120,7 +120,7 @@ impl<'a> ReconcilePass<'a> {
             reasons: Vec::new(),
             wake_at: None,
             awaits_running: false,
-            moved_at: None,
+            move_failed_at: None,
             drain_budget: None,
         }
     }

@@ -15,6 +15,8 @@ pub(crate) enum StopReason {
     SlotTaken,
     /// The task that this one was going to replace can stay after all.
     OriginalKept,
+    /// The task was meant to take over from one on another node, which stays instead.
+    MoveAbandoned,
     MemoryFull,
     VolumeOnOtherNode(String),
     Ended(TaskState),
@@ -40,6 +42,9 @@ pub(crate) enum NodeReason {
     Disconnected,
     Drained,
     DrainDeadline,
+    Maintenance,
+    /// The node has more replicas of the service than another one.
+    Crowded,
     /// The node has fewer resources than its tasks reserve.
     LacksResources,
     /// The node does not meet the service's placement requirements.
@@ -90,6 +95,7 @@ impl fmt::Display for StopReason {
             Self::SlotTaken => f.write_str("its slot has another task"),
             Self::OriginalKept => f.write_str("the task that it was going to replace is available again"),
             Self::VolumeOnOtherNode(volume) => write!(f, "volume {volume} is pinned to another node"),
+            Self::MoveAbandoned => f.write_str("its move has failed, so the old task stays"),
             Self::MemoryFull => f.write_str("its memory is nearly full"),
             Self::Ended(state) => write!(f, "its state is {}", state.as_str()),
             Self::OutOfMemory => f.write_str("it ran out of memory"),
@@ -114,6 +120,8 @@ impl fmt::Display for NodeReason {
             Self::Disconnected => f.write_str("is disconnected, and its lease has expired"),
             Self::Drained => f.write_str("is drained"),
             Self::DrainDeadline => f.write_str("is drained, and the drain deadline has passed"),
+            Self::Maintenance => f.write_str("is in maintenance"),
+            Self::Crowded => f.write_str("has more replicas than another node"),
             Self::LacksResources => f.write_str("no longer has the resources that the task reserves"),
             Self::Unmet(unmet) => write!(f, "does not meet the placement requirements: {unmet}"),
             Self::NoLongerMet(unmet) => write!(f, "no longer meets the placement requirements: {unmet}"),
@@ -143,6 +151,7 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::SlotNotDesired,
         StopReason::SlotTaken,
         StopReason::OriginalKept,
+        StopReason::MoveAbandoned,
         StopReason::MemoryFull,
         StopReason::VolumeOnOtherNode("data".into()),
         StopReason::Ended(TaskState::Failed),
@@ -158,6 +167,8 @@ pub(crate) fn examples() -> Vec<String> {
         node(NodeReason::Disconnected),
         node(NodeReason::Drained),
         node(NodeReason::DrainDeadline),
+        node(NodeReason::Maintenance),
+        node(NodeReason::Crowded),
         node(NodeReason::LacksResources),
         node(NodeReason::Unmet(constraint())),
         node(NodeReason::NoLongerMet(Unmet::UnknownPlatform)),

@@ -1,104 +1,204 @@
-//! Opt-in rebalancing of a service after nodes return. Moves one task at a time, starting the new
-//! task before stopping the old one.
+//! Moves stateless replicas: off a node in maintenance, and to nodes with fewer replicas, either on
+//! request or continuously with `shoal.rebalance`.
+//!
+//! A service moves one task at a time. Unlike a drain, a move is optional: it starts only if
+//! another node has capacity, and the old task stays if its replacement fails. A move is a slot
+//! with two tasks, so a new leader continues it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::labels::Storage;
-use shoal_model::{AuditRecord, NodeId, ObjectId, Service, Slot, Task, TaskState, Timestamp};
-use shoal_state::storage::keeps_volumes;
-use shoal_state::store::Write;
+use shoal_model::{AuditRecord, Node, ObjectId, Service, Slot, Task, TaskState, Timestamp};
+use shoal_state::store::{State, Write};
 
-use super::pass::ReconcilePass;
-use super::slot::SlotTasks;
-use crate::scheduler::{NodeVerdict, Scheduler};
+use super::mobility::{destination, is_movable, may_overlap, node_of, replicas_by_node, surplus_task};
+use super::outdated::outdated;
+use super::pass::{ReconcilePass, ReplaceOptions};
+use super::reason::{NodeReason, StopReason};
+use super::slot::{DesiredSlot, SlotTasks};
+use crate::scheduler::Scheduler;
 
-/// Time without moves after a node becomes ready, a task is created or a move starts. A node that
-/// has just returned may fail again.
+/// Time for which `shoal.rebalance` waits after a node becomes ready, a task is created or a move
+/// fails. A node that has just returned may fail again.
 const COOLDOWN: Duration = Duration::from_secs(300);
+/// Time after which an evacuation that has failed, or has found no node, is tried again.
+const RETRY: Duration = Duration::from_secs(20);
 /// A move is abandoned if its new task is not running within this time.
 const START_MAX: Duration = Duration::from_secs(600);
 
-/// Returns the effective replica count, which is `replicas + 1` during a move.
-///
-/// The extra task is scheduled on the node with the fewest replicas. Once it runs, scaling back
-/// down removes a task from the node with the most.
-pub(super) fn replicas(
+/// A running task and its replacement.
+struct Move<'a> {
+    old: &'a Task,
+    new: &'a Task,
+    source: &'a Node,
+}
+
+/// Starts or continues a move. Returns its slot, which the caller must leave alone in this pass.
+pub(super) fn advance(
     pass: &mut ReconcilePass<'_>,
     service: &Service,
-    replicas: u64,
     slots: &BTreeMap<Slot, SlotTasks<'_>>,
-) -> u64 {
-    let is_settled = service.update.as_ref().is_none_or(|update| update.state.is_completed());
-    // With spread preferences or a strategy, the scheduler does not balance per-node task counts,
-    // so do not rebalance.
-    let settings = service.spec.settings();
-    let is_desired = settings.rebalances()
-        && settings.strategy().is_none()
-        && service.spec.task.placement.preferences.is_empty();
-    if !is_desired || !is_settled || !is_movable(service) || keeps_volumes(pass.state, service) {
-        pass.moved_at = None;
-        return replicas;
+    desired: &BTreeMap<Slot, DesiredSlot>,
+) -> Option<Slot> {
+    let state = pass.state;
+    let evacuates = slots.values().flat_map(SlotTasks::holders).any(|task| is_evacuated(state, task));
+    if !evacuates && !spreads(service) {
+        pass.move_failed_at = None;
+        return None;
     }
-    let held = slots.values().flat_map(SlotTasks::holders).filter(|task| !task.status.state.is_terminal());
-    let live: Vec<&Task> = held.map(|task| &**task).collect();
-    if let Some(started_at) = pass.moved_at
-        && live.len() as u64 == replicas + 1
-        && live
-            .iter()
-            .any(|task| task.status.state < TaskState::Running && task.meta.created_at >= started_at)
-        && let Some(end) = started_at.pending_until(START_MAX, pass.now)
-    {
+
+    pass.awaits_running = true;
+    if service.update.as_ref().is_some_and(|update| update.state.is_under_way()) {
+        return None;
+    }
+
+    let kept = || slots.values().filter(|slot| desired.get(&slot.slot) == Some(&DesiredSlot::Keep));
+    if let Some(moving) = kept().find_map(|slot| Move::of(state, service, slot)) {
+        moving.advance(pass, service);
+        return Some(moving.old.slot);
+    }
+
+    let task = next_to_evacuate(pass, service).or_else(|| next_to_spread(pass, service))?;
+    let slot = kept().find(|slot| slot.slot == task.slot && slot.holders().count() == 1)?;
+    start(pass, service, slot, task, node_of(state, task)?);
+    Some(slot.slot)
+}
+
+fn spreads(service: &Service) -> bool {
+    service.is_spreading || service.spec.settings().rebalances()
+}
+
+fn is_evacuated(state: &State, task: &Task) -> bool {
+    node_of(state, task).is_some_and(Node::in_maintenance)
+}
+
+fn next_to_evacuate<'a>(pass: &mut ReconcilePass<'a>, service: &Service) -> Option<&'a Arc<Task>> {
+    let state = pass.state;
+    let tasks = || state.tasks_of_service(service.id);
+    let task = tasks().find(|task| is_evacuated(state, task) && is_movable(state, service, task))?;
+
+    if let Some(end) = pass.move_failed_at.and_then(|at| at.pending_until(RETRY, pass.now)) {
         pass.wake(end);
-        pass.awaits_running = true;
-        return replicas + 1;
+        return None;
     }
-    if live.len() as u64 != replicas || !live.iter().all(|task| task.is_running_healthy()) {
-        // Check again later. No pass is triggered when a task starts, or when a node without tasks
-        // of this service becomes ready.
-        pass.wake(pass.now.plus(COOLDOWN));
-        return replicas;
+    // Capacity that becomes free on another node triggers no pass.
+    pass.wake(pass.now.plus(RETRY));
+
+    if !may_overlap(service) && tasks().any(|task| task.is_live() && !task.is_running_healthy()) {
+        return None;
     }
-    if let Some(end) = last_change_time(pass, &live).pending_until(COOLDOWN, pass.now) {
-        pass.wake(end);
-        return replicas;
-    }
-    pass.wake(pass.now.plus(COOLDOWN));
-    if !improves_spread(pass, service, &live) {
-        return replicas;
-    }
-    let description = "rebalancing: moving a task to a node with fewer tasks";
-    pass.log_reason(|| format!("{}: {description}", service.spec.name));
-    pass.write_spec(vec![Write::audit(ObjectId::Service(service.id), AuditRecord::by_cluster(description))]);
-    pass.moved_at = Some(pass.now);
-    replicas + 1
+    destination(&Scheduler::new(state).explain(state, service, pass.now), task).is_ok().then_some(task)
 }
 
-/// Returns whether the service's tasks may be rebalanced. A move adds one slot and removes another,
-/// which rules out tasks with storage or an at-most-one lease.
-fn is_movable(service: &Service) -> bool {
-    Storage::of_slot(service.id, &service.spec, Slot::Replica(1)) == Storage::default()
-        && service.spec.task.lease.is_none()
-}
-
-/// Returns the latest time at which a task was created, a move started or a node became ready.
-fn last_change_time(pass: &ReconcilePass<'_>, live: &[&Task]) -> Timestamp {
-    let nodes = pass.state.nodes().filter(|node| node.is_schedulable()).map(|node| node.status.since);
-    live.iter().map(|task| task.meta.created_at).chain(nodes).chain(pass.moved_at).max().unwrap_or_default()
-}
-
-/// Returns whether a move improves the spread: the fullest node has at least two more tasks than
-/// the emptiest eligible one.
-fn improves_spread(pass: &ReconcilePass<'_>, service: &Service, live: &[&Task]) -> bool {
-    let mut counts: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
-    live.iter().for_each(|task| *counts.entry(task.node_id).or_default() += 1);
-    let fullest = counts.values().max().copied().unwrap_or_default();
-    if fullest < 2 {
-        return false;
+fn next_to_spread<'a>(pass: &mut ReconcilePass<'a>, service: &Service) -> Option<&'a Arc<Task>> {
+    let is_due =
+        service.is_spreading || service.spec.settings().rebalances() && has_cooled_down(pass, service);
+    if !is_due {
+        return None;
     }
-    let verdicts = Scheduler::new(pass.state).explain(pass.state, service, pass.now);
-    // Skip nodes on which the service's tasks keep failing.
-    let is_eligible = |node: &&NodeVerdict| node.score.as_ref().is_some_and(|score| !score.is_failing);
-    let emptiest = verdicts.iter().filter(is_eligible).map(|node| node.service_tasks).min();
-    emptiest.is_some_and(|emptiest| fullest >= emptiest + 2)
+
+    let (state, now) = (pass.state, pass.now);
+    let task = surplus_task(state, service, || Scheduler::new(state).explain(state, service, now));
+    if task.is_none() {
+        end_request(pass, service);
+    }
+    task
+}
+
+fn end_request(pass: &mut ReconcilePass<'_>, service: &Service) {
+    if service.is_spreading {
+        pass.write_service(vec![Write::ServiceSpreading(service.id, false)]);
+    }
+}
+
+fn has_cooled_down(pass: &mut ReconcilePass<'_>, service: &Service) -> bool {
+    let state = pass.state;
+    let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
+    let returns = state.nodes().filter(|node| node.is_schedulable()).map(|node| node.status.since);
+    let changes = live().map(|task| task.meta.created_at).chain(returns).chain(pass.move_failed_at);
+    let end = changes.max().and_then(|at| at.pending_until(COOLDOWN, pass.now));
+
+    // No pass is triggered when a node without tasks of this service becomes ready.
+    let next_check = pass.now.plus(COOLDOWN);
+    pass.wake(end.unwrap_or(next_check));
+    end.is_none() && live().all(|task| task.is_running_healthy())
+}
+
+fn start(
+    pass: &mut ReconcilePass<'_>,
+    service: &Service,
+    slot: &SlotTasks<'_>,
+    task: &Arc<Task>,
+    source: &Node,
+) {
+    let why = stop_reason(source);
+    if may_overlap(service) {
+        pass.replace_start_first(service, slot, task, &why);
+    } else {
+        let how = ReplaceOptions { contended: true, ..ReplaceOptions::default() };
+        pass.replace(service, slot, task, how, &why);
+    }
+
+    // A window and a request have audit records of their own.
+    if !source.in_maintenance() && !service.is_spreading {
+        let description = "rebalancing: moving a task to a node with fewer tasks";
+        pass.log_reason(|| format!("{}: {description}", service.spec.name));
+        pass.write_spec(vec![Write::audit(
+            ObjectId::Service(service.id),
+            AuditRecord::by_cluster(description),
+        )]);
+    }
+}
+
+fn stop_reason(source: &Node) -> StopReason {
+    let reason = if source.in_maintenance() { NodeReason::Maintenance } else { NodeReason::Crowded };
+    StopReason::Node(source.name().to_owned(), reason)
+}
+
+impl<'a> Move<'a> {
+    fn of(state: &'a State, service: &Service, slot: &SlotTasks<'a>) -> Option<Self> {
+        let mut holders: Vec<&Task> = slot.holders().map(Arc::as_ref).collect();
+        // Unlike timestamps, log indexes are comparable between leaders.
+        holders.sort_by_key(|task| task.meta.spec_version);
+        let [old, new] = holders[..] else { return None };
+        let source = node_of(state, old)?;
+
+        // A replacement from before the node's return was due to its failure, and is canceled.
+        let is_wanted =
+            source.in_maintenance() || spreads(service) && source.status.since <= new.meta.created_at;
+        let is_valid = is_movable(state, service, old) && !outdated(state, service, new);
+        (is_wanted && is_valid).then_some(Self { old, new, source })
+    }
+
+    fn advance(&self, pass: &mut ReconcilePass<'_>, service: &Service) {
+        match self.deadline(pass, service) {
+            Some(_) if self.new.is_running_healthy() => pass.shut_down(self.old, &stop_reason(self.source)),
+            Some(deadline) => pass.wake(deadline),
+            None => {
+                pass.shut_down(self.new, &StopReason::MoveAbandoned);
+                pass.move_failed_at = Some(pass.now);
+                end_request(pass, service);
+            }
+        }
+    }
+
+    /// Returns the time by which the new task must run, or `None` if the move has failed.
+    fn deadline(&self, pass: &ReconcilePass<'_>, service: &Service) -> Option<Timestamp> {
+        let is_useful = match node_of(pass.state, self.new) {
+            None => self.new.node_id.is_none() && self.new.status.error.is_empty(),
+            Some(target) if target.in_maintenance() || target.is_down() => false,
+            Some(_) if self.source.in_maintenance() => true,
+            // Every move must improve the spread, so that spreading ends.
+            Some(target) => {
+                let replicas = replicas_by_node(pass.state, service);
+                replicas.get(&target.id) < replicas.get(&self.source.id)
+            }
+        };
+        let can_run = self.new.desired == TaskState::Running && !self.new.status.state.is_terminal();
+
+        pass.wait_start(self.new.meta.created_at)
+            .pending_until(START_MAX, pass.now)
+            .filter(|_| is_useful && can_run)
+    }
 }

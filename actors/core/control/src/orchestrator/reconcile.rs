@@ -31,7 +31,6 @@ pub(super) fn reconcile(pass: &mut ReconcilePass<'_>, id: ServiceId) {
 fn serve(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTreeMap<Slot, SlotTasks<'_>>) {
     let (desired, fill) = match service.spec.mode {
         ServiceMode::Replicated { replicas } => {
-            let replicas = rebalance::replicas(pass, service, replicas, slots);
             replicated::partition_slots(pass.state, service, replicas, slots)
         }
         ServiceMode::Global => global::partition_slots(pass.state, service, slots),
@@ -42,10 +41,11 @@ fn serve(pass: &mut ReconcilePass<'_>, service: &Service, slots: &BTreeMap<Slot,
     if rollout::advance(pass, service, slots, &desired, &fill) {
         return;
     }
+    let moving = rebalance::advance(pass, service, slots, &desired);
     let mut progress = Vec::new();
     for (key, slot_state) in &desired {
         let Some(slot) = slots.get(key) else { continue };
-        if retain_slot(pass, slot, slot_state) {
+        if moving != Some(*key) && retain_slot(pass, slot, slot_state) {
             progress.extend(settle(pass, service, slot));
         }
     }

@@ -19,6 +19,7 @@ use shoal_model::{
 use shoal_state::store::Write;
 use shoal_state::tenancy;
 
+use super::maintenance::is_interrupted;
 use super::node_impact::blocks_update;
 use super::pass::{ReconcilePass, ReplaceOptions};
 use super::reason::StopReason;
@@ -114,6 +115,7 @@ pub(super) fn advance(pass: &mut ReconcilePass<'_>, service: &Service, progress:
     let failed: Vec<&Task> = progress
         .iter()
         .filter_map(|slot| failure(service, &run, slot))
+        .filter(|task| !is_interrupted(pass.state, task))
         .chain(stuck.iter().copied())
         .collect();
     if exceeds_failure_ratio(failed.len(), progress.len(), &run)

@@ -282,7 +282,7 @@ impl Scheduler {
         let mut rejections = Rejections::default();
         let is_bulk = pass.demand.strategy.is_none() && pass.demand.rules.is_empty();
         for batch in free.chunks(if is_bulk { all } else { 1 }) {
-            let placed = self.table.place(&pass.demand, batch.len(), pass.now);
+            let placed = self.table.place_with_fallback(&mut pass.demand, batch.len(), pass.now);
             for (id, slot) in batch.iter().zip(&placed.slots) {
                 self.assign(state, pass, *id, *slot, ASSIGNED, outcome);
             }

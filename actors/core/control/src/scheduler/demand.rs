@@ -120,6 +120,8 @@ pub struct Demand {
     pub(super) ignores_availability: bool,
     /// Whether the task cannot run on another node, so that a full disk must not keep it down.
     pub(super) is_tied: bool,
+    /// Whether a node in maintenance is eligible, because no other node is.
+    pub(super) is_last_resort: bool,
 }
 
 impl Demand {
@@ -152,6 +154,7 @@ impl Demand {
             seed: 0,
             ignores_availability: false,
             is_tied: false,
+            is_last_resort: false,
         }
     }
 

@@ -191,7 +191,7 @@ fn not_ready(node: &Node) -> Option<String> {
         NodeState::Ready => None,
     };
     let availability = match node.spec.availability {
-        Availability::Active => None,
+        Availability::Active => node.in_maintenance().then_some("is in maintenance"),
         Availability::Pause => Some("is paused"),
         Availability::Drain => Some("is drained"),
     };

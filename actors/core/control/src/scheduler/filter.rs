@@ -250,6 +250,11 @@ impl NodeTable {
             Filter::Ready if demand.is_tied => {
                 left.intersect(&self.select(|_, node| node.accepts_tied_tasks()));
             }
+            Filter::Ready if demand.is_last_resort => {
+                left.intersect(
+                    &self.select(|_, node| node.accepts_tied_tasks() && node.status.conditions.is_empty()),
+                );
+            }
             Filter::Ready => left.intersect(&self.ready),
             Filter::Resources => {
                 let (cpus, memory, overcommit) = (demand.nano_cpus, demand.memory_bytes, demand.overcommit);

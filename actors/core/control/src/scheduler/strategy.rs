@@ -124,6 +124,27 @@ pub struct Placed {
 }
 
 impl NodeTable {
+    /// Like [`Self::place`], but a node in maintenance gets the tasks that no other node accepts.
+    pub(super) fn place_with_fallback(
+        &mut self,
+        demand: &mut Demand,
+        count: usize,
+        now: Timestamp,
+    ) -> Placed {
+        let mut placed = self.place(demand, count, now);
+        if placed.slots.len() == count || !self.iter().any(|(_, node)| node.in_maintenance()) {
+            return placed;
+        }
+
+        demand.is_last_resort = true;
+        let rest = self.place(demand, count - placed.slots.len(), now);
+        demand.is_last_resort = false;
+
+        placed.slots.extend(rest.slots);
+        placed.rejections = rest.rejections;
+        placed
+    }
+
     /// Places up to `count` tasks and immediately counts them on their nodes. A demand with a
     /// strategy or rules must be placed one task at a time, because each placement affects the
     /// choice for the next task.

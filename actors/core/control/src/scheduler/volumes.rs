@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use shoal_model::labels::Storage;
 use shoal_model::{
-    NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskId, TaskState, Timestamp,
+    Availability, NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskId, TaskState, Timestamp,
+    has_latest_spec,
 };
 use shoal_state::storage::{
     VolumeConflict, keeps_volumes, pin_change, requirement, storage_of, unavailable_message,
@@ -65,14 +66,20 @@ impl Scheduler {
         tasks.retain(|id| {
             let Some(task) = state.task(*id) else { return true };
             let storage = storage_of(state, service, task);
+            let previous = previous.get(&task.slot).copied();
             if let Err(conflict) = Self::require_volumes(state, pass, *id, outcome) {
                 pass.wait(&[*id], &WaitReason::Volume(conflict.to_string()), outcome);
             } else if let Some(at) = first_use_time(state, service, task, &storage, pass) {
                 outcome.wake(at);
             } else if pass.demand.volume.is_some() || !pass.pins.is_empty() {
                 self.place_pinned(state, pass, *id, outcome);
+            } else if storage.is_writable
+                && let Some(node) = previous.and_then(|it| returning_node(state, it))
+            {
+                self.place_only_on(state, pass, *id, node, outcome);
             } else {
-                let previous = previous.get(&task.slot).copied();
+                let previous =
+                    previous.filter(|it| storage != Storage::default() || !is_moving(state, service, it));
                 return !self.place_preferred(state, pass, task, &storage, previous, outcome);
             }
             false
@@ -88,7 +95,7 @@ impl Scheduler {
         id: TaskId,
         outcome: &mut Outcome,
     ) {
-        let placed = self.table.place(&pass.demand, 1, pass.now);
+        let placed = self.table.place_with_fallback(&mut pass.demand, 1, pass.now);
         if let Some(slot) = placed.slots.first() {
             return self.assign(state, pass, id, *slot, ASSIGNED, outcome);
         }
@@ -101,6 +108,25 @@ impl Scheduler {
             None => WaitReason::NoNode(placed.rejections),
         };
         pass.wait(&[id], &reason, outcome);
+    }
+
+    /// Places a task on `node`, or lets it wait for that node.
+    fn place_only_on(
+        &mut self,
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        id: TaskId,
+        node: NodeId,
+        outcome: &mut Outcome,
+    ) {
+        pass.demand.volume = Some(VolumeNodes { nodes: BTreeSet::from([node]), ..VolumeNodes::default() });
+        let placed = self.table.place_with_fallback(&mut pass.demand, 1, pass.now);
+        pass.demand.volume = None;
+
+        match placed.slots.first() {
+            Some(slot) => self.assign(state, pass, id, *slot, ASSIGNED, outcome),
+            None => pass.wait(&[id], &WaitReason::NoNode(placed.rejections), outcome),
+        }
     }
 
     /// Explains why the node of a volume rejects a task.
@@ -216,6 +242,20 @@ impl Outcome {
             self.pins.insert(*id, pins);
         }
     }
+}
+
+/// Returns the task's node if it is in maintenance, and will therefore return with the task's data.
+fn returning_node(state: &State, task: &Task) -> Option<NodeId> {
+    let node = state.node(task.node_id?)?;
+    (node.in_maintenance() && node.spec.availability == Availability::Active).then_some(node.id)
+}
+
+/// Returns whether a task that has a replacement is replaced only in order to leave its node.
+fn is_moving(state: &State, service: &Service, task: &Task) -> bool {
+    let is_updating = service.update.as_ref().is_some_and(|update| !update.state.is_completed());
+    task.is_live()
+        && (has_latest_spec(service, task) || !is_updating)
+        && state.replacement_task(task.id).is_none()
 }
 
 /// Returns the newest task of each slot whose container may have started.

@@ -177,7 +177,9 @@ impl Planner<'_> {
         let state = self.state;
         let is_held = group.services.iter().any(|service| state.is_held(service.id));
         let is_connected = state.node(group.source).is_some_and(|it| it.status.is_connected());
-        if is_held || is_connected || state.is_suspended(group.source) {
+        // A source in maintenance returns with the writes that a promotion would lose.
+        let will_return = state.node(group.source).is_some_and(|it| it.in_maintenance());
+        if is_held || is_connected || will_return || state.is_suspended(group.source) {
             return false;
         }
 

@@ -131,7 +131,11 @@ impl<'a> Companions<'a> {
         services
             .flat_map(|service| state.tasks_of_service(service.id))
             .filter(|task| task.is_live() || task.may_have_run())
-            .filter(|task| task.node_id.and_then(|id| state.node(id)).is_some_and(|it| it.is_schedulable()))
+            .filter(|task| {
+                task.node_id
+                    .and_then(|id| state.node(id))
+                    .is_some_and(|it| it.is_schedulable() || it.in_maintenance())
+            })
             .max_by_key(|task| (task.is_live(), task.meta.created_at, task.id))?
             .node_id
     }

@@ -9,6 +9,7 @@ mod global;
 mod implicit_volumes;
 mod jobs;
 mod loss;
+mod maintenance;
 mod one_offs;
 mod property;
 mod rebalance;

@@ -1,4 +1,4 @@
-//! Tests of opt-in rebalancing after a node returns.
+//! Tests of rebalancing after a node returns.
 
 use super::*;
 
@@ -93,4 +93,32 @@ fn service_created_while_node_is_down_is_rebalanced_when_it_returns() {
     world.node_state(n(3), NodeState::Ready);
     world.settle_within(Duration::from_secs(3600));
     assert_eq!(spread(&world), [2, 2, 2]);
+}
+
+#[test]
+fn request_spreads_at_once_and_keeps_the_slots() {
+    let mut world = after_node_loss(None);
+    world.uses_scheduler = true;
+
+    world.write(Write::ServiceSpreading(S, true));
+    world.orchestrate();
+    world.elect();
+    world.act();
+
+    assert_eq!(spread(&world), [2, 2, 2]);
+    assert!((1..=6).all(|slot| world.live_in(slot).is_running_healthy()));
+    assert!(!world.state.service(S).unwrap().is_spreading);
+}
+
+#[test]
+fn failed_move_ends_the_request_and_keeps_the_old_tasks() {
+    let mut world = after_node_loss(None);
+    let before = world.live();
+    world.broken.insert("a".into());
+
+    world.write(Write::ServiceSpreading(S, true));
+    world.act();
+
+    assert_eq!(world.live(), before);
+    assert!(!world.state.service(S).unwrap().is_spreading);
 }

@@ -154,8 +154,6 @@ fn check_replica_count(before: &State, after: &State, found: &mut Vec<Violation>
             continue;
         };
         let slots = held_slots(after, service.id).len();
-        // Rebalancing adds one extra task while it moves a task to another node.
-        let replicas = replicas + u64::from(service.spec.settings().rebalances());
         if slots as u64 > replicas && slots > held_slots(before, service.id).len() {
             found.push(Violation::ExcessReplicas { service: service.id, slots, wanted: replicas });
         }

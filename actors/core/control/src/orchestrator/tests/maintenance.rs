@@ -1,0 +1,140 @@
+//! Tests of maintenance windows.
+
+use shoal_model::{Maintenance, MountKind};
+
+use super::*;
+use crate::orchestrator::{Departure, Obstacle, evacuation};
+use crate::scheduler::Scheduler;
+
+const WINDOW: Duration = Duration::from_secs(900);
+
+/// Returns a cluster of two nodes that runs the service, and the node of its first slot.
+fn running(replicas: u64, task: TaskSpec) -> (World, NodeId) {
+    let mut world = World::new(2);
+    world.uses_scheduler = true;
+    world.replicated(replicas, task);
+    world.settle();
+    world.pass(Duration::from_secs(1));
+
+    let node = world.live_in(1).node_id.unwrap();
+    (world, node)
+}
+
+fn begin(world: &mut World, node: NodeId) {
+    let window = Maintenance { started_at: world.now, until: world.now.plus(WINDOW) };
+    world.write(Write::NodeMaintenance(node, Some(window)));
+}
+
+fn departures(world: &World, node: NodeId) -> Vec<Result<Departure, Obstacle>> {
+    let evacuees = evacuation(&world.state, &mut Scheduler::new(&world.state), node, world.now);
+    evacuees.into_iter().map(|evacuee| evacuee.departure).collect()
+}
+
+fn exit(world: &mut World, state: TaskState) {
+    let id = world.live_in(1).id;
+    world.report(id, state);
+}
+
+fn writer() -> TaskSpec {
+    let mut task = spec("a");
+    task.container.mounts.push(data_mount(MountKind::Bind, "/srv/data"));
+    task
+}
+
+#[test]
+fn evacuation_keeps_all_replicas_running_across_elections() {
+    let (mut world, node) = running(4, spec("a"));
+    assert_eq!(departures(&world, node), [Ok(Departure::StartFirst), Ok(Departure::StartFirst)]);
+
+    begin(&mut world, node);
+    for _ in 0..30 {
+        world.elect();
+        world.orchestrate();
+        world.schedule();
+        world.run_nodes();
+        assert!(world.containers.len() >= 4 && world.live().len() <= 5);
+    }
+
+    assert!(departures(&world, node).is_empty());
+    world.assert_converged();
+}
+
+#[test]
+fn single_worker_stops_before_it_moves() {
+    let (mut world, node) = running(1, spec("a"));
+    assert_eq!(departures(&world, node), [Ok(Departure::StopFirst)]);
+
+    begin(&mut world, node);
+    world.orchestrate();
+    assert_eq!(world.live_in(1).desired, TaskState::Ready);
+
+    world.act();
+    assert!(world.live_in(1).is_running_healthy());
+    assert!(departures(&world, node).is_empty());
+}
+
+#[test]
+fn failed_evacuation_keeps_the_task_and_is_retried() {
+    let (mut world, node) = running(2, spec("a"));
+    let before = world.live();
+    world.broken.insert("a".into());
+
+    begin(&mut world, node);
+    world.act();
+    assert_eq!(world.live(), before);
+
+    world.broken.clear();
+    world.settle_within(WINDOW / 2);
+    assert!(departures(&world, node).is_empty());
+}
+
+#[test]
+fn task_without_another_node_restarts_without_using_an_attempt() {
+    let mut task = spec("a");
+    task.placement.max_replicas = 1;
+    task.restart.condition = RestartCondition::OnFailure;
+    task.restart.max_attempts = 1;
+    let (mut world, node) = running(2, task);
+
+    begin(&mut world, node);
+    world.act();
+    assert!(matches!(departures(&world, node)[..], [Err(Obstacle::NoNode(_))]));
+
+    for (state, attempts) in [(TaskState::Complete, 0), (TaskState::Failed, 1)] {
+        exit(&mut world, state);
+        world.settle_within(WINDOW / 10);
+
+        let task = world.live_in(1);
+        assert!(task.is_running_healthy());
+        assert_eq!((task.node_id, task.attempts), (Some(node), attempts));
+    }
+}
+
+#[test]
+fn stopped_writer_waits_for_its_node() {
+    let (mut world, node) = running(1, writer());
+    begin(&mut world, node);
+
+    exit(&mut world, TaskState::Failed);
+    world.node_state(node, NodeState::Down);
+    world.settle_within(WINDOW / 2);
+    assert_eq!(world.live_in(1).node_id, None);
+
+    world.node_state(node, NodeState::Ready);
+    world.act();
+    assert_eq!(world.live_in(1).node_id, Some(node));
+}
+
+#[test]
+fn writer_is_replaced_only_after_the_window_expires() {
+    let (mut world, node) = running(1, writer());
+    begin(&mut world, node);
+
+    world.node_state(node, NodeState::Down);
+    world.settle_within(WINDOW / 2);
+    assert_eq!(world.live_in(1).node_id, Some(node));
+
+    world.settle();
+    assert!(!world.state.node(node).unwrap().in_maintenance());
+    assert_ne!(world.live_in(1).node_id, Some(node));
+}
