@@ -19,6 +19,7 @@ pub(super) mod ingress;
 mod ingress_settings;
 pub(super) mod log_search;
 pub(super) mod logs;
+pub(super) mod maintenance;
 pub(super) mod names;
 mod network_instances;
 pub(super) mod networks;

@@ -4,9 +4,9 @@
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
     backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, names, node_data, notifications, overview, peers, plans, port_forward, ports,
-    preview_removal, previews, releases, remote, runs, schedules, sources, swarm, tenants, tokens, uploads,
-    users, volume_drills, volume_import, volume_moves, volume_protection, volume_removal, volumes,
+    ingress, log_search, maintenance, names, node_data, notifications, overview, peers, plans, port_forward,
+    ports, preview_removal, previews, releases, remote, runs, schedules, sources, swarm, tenants, tokens,
+    uploads, users, volume_drills, volume_import, volume_moves, volume_protection, volume_removal, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -55,6 +55,11 @@ fn cluster_routes(routes: Routes) -> Routes {
         .operation(runs::create)
         .operation(runs::wait)
         .operation(swarm::set_managers)
+        .operation(maintenance::inspect)
+        .operation(maintenance::begin)
+        .operation(maintenance::end)
+        .operation(maintenance::spread_status)
+        .operation(maintenance::spread)
         .operation(explain_scheduling)
         .operation(explain_request)
 }

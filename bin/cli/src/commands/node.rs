@@ -81,7 +81,8 @@ pub(crate) fn table(nodes: &[Node], own: &str) -> String {
 
 /// Formats a node's state, followed by its conditions if there are any.
 fn status(node: &Node) -> String {
-    let names: Vec<_> = node.conditions().iter().map(NodeCondition::kind).collect();
+    let maintenance = node.maintenance_until().map(|_| "maintenance");
+    let names: Vec<_> = node.conditions().iter().map(NodeCondition::kind).chain(maintenance).collect();
     let state = node.state();
     if names.is_empty() { state.to_owned() } else { format!("{state} ({})", names.join(", ")) }
 }

@@ -15,6 +15,7 @@ mod access;
 mod backups;
 mod cluster;
 mod ingress;
+mod maintenance;
 mod monitoring;
 mod peers;
 mod protection;
@@ -30,6 +31,7 @@ pub use access::*;
 pub use backups::*;
 pub use cluster::*;
 pub use ingress::*;
+pub use maintenance::*;
 pub use monitoring::*;
 pub use peers::*;
 pub use protection::*;
@@ -49,7 +51,18 @@ const INVALID: Failure = failure(400, "The request is invalid.");
 const NOT_A_MANAGER: Failure = failure(503, "The node is not a manager, or the cluster is unavailable.");
 
 pub(super) const GROUPS: &[Group] = &[
-    ACCESS, BACKUPS, CLUSTER, INGRESS, MONITORING, PEERS, PROTECTION, RELEASES, RUNS, SOURCES, UPLOADS,
+    ACCESS,
+    BACKUPS,
+    CLUSTER,
+    INGRESS,
+    MAINTENANCE,
+    MONITORING,
+    PEERS,
+    PROTECTION,
+    RELEASES,
+    RUNS,
+    SOURCES,
+    UPLOADS,
     VOLUMES,
 ];
 

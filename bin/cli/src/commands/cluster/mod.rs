@@ -6,6 +6,7 @@
 
 mod facts;
 pub(super) mod image;
+mod maintenance;
 mod plan;
 #[cfg(test)]
 mod release_tests;

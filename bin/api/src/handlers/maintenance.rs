@@ -1,0 +1,138 @@
+//! Maintenance windows, and requests to spread replicas.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_api_types::Empty;
+use shoal_api_types::v1::operations::{
+    BeginMaintenance, EndMaintenance, GetEvacuation, GetSpread, StartSpread,
+};
+use shoal_api_types::v1::{EvacuatedTask, Evacuation, SpreadStatus};
+use shoal_control::orchestrator::{Evacuee, evacuation, is_uneven};
+use shoal_model::{Maintenance, Node, ObjectId, Service};
+use shoal_state::store::{Expect, State, Write};
+
+use super::nodes::resolve;
+use crate::context::Context;
+use crate::http::error::HttpError;
+use crate::http::reply::{Handled, Reply};
+use crate::{clock, scheduler};
+
+const SECONDS_MAX: u64 = 24 * 3600;
+
+/// Clients take a host down because of these responses, so they must not be stale.
+async fn current_state(context: &Context) -> Result<State, HttpError> {
+    let snapshot = context.read().await?;
+    if snapshot.is_fresh() {
+        return Ok(snapshot.state);
+    }
+
+    context.await_leader(&snapshot).await?;
+    Ok(context.api.state()?)
+}
+
+pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacuation) -> Handled<Evacuation> {
+    let state = current_state(context).await?;
+    let node = resolve(context, &state, &name)?;
+    let mut scheduler = scheduler::build(&state).await?;
+
+    let mut response = Evacuation::default();
+    for Evacuee { task, departure, interrupts } in evacuation(&state, &mut scheduler, node.id, clock::now()) {
+        let (list, reason) = match departure {
+            Ok(departure) => (&mut response.moving, departure.to_string()),
+            Err(obstacle) => (&mut response.staying, obstacle.to_string()),
+        };
+        list.push(EvacuatedTask {
+            service: task.service_name.to_string(),
+            task: task.slot_name(),
+            reason,
+            interrupts,
+        });
+    }
+    Ok(Reply::json(&response))
+}
+
+pub(crate) async fn begin(
+    context: &Context,
+    BeginMaintenance { name, request }: BeginMaintenance,
+) -> Handled<Empty> {
+    let seconds = request.seconds.unwrap_or_default();
+    if !(1..=SECONDS_MAX).contains(&seconds) {
+        return Err(HttpError::invalid(format!(
+            "invalid maintenance window of {seconds} seconds: expected 1 to {SECONDS_MAX}"
+        )));
+    }
+
+    let state = current_state(context).await?;
+    let node = resolve(context, &state, &name)?;
+    let expects = exclusive(&state, &node)?;
+
+    let now = clock::now();
+    let window = Maintenance {
+        started_at: node.maintenance.map_or(now, |window| window.started_at),
+        until: now.plus(Duration::from_secs(seconds)),
+    };
+    let writes = vec![Write::NodeMaintenance(node.id, Some(window))];
+    let description = format!("set a maintenance window until {}", clock::text(window.until));
+    context.propose_described_if(expects, writes, ObjectId::Node(node.id), description).await?;
+    Ok(Reply::empty_object())
+}
+
+/// Returns the preconditions under which no node other than `node` has a window.
+fn exclusive(state: &State, node: &Node) -> Result<Vec<Expect>, HttpError> {
+    let others = state.nodes().filter(|other| other.id != node.id);
+    let unchanged = others.map(|other| match other.maintenance {
+        None => Ok(Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)),
+        Some(window) => Err(HttpError::conflict(format!(
+            "node {} is in maintenance until {}: finish its maintenance, or wait until then",
+            other.name(),
+            clock::text(window.until)
+        ))),
+    });
+    unchanged.collect()
+}
+
+pub(crate) async fn end(context: &Context, EndMaintenance { name }: EndMaintenance) -> Handled<Empty> {
+    let state = current_state(context).await?;
+    let node = resolve(context, &state, &name)?;
+
+    if node.in_maintenance() {
+        let (write, description) = (Write::NodeMaintenance(node.id, None), "ended the maintenance window");
+        context.propose_described(write, ObjectId::Node(node.id), description.to_owned()).await?;
+    }
+    Ok(Reply::empty_object())
+}
+
+pub(crate) async fn spread_status(context: &Context, _: GetSpread) -> Handled<SpreadStatus> {
+    let services = uneven_services(context).await?;
+
+    let (moving, uneven): (Vec<_>, Vec<_>) = services.into_iter().partition(|service| service.is_spreading);
+    Ok(Reply::json(&SpreadStatus { moving: names(&moving), uneven: names(&uneven) }))
+}
+
+pub(crate) async fn spread(context: &Context, _: StartSpread) -> Handled<SpreadStatus> {
+    let services = uneven_services(context).await?;
+
+    if !services.is_empty() {
+        let writes = services.iter().map(|service| Write::ServiceSpreading(service.id, true)).collect();
+        let description = "started to spread the stateless replicas".to_owned();
+        context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
+    }
+    Ok(Reply::json(&SpreadStatus { moving: names(&services), uneven: Vec::new() }))
+}
+
+/// Returns the services that are being spread, or could be.
+async fn uneven_services(context: &Context) -> Result<Vec<Arc<Service>>, HttpError> {
+    let state = current_state(context).await?;
+    let mut scheduler = scheduler::build(&state).await?;
+
+    let now = clock::now();
+    let uneven = state.services().filter(|it| it.is_spreading || is_uneven(&state, &mut scheduler, it, now));
+    Ok(uneven.cloned().collect())
+}
+
+fn names(services: &[Arc<Service>]) -> Vec<String> {
+    let mut names: Vec<String> = services.iter().map(|service| service.spec.name.clone()).collect();
+    names.sort();
+    names
+}
