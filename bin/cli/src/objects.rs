@@ -47,6 +47,20 @@ pub(crate) async fn find_node(client: &Client, node: &str) -> Outcome<WithJson<N
     client.get_as(&format!("/nodes/{}", encode(node))).await
 }
 
+/// Fetches a node's specification, edits it and writes it back. Returns `false` if nothing changed.
+pub(crate) async fn change_node(client: &Client, node: &str, edit: impl Fn(&mut Value)) -> Outcome<bool> {
+    let found = find_node(client, node).await?;
+    let mut spec = found.spec_json().clone();
+    edit(&mut spec);
+    if spec == *found.spec_json() {
+        return Ok(false);
+    }
+    let version = found.version_index();
+    let id = found.id();
+    client.post(&format!("/nodes/{}/update?version={version}", encode(id)), &spec).await?;
+    Ok(true)
+}
+
 /// Converts `KEY=VALUE` flags to a request field, which is omitted if there are none.
 pub(crate) fn optional_map(pairs: &[(String, String)]) -> Option<Map> {
     (!pairs.is_empty()).then(|| pairs.iter().cloned().collect())

@@ -172,7 +172,19 @@ fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
     for host in &hosts {
         ensure_contains(&host.run(&["shoal", "version"])?, &format!("Node    {next}"))?;
     }
-    check(laptop, "shoal --context lab cluster upgrade --package current --yes", 1, &["newer than"]).map(drop)
+    check(laptop, "shoal --context lab cluster upgrade --package current --yes", 1, &["newer than"])?;
+
+    check_removal(laptop, &hosts[3])
+}
+
+fn check_removal(laptop: Laptop<'_>, h4: &Systemd<'_>) -> Result<()> {
+    let rm = "shoal --context lab node rm";
+    check(laptop, &format!("{rm} --force h1 h2 h3"), 1, &["last manager", "Nothing was changed"])?;
+    check(laptop, &format!("{rm} h4"), 2, &["uninstall Shoal", "pass --yes"])?;
+
+    check(laptop, &format!("{rm} --yes h4"), 0, &["h4: remove from the cluster"])?;
+    check(laptop, "shoal --context lab node inspect h4", 1, &[])?;
+    h4.run(&["sh", "-ec", "test ! -e /usr/lib/shoal/node; test ! -e /var/lib/shoal/node.bin"]).map(drop)
 }
 
 /// Checks that the default socket creates no Swarm, and that a mount of it outlives the relay.

@@ -1,10 +1,12 @@
-//! Arguments of `shoal cluster` and `shoal node add`.
+//! Arguments of `shoal cluster`, and of the `shoal node` commands that add and remove hosts.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use clap_complete::ArgValueCandidates;
 
 use super::{BackupCommand, SwarmCommand};
+use crate::completion;
 use crate::host::SshHost;
 
 /// Subcommands of `cluster`.
@@ -52,12 +54,70 @@ pub struct ClusterUpgrade {
     pub install: InstallArgs,
 }
 
+/// Flags of `node rm`.
+#[derive(Debug, Args)]
+pub struct NodeRemove {
+    /// Node IDs or names.
+    #[arg(required = true, add = ArgValueCandidates::new(completion::nodes))]
+    pub nodes: Vec<String>,
+    /// Remove the nodes at once, without SSH or confirmation. Move nothing, and name the data that is
+    /// lost.
+    #[arg(long, short)]
+    pub force: bool,
+    /// Removal options.
+    #[command(flatten)]
+    pub removal: RemovalArgs,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+/// Flags of `node replace`.
+#[derive(Debug, Args)]
+pub struct NodeReplace {
+    /// ID or name of the node to remove.
+    #[arg(add = ArgValueCandidates::new(completion::nodes))]
+    pub old: String,
+    /// The new host, as [USER@]HOST[:PORT].
+    #[arg(value_parser = ssh_host)]
+    pub new: SshHost,
+    /// Give up the data that cannot be saved, and do not log in to the old host.
+    #[arg(long, short)]
+    pub force: bool,
+    /// Removal options.
+    #[command(flatten)]
+    pub removal: RemovalArgs,
+    /// The setup of the new host.
+    #[command(flatten)]
+    pub options: HostOptions,
+}
+
+/// Flags of the commands that remove nodes.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct RemovalArgs {
+    /// Leave Shoal installed on a removed host, and do not log in to it.
+    #[arg(long)]
+    pub keep_installed: bool,
+    /// Then replace the backup key and the root CA, which a former manager knows. Prints the new backup
+    /// key.
+    #[arg(long)]
+    pub rotate_keys: bool,
+}
+
 /// Flags of the commands that turn hosts into nodes.
 #[derive(Debug, Args)]
 pub struct SetupArgs {
     /// Hosts, as [USER@]HOST[:PORT]. The user must be root, or able to run sudo without a password.
     #[arg(required = true, value_name = "HOST", value_parser = ssh_host)]
     pub hosts: Vec<SshHost>,
+    /// The setup of each host.
+    #[command(flatten)]
+    pub options: HostOptions,
+}
+
+/// Flags for the setup of a host.
+#[derive(Debug, Args)]
+pub struct HostOptions {
     /// Network interface whose IPv4 address each host advertises to the other nodes [default: the
     /// one that receives the SSH connection].
     #[arg(long, value_name = "NAME")]

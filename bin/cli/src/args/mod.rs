@@ -44,7 +44,10 @@ pub use access::{
     UserUpdate,
 };
 pub use backup::{BackupCommand, BackupFile, DestinationCommand, DestinationCredentials};
-pub use cluster::{ClusterCommand, ClusterCreate, ClusterUpgrade, InstallArgs, SetupArgs, SignatureArgs};
+pub use cluster::{
+    ClusterCommand, ClusterCreate, ClusterUpgrade, HostOptions, InstallArgs, NodeRemove, NodeReplace,
+    RemovalArgs, SetupArgs, SignatureArgs,
+};
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use deploy::{BuildArgs, ConfinedArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};

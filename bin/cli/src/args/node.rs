@@ -5,7 +5,7 @@ use std::fmt;
 use clap::{Args, Subcommand, ValueEnum};
 use clap_complete::ArgValueCandidates;
 
-use super::{ConvergeArgs, ListArgs, PsArgs, SetupArgs};
+use super::{ConvergeArgs, ListArgs, NodeRemove, NodeReplace, PsArgs, SetupArgs};
 use crate::completion;
 use crate::output::Format;
 use crate::parse;
@@ -46,10 +46,12 @@ pub enum NodeCommand {
         /// The hosts and their setup.
         #[command(flatten)]
         setup: SetupArgs,
-        /// Role of the new nodes.
-        #[arg(long, default_value = "worker", value_name = "WORD")]
-        role: Role,
+        /// Role of the new nodes [default: a cluster of three or more nodes gets three managers].
+        #[arg(long, value_name = "WORD")]
+        role: Option<Role>,
     },
+    /// Replace a live or dead node with a new host, which gets its role and labels.
+    Replace(Box<NodeReplace>),
     /// Update a node. Draining waits until all tasks that can move have stopped.
     Update(NodeUpdate),
     /// Drain a node, and wait until all tasks that can move have stopped.
@@ -76,16 +78,9 @@ pub enum NodeCommand {
         #[arg(required = true, add = ArgValueCandidates::new(completion::nodes))]
         nodes: Vec<String>,
     },
-    /// Permanently remove one or more nodes from the cluster.
+    /// Move the tasks and volumes off nodes, remove the nodes, and uninstall Shoal over SSH.
     #[command(alias = "remove")]
-    Rm {
-        /// Node IDs or names.
-        #[arg(required = true, add = ArgValueCandidates::new(completion::nodes))]
-        nodes: Vec<String>,
-        /// Remove nodes even if they are not down.
-        #[arg(long, short)]
-        force: bool,
-    },
+    Rm(NodeRemove),
 }
 
 /// Scheduling availability of a node.

@@ -119,6 +119,11 @@ impl Client {
         self.connection.host()
     }
 
+    /// Returns whether another manager can take over from the host in use.
+    pub(crate) fn can_fail_over(&self) -> bool {
+        self.connection.can_fail_over()
+    }
+
     /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors

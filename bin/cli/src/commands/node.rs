@@ -6,10 +6,10 @@ use shoal_api_types::{Node, NodeCondition, SystemInfo};
 
 use super::{cluster, container, volume_move};
 use crate::args::{Availability, ListArgs, NodeCommand, NodeUpdate, PsArgs};
-use crate::client::{Client, encode, filters};
+use crate::client::{Client, filters};
 use crate::commands::drain;
 use crate::error::{CliError, Outcome};
-use crate::objects::{WithJson, find_node, get_list, without_json};
+use crate::objects::{WithJson, change_node, find_node, get_list, without_json};
 use crate::output::{self, Format};
 use crate::spec::json::{edit_map, put};
 use crate::tasks;
@@ -19,7 +19,7 @@ pub(crate) async fn run(client: &Client, subcommand: NodeCommand) -> Outcome {
         NodeCommand::Ls { list } => ls(client, list).await,
         NodeCommand::Ps { nodes, ps } => list_tasks(client, nodes, &ps).await,
         NodeCommand::Inspect { nodes, pretty, .. } => inspect(client, &nodes, pretty).await,
-        NodeCommand::Add { setup, role } => Box::pin(cluster::add(client, &setup, role)).await,
+        NodeCommand::Add { setup, role } => Box::pin(cluster::add::run(client, &setup, role)).await,
         NodeCommand::Update(flags) => update(client, &flags).await,
         NodeCommand::Drain { node, with_volumes, converge } => {
             let id = find_node(client, &node).await?.id().to_owned();
@@ -28,19 +28,15 @@ pub(crate) async fn run(client: &Client, subcommand: NodeCommand) -> Outcome {
                 let request = MoveRequest { from: Some(id.clone()), ..MoveRequest::default() };
                 volume_move::run(client, &request, &converge).await?;
             }
-            change(client, &id, |spec| put(spec, "Availability", Availability::Drain.to_string())).await?;
+            change_node(client, &id, |spec| put(spec, "Availability", Availability::Drain.to_string()))
+                .await?;
             output::print(&node);
             drain::watch(client, &id, &node, &converge).await
         }
         NodeCommand::Promote { nodes } => promote(client, &nodes).await,
         NodeCommand::Demote { nodes } => set_role(client, &nodes, "worker").await,
-        NodeCommand::Rm { nodes, force } => {
-            for node in nodes {
-                client.delete(&format!("/nodes/{}?force={force}", encode(&node))).await?;
-                output::print(&node);
-            }
-            Ok(())
-        }
+        NodeCommand::Rm(flags) => Box::pin(cluster::remove::run(client, &flags)).await,
+        NodeCommand::Replace(flags) => Box::pin(cluster::replace::run(client, &flags)).await,
     }
 }
 
@@ -156,7 +152,7 @@ async fn update(client: &Client, flags: &NodeUpdate) -> Outcome {
                 .into(),
         ));
     }
-    change(client, &flags.node, |spec| apply_flags(spec, flags)).await?;
+    change_node(client, &flags.node, |spec| apply_flags(spec, flags)).await?;
     output::print(&flags.node);
     if flags.availability == Some(Availability::Drain) && !client.is_planning() {
         return drain::watch(client, &flags.node, &flags.node, &flags.converge).await;
@@ -198,23 +194,9 @@ async fn promote(client: &Client, nodes: &[String]) -> Outcome {
 
 async fn set_role(client: &Client, nodes: &[String], role: &str) -> Outcome {
     for node in nodes {
-        let changed = change(client, node, |spec| put(spec, "Role", role)).await?;
+        let changed = change_node(client, node, |spec| put(spec, "Role", role)).await?;
         let subcommand = if changed { "will be" } else { "is already" };
         output::print(&format!("Node {node} {subcommand} a {role}."));
     }
     Ok(())
-}
-
-/// Fetches a node's specification, edits it and writes it back. Returns `false` if nothing changed.
-pub(super) async fn change(client: &Client, node: &str, edit: impl Fn(&mut Value)) -> Outcome<bool> {
-    let found = find_node(client, node).await?;
-    let mut spec = found.spec_json().clone();
-    edit(&mut spec);
-    if spec == *found.spec_json() {
-        return Ok(false);
-    }
-    let version = found.version_index();
-    let id = found.id();
-    client.post(&format!("/nodes/{}/update?version={version}", encode(id)), &spec).await?;
-    Ok(true)
 }

@@ -78,6 +78,10 @@ impl Connection {
         &self.endpoints[self.current.load(Ordering::Relaxed)].host
     }
 
+    pub(crate) fn can_fail_over(&self) -> bool {
+        self.endpoints.len() > 1
+    }
+
     /// Sends a request and reads the whole response within `limit`.
     pub(crate) async fn fetch(
         &self,

@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# The steps that `shoal cluster` and `shoal node add` run on a host, as root. The CLI appends one
+# The steps that `shoal cluster` and `shoal node` run on a host, as root. The CLI appends one
 # function call and sends the result to the shell's standard input, which keeps the call's arguments
 # out of the process list. The first argument of the script is the value of SSH_CONNECTION.
 set -eu
@@ -112,17 +112,62 @@ install_shoal() {
   rm -f "$1"
 }
 
+# The argument is an address of this host.
+firewalld_zone() {
+  interface=$(ip -4 -o address show to "$1" | cut -d ' ' -f 2 | head -n 1)
+  firewall-cmd --get-zone-of-interface="$interface" 2>/dev/null || firewall-cmd --get-default-zone
+}
+
 # Arguments: the firewall, and the address to advertise.
 open_firewall() {
   if [ "$1" = ufw ]; then
     quietly ufw allow 2377/udp
   else
-    interface=$(ip -4 -o address show to "$2" | cut -d ' ' -f 2 | head -n 1)
-    zone=$(firewall-cmd --get-zone-of-interface="$interface" 2>/dev/null) || zone=$(firewall-cmd --get-default-zone)
+    zone=$(firewalld_zone "$2")
     # A reload would discard the rules that exist only at run time.
     quietly firewall-cmd --zone="$zone" --permanent --add-port=2377/udp
     quietly firewall-cmd --zone="$zone" --add-port=2377/udp
   fi
+}
+
+# The argument is the advertised address.
+close_firewall() {
+  case $(firewall) in
+    ufw) quietly ufw delete allow 2377/udp ;;
+    firewalld)
+      zone=$(firewalld_zone "$1")
+      quietly firewall-cmd --zone="$zone" --permanent --remove-port=2377/udp
+      quietly firewall-cmd --zone="$zone" --remove-port=2377/udp
+      ;;
+  esac
+}
+
+remove_package() {
+  if dpkg --status shoal >/dev/null 2>&1; then
+    quietly apt-get purge --yes -o DPkg::Lock::Timeout=300 shoal
+  elif rpm --query shoal >/dev/null 2>&1; then
+    quietly rpm --erase shoal
+    rm -rf /var/lib/shoal /etc/shoal
+  else
+    echo 'Shoal was not installed from a package' >&2
+    return 1
+  fi
+}
+
+# Arguments: the ID and the advertised address of the removed node. This is one call that prints
+# nothing, so that it finishes even if the connection is lost.
+uninstall() {
+  root=$(engine '{{.DockerRootDir}}')
+  replicas=${root:?the engine does not respond}/shoal-replicas
+
+  api_timeout=180
+  quietly api swarm leave --force
+  close_firewall "$2"
+  remove_package
+
+  # The replicas of an earlier node on this host can be the last copies of their volumes.
+  rm -rf "${replicas:?}/${1:?}"
+  rmdir "$replicas" 2>/dev/null || true
 }
 
 grant_access() {

@@ -129,9 +129,13 @@ pub(super) struct Goal<'a> {
     pub(super) has_interface: bool,
 }
 
+pub(super) const fn default_managers(hosts: usize) -> usize {
+    if hosts >= 3 { 3 } else { 1 }
+}
+
 pub(super) fn manager_count(requested: Option<usize>, hosts: usize) -> Result<usize, String> {
     match requested {
-        None => Ok(if hosts >= 3 { 3 } else { 1 }),
+        None => Ok(default_managers(hosts)),
         Some(count @ (1 | 3 | 5 | 7)) if count <= hosts => Ok(count),
         Some(count) => {
             Err(format!("invalid --managers \"{count}\": expected 1, 3, 5 or 7, and at most one per host"))
@@ -269,7 +273,7 @@ fn address(facts: &Facts, nodes: &[Node]) -> Checked<Ipv4Addr> {
     let Facts { hostname, address, .. } = facts;
     if let Some(node) = nodes.iter().find(|node| node.hostname() == hostname || node.addr() == address) {
         return Err(format!(
-            "node {} has the same hostname or address: change this host's, or run `shoal node rm` if it \
+            "node {} has the same hostname or address: change this host's, or run `shoal node replace` if it \
              replaces that node",
             sanitize(node.id())
         ));

@@ -32,15 +32,25 @@ pub(crate) async fn run(client: &Client, args: &DoctorArgs) -> Outcome {
     if has_failed { Err(CliError::Exited(1)) } else { Ok(()) }
 }
 
-/// Like [`run`], but a broken service does not fail the command that has just added a host.
-pub(crate) async fn check_hosts(client: &Client) -> Outcome {
+/// Like [`run`], but neither a broken service nor a node that is `down` fails the command that has
+/// just `added` hosts.
+pub(crate) async fn check_hosts(client: &Client, added: &[&str], down: &[&str]) -> Outcome {
     let args = DoctorArgs { local: false, strict: false, config: None, format: Format::Table };
     let diagnosis = show(client, &args).await?;
 
-    let mut findings = diagnosis.nodes.iter().flat_map(|node| &node.findings);
-    let has_failed =
-        findings.any(|it| it.status == ERROR && !UNRELATED_TO_HOSTS.contains(&it.check.as_str()));
+    let has_failed = diagnosis.nodes.iter().any(|node| {
+        node.findings.iter().any(|it| it.status == ERROR && concerns_hosts(&node.name, it, added, down))
+    });
     if has_failed { Err(CliError::Exited(1)) } else { Ok(()) }
+}
+
+fn concerns_hosts(node: &str, finding: &Finding, added: &[&str], down: &[&str]) -> bool {
+    let mentions = |names: &[&str]| finding.message.split([' ', ':', ',']).any(|word| names.contains(&word));
+    let is_about_added = added.contains(&node) || mentions(added);
+    let is_about_down = finding.check == "cluster" || mentions(down);
+
+    !UNRELATED_TO_HOSTS.contains(&finding.check.as_str())
+        && (down.is_empty() || is_about_added && !is_about_down)
 }
 
 /// Runs the checks, and prints their results.
@@ -108,6 +118,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn dead_node_does_not_count_against_an_added_host() {
+        let concerns = |node: &str, peer: &str| {
+            let finding = json!({"Check": "connectivity", "Message": format!("cannot reach {peer} (x)")});
+            concerns_hosts(node, &serde_json::from_value(finding).unwrap(), &["h4"], &["h2"])
+        };
+
+        assert!(!concerns("h1", "h2") && !concerns("h4", "h2"));
+        assert!(concerns("h1", "h4") && concerns("h4", "h20"));
+    }
 
     #[test]
     fn other_nodes_show_only_their_problems() {

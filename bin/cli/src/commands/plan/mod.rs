@@ -17,8 +17,8 @@ use crate::args::{
     PlanContainerCommand, PlanFlags, PlanNodeCommand, PlanServiceCommand, PlanStackCommand, ServiceCommand,
     StackCommand,
 };
-use crate::client::Client;
 use crate::client::planning::Planning;
+use crate::client::{Client, encode};
 use crate::commands::{container, drain, node, service, stack};
 use crate::draft::{Draft, PRIVATE};
 use crate::error::{CliError, Outcome};
@@ -127,7 +127,10 @@ async fn perform(client: &Client, subcommand: PlanCommand) -> Outcome {
                     (names, Availability::Drain, drain_deadline)
                 }
                 PlanNodeCommand::Rm { names: NodeNames { nodes }, force } => {
-                    return node::run(client, NodeCommand::Rm { nodes, force }).await;
+                    for node in nodes {
+                        client.delete(&format!("/nodes/{}?force={force}", encode(&node))).await?;
+                    }
+                    return Ok(());
                 }
                 // No command causes a node failure, so `run_plan` passes the lost nodes directly to the
                 // dry run.

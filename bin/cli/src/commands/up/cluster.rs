@@ -11,9 +11,10 @@ use tokio::time::{Instant, sleep};
 use super::daemon::{is_running, log_tail};
 use super::layout::{ClusterRecord, Layout};
 use crate::client::Client;
-use crate::commands::{cluster, node};
+use crate::commands::cluster;
 use crate::error::{CliError, Outcome};
 use crate::local_dir::{self, NODES};
+use crate::objects::change_node;
 use crate::output::{items, text};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,7 +80,7 @@ pub(crate) async fn form(layout: &Layout, record: &mut ClusterRecord) -> Outcome
     let label = format!("Labels/{}", SHARED_ENGINE.key);
     for id in record.nodes.iter().filter_map(|node| node.node_id.as_deref()) {
         let mark = async || {
-            let changed = node::change(&first, id, |spec| put(spec, &label, "true")).await;
+            let changed = change_node(&first, id, |spec| put(spec, &label, "true")).await;
             changed.map(drop).map_err(|error| format!("failed to label node {id}: {error}"))
         };
         // A node that has just joined still changes, which rejects the update.

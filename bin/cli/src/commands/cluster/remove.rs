@@ -1,0 +1,360 @@
+//! The `shoal node rm` command, which is also the second half of `shoal node replace`.
+//!
+//! Each phase handles all nodes before the next one starts. The nodes therefore stay in the cluster
+//! until the slow phases are over, and an interrupted command can be repeated.
+
+use futures_util::future::join_all;
+use serde_json::Value;
+use shoal_api_types::{Node, Service, SystemInfo};
+use shoal_model::labels::SSH_LABEL;
+
+use super::facts::Facts;
+use super::membership::{self, REPLACEMENT_ROLE_LABEL, is_manager, is_ready};
+use super::plan::{self, Checked};
+use super::session::{Session, accept, inspect, resumable, wait};
+use super::volumes::{self, RemovalPlan};
+use crate::args::{BackupCommand, CaArgs, ConvergeArgs, NodeRemove, RemovalArgs};
+use crate::client::{Client, encode};
+use crate::commands::{backup, ca, container, drain};
+use crate::error::{CliError, Outcome};
+use crate::objects::{change_node, find_node, get_list};
+use crate::output::{self, sanitize};
+use crate::spec::json::put;
+
+pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
+    let mut ids = Vec::new();
+    for name in &args.nodes {
+        ids.push(find_node(client, name).await?.id().to_owned());
+    }
+
+    let nodes: Vec<Node> = get_list(client, "/nodes").await?;
+    let mut leaving: Vec<Node> =
+        nodes.iter().filter(|node| ids.iter().any(|id| id == node.id())).cloned().collect();
+    membership::sort_for_demotion(&mut leaving);
+    check_quorum(&nodes, &leaving, 0)?;
+    if depends_on(client, &leaving).await? {
+        return Err(refused(
+            "the command is connected to a node that it removes: select another manager with --host",
+        ));
+    }
+
+    if args.force {
+        Box::pin(remove_at_once(client, &leaving)).await?;
+    } else {
+        Box::pin(remove_in_order(client, &leaving, args)).await?;
+    }
+    args.nodes.iter().for_each(|name| output::print(name));
+
+    for node in leaving.iter().filter(|node| is_manager(node)) {
+        print_status!("Remove the DNS records that point to {} ({}).", name(node), sanitize(node.addr()));
+    }
+    settle_keys(client, args.removal).await
+}
+
+async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
+    // Nothing may keep a compromised node in the cluster, and older managers cannot list the data.
+    match volumes::losses(client, &ids(leaving)).await {
+        Ok(losses) => report_losses(&losses),
+        Err(error) => print_status!("warning: failed to list the data that is lost: {error}"),
+    }
+    expel(client, leaving).await
+}
+
+async fn remove_in_order(client: &Client, leaving: &[Node], args: &NodeRemove) -> Outcome {
+    let removal = Removal::plan(client, leaving, Mode::Remove, args.removal).await?;
+
+    print_status!("\nPlan:");
+    for line in &removal.lines {
+        print_status!("  {}", sanitize(line));
+    }
+    if removal.affects_services && !args.yes {
+        output::confirm("")?;
+    }
+
+    interruptible(removal.execute(client)).await
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Remove,
+    /// A new node joins first.
+    Replace,
+    /// The same, but without SSH, and the data that cannot be saved is given up.
+    ReplaceByForce,
+}
+
+/// A removal that has passed the checks.
+pub(super) struct Removal<'a> {
+    leaving: &'a [Node],
+    /// The hosts to uninstall Shoal from.
+    logins: Vec<(&'a Node, Session)>,
+    /// Whether tasks or data move. Otherwise only the entries of dead nodes are deleted.
+    affects_services: bool,
+    data: RemovalPlan,
+    pub(super) lines: Vec<String>,
+}
+
+impl<'a> Removal<'a> {
+    /// Changes nothing.
+    pub(super) async fn plan(
+        client: &Client,
+        leaving: &'a [Node],
+        mode: Mode,
+        args: RemovalArgs,
+    ) -> Outcome<Self> {
+        let is_forced = mode == Mode::ReplaceByForce;
+        if !is_forced {
+            leaving.iter().try_for_each(membership::check_settled).map_err(refused)?;
+        }
+
+        let data = volumes::plan_removal(client, &ids(leaving), mode != Mode::Remove).await;
+        let data = data.map_err(|error| {
+            refused(format!("failed to check the data: {error}; `shoal node rm --force` skips this check"))
+        })?;
+        if !is_forced && !data.losses.is_empty() {
+            let remedy = match mode {
+                Mode::Remove => "--force gives it up, and also moves no other volume",
+                Mode::Replace | Mode::ReplaceByForce => "--force gives it up",
+            };
+            return Err(refused(format!(
+                "{}\nSave or delete this data first. {remedy}.",
+                describe_losses(&data.losses)
+            )));
+        }
+
+        let logins = if is_forced || args.keep_installed { Vec::new() } else { log_in(leaving).await? };
+        warn_of_stranded(client, leaving).await?;
+
+        let affects_services = leaving.iter().any(is_ready) || !data.lines.is_empty();
+        let has_login = |node: &Node| logins.iter().any(|(it, _)| it.id() == node.id());
+        let mut lines = data.lines.clone();
+        lines.extend(data.losses.iter().map(|loss| format!("lose {loss}")));
+        lines.extend(leaving.iter().map(|node| describe(node, has_login(node))));
+        lines.extend(args.rotate_keys.then(|| "rotate the backup key and the root CA".to_owned()));
+
+        Ok(Self { leaving, logins, affects_services, data, lines })
+    }
+
+    pub(super) async fn execute(&self, client: &Client) -> Outcome {
+        Box::pin(self.vacate(client)).await.map_err(resumable)?;
+        Box::pin(expel(client, self.leaving)).await.map_err(resumable)?;
+        self.uninstall().await?;
+
+        if self.affects_services
+            && let Err(error) = Box::pin(volumes::await_replicas(client)).await
+        {
+            print_status!("warning: not all volumes have their replicas again: {error}");
+        }
+        Ok(())
+    }
+
+    async fn vacate(&self, client: &Client) -> Outcome {
+        // Volumes go first, because a drained node could not restart the tasks of a failed move.
+        let ids = ids(self.leaving);
+        Box::pin(volumes::evacuate(client, &ids, &self.data)).await?;
+
+        let live = || self.leaving.iter().filter(|node| is_ready(node));
+        for node in live() {
+            change_node(client, node.id(), |spec| put(spec, "Availability", "drain")).await?;
+        }
+        for node in live() {
+            Box::pin(drain::watch(client, node.id(), &name(node), &ConvergeArgs::default())).await?;
+        }
+
+        // Data can have arrived since the plan, and a new manager needs time to copy the images.
+        let check = async || match volumes::losses(client, &ids).await {
+            Ok(losses) if losses.len() <= self.data.losses.len() => Ok(losses),
+            Ok(losses) => Err(describe_losses(&losses)),
+            Err(error) => Err(error.to_string()),
+        };
+        report_losses(&wait(check).await.map_err(CliError::Failed)?);
+        Ok(())
+    }
+
+    async fn uninstall(&self) -> Outcome {
+        let results = join_all(self.logins.iter().map(|(node, session)| uninstall(node, session))).await;
+        let errors: Vec<String> =
+            results.into_iter().filter_map(Result::err).map(|it| it.to_string()).collect();
+        if errors.is_empty() {
+            return Ok(());
+        }
+
+        Err(CliError::Failed(format!(
+            "{}\nThe cluster has removed the node. On its host, run `shoal cluster leave --force`, purge the \
+             package, and delete shoal-replicas in Docker's data directory.",
+            errors.join("\n")
+        )))
+    }
+}
+
+async fn uninstall(node: &Node, session: &Session) -> Outcome {
+    // The ID becomes part of a path that is deleted.
+    if !node.id().chars().all(|c| c.is_ascii_alphanumeric()) {
+        return Err(session.failed("uninstall Shoal", "the node has an invalid ID"));
+    }
+    session.change("uninstall Shoal", &["uninstall", node.id(), node.addr()]).await.map(drop)
+}
+
+fn describe(node: &Node, has_login: bool) -> String {
+    let steps = [
+        (is_ready(node), "move its tasks away"),
+        (is_manager(node), "demote"),
+        (true, "remove from the cluster"),
+        (has_login, "uninstall Shoal and delete its replicas (Docker and its volumes stay)"),
+        (!has_login, "leave the host as it is"),
+    ];
+    let steps: Vec<&str> = steps.into_iter().filter_map(|(applies, step)| applies.then_some(step)).collect();
+    format!("{} ({}): {}", node.hostname(), node.state(), steps.join(", "))
+}
+
+fn describe_losses(losses: &[String]) -> String {
+    let lines: Vec<String> = losses.iter().map(|loss| sanitize(loss)).collect();
+    format!("the cluster would lose the last copy of this data:\n  {}", lines.join("\n  "))
+}
+
+fn report_losses(losses: &[String]) {
+    for loss in losses {
+        print_status!("warning: lost: {}", sanitize(loss));
+    }
+}
+
+/// Logs in to the live hosts that were set up over SSH, and checks that they are these nodes.
+async fn log_in(leaving: &[Node]) -> Outcome<Vec<(&Node, Session)>> {
+    let nodes: Vec<&Node> =
+        leaving.iter().filter(|node| is_ready(node) && node.labels().contains_key(SSH_LABEL)).collect();
+    let hosts = nodes.iter().copied().map(plan::ssh_host).collect::<Checked<Vec<_>>>().map_err(refused)?;
+    let (sessions, facts) = inspect(&hosts, "").await;
+
+    let check = |(node, facts): (&&Node, Checked<Facts>)| match facts {
+        Ok(facts) if facts.node_id == node.id() => Ok(()),
+        Ok(_) => Err(format!(
+            "it is not node {}: correct the label {SSH_LABEL}, or pass --keep-installed",
+            name(node)
+        )),
+        Err(problem) => Err(format!("{problem}, or pass --keep-installed")),
+    };
+    accept(&sessions, nodes.iter().zip(facts).map(check).collect())?;
+
+    Ok(nodes.into_iter().zip(sessions).collect())
+}
+
+/// Warns about the workloads and the traffic that no other node takes over.
+async fn warn_of_stranded(client: &Client, leaving: &[Node]) -> Outcome {
+    let services: Vec<Service> = get_list(client, "/services").await?;
+
+    for node in leaving {
+        let name = name(node);
+        for service in membership::tied_services(node, &services) {
+            print_status!("warning: service {service} can run only on {name}: change its constraint");
+        }
+        if is_manager(node) && is_ready(node) {
+            print_status!(
+                "warning: if DNS records point to {name}, remove them first: its ingress will stop"
+            );
+        }
+        container::warn_of_staying(client, node.id(), &name).await;
+    }
+    Ok(())
+}
+
+pub(super) fn check_quorum(nodes: &[Node], leaving: &[Node], new_managers: usize) -> Outcome {
+    let managers = membership::check_quorum(nodes, leaving, new_managers).map_err(refused)?;
+
+    if managers == 2 && leaving.iter().any(is_manager) {
+        print_status!(
+            "warning: two managers remain, and the cluster needs both: add a third with `shoal node add` or \
+             `shoal node promote`"
+        );
+    }
+    Ok(())
+}
+
+/// Returns whether the client can reach the cluster only through one of these nodes.
+pub(super) async fn depends_on(client: &Client, nodes: &[Node]) -> Outcome<bool> {
+    let info: SystemInfo = client.get_as("/info").await?;
+    Ok(!client.can_fail_over() && nodes.iter().any(|node| node.id() == info.node_id()))
+}
+
+/// Demotes and deletes the nodes. A live one is deleted before it leaves, so that it is never
+/// reported as down.
+async fn expel(client: &Client, leaving: &[Node]) -> Outcome {
+    for node in leaving {
+        demote(client, node).await?;
+    }
+
+    for node in leaving {
+        print_status!("{}: remove from the cluster", name(node));
+        client.delete(&format!("/nodes/{}?force=true", encode(node.id()))).await?;
+    }
+    Ok(())
+}
+
+/// Makes a node a worker, and waits until it no longer counts for the quorum.
+pub(super) async fn demote(client: &Client, node: &Node) -> Outcome {
+    let nodes: Vec<Node> = get_list(client, "/nodes").await?;
+
+    if nodes.iter().any(|it| it.id() == node.id() && is_manager(it)) {
+        print_status!("{}: demote", name(node));
+        let edit = |spec: &mut Value| {
+            put(spec, "Role", "worker");
+            put(spec, &format!("Labels/{REPLACEMENT_ROLE_LABEL}"), "manager");
+        };
+        change_node(client, node.id(), edit).await?;
+    }
+
+    let is_demoted = async || match find_node(client, node.id()).await {
+        Ok(found) if found.reachability().is_empty() => Ok(()),
+        Ok(_) => Err(format!("{} is still a manager", name(node))),
+        Err(error) => Err(error.to_string()),
+    };
+    wait(is_demoted)
+        .await
+        .map_err(|reason| CliError::Failed(format!("failed to demote {}: {reason}", name(node))))
+}
+
+/// Rotates the keys that a former manager knows, or shows the cluster's advice about them. It is not
+/// the default, because it invalidates the join tokens and backups that the operator has stored.
+pub(super) async fn settle_keys(client: &Client, args: RemovalArgs) -> Outcome {
+    if args.rotate_keys {
+        let rotated = Box::pin(rotate_keys(client)).await;
+        return rotated.map_err(|error| error.failed_to("rotate the keys after the removal"));
+    }
+
+    // The removal has succeeded even if the advice is unavailable.
+    let info: SystemInfo = client.get_as("/info").await.unwrap_or_default();
+    for warning in info.warnings() {
+        print_status!("warning: {warning}");
+    }
+    Ok(())
+}
+
+async fn rotate_keys(client: &Client) -> Outcome {
+    // The backup key goes first, because the old one would reveal the new CA's key in a backup.
+    print_status!("The new backup key is:");
+    Box::pin(backup::run(client, BackupCommand::Key { rotate: true })).await?;
+    Box::pin(ca::run(client, &CaArgs { rotate: true, ..CaArgs::default() })).await?;
+
+    print_status!("Take a backup with the new keys: shoal cluster backup create");
+    Ok(())
+}
+
+/// Stops `work` at Ctrl-C, which no longer ends the process once a drain has been watched.
+pub(super) async fn interruptible(work: impl Future<Output = Outcome>) -> Outcome {
+    tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged("interrupted: repeat the command to continue".into())),
+        done = work => done,
+    }
+}
+
+pub(super) fn refused(problem: impl std::fmt::Display) -> CliError {
+    CliError::Failed(format!("{problem}\nNothing was changed."))
+}
+
+fn ids(nodes: &[Node]) -> Vec<String> {
+    nodes.iter().map(|node| node.id().to_owned()).collect()
+}
+
+pub(super) fn name(node: &Node) -> String {
+    sanitize(node.hostname())
+}

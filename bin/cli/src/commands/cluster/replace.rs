@@ -1,0 +1,124 @@
+//! The `shoal node replace` command, which adds a host and then removes a node.
+
+use std::slice;
+
+use shoal_api_types::Node;
+use shoal_model::labels::SSH_LABEL;
+
+use super::membership::{self, is_down, is_manager};
+use super::remove::{self, Mode, Removal, interruptible, name, refused};
+use super::session::{Session, accept, inspect, resumable};
+use super::source::Source;
+use super::{join, plan};
+use crate::args::{NodeReplace, Role};
+use crate::client::Client;
+use crate::error::Outcome;
+use crate::objects::{change_node, get_list};
+use crate::output::{self, sanitize};
+use crate::spec::json::edit_map;
+
+pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
+    join::join_token(client, Role::Worker).await?;
+    let source = Source::open(&args.options.install).await?;
+    let (sessions, facts) = inspect(slice::from_ref(&args.new), join::interface(&args.options)).await;
+    let new_id = accept(&sessions, facts.clone())?.remove(0).node_id;
+
+    let nodes: Vec<Node> = get_list(client, "/nodes").await?;
+    let joined = nodes.iter().find(|node| node.id() == new_id);
+    joined.map_or(Ok(()), |node| check_claim(node, args))?;
+    let Some(old) = membership::find_replaced(&nodes, &args.old, &new_id).map_err(refused)? else {
+        return Box::pin(finish_earlier_run(client, args)).await;
+    };
+
+    let leaving = slice::from_ref(old);
+    let adds_manager = membership::needs_manager_as_replacement(old) && !joined.is_some_and(is_manager);
+    remove::check_quorum(&nodes, leaving, usize::from(adds_manager))?;
+
+    // A reinstalled host can have the name and the address of the dead node.
+    let others: Vec<Node> = nodes.iter().filter(|it| it.id() != old.id() || !is_down(old)).cloned().collect();
+    let goal = join::goal(&args.options, &source, &others, usize::from(adds_manager));
+    let plans = accept(&sessions, plan::setup(&facts, &goal))?;
+    let mode = if args.force { Mode::ReplaceByForce } else { Mode::Replace };
+    let removal = Box::pin(Removal::plan(client, leaving, mode, args.removal)).await?;
+
+    let mut more = vec![format!("{}: take over the role and the labels of {}", args.new, old.hostname())];
+    more.extend(removal.lines.iter().cloned().chain([join::SPREAD.to_owned()]));
+    let files = join::propose(&sessions, &plans, &source, &more, args.options.install.yes).await?;
+
+    // Next to a dead manager, a new one would be needed for the quorum from the moment it joins.
+    if old.reachability() != "reachable" {
+        remove::demote(client, old).await.map_err(resumable)?;
+    }
+    let labels = membership::inherited_labels(old);
+    let new = Box::pin(join::execute(client, &sessions, &plans, &files, &labels)).await?.remove(0);
+    inherit(client, old, &new).await.map_err(resumable)?;
+
+    let client = lasting_client(client, old, &sessions[0]).await.map_err(resumable)?;
+    let retire = async {
+        removal.execute(&client).await?;
+        report(old, &new);
+        join::spread(&client).await;
+        remove::settle_keys(&client, args.removal).await
+    };
+    interruptible(Box::pin(retire)).await
+}
+
+/// Any host can claim the ID of a node, which would then get the role and the labels.
+fn check_claim(node: &Node, args: &NodeReplace) -> Outcome {
+    let host = args.new.to_string();
+    if node.labels().get(SSH_LABEL) == Some(&host) {
+        return Ok(());
+    }
+
+    Err(refused(format!(
+        "{host} reports that it is already node {}: if that is the replacement, run `shoal node update \
+         --label-add {SSH_LABEL}={host} {}` and repeat the command",
+        name(node),
+        node.id()
+    )))
+}
+
+/// Runs the steps that follow the removal of the old node.
+async fn finish_earlier_run(client: &Client, args: &NodeReplace) -> Outcome {
+    output::print(&format!(
+        "Nothing to replace: {} is in the cluster, and no other node is {}.",
+        args.new, args.old
+    ));
+
+    print_status!("\nPlan:\n  {}", join::SPREAD);
+    if !args.options.install.yes {
+        output::confirm("")?;
+    }
+
+    join::spread(client).await;
+    remove::settle_keys(client, args.removal).await
+}
+
+/// Passes on the labels and the role, which a host that has joined earlier can lack.
+async fn inherit(client: &Client, old: &Node, new: &Node) -> Outcome {
+    let labels = membership::inherited_labels(old);
+    change_node(client, new.id(), |spec| edit_map(spec, "Labels", &labels, &[])).await?;
+
+    if membership::needs_manager_as_replacement(old) && !is_manager(new) {
+        join::promote(client, new).await?;
+    }
+    Ok(())
+}
+
+/// Returns a client that still works after the demotion of the old node.
+async fn lasting_client(client: &Client, old: &Node, new: &Session) -> Outcome<Client> {
+    let needs_old = remove::depends_on(client, slice::from_ref(old)).await?;
+    Ok(if needs_old { new.client() } else { client.clone() })
+}
+
+fn report(old: &Node, new: &Node) {
+    output::print(&format!("Node {} has replaced {}.", name(new), name(old)));
+
+    if old.addr() != new.addr() {
+        let (from, to) = (sanitize(old.addr()), sanitize(new.addr()));
+        output::print(&format!(
+            "Change the DNS records that point to {from} to {to}. Behind NAT, use the public addresses.\n\
+             `shoal doctor` checks the records of all routes."
+        ));
+    }
+}
