@@ -243,6 +243,9 @@ async fn run_subcommand<'a>(
         #[cfg(target_os = "linux")]
         CliCommand::Demo(args::DemoCommand::Down(flags)) | CliCommand::Down(flags) => up::down(&flags).await,
         CliCommand::Cluster(ClusterCommand::Create(args)) => Box::pin(cluster::create(&args)).await,
+        CliCommand::Cluster(ClusterCommand::Reboot(args)) => {
+            Box::pin(cluster::reboot::run(client().await?, &args)).await
+        }
         CliCommand::Cluster(ClusterCommand::Upgrade(args)) => {
             Box::pin(cluster::upgrade::run(client().await?, &args)).await
         }

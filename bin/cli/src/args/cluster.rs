@@ -1,9 +1,11 @@
 //! Arguments of `shoal cluster`, and of the `shoal node` commands that add and remove hosts.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
+use shoal_model::units::parse_duration;
 
 use super::{BackupCommand, SwarmCommand};
 use crate::completion;
@@ -16,6 +18,8 @@ pub enum ClusterCommand {
     Create(ClusterCreate),
     /// Upgrade Shoal over SSH, one node at a time. Stop at the first problem.
     Upgrade(ClusterUpgrade),
+    /// Patch and reboot hosts over SSH, one at a time. Stop at the first problem.
+    Reboot(ClusterReboot),
     /// Back up and restore the cluster state, and set up the storage for all backups.
     #[command(subcommand, after_help = "To back up the data in a volume, run `shoal volume backup`.")]
     Backup(BackupCommand),
@@ -67,6 +71,29 @@ pub struct NodeRemove {
     /// Removal options.
     #[command(flatten)]
     pub removal: RemovalArgs,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    pub yes: bool,
+}
+
+/// Flags of `cluster reboot`.
+#[derive(Debug, Args)]
+pub struct ClusterReboot {
+    /// Nodes to reboot [default: all].
+    #[arg(value_name = "NODE", add = ArgValueCandidates::new(completion::nodes))]
+    pub nodes: Vec<String>,
+    /// Shell command to run as root before each reboot, such as "apt-get update && apt-get -y upgrade".
+    #[arg(long, value_name = "COMMAND")]
+    pub run: Option<String>,
+    /// Time limit for each step on a host, such as the command or the boot.
+    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = step_timeout)]
+    pub timeout: Duration,
+    /// Start although some services lack running tasks. Stop only if they lose more.
+    #[arg(long)]
+    pub allow_degraded: bool,
+    /// Reboot a manager although the cluster has fewer than three, and so has no quorum meanwhile.
+    #[arg(long)]
+    pub force: bool,
     /// Do not ask for confirmation.
     #[arg(long, short)]
     pub yes: bool,
@@ -164,6 +191,11 @@ pub struct InstallArgs {
 fn ssh_host(text: &str) -> Result<SshHost, &'static str> {
     let host = SshHost::parse(text.strip_prefix("ssh://").unwrap_or(text));
     host.filter(|host| host.socket.is_none()).ok_or("expected [USER@]HOST[:PORT]")
+}
+
+fn step_timeout(text: &str) -> Result<Duration, &'static str> {
+    let timeout = parse_duration(text).filter(|timeout| (1..=12 * 3600).contains(&timeout.as_secs()));
+    timeout.ok_or("expected a duration from 1s to 12h, such as 30m")
 }
 
 /// Accepts a subset of Docker's context names that `--context` cannot mistake for files.

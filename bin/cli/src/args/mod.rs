@@ -45,8 +45,8 @@ pub use access::{
 };
 pub use backup::{BackupCommand, BackupFile, DestinationCommand, DestinationCredentials};
 pub use cluster::{
-    ClusterCommand, ClusterCreate, ClusterUpgrade, HostOptions, InstallArgs, NodeRemove, NodeReplace,
-    RemovalArgs, SetupArgs, SignatureArgs,
+    ClusterCommand, ClusterCreate, ClusterReboot, ClusterUpgrade, HostOptions, InstallArgs, NodeRemove,
+    NodeReplace, RemovalArgs, SetupArgs, SignatureArgs,
 };
 pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};

@@ -44,6 +44,16 @@ pub(super) struct Facts {
     pub(super) is_manager: bool,
     /// Whether `shoal doctor` has run, and its `cluster` check has found no error.
     pub(super) has_leader: bool,
+    /// Whether the daemon's unit is enabled.
+    pub(super) starts_at_boot: bool,
+    /// An identifier that changes with each boot.
+    pub(super) boot: String,
+    /// The boot in which an unfinished `cluster reboot` has requested a reboot.
+    pub(super) recorded_boot: String,
+    /// Whether the command of a `cluster reboot --run` is running.
+    pub(super) is_command_running: bool,
+    /// Why systemd has rejected a reboot.
+    pub(super) reboot_error: String,
 }
 
 impl Facts {
@@ -75,6 +85,11 @@ impl Facts {
             state: clean(info.node_state()),
             node_id: clean(info.node_id()),
             is_manager: info.is_manager(),
+            starts_at_boot: values.contains_key("enabled"),
+            boot: text("boot"),
+            recorded_boot: text("recorded_boot"),
+            is_command_running: values.contains_key("command_running"),
+            reboot_error: text("reboot_error"),
             // The most severe finding of a check is its first one.
             has_leader: findings.find(|it| it.check == "cluster").is_some_and(|it| it.status != "error"),
         }

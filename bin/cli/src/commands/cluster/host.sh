@@ -7,7 +7,11 @@ export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive NEED
 connection=${1:-}
 programs=/usr/lib/shoal
 api_timeout=10
+reboot_record=/var/lib/shoal-reboot
+command_lock=/run/shoal-reboot.lock
+command_log=/var/log/shoal-reboot.log
 
+fail() { printf '%s\n' "$1" >&2; exit 1; }
 has() { command -v "$1" >/dev/null; }
 fact() { printf '%s=%s\n' "$1" "$2"; }
 api() { timeout "$api_timeout" "$programs/shoal" --host unix:///run/shoal/shoal.sock "$@"; }
@@ -72,6 +76,56 @@ host_facts() {
 health() {
   node_facts
   fact doctor "$(json doctor --local)"
+}
+
+# A system container keeps the kernel's boot ID, but its first process gets a new start time.
+boot() {
+  kernel=$(cat /proc/sys/kernel/random/boot_id) && init=$(cat /proc/1/stat) &&
+    echo "$kernel/$(echo "${init##*) }" | cut -d ' ' -f 20)"
+}
+
+digest() { printf %s "$1" | sha256sum | cut -d ' ' -f 1; }
+is_command_running() { [ -e "$command_lock" ] && ! flock --nonblock --shared "$command_lock" true; }
+
+# Changes nothing. The argument is the user's command. A record applies to the same one, for a day.
+reboot_facts() {
+  fact boot "$(boot)"
+  if [ -n "$(find "$reboot_record" -mmin -1440 2>/dev/null)" ]; then
+    fact recorded_boot "$(sed -n "s/^$(digest "$1") //p" "$reboot_record")"
+  fi
+  if [ "$(systemctl is-enabled shoal-node.service 2>/dev/null)" = enabled ]; then fact enabled yes; fi
+  if is_command_running; then fact command_running yes; fi
+  node_facts
+}
+
+# Runs the user's command. It writes to a file, so that a lost connection cannot interrupt a package
+# manager. The daemons that it starts must not inherit the lock.
+run_command() {
+  (umask 077 && touch "$command_lock" "$command_log")
+  exec 9>"$command_lock"
+  flock --wait 1 9 || fail "the command of another reboot is running"
+
+  status=0
+  sh -c "$1" >"$command_log" 2>&1 9>&- || status=$?
+  [ "$status" = 0 ] || fail "$(tail -c 400 "$command_log") (exit code $status; see $command_log on the host)"
+}
+
+# Arguments: the boot to end, and the user's command.
+record_reboot() {
+  [ "$(boot)" = "$1" ] || fail "the host has rebooted since it was checked"
+  if is_command_running; then fail "the command of another reboot is running"; fi
+
+  (umask 077 && echo "$(digest "$2") $1" >"$reboot_record")
+  sync "$reboot_record"
+}
+
+# Reports a failure as a fact, which distinguishes it from a connection that the shutdown has ended.
+reboot_host() {
+  output=$(systemctl --no-block reboot 2>&1) || fact reboot_error "systemctl failed: $output"
+}
+
+forget_reboot() {
+  rm -f "$reboot_record"
 }
 
 # On a new host, cloud-init or apt-daily can hold the lock of the lists, for which apt does not wait.

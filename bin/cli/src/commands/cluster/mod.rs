@@ -13,10 +13,12 @@ mod membership;
 #[cfg(test)]
 mod membership_tests;
 mod plan;
+pub(crate) mod reboot;
 #[cfg(test)]
 mod release_tests;
 pub(super) mod remove;
 pub(super) mod replace;
+mod rolling;
 mod session;
 mod signature;
 mod source;

@@ -323,9 +323,13 @@ pub(super) fn is_older(version: &str, other: &str) -> bool {
     order(version) < order(other)
 }
 
+/// Lower ranks restart first: workers, followers, then the leader. This causes only one election.
+pub(super) fn rank(node: &Node) -> u8 {
+    u8::from(node.role() == "manager") + u8::from(node.is_leader())
+}
+
 #[derive(Debug)]
 pub(super) struct Upgrade {
-    /// Lower ranks go first: workers, followers, then the leader. This causes only one election.
     pub(super) rank: u8,
     pub(super) version: String,
     /// Empty if the node already runs the version.
@@ -346,8 +350,7 @@ pub(super) fn upgrade(
         let mut steps = Vec::new();
         steps.extend((facts.installed != package.version).then(|| Step::Install(package.clone())));
         steps.extend((!steps.is_empty() || facts.running != package.version).then_some(Step::Start));
-        let rank = u8::from(node.role() == "manager") + u8::from(node.is_leader());
-        Ok(Upgrade { rank, version: package.version.clone(), steps })
+        Ok(Upgrade { rank: rank(node), version: package.version.clone(), steps })
     };
     hosts.iter().enumerate().map(plan).collect()
 }

@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use shoal_model::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::facts::Facts;
@@ -26,8 +27,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// Timeout for a change, such as an upload or an installation.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(900);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 /// The commands on one host, which share a login.
 pub(super) struct Session {
@@ -55,7 +56,12 @@ impl Session {
     }
 
     pub(super) async fn health(&self) -> Checked<Facts> {
-        self.call(&["health"], QUERY_TIMEOUT).await
+        self.query(&["health"]).await
+    }
+
+    /// Calls a function that returns quickly.
+    pub(super) async fn query(&self, call: &[&str]) -> Checked<Facts> {
+        self.call(call, QUERY_TIMEOUT).await
     }
 
     pub(super) async fn apply(&self, steps: &[Step], files: &PackageFiles) -> Outcome {
@@ -95,7 +101,7 @@ impl Session {
     }
 
     /// Calls a function with arguments, which appear on no command line.
-    async fn call(&self, call: &[&str], limit: Duration) -> Checked<Facts> {
+    pub(super) async fn call(&self, call: &[&str], limit: Duration) -> Checked<Facts> {
         let script = format!("{SCRIPT}\n{} </dev/null\n", quote(call));
         let output = self.run(r#"sh -s -- "$SSH_CONNECTION""#, script.as_bytes(), limit).await?;
         Ok(Facts::parse(&String::from_utf8_lossy(&output)))
@@ -153,7 +159,13 @@ pub(super) fn accept<T>(sessions: &[Session], plans: Vec<Checked<T>>) -> Outcome
 
 /// Repeats a check until it succeeds or times out, and prints each new reason for waiting.
 pub(crate) async fn wait<T>(check: impl AsyncFn() -> Checked<T>) -> Checked<T> {
-    let (deadline, mut printed) = (Instant::now() + WAIT_TIMEOUT, String::new());
+    wait_for(WAIT_TIMEOUT, check).await
+}
+
+/// Like [`wait`], with another timeout.
+pub(super) async fn wait_for<T>(limit: Duration, check: impl AsyncFn() -> Checked<T>) -> Checked<T> {
+    let (deadline, mut printed) = (Instant::now() + limit, String::new());
+    let mut backoff = POLL;
     loop {
         match check().await {
             Err(reason) if Instant::now() < deadline => {
@@ -162,9 +174,9 @@ pub(crate) async fn wait<T>(check: impl AsyncFn() -> Checked<T>) -> Checked<T> {
                     printed = reason;
                 }
             }
-            done => return done.map_err(|reason| format!("after {} s, {reason}", WAIT_TIMEOUT.as_secs())),
+            done => return done.map_err(|reason| format!("after {} s, {reason}", limit.as_secs())),
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(backoff.next_delay()).await;
     }
 }
 

@@ -31,7 +31,7 @@ fn member(number: u8, installed: &str, running: &str) -> Checked<Facts> {
 }
 
 /// Returns a ready node. The first one is the leader.
-fn node(number: u8, role: &str) -> Node {
+pub(super) fn node(number: u8, role: &str) -> Node {
     let manager = (role == "manager").then(|| json!({"Leader": number == 1, "Reachability": "reachable"}));
     fixture(json!({
         "ID": format!("n{number}"),

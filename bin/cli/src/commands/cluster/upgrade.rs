@@ -1,32 +1,21 @@
 //! The `shoal cluster upgrade` command.
 
-use std::time::Duration;
-
-use shoal_api_types::{Node, Service, Swarm};
-use tokio::time::sleep;
+use shoal_api_types::Swarm;
 
 use super::image;
-use super::plan::{self, Checked, Degraded, Step, Upgrade};
-use super::session::{Session, accept, inspect, resumable, wait};
+use super::plan::{self, Checked, Step, Upgrade};
+use super::rolling::Rolling;
+use super::session::{Session, WAIT_TIMEOUT, accept, inspect, resumable};
 use super::source::{PackageFiles, Source};
 use crate::args::ClusterUpgrade;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::host::SshHost;
-use crate::objects::get_list;
 use crate::output::{self, counted};
 
-/// Time after which a healthy cluster is checked again, to notice a daemon that fails soon after
-/// its start.
-const SETTLE: Duration = Duration::from_secs(3);
-
 pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
-    let nodes: Vec<Node> = get_list(client, "/nodes").await?;
-    plan::check_cluster(&nodes).map_err(|problem| {
-        CliError::Failed(format!(
-            "failed to start the upgrade: {problem}; run `shoal doctor`, and repair or remove the node"
-        ))
-    })?;
+    let mut rolling = Rolling::new(client, "upgrade", WAIT_TIMEOUT);
+    let nodes = rolling.ready_nodes().await?;
     let source = Source::open(&args.install).await?;
     let hosts = if args.hosts.is_empty() {
         nodes.iter().map(plan::ssh_host).collect::<Checked<Vec<SshHost>>>().map_err(CliError::Failed)?
@@ -46,28 +35,14 @@ pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
         print_status!("  {}: {action} Shoal {}", session.host, plan.version);
     }
     pending.retain(|(_, plan)| !plan.steps.is_empty());
-    // An earlier attempt can be the cause, and repeating the command must not spread its damage.
-    let floors = degraded(client).await?;
-    for (name, running) in &floors {
-        print_status!("Warning: service {name} has only {running} of its tasks running.");
-    }
-    if !pending.is_empty() && !floors.is_empty() && !args.allow_degraded {
-        return Err(CliError::failed(
-            "failed to start the upgrade: not all tasks are running; repair these services, or pass \
-             --allow-degraded",
-        ));
-    }
+    rolling.record_degraded(pending.is_empty() || args.allow_degraded).await?;
     if !pending.is_empty() && !args.install.yes {
         output::confirm("")?;
     }
-    for (done, (session, plan)) in pending.iter().enumerate() {
-        upgrade_node(client, session, plan, &files, &floors).await.map_err(|error| {
-            resumable(format!(
-                "{error}\nThe upgrade stopped after {done} of {}.",
-                counted(pending.len(), "node")
-            ))
-        })?;
-    }
+
+    let upgrade =
+        async |session: &Session, plan: &Upgrade| upgrade_node(&rolling, session, plan, &files).await;
+    rolling.for_each(&pending, upgrade).await?;
     output::print(&format!(
         "Upgraded {} of {}. Already up to date: {}.",
         pending.len(),
@@ -99,39 +74,14 @@ async fn suggest_finalizing(client: &Client, plans: &[Upgrade]) -> Outcome {
 }
 
 async fn upgrade_node(
-    client: &Client,
+    rolling: &Rolling<'_>,
     session: &Session,
     plan: &Upgrade,
     files: &PackageFiles,
-    floors: &Degraded,
 ) -> Outcome {
-    // The cluster can have changed since the last check, for example during the confirmation.
-    let healthy = wait(async || check_cluster(client, floors).await).await;
-    healthy.map_err(|reason| session.failed("start the upgrade", &reason))?;
     session.apply(&plan.steps, files).await?;
-    for delay in [Duration::ZERO, SETTLE] {
-        sleep(delay).await;
-        let healthy = wait(async || check_upgraded(client, session, &plan.version, floors).await).await;
-        healthy.map_err(|reason| session.failed("return to a healthy cluster", &reason))?;
-    }
+    rolling.await_return(session, &plan.version).await?;
+
     print_status!("{}: ready with Shoal {}", session.host, plan.version);
     Ok(())
-}
-
-async fn check_upgraded(client: &Client, session: &Session, version: &str, floors: &Degraded) -> Checked<()> {
-    // The managers alone are no proof, because a node stays ready during a short restart.
-    plan::check_restarted(&session.health().await?, version)?;
-    check_cluster(client, floors).await
-}
-
-async fn check_cluster(client: &Client, floors: &Degraded) -> Checked<()> {
-    let nodes: Vec<Node> = get_list(client, "/nodes").await.map_err(|error| error.to_string())?;
-    plan::check_cluster(&nodes)?;
-    let services = degraded(client).await.map_err(|error| error.to_string())?;
-    plan::check_services(&services, floors)
-}
-
-async fn degraded(client: &Client) -> Outcome<Degraded> {
-    let services: Vec<Service> = get_list(client, "/services?status=true").await?;
-    Ok(plan::degraded(&services))
 }
