@@ -46,7 +46,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # The number of commits selects the long scenarios.
+          # The number of commits selects the rotating scenarios.
           fetch-depth: 0
       - name: Install Debian's keys
         run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring

@@ -135,7 +135,8 @@ fn summary_counts_doctests_and_skips_long_simulations_without_their_step() {
 
     let (_, output) = summary(&[("ok", "tests", tests)]).unwrap();
     assert!(
-        output.ends_with("skipped:\n  1 long tests\nfailures:\n\n2 passed, 0 failed, 1 skipped\n"),
+        output
+            .ends_with("skipped:\n  1 long or rotating tests\nfailures:\n\n2 passed, 0 failed, 1 skipped\n"),
         "unexpected totals: {output}"
     );
 }

@@ -53,7 +53,7 @@ pub fn main(scenarios: &[Scenario]) -> ExitCode {
     println!("\nrunning {} tests", wanted.len());
     let results = Results::default();
     let started = Instant::now();
-    let due = options.rotation.map(|number| scenario::rotation(scenarios, number)).unwrap_or_default();
+    let due = scenario::due(scenarios, options.rotation);
     let should_run = |scenario: &Scenario| results.should_run(scenario, &options, &due);
     let runnable: Vec<_> = wanted.iter().copied().filter(should_run).collect();
     if !runnable.is_empty()
@@ -108,14 +108,16 @@ impl Results {
         self.0.lock()
     }
 
-    /// Returns whether a scenario should run. If not, reports and counts it. `due` has the long
-    /// scenarios of this commit.
+    /// Returns whether a scenario should run. If not, reports and counts it. `due` has the
+    /// scenarios that run without `SHOAL_LAB_LONG`.
     fn should_run(&self, scenario: &Scenario, options: &Options, due: &[&str]) -> bool {
         let name = scenario.name;
-        let is_due = scenario.frequency == Frequency::Always || due.contains(&name) || runs_long();
+        let is_due = due.contains(&name) || runs_long();
 
         if !options.ignored {
             self.ignore(name, "end-to-end scenario: run with --ignored");
+        } else if !is_due && scenario.frequency == Frequency::Regular {
+            self.ignore(name, "rotating scenario: run without --rotation");
         } else if !is_due {
             self.ignore(name, "long scenario: set SHOAL_LAB_LONG=1");
         } else if options.swarm && !scenario.both {

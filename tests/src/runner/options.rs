@@ -21,7 +21,7 @@ pub(super) struct Options {
     /// Run the scenarios instead of reporting them as ignored.
     #[arg(long, alias = "include-ignored")]
     pub(super) ignored: bool,
-    /// Also run the part of the long scenarios that belongs to the commit with this number.
+    /// Run the core scenarios, and the part of the others for the commit with this number.
     #[arg(long, value_name = "NUMBER")]
     pub(super) rotation: Option<usize>,
     /// Only print the scenario names.

@@ -1,12 +1,16 @@
 //! The declaration of a scenario, and the choice of the next one for a lab.
 
+use std::cmp::Reverse;
+
 use anyhow::Result;
 
 use crate::cluster::Peer;
 use crate::lab::{Cgroups, Lab};
 
-/// The number of commits after which the rotation has run every long scenario.
-const ROTATION_PARTS: usize = 16;
+/// The number of commits after which the rotation has run every regular scenario.
+const REGULAR_PARTS: usize = 8;
+/// The same for the long scenarios.
+const LONG_PARTS: usize = 24;
 
 /// The body of a scenario. It receives a clean lab.
 pub type Run = fn(&mut Lab, Peer) -> Result<()>;
@@ -33,12 +37,26 @@ pub enum Load {
     Exclusive,
 }
 
+impl Load {
+    /// Estimates how much a scenario adds to the duration of a run, relative to the other loads.
+    const fn cost(self) -> usize {
+        match self {
+            Self::Light => 1,
+            Self::Normal => 2,
+            Self::Exclusive => 8,
+        }
+    }
+}
+
 /// How often CI runs a scenario. The pre-release suite runs all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Frequency {
-    Always,
-    /// For one of every few commits.
-    Rotating,
+    /// For every commit.
+    Core,
+    /// For one commit in `REGULAR_PARTS`.
+    Regular,
+    /// For one commit in `LONG_PARTS`.
+    Long,
     /// Never, because the scenario takes many minutes or needs another build.
     BeforeRelease,
 }
@@ -50,7 +68,7 @@ pub const fn ours(name: &'static str, run: Run) -> Scenario {
         name,
         both: false,
         load: Load::Normal,
-        frequency: Frequency::Always,
+        frequency: Frequency::Regular,
         cgroups: Cgroups::V2,
         run,
     }
@@ -73,9 +91,15 @@ impl Scenario {
         Self { load: Load::Light, ..self }
     }
 
+    /// Marks a scenario that CI runs for every commit.
+    #[must_use]
+    pub const fn core(self) -> Self {
+        Self { frequency: Frequency::Core, ..self }
+    }
+
     #[must_use]
     pub const fn long(self) -> Self {
-        Self { frequency: Frequency::Rotating, ..self }
+        Self { frequency: Frequency::Long, ..self }
     }
 
     #[must_use]
@@ -90,12 +114,42 @@ impl Scenario {
     }
 }
 
-/// Returns the names of the long scenarios that run for the commit with this `number`.
+/// Returns the names of the scenarios to run for the commit with the number `rotation`. Without a
+/// number, these are all core and regular scenarios.
+pub(super) fn due(scenarios: &[Scenario], rotation: Option<usize>) -> Vec<&'static str> {
+    let with = |frequency: Frequency| -> Vec<Scenario> {
+        scenarios.iter().copied().filter(|scenario| scenario.frequency == frequency).collect()
+    };
+
+    let mut selected = with(Frequency::Core);
+    if let Some(number) = rotation {
+        for (frequency, count) in [(Frequency::Regular, REGULAR_PARTS), (Frequency::Long, LONG_PARTS)] {
+            selected.extend(split(with(frequency), count).swap_remove(number % count));
+        }
+    } else {
+        selected.extend(with(Frequency::Regular));
+    }
+
+    selected.iter().map(|scenario| scenario.name).collect()
+}
+
+/// Splits scenarios into `count` parts of about the same cost.
 ///
-/// They are dealt out in turn, because neighbors in the list have similar durations and subjects.
-pub(super) fn rotation(scenarios: &[Scenario], number: usize) -> Vec<&'static str> {
-    let long = scenarios.iter().filter(|scenario| scenario.frequency == Frequency::Rotating);
-    long.skip(number % ROTATION_PARTS).step_by(ROTATION_PARTS).map(|scenario| scenario.name).collect()
+/// The sort is stable, so neighbors, which have similar durations and subjects, are spread out.
+fn split(mut scenarios: Vec<Scenario>, count: usize) -> Vec<Vec<Scenario>> {
+    scenarios.sort_by_key(|scenario| Reverse(scenario.load.cost()));
+
+    let mut parts: Vec<Vec<Scenario>> = vec![Vec::new(); count];
+    for scenario in scenarios {
+        if let Some(cheapest) = parts.iter_mut().min_by_key(|part| total_cost(part)) {
+            cheapest.push(scenario);
+        }
+    }
+    parts
+}
+
+fn total_cost(scenarios: &[Scenario]) -> usize {
+    scenarios.iter().map(|scenario| scenario.load.cost()).sum()
 }
 
 /// Removes and returns the next queued scenario whose load is in `loads`.
@@ -121,19 +175,45 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_commits_run_every_long_scenario_once() {
-        let long: Vec<_> = (100..150).map(|number| named(number).long()).collect();
-        let scenarios = [&[named("always")], &long[..], &[named("soak").before_release()]].concat();
+    fn consecutive_commits_run_each_scenario_at_its_frequency() {
+        let mut scenarios = vec![named("core").core(), named("soak").before_release()];
+        scenarios.extend((100..120).map(named));
+        scenarios.extend((200..250).map(|number| named(number).long()));
 
         for first in [0, 7, 1_000] {
-            let parts = (first..first + ROTATION_PARTS).map(|number| rotation(&scenarios, number));
-            let parts: Vec<_> = parts.collect();
-            assert!(parts.iter().all(|part| matches!(part.len(), 3 | 4)), "uneven parts: {parts:?}");
+            let commits = first..first + LONG_PARTS;
+            let names: Vec<_> = commits.flat_map(|number| due(&scenarios, Some(number))).collect();
 
-            let mut names = parts.concat();
-            names.sort_unstable();
-            assert_eq!(names, long.iter().map(|scenario| scenario.name).collect::<Vec<_>>());
+            for scenario in &scenarios {
+                let expected = match scenario.frequency {
+                    Frequency::Core => LONG_PARTS,
+                    Frequency::Regular => LONG_PARTS / REGULAR_PARTS,
+                    Frequency::Long => 1,
+                    Frequency::BeforeRelease => 0,
+                };
+                let runs = names.iter().filter(|name| **name == scenario.name).count();
+                assert_eq!(runs, expected, "{}", scenario.name);
+            }
         }
+    }
+
+    #[test]
+    fn core_and_regular_scenarios_run_without_a_rotation() {
+        let scenarios =
+            [named("core").core(), named("regular"), named("long").long(), named("soak").before_release()];
+
+        assert_eq!(due(&scenarios, None), ["core", "regular"]);
+    }
+
+    #[test]
+    fn part_with_an_exclusive_scenario_gets_fewer_others() {
+        let mut scenarios: Vec<_> = (0..6).map(named).collect();
+        scenarios.push(named("alone").alone());
+
+        let parts = split(scenarios, 2);
+
+        assert_eq!((parts[0].len(), parts[1].len()), (2, 5));
+        assert_eq!(total_cost(&parts[0]), total_cost(&parts[1]));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use shoal_tests::{sh, wait};
 use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("restarted_managers_wait_for_unlock_key", unlock_after_restart)];
+    &[ours("restarted_managers_wait_for_unlock_key", unlock_after_restart).core()];
 
 const POLL: Duration = Duration::from_millis(100);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

@@ -17,7 +17,7 @@ use shoal_tests::runner::Scenario;
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("disaster_recovery_guide_keeps_identities_and_containers", disaster_recovery),
+    ours("disaster_recovery_guide_keeps_identities_and_containers", disaster_recovery).core(),
     ours(
         "restore_on_new_host_keeps_newer_containers_and_old_manager_follows_on_command",
         restore_on_new_host,

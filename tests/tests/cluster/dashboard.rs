@@ -20,7 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("dashboard_updates_live_and_its_forms_change_services", live_updates),
     ours("dashboard_reconnects_and_its_buttons_work", reconnect_and_buttons).long(),
     ours("dashboard_opens_shell_in_remote_container", shell),
-    ours("dashboard_requires_login_link_and_same_origin", link_authentication),
+    ours("dashboard_requires_login_link_and_same_origin", link_authentication).core(),
 ];
 
 /// XSS payload that executes if it is rendered without escaping.

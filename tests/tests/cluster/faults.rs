@@ -17,7 +17,7 @@ use super::{START_MAX, STOP_MAX, both, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     both("tasks_of_isolated_worker_are_replaced", worker_cut).long(),
-    both("isolated_leader_is_replaced", leader_cut),
+    both("isolated_leader_is_replaced", leader_cut).core(),
     ours("node_stays_up_if_only_its_link_to_leader_is_cut", cut_from_leader_only).long(),
     both("cluster_recovers_from_partition", partition).long(),
     ours("briefly_frozen_leader_marks_no_node_down", leader_starved).long(),

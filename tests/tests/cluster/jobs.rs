@@ -8,7 +8,7 @@ use shoal_tests::runner::Scenario;
 use super::{START_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("job_runs_each_slot_once", run_to_completion),
+    both("job_runs_each_slot_once", run_to_completion).core(),
     ours("redeployed_job_runs_once_more", redeploy).long(),
     ours("completed_job_is_not_rerun_after_failover", failover_after_completion).long(),
 ];

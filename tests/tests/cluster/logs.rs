@@ -14,7 +14,7 @@ use shoal_tests::runner::Scenario;
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("logs_outlive_tasks_and_daemons", |lab, peer| outlive(lab, peer, 20)).light(),
+    ours("logs_outlive_tasks_and_daemons", |lab, peer| outlive(lab, peer, 20)).light().core(),
     ours("million_log_lines_are_stored_once", |lab, peer| outlive(lab, peer, 500)).long(),
 ];
 

@@ -13,7 +13,7 @@ use super::{START_MAX, STOP_MAX, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("repeated_joins_and_leaves_leave_no_stale_nodes", fifty_joins_and_leaves).long(),
-    ours("removed_node_is_rejected_immediately", forced_removal),
+    ours("removed_node_is_rejected_immediately", forced_removal).core(),
     ours("node_reconnects_after_address_change", address_change).long(),
     ours("brief_node_stop_replaces_no_tasks", brief_stop).long(),
     ours("promoted_workers_survive_loss_of_first_manager", promotion).long(),

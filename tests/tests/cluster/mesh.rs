@@ -19,7 +19,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("published_port_works_on_every_node", port_on_every_node),
     ours("conflicting_published_port_is_rejected", port_conflicts).long(),
     ours("published_port_binds_only_labeled_addresses", bind_addresses),
-    ours("rollouts_lose_no_requests", rolling_updates),
+    ours("rollouts_lose_no_requests", rolling_updates).core(),
     ours("published_ports_forward_udp_traffic", udp_traffic),
     ours("udp_flows_move_off_a_drained_task", udp_flows_during_drain).long(),
     ours("task_sees_tcp_client_address", tcp_client_address),

@@ -15,7 +15,7 @@ use shoal_tests::{http, requirements, wait, web};
 use super::{START_MAX, STOP_MAX, ensure_contains, networks, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("exported_metrics_match_reference_documentation", metrics_match_reference).with_controllers(),
+    ours("exported_metrics_match_reference_documentation", metrics_match_reference).with_controllers().core(),
     ours("traffic_is_counted_on_each_node_along_its_path", traffic_counters).long(),
     ours("prometheus_scrapes_three_nodes", prometheus_scrape).long().with_controllers(),
 ];

@@ -17,10 +17,10 @@ use super::{START_MAX, STOP_MAX, ensure_contains, eventually, ours};
 use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("overlay_connects_tasks_across_hosts", cross_host_traffic),
+    ours("overlay_connects_tasks_across_hosts", cross_host_traffic).core(),
     ours("unanswered_connection_attempt_moves_to_another_task", unanswered_connection).long(),
     ours("large_transfers_work_with_small_host_mtu", small_mtu).long(),
-    ours("networks_are_isolated", network_isolation),
+    ours("networks_are_isolated", network_isolation).core(),
     ours("internal_network_reaches_only_its_members", internal_network),
     ours("invalid_network_requests_are_rejected", rejections).long(),
     ours("prune_removes_only_unused_networks", prune_networks).long(),

@@ -13,7 +13,7 @@ use shoal_tests::{sh, wait};
 use super::{PROXY_EXIT_MAX, START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("package_installs_runs_and_purges_cleanly", install_and_purge)];
+    &[ours("package_installs_runs_and_purges_cleanly", install_and_purge).core()];
 
 pub(super) const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
 pub(super) const BUILD_TIMEOUT: Duration = Duration::from_secs(300);

@@ -16,7 +16,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("full_cluster_restart_waits_for_nodes_before_replacing_tasks", cold_start).light().long(),
     ours("task_is_replaced_only_after_long_outage_and_reports_why", short_and_long_outage).light().long(),
-    ours("at_most_one_task_runs_during_partition", at_most_one).light(),
+    ours("at_most_one_task_runs_during_partition", at_most_one).light().core(),
     ours("start_first_drain_keeps_old_task_until_replacement_or_deadline", start_first_drain).long(),
     ours("drain_moves_one_replica_at_a_time", gradual_drain).light().long(),
     ours("start_first_update_keeps_tasks_spread_across_nodes", start_first_update).light().long(),

@@ -11,7 +11,7 @@ use shoal_tests::{requirements, sh};
 
 use super::ours;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[ours("roles_limit_the_docker_client_over_tls", roles)];
+pub(crate) const SCENARIOS: &[Scenario] = &[ours("roles_limit_the_docker_client_over_tls", roles).core()];
 
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(240);
 

@@ -15,7 +15,7 @@ use shoal_tests::{lab, sh, wait};
 use super::{START_MAX, STOP_MAX, both, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    both("docker_cli_redeploys_and_removes_stack", through_docker),
+    both("docker_cli_redeploys_and_removes_stack", through_docker).core(),
     ours("changed_secret_is_rolled_out_and_back", secret_versions),
     ours("stack_services_start_in_dependency_order", dependency_order).light().long(),
     ours("redeploying_failing_stack_fails_again", repeated_failure).light().long(),

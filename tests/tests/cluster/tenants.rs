@@ -16,7 +16,7 @@ use super::networks::{self, POLL, PROPAGATION_TIMEOUT};
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("nodes_confine_the_tasks_of_tenants", confinement).with_controllers()];
+    &[ours("nodes_confine_the_tasks_of_tenants", confinement).with_controllers().core()];
 
 /// The host of all tasks. h1 is the manager.
 const WORKER: usize = 2;

@@ -14,7 +14,7 @@ use super::cleanup::{leftovers, traces};
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("shoal_up_serves_demo_and_down_cleans_up", up_and_down),
+    ours("shoal_up_serves_demo_and_down_cleans_up", up_and_down).core(),
     ours("shoal_down_cleans_up_after_killed_nodes", down_after_kill).long(),
     ours("shoal_down_cleans_up_after_nodes_that_cannot_start", down_without_nodes).long(),
 ];

@@ -12,7 +12,7 @@ use shoal_tests::{requirements, sh};
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("volume_moves_with_its_task_and_moves_back_on_drain", move_and_drain).light(),
+    ours("volume_moves_with_its_task_and_moves_back_on_drain", move_and_drain).light().core(),
     ours("volume_move_to_full_or_occupied_node_changes_nothing", failed_moves).light().long(),
     ours("volume_archive_round_trips", archives).light(),
 ];

@@ -12,7 +12,7 @@ use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("existing_volumes_decide_placement_unless_ambiguous", existing_volumes).light().long(),
-    ours("task_waits_for_missing_recreated_or_older_volume", wrong_data).light(),
+    ours("task_waits_for_missing_recreated_or_older_volume", wrong_data).light().core(),
     ours("task_returns_to_its_volume_after_scaling_and_redeploy", scaling_and_redeploy).light().long(),
     ours("task_stays_on_node_of_its_volume_until_volume_is_repinned", pinned_task).light(),
 ];

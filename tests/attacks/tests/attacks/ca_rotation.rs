@@ -25,7 +25,7 @@ use shoal_wire::Protocol;
 use shoal_wire::Raw;
 
 pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("root_ca_rotation_loses_no_requests_and_revokes_old_key", rotation)];
+    &[ours("root_ca_rotation_loses_no_requests_and_revokes_old_key", rotation).core()];
 
 const POLL: Duration = Duration::from_millis(100);
 /// Timeout for a rotation that includes a leader election, on a busy machine.

@@ -22,7 +22,7 @@ use shoal_wire::v1::{ConnectRequest, connect_status};
 use shoal_wire::{Protocol, codec};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("resource_exhaustion_by_worker_does_not_block_clients", worker_exhausts_resources),
+    ours("resource_exhaustion_by_worker_does_not_block_clients", worker_exhausts_resources).core(),
     ours("stalled_udp_task_does_not_block_other_traffic", stalled_udp_task).long(),
 ];
 

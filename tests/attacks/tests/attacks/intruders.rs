@@ -20,8 +20,8 @@ use shoal_tests::wait::START_MAX;
 use shoal_wire::{Protocol, Raw};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("compromised_worker_cannot_affect_other_nodes", compromised_worker),
-    ours("unauthenticated_peers_cannot_exhaust_memory", unauthenticated_peers),
+    ours("compromised_worker_cannot_affect_other_nodes", compromised_worker).core(),
+    ours("unauthenticated_peers_cannot_exhaust_memory", unauthenticated_peers).core(),
 ];
 
 /// The compromised worker. It runs no tasks, so any damage that the attack does to this node does

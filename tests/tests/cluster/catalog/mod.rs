@@ -20,7 +20,7 @@ use super::metrics::with_prometheus_at;
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("consul_clients_follow_catalog_and_keys", clients),
+    ours("consul_clients_follow_catalog_and_keys", clients).core(),
     ours("catalog_and_locks_survive_node_failures", failures::run).light().long(),
 ];
 

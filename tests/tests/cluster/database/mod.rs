@@ -22,7 +22,8 @@ use self::faults::{Fault, KINDS, Kind, Target};
 use super::volumes::{hosts_with_volume, make_busiest};
 use super::{START_MAX, eventually, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[ours("postgres_loses_no_row_under_random_faults", random_faults)];
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[ours("postgres_loses_no_row_under_random_faults", random_faults).core()];
 
 const STACK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/database/stack.yml");
 const SERVICE: &str = "app_db";

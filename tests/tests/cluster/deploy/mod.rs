@@ -16,13 +16,13 @@ use shoal_tests::runner::Scenario;
 use super::{eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("project_becomes_a_site_with_one_command", releases::voting),
+    ours("project_becomes_a_site_with_one_command", releases::voting).core(),
     ours("project_releases_lose_no_request", releases::under_load).long(),
     ours("project_database_loses_no_row_through_release_drain_and_rollback", releases::database).long(),
     ours("project_containers_observe_the_same_as_with_compose", compose::differential).long(),
     ours("project_uploads_omit_layers_of_a_classic_manager", uploads::classic).long(),
     ours("project_uploads_omit_layers_of_a_containerd_manager", uploads::containerd).long(),
-    ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light(),
+    ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light().core(),
     ours("project_survives_the_manager_that_received_it", recovery::lost_manager).long(),
     ours("project_returns_from_a_bucket", recovery::total_loss).long(),
     ours("previews_are_isolated_and_expire_while_their_node_is_down", previews::isolate_and_expire).long(),

@@ -24,7 +24,7 @@ use self::side::Side;
 use super::{eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("swarm_differential_cases", each_case).with_controllers(),
+    ours("swarm_differential_cases", each_case).with_controllers().core(),
     ours("swarm_differential_sequences", sequences).long().with_controllers(),
     ours("swarm_differential_observations", observed).light(),
     ours("swarm_differential_generic_resources", generic_resources).long(),

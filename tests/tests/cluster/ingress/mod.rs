@@ -20,7 +20,7 @@ use shoal_tests::runner::Scenario;
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("ingress_serves_a_host_name_over_https_with_one_line", one_line),
+    ours("ingress_serves_a_host_name_over_https_with_one_line", one_line).core(),
     ours("ingress_serves_a_grpc_client", grpc).long(),
     ours("ingress_obtains_wildcards_and_reports_failed_orders", certificates::dns_and_failures).long(),
     ours("ingress_serves_applications_and_the_dashboard_to_a_browser", certificates::browser).long(),

@@ -35,7 +35,7 @@ networks: {public: {external: true}}
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("migrated_postgres_loses_no_row_through_move_restore_and_upgrade", lifecycle::run).long(),
-    ours("interrupted_migration_resumes_and_reverses_with_one_writer", there_and_back),
+    ours("interrupted_migration_resumes_and_reverses_with_one_writer", there_and_back).core(),
 ];
 
 fn there_and_back(lab: &mut Lab, _: Peer) -> Result<()> {

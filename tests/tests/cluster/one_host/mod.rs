@@ -25,7 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("cluster_endpoint_places_and_reschedules_containers", search::run),
     ours("cluster_endpoint_runs_voting_app_with_compose_1", voting::with_compose_1).long(),
     ours("cluster_endpoint_runs_voting_app_with_current_compose", voting::with_current_compose).long(),
-    ours("cluster_endpoint_serves_docker_cli", cli::run),
+    ours("cluster_endpoint_serves_docker_cli", cli::run).core(),
     ours("cluster_endpoint_parallel_creates_survive_leader_change", parallel::run)
         .light()
         .long()

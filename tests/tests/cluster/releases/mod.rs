@@ -17,7 +17,7 @@ use self::stack::{RELEASE_MAX, Stack};
 use super::{START_MAX, ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("release_with_failing_migration_keeps_old_version", failing_migration),
+    ours("release_with_failing_migration_keeps_old_version", failing_migration).core(),
     ours("release_outlives_client_and_leader_at_every_stage", kills).long(),
     ours("release_fails_when_node_of_step_is_cut_off", lost_step).long(),
     ours("release_accepted_last_wins_among_ten", concurrent).light().long(),

@@ -26,7 +26,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         return Vec::new();
     }
     vec![
-        ours("upgrade_of_every_node_keeps_traffic_and_containers", upgrade).alone(),
+        ours("upgrade_of_every_node_keeps_traffic_and_containers", upgrade).alone().core(),
         ours("upgrade_of_every_node_keeps_replicas_and_backups", volumes::upgrade).alone().before_release(),
     ]
 }

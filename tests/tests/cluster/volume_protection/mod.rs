@@ -15,9 +15,9 @@ use super::{ensure_contains, ours};
 
 /// The scenarios with backups run alone, because restic yields to the daemons of other labs.
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    ours("recovery_points_are_consistent_only_with_the_pause", replicas::consistency),
+    ours("recovery_points_are_consistent_only_with_the_pause", replicas::consistency).alone().core(),
     ours("backup_passes_a_drill_and_its_stack_is_deleted", drills::drill_and_removal).alone().long(),
-    ours("cluster_certificate_and_database_return_from_a_bucket", backups::total_loss).alone(),
+    ours("cluster_certificate_and_database_return_from_a_bucket", backups::total_loss).alone().core(),
     ours("directory_and_anonymous_volume_are_restored_and_moved", mounts::restore_and_move).alone(),
     ours("database_is_promoted_after_its_host_is_destroyed", replicas::automatic_promotion).light().long(),
     ours("engine_moves_to_a_store_and_does_not_start_without_it", store::under_systemd).light().long(),
