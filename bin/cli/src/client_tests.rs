@@ -195,7 +195,7 @@ async fn token_is_sent_only_over_tls() {
     let ca = new_ca("a");
     let credentials = Credentials::new(&certificates(dir.path(), &ca, "x"), Some("secret\n")).unwrap();
     let tls = Host::Tls(tls_server(&ca).await);
-    for (host, expected) in [(tls, json!("Bearer secret")), (plain.host().clone(), Value::Null)] {
+    for (host, expected) in [(tls, json!("Bearer secret")), (plain.host(), Value::Null)] {
         let client = Client::from(Connection::new(host, Vec::new(), Some(&credentials)));
         assert_eq!(client.get("/echo").await.unwrap()["token"], expected);
     }

@@ -1,4 +1,4 @@
-//! The CLI's only access to the wall clock, used to show ages in tables.
+//! The CLI's only access to the wall clock.
 
 use time::OffsetDateTime;
 

@@ -8,7 +8,7 @@ use std::str::FromStr;
 /// The default API socket of the daemon.
 pub(crate) const SYSTEM_SOCKET: &str = "/run/shoal/shoal.sock";
 /// Maximum number of hosts between which a command fails over.
-const HOSTS_MAX: usize = 32;
+pub(crate) const HOSTS_MAX: usize = 32;
 
 /// Address of an HTTP API.
 #[derive(Debug, Clone, PartialEq, Eq)]

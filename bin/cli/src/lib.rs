@@ -178,7 +178,7 @@ async fn perform(cli: Cli) -> Outcome {
 /// the CLI is connected.
 async fn explain_rejection(client: &Client, status: u16, message: String) -> String {
     let host = client.host();
-    match (status, host) {
+    match (status, &host) {
         (401, Host::Tls(_)) => format!("failed to authenticate to {host}: {message}"),
         // Docker also uses 403 for conflicts, such as a network that is in use.
         (403, Host::Tls(_)) if message.contains("missing permission") => {
@@ -203,13 +203,14 @@ async fn explain_rejection(client: &Client, status: u16, message: String) -> Str
 fn scope(subcommand: &CliCommand) -> Scope {
     match subcommand {
         CliCommand::Cluster(ClusterCommand::Swarm(
-            SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave { .. } | SwarmCommand::Unlock,
+            SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Unlock,
         ))
         | CliCommand::Volume(VolumeCommand::Export { .. } | VolumeCommand::Import { .. })
         | CliCommand::Cluster(ClusterCommand::Backup(
             BackupCommand::Restore { .. } | BackupCommand::Download { from: Some(_), .. },
         ))
         | CliCommand::Doctor(args::DoctorArgs { local: true, .. }) => Scope::Node,
+        CliCommand::Cluster(ClusterCommand::Swarm(SwarmCommand::Leave { .. })) => Scope::NamedNode,
         CliCommand::Migrate(_) => Scope::WithoutDocker,
         _ => Scope::Cluster,
     }

@@ -83,16 +83,20 @@ fn context_and_failover(lab: &mut Lab, peer: Peer) -> Result<()> {
     eventually("the task", || laptop.check(read_secret, 0, "value")).with_context(|| deploy.output())?;
     // Unlike a killed node, a frozen one does not close its connections.
     cluster.lab.host(1).freeze_node(true)?;
-    eventually("a failover", || laptop.check("shoal exec shop_web.1 touch /tmp/go", 0, "is unavailable"))?;
+    eventually("a failover", || laptop.check("shoal exec shop_web.1 touch /tmp/go", 0, ""))?;
     eventually("the end of the rollout", || ensure_contains(&deploy.output(), "deployed\n"))?;
     drop(deploy);
     laptop.check("shoal exec shop_web ls /tmp", 0, "go")?;
+    // Docker has one endpoint, which has moved away from the frozen manager.
+    laptop.check("docker node ls", 0, "h3")?;
 
     let (remove, audit) = (admin(2, "user rm ci"), admin(2, "audit --user ci"));
     cluster.lab.host(1).freeze_node(false)?;
     cluster.lab.host_mut(1).kill_node()?;
     let laptop = Laptop(cluster.lab.host(4));
-    laptop.check("shoal service scale --detach shop_web=0", 0, "connection refused")?;
+    let scale = "shoal --context ci.dockercontext service scale --detach shop_web=0";
+    laptop.check(scale, 0, "connection refused")?;
+    laptop.check(&format!("{scale} 2>&1 | grep -c 'is unavailable'"), 1, "0")?;
     laptop.check("shoal remote status", 0, "failed: connection refused")?;
     laptop.check(&audit, 0, "denial")?;
     laptop.check(&remove, 0, "ci")?;

@@ -15,13 +15,14 @@ use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use shoal_api_types::Node;
 use shoal_api_types::v1::EXPIRY_HEADER;
 pub(crate) use shoal_stack::api::{encode, filters};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use self::planning::Planning;
-use crate::connection::{Connection, STALE};
+use crate::connection::{Connection, Follower, STALE, can_fail_over};
 use crate::error::{CliError, ClientError, Outcome, rejected};
 use crate::host::Host;
 
@@ -39,6 +40,7 @@ pub(crate) struct ApiResponse {
 #[derive(Clone)]
 pub struct Client {
     connection: Arc<Connection>,
+    follower: Arc<Follower>,
     response_timeout: Duration,
     /// If set, requests are planned as a dry run and change nothing.
     planning: Option<Arc<Planning>>,
@@ -54,6 +56,7 @@ impl From<Connection> for Client {
     fn from(connection: Connection) -> Self {
         let connection = Arc::new(connection);
         Self {
+            follower: Arc::new(Follower::new(&connection)),
             connection,
             response_timeout: RESPONSE_TIMEOUT,
             planning: None,
@@ -113,15 +116,20 @@ impl Client {
         self
     }
 
+    /// Lets the client fail over to any current manager, also to one that was not selected.
+    pub(crate) fn follow_managers(&self) {
+        self.follower.require();
+    }
+
     /// Returns the host in use, which changes after a failover.
     #[must_use]
-    pub fn host(&self) -> &Host {
+    pub fn host(&self) -> Host {
         self.connection.host()
     }
 
-    /// Returns whether another manager can take over from the host in use.
-    pub(crate) fn can_fail_over(&self) -> bool {
-        self.connection.can_fail_over()
+    /// Returns whether a manager can take over from the host in use once the `leaving` nodes are gone.
+    pub(crate) async fn can_fail_over(&self, leaving: &[Node]) -> bool {
+        Box::pin(can_fail_over(&self.connection, leaving)).await
     }
 
     /// Sends a GET request and parses the JSON response.
@@ -204,7 +212,7 @@ impl Client {
         body: Bytes,
     ) -> Result<ApiResponse, ClientError> {
         let request = self.request(method, path, headers, body)?;
-        self.accept(self.connection.fetch(request, self.response_timeout).await?)
+        self.accept(Box::pin(self.follower.fetch(&self.connection, request, self.response_timeout)).await?)
     }
 
     /// Sends a request whose response is streamed or upgrades the connection.

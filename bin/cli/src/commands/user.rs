@@ -187,7 +187,8 @@ fn save(issued: CreateUserResponse, hosts: Vec<String>, mut file: File) -> Outco
     let pem = |data: &str| Some(Pem { origin: String::new(), data: data.into() });
     let (ca, User { name, role, .. }) = (Some(remote::ca(&issued.remote)), &issued.user);
     let tls = TlsFiles { ca, cert: pem(&issued.certificate), key: pem(&issued.key) };
-    let archive = DockerContext { hosts, tls }.to_archive(name, &format!("Shoal {role} {name}"));
+    let managers = issued.remote.endpoints.iter().map(|addr| format!("tcp://{addr}")).collect();
+    let archive = DockerContext { hosts, tls }.to_archive(name, &format!("Shoal {role} {name}"), managers);
     archive.and_then(|archive| file.write_all(&archive)).and_then(|()| file.sync_all()).map_err(|error| {
         CliError::Failed(format!("failed to write the credentials: {error}; run `shoal user renew {name}`"))
     })?;

@@ -4,19 +4,22 @@
 //! can mean that it will be applied later. Instead, a read first finds a manager that can serve it.
 
 use std::io::{self, ErrorKind};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use hyper::{Request, Response, StatusCode};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::context::ContextFile;
 use super::endpoint::{Endpoint, Failure, ResponseBody, get};
 use super::tls::{Credentials, TlsFiles};
 use crate::error::{ClientError, rejected};
-use crate::host::Host;
+use crate::host::{HOSTS_MAX, Host};
 
 pub(crate) trait RequestBody:
     Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + 'static
@@ -42,11 +45,12 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The connection to a node, or to any one of several managers of a cluster.
 pub(crate) struct Connection {
-    /// Never empty.
-    endpoints: Vec<Endpoint>,
-    /// Index of the endpoint in use. It changes only after a failure, because exec sessions exist on
-    /// one manager only.
-    current: AtomicUsize,
+    /// Never empty. The first one is in use. It changes only if it fails or stops being a manager,
+    /// because exec sessions exist on one manager only.
+    endpoints: Mutex<Vec<Arc<Endpoint>>>,
+    credentials: Option<Credentials>,
+    /// The context that lists the hosts, if it follows the managers.
+    pub(super) context: Option<ContextFile>,
     /// Whether a manager has served a request.
     is_established: AtomicBool,
     /// A hint for connection errors, if the hosts were not selected explicitly.
@@ -60,9 +64,11 @@ impl Connection {
     pub(crate) fn new(first: Host, others: Vec<Host>, credentials: Option<&Credentials>) -> Self {
         let limit = if others.is_empty() { CONNECT_TIMEOUT } else { FAILOVER_CONNECT_TIMEOUT };
         let hosts = [first].into_iter().chain(others);
+        let endpoints = hosts.map(|host| Arc::new(Endpoint::new(host, credentials.cloned(), limit)));
         Self {
-            endpoints: hosts.map(|host| Endpoint::new(host, credentials.cloned(), limit)).collect(),
-            current: AtomicUsize::new(0),
+            endpoints: Mutex::new(endpoints.collect()),
+            credentials: credentials.cloned(),
+            context: None,
             is_established: AtomicBool::new(false),
             hint: None,
             tls_files: None,
@@ -74,12 +80,46 @@ impl Connection {
     }
 
     /// Returns the host in use.
-    pub(crate) fn host(&self) -> &Host {
-        &self.endpoints[self.current.load(Ordering::Relaxed)].host
+    pub(crate) fn host(&self) -> Host {
+        self.endpoint().host.clone()
     }
 
-    pub(crate) fn can_fail_over(&self) -> bool {
-        self.endpoints.len() > 1
+    /// Returns the hosts in the order in which they are tried.
+    pub(super) fn hosts(&self) -> Vec<Host> {
+        self.endpoints.lock().iter().map(|endpoint| endpoint.host.clone()).collect()
+    }
+
+    pub(super) fn endpoint(&self) -> Arc<Endpoint> {
+        Arc::clone(&self.endpoints.lock()[0])
+    }
+
+    pub(super) fn endpoints(&self) -> Vec<Arc<Endpoint>> {
+        self.endpoints.lock().clone()
+    }
+
+    /// Replaces the hosts. The one in use stays unless another responds, so that addresses that this
+    /// machine cannot reach do not lock it out.
+    pub(super) async fn replace_hosts(&self, hosts: Vec<Host>) {
+        let (old, in_use) = (self.endpoints(), self.endpoint());
+        let is_leaving = !hosts.contains(&in_use.host);
+        let mut endpoints: Vec<Arc<Endpoint>> = Vec::new();
+        for host in hosts {
+            endpoints.push(match old.iter().find(|endpoint| endpoint.host == host) {
+                Some(endpoint) => Arc::clone(endpoint),
+                None => Arc::new(Endpoint::new(host, self.credentials.clone(), FAILOVER_CONNECT_TIMEOUT)),
+            });
+        }
+
+        let first = if is_leaving && !endpoints.is_empty() {
+            self.find_manager(&endpoints, None).await.unwrap_or(in_use)
+        } else {
+            in_use
+        };
+
+        endpoints.retain(|endpoint| endpoint.host != first.host);
+        endpoints.insert(0, first);
+        endpoints.truncate(HOSTS_MAX);
+        *self.endpoints.lock() = endpoints;
     }
 
     /// Sends a request and reads the whole response within `limit`.
@@ -105,7 +145,7 @@ impl Connection {
         &self,
         request: Request<impl RequestBody>,
     ) -> Result<Response<Bytes>, ClientError> {
-        let endpoint = &self.endpoints[self.current.load(Ordering::Relaxed)];
+        let endpoint = self.endpoint();
         let request = request.map(|body| body.map_err(io::Error::other).boxed_unsync());
         let sent = Box::pin(endpoint.send_once(request, Duration::MAX)).await;
         sent.map_err(|failure| self.error(&endpoint.host, &failure))
@@ -116,18 +156,18 @@ impl Connection {
         request: &Request<Bytes>,
         limit: Duration,
     ) -> Result<Response<B>, ClientError> {
-        if let [only] = self.endpoints.as_slice() {
+        let endpoints = self.endpoints();
+        if let [only] = endpoints.as_slice() {
             return only.send(request, limit).await.map_err(|failure| self.error(&only.host, &failure));
         }
-        let current = self.current.load(Ordering::Relaxed);
         if !request.method().is_safe() {
-            let endpoint = self.find_manager(current, None).await?;
+            let endpoint = self.find_manager(&endpoints, None).await?;
             return endpoint
                 .send(request, limit)
                 .await
-                .map_err(|failure| self.write_error(endpoint, &failure));
+                .map_err(|failure| self.write_error(&endpoint, &failure));
         }
-        let lost = match read(&self.endpoints[current], request, limit).await {
+        let lost = match read(&endpoints[0], request, limit).await {
             Ok(response) if can_serve(&response) => {
                 self.is_established.store(true, Ordering::Relaxed);
                 return Ok(response);
@@ -136,24 +176,30 @@ impl Connection {
             Ok(_) => None,
             Err(failure) => Some(failure.to_string()),
         };
-        let endpoint = self.find_manager(current, lost).await?;
-        read(endpoint, request, limit).await.map_err(|failure| self.error(&endpoint.host, &failure))
+        let endpoint = self.find_manager(&endpoints, lost).await?;
+        read(&endpoint, request, limit).await.map_err(|failure| self.error(&endpoint.host, &failure))
     }
 
-    /// Returns the first manager that can serve requests, starting at the index `start`. If there is
-    /// none, returns a host that at least responds. `lost` is the reason for skipping `start`.
-    async fn find_manager(&self, start: usize, lost: Option<String>) -> Result<&Endpoint, ClientError> {
-        let (count, deadline) = (self.endpoints.len(), Instant::now() + ELECTION_TIMEOUT);
-        let mut problems = vec![None; count];
-        let mut candidates: Vec<usize> = (start..count).chain(0..start).collect();
+    /// Returns the first of `endpoints` that can serve requests. If there is none, returns one that at
+    /// least responds. `lost` is the reason for skipping the first.
+    async fn find_manager(
+        &self,
+        endpoints: &[Arc<Endpoint>],
+        lost: Option<String>,
+    ) -> Result<Arc<Endpoint>, ClientError> {
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        let mut problems = vec![None; endpoints.len()];
+        let mut candidates: Vec<usize> = (0..endpoints.len()).collect();
         if lost.is_some() {
             problems[candidates.remove(0)] = lost;
         }
         loop {
             let mut responding = Vec::new();
             for index in candidates {
-                match self.endpoints[index].send::<Bytes>(&get(MANAGER_PROBE), PROBE_TIMEOUT).await {
-                    Ok(response) if can_serve(&response) => return Ok(self.switch_to(index, &problems)),
+                match endpoints[index].send::<Bytes>(&get(MANAGER_PROBE), PROBE_TIMEOUT).await {
+                    Ok(response) if can_serve(&response) => {
+                        return Ok(self.switch_to(endpoints, index, &problems));
+                    }
                     Ok(response) => {
                         problems[index] = Some(describe(&response));
                         responding.push((index, response.status()));
@@ -163,9 +209,9 @@ impl Connection {
             }
             // Stale data is more useful than an error.
             match responding.iter().min_by_key(|(_, status)| *status) {
-                None => return Err(self.none_reachable(&problems)),
+                None => return Err(self.none_reachable(endpoints, &problems)),
                 Some((index, _)) if Instant::now() >= deadline => {
-                    return Ok(self.switch_to(*index, &problems));
+                    return Ok(self.switch_to(endpoints, *index, &problems));
                 }
                 Some(_) => sleep(ELECTION_POLL).await,
             }
@@ -173,24 +219,29 @@ impl Connection {
         }
     }
 
-    fn switch_to(&self, index: usize, problems: &[Option<String>]) -> &Endpoint {
-        let before = self.current.swap(index, Ordering::Relaxed);
+    fn switch_to(&self, tried: &[Arc<Endpoint>], index: usize, problems: &[Option<String>]) -> Arc<Endpoint> {
+        let (old, new) = (&tried[0].host, &tried[index].host);
+
+        // The hosts that have failed move to the end.
+        let mut endpoints = self.endpoints.lock();
+        let position = endpoints.iter().position(|endpoint| endpoint.host == *new);
+        endpoints.rotate_left(position.unwrap_or(0));
+
         // Later switches are silent, because a message would corrupt the progress display or `top`.
         let is_first = !self.is_established.swap(true, Ordering::Relaxed);
-        if let Some(why) = problems[before].as_ref().filter(|_| is_first && before != index) {
-            let (old, new) = (&self.endpoints[before].host, &self.endpoints[index].host);
+        if let Some(why) = problems[0].as_ref().filter(|_| is_first && index != 0) {
             print_status!("warning: using {new}, because {old} is unavailable: {why}");
         }
-        &self.endpoints[index]
+        Arc::clone(&tried[index])
     }
 
-    fn none_reachable(&self, problems: &[Option<String>]) -> ClientError {
+    fn none_reachable(&self, tried: &[Arc<Endpoint>], problems: &[Option<String>]) -> ClientError {
         let problem = |index: usize| problems[index].as_deref().unwrap_or_default();
-        let others = self.endpoints.iter().enumerate().skip(1);
+        let others = tried.iter().enumerate().skip(1);
         let others: String =
             others.map(|(index, it)| format!("\nor at {}: {}", it.host, problem(index))).collect();
         let why = Failure::NoResponse(format!("{}{others}", problem(0)));
-        self.error(&self.endpoints[0].host, &why)
+        self.error(&tried[0].host, &why)
     }
 
     fn write_error(&self, endpoint: &Endpoint, failure: &Failure) -> ClientError {
@@ -251,7 +302,7 @@ async fn read<B: ResponseBody>(
     }
 }
 
-fn can_serve<B>(response: &Response<B>) -> bool {
+pub(super) fn can_serve<B>(response: &Response<B>) -> bool {
     response.status() != StatusCode::SERVICE_UNAVAILABLE && !response.headers().contains_key(STALE)
 }
 

@@ -33,8 +33,16 @@ pub(crate) enum Scope {
     Cluster,
     /// Only the first selected host, because the command concerns the node that receives it.
     Node,
+    /// Like `Node`, for a command that must not reach whichever manager a context lists first.
+    NamedNode,
     /// Like `Cluster`, but Docker's settings are ignored, because the command also uses an engine.
     WithoutDocker,
+}
+
+impl Scope {
+    fn is_one_node(self) -> bool {
+        matches!(self, Self::Node | Self::NamedNode)
+    }
 }
 
 /// Returns the value of an environment variable, unless it is empty.
@@ -143,14 +151,24 @@ impl Selector<'_> {
         if name == DEFAULT_CONTEXT {
             return Ok(None);
         }
-        let DockerContext { hosts, tls } = DockerContext::load(name, config_dir(self.env).as_deref())?;
+        let (DockerContext { hosts, tls }, file) =
+            DockerContext::open(name, config_dir(self.env).as_deref())?;
         // Docker Desktop selects its own engine this way on Windows.
         if hosts.iter().any(|host| host.starts_with("npipe://")) {
             return Ok(None);
         }
 
+        if self.scope == Scope::NamedNode && hosts.len() > 1 {
+            return Err(CliError::Usage(format!(
+                "invalid context {name:?}: expected one node, but it lists several managers; run the command \
+                 on the node, or select it with --host"
+            )));
+        }
+
         let has_tls = tls.ca.is_some() || tls.cert.is_some();
-        self.build(self.parse_docker_hosts(&hosts, has_tls)?, tls).map(Some)
+        let mut connection = self.build(self.parse_docker_hosts(&hosts, has_tls)?, tls)?;
+        connection.context = file.filter(|_| !self.scope.is_one_node());
+        Ok(Some(connection))
     }
 
     fn for_docker_host(&self, host: &str) -> Outcome<Connection> {
@@ -176,7 +194,7 @@ impl Selector<'_> {
 
     /// Builds the connection. The `--tls-*` flags and `SHOAL_TOKEN` take precedence over `files`.
     fn build(&self, mut hosts: HostList, mut files: TlsFiles) -> Outcome<Connection> {
-        if self.scope == Scope::Node {
+        if self.scope.is_one_node() {
             hosts.others.clear();
         }
         if !hosts.has_tls() {

@@ -34,6 +34,11 @@ enum Behavior {
     CrashesOnWrite,
     /// Serves reads, but responds to writes with 503.
     CannotCommit,
+    /// Reports the ID of its cluster, and one manager with this SSH address.
+    Member {
+        cluster: &'static str,
+        manager: &'static str,
+    },
 }
 
 #[derive(Clone)]
@@ -79,7 +84,14 @@ impl Stub {
         let is_write = request.method() != Method::GET;
         *self.writes.lock() += usize::from(is_write);
         let component = if matches!(self.behavior, Behavior::Engine) { "Engine" } else { "Shoal" };
-        let body = json!({"Components": [{"Name": component, "Version": "1"}]}).to_string();
+        let body = match (self.behavior, request.uri().path()) {
+            (Behavior::Member { cluster, .. }, "/swarm") => json!({"ID": cluster}),
+            (Behavior::Member { manager, .. }, "/info") => json!({"Swarm": {"NodeID": manager}}),
+            (Behavior::Member { manager, .. }, "/nodes") => {
+                json!([{"Spec": {"Role": "manager", "Labels": {"ssh-address": manager}}}])
+            }
+            _ => json!({"Components": [{"Name": component, "Version": "1"}]}),
+        };
         let response = match self.behavior {
             Behavior::Hung => std::future::pending().await,
             Behavior::CrashesOnWrite if is_write => return Err(std::io::Error::other("crashed")),
@@ -88,7 +100,7 @@ impl Stub {
             Behavior::Stale => Response::builder().header(STALE, "no leader"),
             _ => Response::builder(),
         };
-        Ok(response.body(Full::new(body.into())).unwrap())
+        Ok(response.body(Full::new(body.to_string().into())).unwrap())
     }
 
     fn writes(&self) -> usize {
@@ -112,7 +124,7 @@ async fn requests_skip_managers_that_are_down_unavailable_or_stale() {
     let (reader, writer) = (client(&down(), &others), client(&down(), &others));
     reader.get("/services").await.unwrap();
     writer.post("/services/create", &json!({})).await.unwrap();
-    assert_eq!([reader.host(), writer.host()], [&healthy.host; 2]);
+    assert_eq!([&reader.host(), &writer.host()], [&healthy.host; 2]);
     assert_eq!([unavailable.writes(), stale.writes(), healthy.writes()], [0, 0, 1]);
 }
 
@@ -121,7 +133,7 @@ async fn read_leaves_a_manager_that_hangs() {
     let [hung, healthy] = [Stub::tcp(Behavior::Hung).await, Stub::tcp(Behavior::Healthy).await];
     let client = client(&hung.host, &[&healthy.host]).with_timeout(std::time::Duration::MAX);
     client.get("/services").await.unwrap();
-    assert_eq!(client.host(), &healthy.host);
+    assert_eq!(client.host(), healthy.host);
 }
 
 #[tokio::test]
@@ -183,8 +195,29 @@ impl Home {
         Selector { args: &args, scope, env: &env }.connect(self.local()).await
     }
 
+    /// Makes `current` a context that follows the managers.
+    fn store(&self, hosts: &[String]) {
+        let context = DockerContext { hosts: hosts.to_vec(), tls: TlsFiles::default() };
+        context.store("current", "", &self.0.path().join(".docker")).unwrap();
+    }
+
+    /// Runs a command that sends one request. Returns the hosts of the context afterwards.
+    async fn run(&self, method: Method, path: &str) -> Vec<String> {
+        let client = Client::from(self.connect("--context current", &[], Scope::Cluster).await.unwrap());
+        client.send(method, path, &[], Bytes::new()).await.unwrap();
+
+        DockerContext::load("current", Some(self.0.path().join(".docker").as_path())).unwrap().hosts
+    }
+
+    /// Starts or replaces a manager, and returns its address.
+    fn serve(&self, cluster: &'static str, manager: &'static str) -> String {
+        let path = self.0.path().join("tunnel");
+        let _ = std::fs::remove_file(&path);
+        Stub::unix(&path, Behavior::Member { cluster, manager }).host.to_string()
+    }
+
     async fn host(&self, flags: &str, variables: &[(&str, &str)]) -> Host {
-        self.connect(flags, variables, Scope::Cluster).await.unwrap().host().clone()
+        self.connect(flags, variables, Scope::Cluster).await.unwrap().host()
     }
 }
 
@@ -203,7 +236,7 @@ async fn flags_precede_shoal_variables_and_docker_settings() {
     assert_eq!(home.host("-H ssh://flag", &variables).await.to_string(), "ssh://flag");
     assert_eq!(home.host("--context other", &variables).await.to_string(), "ssh://other");
     assert_eq!(home.host("--context default", &variables).await, home.local());
-    assert_eq!(home.connect("", &variables[2..], Scope::WithoutDocker).await.unwrap().host(), &home.local());
+    assert_eq!(home.connect("", &variables[2..], Scope::WithoutDocker).await.unwrap().host(), home.local());
     for flags in ["--context missing", "--context other -H ssh://flag"] {
         assert_eq!(home.connect(flags, &[], Scope::Cluster).await.err().unwrap().code(), 2);
     }
@@ -234,7 +267,7 @@ async fn certificates_come_from_a_context_file_or_docker_cert_path() {
     let hosts = vec!["tcp://a:1".into()];
     let context = DockerContext { hosts, tls: TlsFiles { ca: Some(ca), ..TlsFiles::default() } };
     let file = home.0.path().join("ci");
-    std::fs::write(&file, context.to_archive("ci", "").unwrap()).unwrap();
+    std::fs::write(&file, context.to_archive("ci", "", Vec::new()).unwrap()).unwrap();
     let expected = Host::Tls("a:1".into());
     assert_eq!(home.host(&format!("--context {}", file.display()), &[]).await, expected);
     let variables = [("DOCKER_CERT_PATH", home.0.path().to_str().unwrap())];
@@ -248,4 +281,66 @@ async fn node_commands_do_not_fail_over() {
     let flags = format!("-H {},{}", down(), healthy.host);
     let client = Client::from(Home::new().connect(&flags, &[], Scope::Node).await.unwrap());
     assert!(client.post("/swarm/leave", &Value::Null).await.is_err() && healthy.writes() == 0);
+}
+
+#[tokio::test]
+async fn context_learns_managers_and_starts_with_the_host_that_works() {
+    let home = Home::new();
+    let tunnel = home.serve("one", "new");
+    home.store(&[down().to_string(), tunnel.clone(), "ssh://removed".into()]);
+
+    let hosts = home.run(Method::GET, "/services").await;
+
+    assert_eq!(hosts, [tunnel, down().to_string(), "ssh://new".to_owned()]);
+}
+
+#[tokio::test]
+async fn recent_context_is_refreshed_only_by_a_change_of_a_node() {
+    let home = Home::new();
+    home.store(&[home.serve("one", "a")]);
+    home.run(Method::GET, "/services").await;
+    home.serve("one", "b");
+
+    assert_eq!(home.run(Method::GET, "/services").await[1..], ["ssh://a"]);
+    assert_eq!(home.run(Method::DELETE, "/nodes/a").await[1..], ["ssh://b"]);
+}
+
+#[tokio::test]
+async fn context_does_not_follow_a_host_into_another_cluster() {
+    let home = Home::new();
+    home.store(&[home.serve("one", "a")]);
+    home.run(Method::GET, "/services").await;
+    home.serve("two", "b");
+
+    assert_eq!(home.run(Method::DELETE, "/nodes/c").await[1..], ["ssh://a"]);
+}
+
+#[tokio::test]
+async fn former_manager_is_left_only_for_a_host_that_responds() {
+    let [old, new] = [Stub::tcp(Behavior::Healthy).await, Stub::tcp(Behavior::Healthy).await];
+    let connection = Connection::new(old.host.clone(), Vec::new(), None);
+
+    connection.replace_hosts(vec![down()]).await;
+    assert_eq!(connection.hosts(), [old.host, down()]);
+
+    connection.replace_hosts(vec![down(), new.host.clone()]).await;
+    assert_eq!(connection.hosts(), [new.host, down()]);
+}
+
+#[tokio::test]
+async fn context_with_several_managers_does_not_name_a_node() {
+    let home = Home::new();
+    home.store(&["ssh://a".into(), "ssh://b".into()]);
+
+    assert_eq!(home.connect("", &[], Scope::NamedNode).await.err().unwrap().code(), 2);
+}
+
+#[tokio::test]
+async fn only_a_reachable_manager_that_stays_can_take_over() {
+    let other = Stub::tcp(Behavior::Member { cluster: "one", manager: "b" }).await;
+    let node = |id: &str| serde_json::from_value::<shoal_api_types::Node>(json!({"ID": id})).unwrap();
+
+    assert!(client(&down(), &[&other.host]).can_fail_over(&[node("a")]).await);
+    assert!(!client(&down(), &[&other.host]).can_fail_over(&[node("b")]).await);
+    assert!(!client(&other.host, &[&down()]).can_fail_over(&[node("a")]).await);
 }

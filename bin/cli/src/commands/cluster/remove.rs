@@ -22,6 +22,8 @@ use crate::output::{self, sanitize};
 use crate::spec::json::put;
 
 pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
+    client.follow_managers();
+
     let mut ids = Vec::new();
     for name in &args.nodes {
         ids.push(find_node(client, name).await?.id().to_owned());
@@ -272,7 +274,8 @@ pub(super) fn check_quorum(nodes: &[Node], leaving: &[Node], new_managers: usize
 /// Returns whether the client can reach the cluster only through one of these nodes.
 pub(super) async fn depends_on(client: &Client, nodes: &[Node]) -> Outcome<bool> {
     let info: SystemInfo = client.get_as("/info").await?;
-    Ok(!client.can_fail_over() && nodes.iter().any(|node| node.id() == info.node_id()))
+    let is_connected = nodes.iter().any(|node| node.id() == info.node_id());
+    Ok(is_connected && !client.can_fail_over(nodes).await)
 }
 
 /// Demotes and deletes the nodes. A live one is deleted before it leaves, so that it is never

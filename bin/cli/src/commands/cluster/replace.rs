@@ -18,6 +18,8 @@ use crate::output::{self, sanitize};
 use crate::spec::json::edit_map;
 
 pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
+    client.follow_managers();
+
     join::join_token(client, Role::Worker).await?;
     let source = Source::open(&args.options.install).await?;
     let (sessions, facts) = inspect(slice::from_ref(&args.new), join::interface(&args.options)).await;

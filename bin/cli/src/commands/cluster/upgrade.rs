@@ -14,6 +14,8 @@ use crate::host::SshHost;
 use crate::output::{self, counted};
 
 pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
+    client.follow_managers();
+
     let mut rolling = Rolling::new(client, "upgrade", WAIT_TIMEOUT);
     let nodes = rolling.ready_nodes().await?;
     let source = Source::open(&args.install).await?;

@@ -93,7 +93,7 @@ impl LocalEngine {
         }
         let node = find_node(client, name).await?;
         let is_connected = find_node(client, "self").await?.id() == node.id();
-        let host = docker_host(client.host(), &node, is_connected).ok_or_else(|| {
+        let host = docker_host(&client.host(), &node, is_connected).ok_or_else(|| {
             CliError::Usage(format!(
                 "invalid build node {name:?}: expected one that this connection reaches, such as `self`"
             ))

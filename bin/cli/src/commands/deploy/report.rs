@@ -72,7 +72,8 @@ pub(super) fn changes(forecast: &Forecast, new_ports: &[String]) {
 pub(super) async fn addresses(client: &Client, stack: &str, nodes: &[Node]) -> Outcome {
     let services: Vec<Service> = list_in_stack(client, "/services?", stack).await?;
     let routes = client.call(ListRoutes {}).await?;
-    let host = public_host(client.host(), nodes);
+    let connected = client.host();
+    let host = public_host(&connected, nodes);
 
     let mut rows = Vec::new();
     for service in &services {

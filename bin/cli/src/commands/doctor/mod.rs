@@ -60,7 +60,7 @@ async fn show(client: &Client, args: &DoctorArgs) -> Result<Diagnosis, CliError>
         {
             #[cfg(target_os = "linux")]
             Err(crate::error::ClientError::Unreachable { why, .. }) => {
-                without_daemon::diagnose(client.host(), why, args).await
+                without_daemon::diagnose(&client.host(), why, args).await
             }
             Err(error) if error.is_unreachable() => return Err(error.into()),
             _ => match client.call(Diagnose { local: args.local }).await {

@@ -34,6 +34,8 @@ const WINDOW_MARGIN: Duration = Duration::from_secs(30);
 const WINDOW_VERSION: ShoalVersion = ShoalVersion::new(0, 4);
 
 pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
+    client.follow_managers();
+
     let mut run = Run { client, args, rolling: Rolling::new(client, "reboot", args.timeout) };
     let mut ids = Vec::new();
     for name in &args.nodes {
