@@ -29,6 +29,13 @@ pub fn files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
+/// Returns the pages of "Getting started" in reading order.
+pub fn tutorial_pages() -> std::io::Result<Vec<PathBuf>> {
+    let docs = repository().join("docs");
+    let links = Document::parse(&std::fs::read_to_string(docs.join("SUMMARY.md"))?).links();
+    Ok(links.iter().filter(|link| link.starts_with("getting-started/")).map(|link| docs.join(link)).collect())
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Prose,

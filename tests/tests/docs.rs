@@ -1,4 +1,4 @@
-//! Checks that the links and paths in the documentation refer to things that exist.
+//! Checks that the links and paths in the documentation exist, and that it stays short.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
@@ -83,6 +83,25 @@ fn summary_and_index_list_every_page() -> Result<()> {
         }
     }
     assert_no_problems(&problems);
+    Ok(())
+}
+
+#[test]
+fn tutorial_and_guides_stay_within_their_budgets() -> Result<()> {
+    let budgets = [("getting-started", 10, 8_000), ("guides", 12, 15_000), ("operations", 10, 11_000)];
+    for (section, pages_max, words_max) in budgets {
+        let pages = markdown::files(&repository().join("docs").join(section))?;
+        ensure!(pages.len() <= pages_max, "docs/{section} has more than {pages_max} pages: merge some");
+
+        let mut words = 0;
+        for page in pages {
+            words += read_to_string(page)?.split_whitespace().count();
+        }
+        ensure!(
+            words <= words_max,
+            "docs/{section} has {words} words, more than {words_max}: move rare cases to the reference"
+        );
+    }
     Ok(())
 }
 

@@ -22,7 +22,7 @@ use super::ours;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("documentation_examples_succeed", examples).alone().with_controllers(),
-    ours("project_tutorial_succeeds", tutorial).long(),
+    ours("project_tutorial_succeeds", tutorial).long().with_controllers(),
     ours("ci_examples_deploy_production_and_previews", ci_examples).long().with_controllers(),
 ];
 
@@ -104,10 +104,7 @@ fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
     requirements::command("curl", "curl")?;
     // Discard the lab afterwards, because the examples leave images behind.
     lab.discard_after_use();
-    let mut pages = Vec::new();
-    for name in ["README.md", "docs/getting-started/first-cluster.md"] {
-        pages.push(Page::read(repository().join(name), QUICK_START_SETUP)?);
-    }
+    let mut pages = vec![Page::read(repository().join("README.md"), QUICK_START_SETUP)?];
     for path in markdown::files(&repository().join("docs/guides"))? {
         pages.push(Page::read(path, GUIDE_SETUP)?);
     }
@@ -134,6 +131,7 @@ fn examples(lab: &mut Lab, _: Peer) -> Result<()> {
     Ok(())
 }
 
+/// Runs the pages of "Getting started" in one shell, because each continues the previous one.
 fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
     let has_driver = fs::exists("/usr/lib/python3/dist-packages/psycopg2")?;
     ensure!(has_driver, requirements::absent("psycopg2", "python3-psycopg2"));
@@ -142,8 +140,15 @@ fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
     postgres::import_image(lab, &[1])?;
     lab.host(1).inside().script(HIDE_DAEMON)?;
 
-    let path = repository().join("docs/getting-started/compose-to-production.md");
-    Page::read(path, &format!("{QUICK_START_SETUP}\n{TUTORIAL_SETUP}"))?.run(lab.host(1))
+    let mut script = String::new();
+    for path in markdown::tutorial_pages()? {
+        script.push_str(&Document::parse(&fs::read_to_string(path)?).script());
+    }
+    ensure!(script.contains("shoal deploy"), "the tutorial has no deployment that is tested");
+
+    let path = repository().join("docs/getting-started");
+    let setup = format!("{QUICK_START_SETUP}\n{TUTORIAL_SETUP}");
+    Page { path, setup, script }.run(lab.host(1))
 }
 
 fn ci_examples(lab: &mut Lab, _: Peer) -> Result<()> {

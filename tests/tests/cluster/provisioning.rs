@@ -203,7 +203,8 @@ fn check_relay_without_daemon(host: &Systemd<'_>) -> Result<()> {
 
 /// Returns the commands and the stack file of the tutorial, after these replacements.
 fn read_tutorial(replacements: &[(&str, String)]) -> Result<(String, String)> {
-    let mut page = std::fs::read_to_string(repository().join("docs/getting-started/production.md"))?;
+    let read = |name: &str| std::fs::read_to_string(repository().join("docs").join(name));
+    let mut page = [read("getting-started/cluster.md")?, read("examples/shop/README.md")?].concat();
     for (from, to) in replacements {
         ensure!(page.contains(from), "the tutorial no longer contains {from:?}");
         page = page.replace(from, to);
