@@ -54,6 +54,7 @@ pub mod runner;
 pub mod scale;
 pub mod seeds;
 pub mod sh;
+pub mod ssh;
 pub mod starts;
 pub mod stats;
 pub mod traffic;

@@ -12,60 +12,12 @@ use crate::{requirements, sh, wait};
 /// Path of the packaged unit file.
 const UNIT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/shoal-node.service");
 const NAME: &str = "shoal-node.service";
-/// Targets that every service depends on. They are stubbed out, because the real ones would start
+/// Targets that the services depend on. They are stubbed out, because the real ones would start
 /// the machine's services.
-const EMPTY: [&str; 3] = ["sysinit.target", "basic.target", "shutdown.target"];
+const EMPTY: [&str; 3] = ["sysinit.target", "basic.target", "multi-user.target"];
 const START_MAX: Duration = Duration::from_secs(60);
-
-/// Starts systemd as PID 1 of nested namespaces, in a lab cgroup, on a temporary overlay of the
-/// machine's root filesystem. It loads the node's unit but none of the machine's. The start limit
-/// interval is an hour instead of ten seconds, so that slow restarts on a busy machine still count
-/// toward the limit.
-///
-/// The arguments are the host's directory, the cgroup and an optional Debian package to install
-/// first. Output goes to `systemd.log`.
-const SCRIPT: &str = r#"
-host=$1 group=$2 package=$3
-top=$host/cgroup
-mkdir -p "$top"
-mount -t cgroup2 none "$top"
-mkdir -p "$top$group"
-echo $$ >"$top$group/cgroup.procs"
-umount "$top"
-exec unshare --mount --uts --pid --cgroup --fork --kill-child --propagation private bash -ec '
-  host=$0 package=$1 layers=$host/layers root=$host/root
-  read -r outside _ </proc/self/stat
-  mkdir -p "$layers" "$root"
-  mount -t tmpfs none "$layers"
-  mkdir "$layers/upper" "$layers/work"
-  mount -t overlay -o "lowerdir=/,upperdir=$layers/upper,workdir=$layers/work" none "$root"
-  mount -t proc proc "$root/proc"
-  mount --rbind /dev "$root/dev"
-  mount -t sysfs none "$root/sys"
-  mount -t cgroup2 none "$root/sys/fs/cgroup"
-  mount -t tmpfs -o mode=755 none "$root/run"
-  mount --bind "$host" "$root$host"
-  rm -f "$root/etc/hostname"
-  uname -n >"$root/etc/hostname"
-  if [ -e "$host/units/docker.service" ]; then
-    ln -s "$host/docker.sock" "$root/run/docker.sock"
-    cp --remove-destination /etc/resolv.conf "$root/etc/resolv.conf"
-  else
-    touch "$root/run/docker.sock"
-    mount --bind "$host/docker.sock" "$root/run/docker.sock"
-  fi
-  [ -z "$package" ] || chroot "$root" dpkg --install "$package"
-  mkdir -p "$root/run/systemd/system.conf.d"
-  printf "[Manager]\nDefaultStartLimitIntervalSec=1h\n" >"$root/run/systemd/system.conf.d/lab.conf"
-  echo "$outside" >"$host/systemd.pid"
-  # After a chroot, entering the mount namespace of a container would find the wrong root.
-  cd "$root"
-  pivot_root . mnt
-  umount --lazy /mnt
-  exec env --ignore-environment container=lab PATH="$PATH" SYSTEMD_UNIT_PATH="$host/units" \
-    systemd --system --log-target=console --show-status=no
-' "$host" "$package"
-"#;
+/// Boots the host. Its output goes to `systemd.log`.
+const SCRIPT: &str = include_str!("systemd.sh");
 
 /// A systemd instance that supervises the host's node. Dropping it kills both.
 #[derive(Debug)]
@@ -109,10 +61,12 @@ impl<'host> Systemd<'host> {
 
     /// Starts systemd without the package. The host's engine must be stopped: it runs as a unit
     /// instead, with the same images, so that it shares its mounts with the node.
+    ///
+    /// The host survives `systemctl reboot`: it keeps its files, and starts the enabled units.
     pub fn bare(host: &'host Host) -> Result<Self> {
         let program = host.engine_program()?.join(" ");
         let unit = format!(
-            "[Service]\nType=notify\nDelegate=yes\nStandardOutput=append:{}\n\
+            "[Service]\nType=notify\nDelegate=yes\nKillMode=process\nStandardOutput=append:{}\n\
              ExecStart=/usr/bin/{program} --exec-opt native.cgroupdriver=cgroupfs\n",
             host.dir().join("dockerd.log").display()
         );
@@ -131,10 +85,7 @@ impl<'host> Systemd<'host> {
 
     fn without_units(host: &'host Host, units: &Path, package: Option<&Path>) -> Result<Self> {
         requirements::command("dpkg", "dpkg")?;
-        for unit in [NAME, "shoal-node.socket", "shoal-network.service", "shoal-docker-socket.service"] {
-            std::os::unix::fs::symlink(Path::new("/lib/systemd/system").join(unit), units.join(unit))?;
-        }
-        std::fs::write(units.join("default.target"), "[Unit]\n")?;
+        std::fs::write(units.join("default.target"), "[Unit]\nWants=multi-user.target docker.service\n")?;
         let systemd = Self::boot(host, package)?;
         systemd.until_up(|systemd| systemd.run(&["systemctl", "show", "--property=Version"]).map(drop))
     }
@@ -147,7 +98,7 @@ impl<'host> Systemd<'host> {
         let group = format!("{}/systemd{}", host.group(), host.number());
         let child = host
             .inside()
-            .command(["bash", "-ec", SCRIPT, "systemd"])
+            .command(["unshare", "--mount", "bash", "-c", SCRIPT, "systemd"])
             .arg(host.dir())
             .arg(group)
             .arg(package.unwrap_or_else(|| Path::new("")))

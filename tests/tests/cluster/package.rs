@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::Peer;
 use shoal_tests::lab::{Lab, Systemd, binary};
 use shoal_tests::runner::Scenario;
+use shoal_tests::ssh::BUILD;
 use shoal_tests::{sh, wait};
 
 use super::{PROXY_EXIT_MAX, START_MAX, ensure_contains, ours};
@@ -15,7 +16,6 @@ use super::{PROXY_EXIT_MAX, START_MAX, ensure_contains, ours};
 pub(crate) const SCENARIOS: &[Scenario] =
     &[ours("package_installs_runs_and_purges_cleanly", install_and_purge).core()];
 
-pub(super) const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/build");
 pub(super) const BUILD_TIMEOUT: Duration = Duration::from_secs(300);
 const FILES: [&str; 12] = [
     "/usr/bin/shoal",

@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer, Role};
 use shoal_tests::ingress::{PYTHON, Pebble, await_ok};
-use shoal_tests::lab::{Host, Lab, Process, Systemd, address, binary};
+use shoal_tests::lab::{Lab, Process, Systemd, address};
 use shoal_tests::laptop::Laptop;
 use shoal_tests::markdown::repository;
 use shoal_tests::protection::S3;
 use shoal_tests::runner::Scenario;
+use shoal_tests::ssh::{self, BUILD, boot, check, programs, trust};
 use shoal_tests::{postgres, requirements, sh};
 
-use super::package::{BUILD, BUILD_TIMEOUT};
+use super::package::BUILD_TIMEOUT;
 use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
@@ -23,13 +24,6 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// Creates the user's key, and a wrapper that makes ssh read the laptop's configuration.
-const SSH_SETUP: &str = r#"
-    ssh-keygen -q -t ed25519 -N '' -f key
-    printf '%s\n' "IdentityFile $HOME/key" "UserKnownHostsFile $HOME/known_hosts" 'BatchMode yes' >ssh_config
-    printf '#!/bin/sh\nexec %s -F %s "$@"\n' "$(command -v ssh)" "$HOME/ssh_config" >wrapper
-    install wrapper bin/ssh"#;
 
 /// Prints each email. It requires STARTTLS and a login. The arguments are its address and the
 /// directory with its certificate.
@@ -42,49 +36,6 @@ login = lambda *given: smtp.AuthResult(success=given[-1] == (b'USER', b'hunter2'
 controller.Controller(handlers.Debugging(), hostname=sys.argv[1], port=587, ready_timeout=60, tls_context=tls,
                       require_starttls=True, authenticator=login, auth_required=True).start()
 signal.pause()";
-
-/// Starts systemd and sshd on a host. Its key is in `host_key.pub` in the host's directory.
-fn boot<'lab>(host: &'lab Host, laptop: Laptop<'_>) -> Result<Systemd<'lab>> {
-    let sshd = requirements::command("sshd", "openssh-server")?;
-    std::fs::copy(format!("{}/key.pub", laptop.home()), host.dir().join("authorized_keys"))?;
-    let systemd = Systemd::bare(host)?;
-    let script = format!(
-        r#"cd {}; mkdir -p /run/sshd; ssh-keygen -q -t ed25519 -N '' -f host_key
-        printf '%s\n' "HostKey $PWD/host_key" "AuthorizedKeysFile $PWD/authorized_keys" >sshd_config
-        echo 'StrictModes no' >>sshd_config
-        {} -f "$PWD/sshd_config" -E "$PWD/sshd.log""#,
-        host.dir().display(),
-        sshd.display()
-    );
-    systemd.run(&["bash", "-ec", &script])?;
-    let log = host.dir().join("sshd.log");
-    eventually("sshd", || ensure_contains(&std::fs::read_to_string(&log)?, "listening"))?;
-    Ok(systemd)
-}
-
-/// Adds a host's key to the laptop's known hosts.
-fn trust(host: &Host, laptop: Laptop<'_>) -> Result<()> {
-    let key = host.dir().join("host_key.pub");
-    check(laptop, &format!(r#"echo "{} $(cat {})" >>known_hosts"#, host.address(), key.display()), 0, &[])
-        .map(drop)
-}
-
-/// Runs a script on the laptop. Checks its exit code, and that its output has the expected texts.
-fn check(laptop: Laptop<'_>, script: &str, code: i32, expected: &[&str]) -> Result<sh::Output> {
-    let output = sh::run(&mut laptop.0.inside().command(laptop.command(script)), BUILD_TIMEOUT)?;
-    let text = output.text();
-    ensure!(output.code == Some(code), "`{script}` exited with {:?}: {text}", output.code);
-    ensure!(!text.contains("SWMTKN"), "`{script}` printed a join token");
-    for expected in expected {
-        ensure_contains(&text, expected).with_context(|| format!("in the output of `{script}`"))?;
-    }
-    Ok(output)
-}
-
-/// Returns the directory of the test binaries.
-fn programs() -> Result<String> {
-    Ok(binary("node")?.parent().context("the program has no parent directory")?.display().to_string())
-}
 
 /// Packages the test binaries into `current`, and copies of them with another patch version into
 /// `next`. Returns that version.
@@ -108,12 +59,10 @@ fn build_packages(laptop: Laptop<'_>) -> Result<String> {
 }
 
 fn provision(lab: &mut Lab, _: Peer) -> Result<()> {
-    requirements::command("ssh", "openssh-client")?;
     requirements::command("apt-get", "apt")?;
     lab.discard_after_use();
     (1..=4).try_for_each(|number| lab.host_mut(number).stop_engine())?;
-    let laptop = Laptop::new(lab.host(5))?;
-    check(laptop, SSH_SETUP, 0, &[])?;
+    let laptop = ssh::laptop(lab.host(5))?;
     let hosts = (1..=4).map(|number| boot(lab.host(number), laptop)).collect::<Result<Vec<_>>>()?;
     let next = build_packages(laptop)?;
     let [h1, h2, h3, h4, h5] = [1, 2, 3, 4, 5].map(|number| format!("root@{}", address(number)));
@@ -220,13 +169,11 @@ fn read_tutorial(replacements: &[(&str, String)]) -> Result<(String, String)> {
 
 fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
     requirements::command("aiosmtpd", "python3-aiosmtpd")?;
-    requirements::command("ssh", "openssh-client")?;
     lab.discard_after_use();
     let s3 = S3::start(lab, 4)?;
     postgres::import_image(lab, &[1, 2, 3])?;
     (1..=3).try_for_each(|number| lab.host_mut(number).stop_engine())?;
-    let (servers, laptop) = (lab.host(4), Laptop::new(lab.host(5))?);
-    check(laptop, SSH_SETUP, 0, &[])?;
+    let (servers, laptop) = (lab.host(4), ssh::laptop(lab.host(5))?);
     let systems = (1..=3).map(|number| boot(lab.host(number), laptop)).collect::<Result<Vec<_>>>()?;
     (1..=3).try_for_each(|number| trust(lab.host(number), laptop))?;
     check(laptop, &format!("LEVEL=1 {BUILD} --programs {} --output $PWD/current", programs()?), 0, &[])?;
