@@ -38,6 +38,7 @@ pub mod ingress;
 pub mod instances;
 pub mod lab;
 pub mod laptop;
+pub mod life;
 pub mod load_generator;
 pub mod markdown;
 pub mod measure;

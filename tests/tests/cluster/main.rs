@@ -38,6 +38,7 @@ mod ingress;
 mod jobs;
 mod leaderless;
 mod leaders;
+mod life;
 mod logs;
 mod loss;
 mod members;
@@ -103,6 +104,7 @@ fn main() -> ExitCode {
     // Start the longest scenarios first, so that the labs finish at about the same time.
     let scenarios = [
         &upgrades::scenarios(),
+        life::SCENARIOS,
         postgres_ha::SCENARIOS,
         volume_protection::SCENARIOS,
         traefik::SCENARIOS,

@@ -1,0 +1,2 @@
+FROM busybox:latest
+COPY release /etc/release

@@ -1,0 +1,10 @@
+//! A small production cluster that is managed over SSH while clients use it. The scenario of a
+//! cluster's life and `bench hosts` share it.
+
+mod client;
+mod shop;
+mod site;
+
+pub use self::client::{Attempt, Client, Request, errors, interruptions};
+pub use self::shop::{Impact, Shop, WEB_PORT};
+pub use self::site::{INSTALL, LAPTOP, Site, logins, until};
