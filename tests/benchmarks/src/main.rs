@@ -10,6 +10,7 @@ mod consul;
 mod containers;
 mod dashboard;
 mod deploy;
+mod hosts;
 mod ingress;
 mod jobs;
 mod large_volumes;
@@ -65,6 +66,8 @@ enum Benchmark {
     Dashboard(dashboard::Options),
     /// `shoal deploy`, compared with Docker Compose and with Docker Swarm and a registry
     Deploy(deploy::Options),
+    /// A reboot of all hosts, compared with Docker Swarm, and the replacement of a dead host
+    Hosts,
     /// The HTTP ingress, compared with Traefik, Caddy and HAProxy
     Ingress,
     /// Job throughput and the start delay of cron jobs
@@ -118,6 +121,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Containers(options) => containers::run(&options),
         Benchmark::Dashboard(options) => dashboard::run(&options),
         Benchmark::Deploy(options) => deploy::run(&options),
+        Benchmark::Hosts => hosts::run(),
         Benchmark::Ingress => ingress::run(),
         Benchmark::Jobs(options) => jobs::run(&options),
         Benchmark::Logs => logs::run(),
