@@ -43,13 +43,11 @@ pub(crate) async fn run(client: &Client, setup: &SetupArgs, role: Option<Role>) 
         changed.retain(|it| it.id() != node.id());
         changed.push(join::promote(client, node).await.map_err(resumable)?);
     }
-    if !services.is_empty() {
-        join::spread(client).await;
-    }
+    let spread = if services.is_empty() { Ok(()) } else { join::spread(client).await };
 
     let diagnosis = join::diagnose(client, &changed, &nodes).await;
     for node in changed {
         output::print(&output::sanitize(&format!("Node {} is a {}.", node.hostname(), node.role())));
     }
-    diagnosis
+    diagnosis.and(spread)
 }

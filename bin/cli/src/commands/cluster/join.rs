@@ -207,9 +207,12 @@ pub(super) async fn promote(client: &Client, node: &Node) -> Outcome<Node> {
     promoted.map_err(|reason| CliError::Failed(format!("failed to promote {name}: {reason}")))
 }
 
-/// Spreads the replicas. The new nodes are usable without that, as in a cluster with older nodes.
-pub(super) async fn spread(client: &Client) {
-    if let Err(error) = Box::pin(maintenance::spread(client)).await {
-        print_status!("warning: the replicas are not spread: {error}\nRepeat the command to try again.");
-    }
+/// Spreads the replicas after hosts have joined.
+pub(super) async fn spread(client: &Client) -> Outcome {
+    Box::pin(maintenance::spread(client)).await.map_err(|error| {
+        CliError::Failed(format!(
+            "{error}\nThe new hosts have joined. To spread the replicas, fix the cause and run `shoal node \
+             add` for them."
+        ))
+    })
 }

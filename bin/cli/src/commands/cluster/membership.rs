@@ -9,8 +9,6 @@ use crate::output::sanitize;
 
 /// The node label whose value `false` keeps `node add` from promoting a worker.
 pub(super) const AUTO_PROMOTE_LABEL: &str = "auto-promote";
-/// The node label whose value `manager` makes the replacement of a demoted node a manager.
-pub(super) const REPLACEMENT_ROLE_LABEL: &str = "replacement-role";
 
 pub(super) fn is_manager(node: &Node) -> bool {
     node.role() == "manager"
@@ -135,7 +133,7 @@ pub(super) fn tied_services<'a>(node: &Node, services: &'a [Service]) -> Vec<&'a
 }
 
 /// Finds the node to replace. The node of the new host is skipped, because it can have the same name.
-pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> Checked<Option<&'a Node>> {
+pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> Checked<&'a Node> {
     // A name such as `db` must not select another node by its ID once the named node is gone.
     const ID_PREFIX_MIN: usize = 12;
 
@@ -149,16 +147,23 @@ pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> 
         (None, _) if nodes.iter().all(|node| node.id() != new_id) => {
             Err(format!("invalid node {name:?}: expected a hostname or an ID from `shoal node ls`"))
         }
-        (node, _) => Ok(node),
+        (None, _) => Err(format!(
+            "invalid node {name:?}: expected another node from `shoal node ls`. If an interrupted command \
+             has already removed it, run `shoal node add` for the new host to spread the replicas"
+        )),
+        (Some(node), _) => Ok(node),
     }
 }
 
-pub(super) fn needs_manager_as_replacement(old: &Node) -> bool {
-    is_manager(old) || has_label(old, REPLACEMENT_ROLE_LABEL, "manager")
+/// A dead manager is demoted before its replacement joins. A command that is repeated after that
+/// finds a dead worker and an even number of managers.
+pub(super) fn needs_manager_as_replacement(nodes: &[Node], old: &Node) -> bool {
+    let lacks_manager = nodes.iter().filter(|node| is_manager(node)).count().is_multiple_of(2);
+    is_manager(old) || lacks_manager && !is_ready(old) && !has_label(old, AUTO_PROMOTE_LABEL, "false")
 }
 
 /// Returns the labels that a replacement takes over.
 pub(super) fn inherited_labels(old: &Node) -> Vec<(String, String)> {
-    let own = [SSH_LABEL, REPLACEMENT_ROLE_LABEL, PAUSED.key];
+    let own = [SSH_LABEL, PAUSED.key];
     old.labels().clone().into_iter().filter(|(key, _)| !own.contains(&key.as_str())).collect()
 }

@@ -135,21 +135,29 @@ fn service_is_tied_only_to_the_node_that_it_names() {
 #[test]
 fn reinstalled_host_is_never_the_replaced_node() {
     let mut nodes = cluster_with("MwW", "Description/Hostname", json!("h2"));
-    assert_eq!(find_replaced(&nodes, "h2", "n3").unwrap().unwrap().id(), "n2");
+    assert_eq!(find_replaced(&nodes, "h2", "n3").unwrap().id(), "n2");
     assert!(find_replaced(&nodes, "h2", "").unwrap_err().contains("several nodes"));
     assert!(find_replaced(&nodes, "h9", "").unwrap_err().contains("shoal node ls"));
 
     nodes.remove(1);
-    assert!(find_replaced(&nodes, "h2", "n3").unwrap().is_none());
-    assert!(find_replaced(&nodes, "n", "n3").unwrap().is_none());
+    assert!(find_replaced(&nodes, "h2", "n3").unwrap_err().contains("expected another node"));
+    assert!(find_replaced(&nodes, "n", "n3").unwrap_err().contains("expected another node"));
 }
 
 #[test]
 fn replacement_of_a_demoted_manager_gets_its_role_and_labels() {
-    let labels =
-        json!({"zone": "a", "ssh-address": "old", "replacement-role": "manager", "shoal.paused": "x"});
-    let nodes = cluster_with("MWw", "Spec/Labels", labels);
+    let labels = json!({"zone": "a", "ssh-address": "old", "shoal.paused": "x"});
+    let nodes = cluster_with("MMw", "Spec/Labels", labels);
 
-    assert_eq!(Vec::from_iter(nodes.iter().map(needs_manager_as_replacement)), [true, false, true]);
+    assert!(needs_manager_as_replacement(&nodes, &nodes[2]));
     assert_eq!(inherited_labels(&nodes[2]), [("zone".to_owned(), "a".to_owned())]);
+}
+
+#[test]
+fn replacement_of_a_worker_is_a_worker() {
+    let chosen = cluster_with("MMw", "Spec/Labels/auto-promote", json!("false"));
+
+    for nodes in [cluster("MWw"), cluster("MMMw"), cluster("MMW"), chosen] {
+        assert!(!needs_manager_as_replacement(&nodes, nodes.last().unwrap()), "{nodes:?}");
+    }
 }

@@ -4,12 +4,11 @@
 //! until the slow phases are over, and an interrupted command can be repeated.
 
 use futures_util::future::join_all;
-use serde_json::Value;
 use shoal_api_types::{Node, Service, SystemInfo};
 use shoal_model::labels::SSH_LABEL;
 
 use super::facts::Facts;
-use super::membership::{self, REPLACEMENT_ROLE_LABEL, is_manager, is_ready};
+use super::membership::{self, is_manager, is_ready};
 use super::plan::{self, Checked};
 use super::session::{Session, accept, inspect, resumable, wait};
 use super::volumes::{self, RemovalPlan};
@@ -298,11 +297,7 @@ pub(super) async fn demote(client: &Client, node: &Node) -> Outcome {
 
     if nodes.iter().any(|it| it.id() == node.id() && is_manager(it)) {
         print_status!("{}: demote", name(node));
-        let edit = |spec: &mut Value| {
-            put(spec, "Role", "worker");
-            put(spec, &format!("Labels/{REPLACEMENT_ROLE_LABEL}"), "manager");
-        };
-        change_node(client, node.id(), edit).await?;
+        change_node(client, node.id(), |spec| put(spec, "Role", "worker")).await?;
     }
 
     let is_demoted = async || match find_node(client, node.id()).await {

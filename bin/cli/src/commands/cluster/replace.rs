@@ -28,12 +28,11 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
     let joined = nodes.iter().find(|node| node.id() == new_id);
     joined.map_or(Ok(()), |node| check_claim(node, args))?;
-    let Some(old) = membership::find_replaced(&nodes, &args.old, &new_id).map_err(refused)? else {
-        return Box::pin(finish_earlier_run(client, args)).await;
-    };
+    let old = membership::find_replaced(&nodes, &args.old, &new_id).map_err(refused)?;
 
     let leaving = slice::from_ref(old);
-    let adds_manager = membership::needs_manager_as_replacement(old) && !joined.is_some_and(is_manager);
+    let adds_manager =
+        membership::needs_manager_as_replacement(&nodes, old) && !joined.is_some_and(is_manager);
     remove::check_quorum(&nodes, leaving, usize::from(adds_manager))?;
 
     // A reinstalled host can have the name and the address of the dead node.
@@ -43,7 +42,8 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let mode = if args.force { Mode::ReplaceByForce } else { Mode::Replace };
     let removal = Box::pin(Removal::plan(client, leaving, mode, args.removal)).await?;
 
-    let mut more = vec![format!("{}: take over the role and the labels of {}", args.new, old.hostname())];
+    let role = if adds_manager { "become a manager, " } else { "" };
+    let mut more = vec![format!("{}: {role}take over the labels of {}", args.new, old.hostname())];
     more.extend(removal.lines.iter().cloned().chain([join::SPREAD.to_owned()]));
     let files = join::propose(&sessions, &plans, &source, &more, args.options.install.yes).await?;
 
@@ -53,14 +53,14 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     }
     let labels = membership::inherited_labels(old);
     let new = Box::pin(join::execute(client, &sessions, &plans, &files, &labels)).await?.remove(0);
-    inherit(client, old, &new).await.map_err(resumable)?;
+    inherit(client, old, &new, adds_manager).await.map_err(resumable)?;
 
     let client = lasting_client(client, old, &sessions[0]).await.map_err(resumable)?;
     let retire = async {
         removal.execute(&client).await?;
         report(old, &new);
-        join::spread(&client).await;
-        remove::settle_keys(&client, args.removal).await
+        remove::settle_keys(&client, args.removal).await?;
+        join::spread(&client).await
     };
     interruptible(Box::pin(retire)).await
 }
@@ -80,28 +80,12 @@ fn check_claim(node: &Node, args: &NodeReplace) -> Outcome {
     )))
 }
 
-/// Runs the steps that follow the removal of the old node.
-async fn finish_earlier_run(client: &Client, args: &NodeReplace) -> Outcome {
-    output::print(&format!(
-        "Nothing to replace: {} is in the cluster, and no other node is {}.",
-        args.new, args.old
-    ));
-
-    print_status!("\nPlan:\n  {}", join::SPREAD);
-    if !args.options.install.yes {
-        output::confirm("")?;
-    }
-
-    join::spread(client).await;
-    remove::settle_keys(client, args.removal).await
-}
-
 /// Passes on the labels and the role, which a host that has joined earlier can lack.
-async fn inherit(client: &Client, old: &Node, new: &Node) -> Outcome {
+async fn inherit(client: &Client, old: &Node, new: &Node, adds_manager: bool) -> Outcome {
     let labels = membership::inherited_labels(old);
     change_node(client, new.id(), |spec| edit_map(spec, "Labels", &labels, &[])).await?;
 
-    if membership::needs_manager_as_replacement(old) && !is_manager(new) {
+    if adds_manager && !is_manager(new) {
         join::promote(client, new).await?;
     }
     Ok(())
