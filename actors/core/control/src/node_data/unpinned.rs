@@ -11,6 +11,7 @@ use super::{Leaving, NodeData, Rescue};
 use crate::volume_protection::is_ready;
 
 const PER_NODE: &str = "its service has separate data on each node, which is not moved";
+const REPLACED: &str = "it has the data from before a restore or failover, and is not moved";
 
 impl Leaving<'_> {
     pub(super) fn unpinned_volumes(&self, node: &Node) -> Vec<NodeData> {
@@ -39,6 +40,9 @@ impl Leaving<'_> {
             return None;
         }
 
+        if !is_used && self.is_replaced(name) {
+            return Some(Rescue::Optional(REPLACED.to_owned()));
+        }
         if is_used && volume.pins.is_empty() && volume.copies.keys().any(|other| self.stays(*other)) {
             return Some(Rescue::Optional(PER_NODE.to_owned()));
         }
@@ -53,8 +57,7 @@ impl Leaving<'_> {
         }))
     }
 
-    /// Returns whether a pinned volume continues the data of this copy. That volume must be intact,
-    /// or be listed itself.
+    /// Returns whether a pinned volume continues the data of this copy.
     fn is_outdated(&self, name: &str, volume: &Volume, node: NodeId) -> bool {
         let state = self.state;
         let own = volume.found_on(node).stamp();
@@ -65,9 +68,21 @@ impl Leaving<'_> {
             let is_later = own.is_none_or(|own| {
                 pin.claim.stamp.is_some_and(|it| it.id == own.id && it.generation > own.generation)
             });
-            let is_intact = is_ready(state, pin.node) && data_fault(state, original, pin.node).is_none();
-            is_later && (is_intact || !self.stays(pin.node))
+            is_later && self.is_accounted_for(original, pin.node)
         })
+    }
+
+    /// Returns whether this copy was set aside for the present data of a pinned volume.
+    fn is_replaced(&self, name: &str) -> bool {
+        let Some((original, _)) = name.rsplit_once(".replaced-") else { return false };
+
+        let mut pins = self.state.volume(original).into_iter().flat_map(|it| it.pins.values());
+        pins.any(|pin| self.is_accounted_for(original, pin.node))
+    }
+
+    /// Returns whether a pinned volume is intact, or is listed itself.
+    fn is_accounted_for(&self, name: &str, node: NodeId) -> bool {
+        !self.stays(node) || is_ready(self.state, node) && data_fault(self.state, name, node).is_none()
     }
 
     /// Returns the replicas that have the newest remaining data of their volumes.

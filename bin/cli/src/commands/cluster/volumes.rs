@@ -29,6 +29,8 @@ pub(super) struct SwitchPlan {
     pub(super) lines: Vec<String>,
     /// The services that continue on another node.
     pub(super) services: Vec<String>,
+    /// The copies whose deletion `lines` announce.
+    pub(super) deletions: Vec<RetiredCopy>,
 }
 
 /// The fate of the data on nodes that leave.
@@ -83,6 +85,7 @@ pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<Swi
                     data.retired_copies.iter().map(|it| format!("delete the outdated copy {}", it.name)),
                 );
                 plan.services.extend(data.services);
+                plan.deletions.extend(data.retired_copies);
             }
             "move" | "add-node" => {
                 plan.lines.push(format!("{} stays: no usable node has a replica", data.name))
@@ -94,12 +97,12 @@ pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<Swi
 }
 
 /// Moves the node's replicated volumes to their replicas, and waits until their tasks run.
-pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome {
+pub(super) async fn switch_over(client: &Client, node: &str, deletions: &[RetiredCopy]) -> Outcome {
     let nodes = [node.to_owned()];
 
     // Each switchover leaves another full copy behind.
     for data in list(client, &nodes).await? {
-        for copy in &data.retired_copies {
+        for copy in data.retired_copies.iter().filter(|copy| is_announced(copy, deletions)) {
             match delete(client, copy).await {
                 Ok(()) => print_status!("Deleted the outdated copy {}.", copy.name),
                 Err(error) => {
@@ -112,6 +115,10 @@ pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome {
     let is_selected =
         |data: &NodeData| matches!(data.action.as_str(), "switch" | "wait") && !data.volumes.is_empty();
     Box::pin(save_all(client, &nodes, is_selected)).await
+}
+
+fn is_announced(copy: &RetiredCopy, deletions: &[RetiredCopy]) -> bool {
+    deletions.iter().any(|it| it.name == copy.name && it.node_id == copy.node_id)
 }
 
 async fn delete(client: &Client, RetiredCopy { name, node_id }: &RetiredCopy) -> Outcome {
@@ -263,6 +270,14 @@ mod tests {
 
     fn data(action: &str, loses_writes: bool) -> NodeData {
         NodeData { volumes: vec!["data".into()], action: action.into(), loses_writes, ..NodeData::default() }
+    }
+
+    #[test]
+    fn only_announced_copies_are_deleted() {
+        let copy = |name: &str, node: &str| RetiredCopy { name: name.into(), node_id: node.into() };
+        let found = [copy("a", "n1"), copy("b", "n1"), copy("a", "n2")];
+
+        assert_eq!(found.map(|it| is_announced(&it, &[copy("a", "n1")])), [true, false, false]);
     }
 
     #[test]

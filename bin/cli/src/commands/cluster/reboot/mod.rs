@@ -9,6 +9,7 @@ mod tests;
 
 use std::time::Duration;
 
+use shoal_api_types::v1::RetiredCopy;
 use shoal_api_types::{Node, Swarm};
 use shoal_model::labels::MIN_VERSION;
 use shoal_model::units::format_duration;
@@ -36,7 +37,8 @@ const WINDOW_VERSION: ShoalVersion = ShoalVersion::new(0, 4);
 pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
     client.follow_managers();
 
-    let mut run = Run { client, args, rolling: Rolling::new(client, "reboot", args.timeout) };
+    let mut run =
+        Run { client, args, rolling: Rolling::new(client, "reboot", args.timeout), deletions: Vec::new() };
     let mut ids = Vec::new();
     for name in &args.nodes {
         ids.push(find_node(client, name).await?.id().to_owned());
@@ -72,6 +74,8 @@ struct Run<'a> {
     client: &'a Client,
     args: &'a ClusterReboot,
     rolling: Rolling<'a>,
+    /// The outdated copies of volumes that the plan has named.
+    deletions: Vec<RetiredCopy>,
 }
 
 impl Run<'_> {
@@ -110,7 +114,7 @@ impl Run<'_> {
         Ok((sessions, plans))
     }
 
-    async fn print_plan(&self, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
+    async fn print_plan(&mut self, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
         let steps = if self.args.run.is_some() { "run the command, reboot" } else { "reboot" };
 
         print_status!("\nPlan:");
@@ -126,6 +130,7 @@ impl Run<'_> {
             for line in switch.lines.iter().chain(&plan::interruptions(&evacuation, &switch.services)) {
                 print_status!("    {}", sanitize(line));
             }
+            self.deletions.extend(switch.deletions);
         }
         print_status!("  Finally, spread the replicas of stateless services.");
         print_status!("Tasks and volumes that move to a later host move again when it reboots.");
@@ -181,7 +186,11 @@ impl Run<'_> {
         maintenance::await_evacuation(self.client, node, self.args.timeout).await?;
 
         self.hold_window(node).await?;
-        self.limited("switch the volumes over", volumes::switch_over(self.client, node.id())).await?;
+        self.limited(
+            "switch the volumes over",
+            volumes::switch_over(self.client, node.id(), &self.deletions),
+        )
+        .await?;
         self.await_health(session, node).await?;
 
         if let Some(command) = &self.args.run {

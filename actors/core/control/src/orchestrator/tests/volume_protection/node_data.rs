@@ -146,3 +146,23 @@ fn overdue_replica_is_pending_only_while_a_node_can_take_it() {
     (2..=3).for_each(|node| world.availability(n(node), Availability::Drain));
     assert!(pending_replicas(&world.state, world.now).is_empty());
 }
+
+#[test]
+fn replaced_copy_is_a_loss_only_while_its_volume_is_unavailable() {
+    let mut world = protected(&[]);
+    world.report_copy(n(2), "data.replaced-20260102-030405", FoundCopy::Unstamped);
+    assert!(matches!(rescues(&world, &[2])[..], [Rescue::Optional(_)]));
+
+    world.node_state(n(1), NodeState::Down);
+    assert!(matches!(rescues(&world, &[2])[..], [Rescue::Impossible(_)]));
+}
+
+#[test]
+fn replica_can_be_promoted_after_its_source_was_removed() {
+    let mut world = protected(&REPLICATED);
+    world.node_state(n(1), NodeState::Down);
+    world.write(Write::NodeRemove(n(1)));
+    world.settle();
+
+    assert_eq!(promotion(&world.state, "data", None, false).unwrap().node.id, n(2));
+}
