@@ -54,6 +54,8 @@ pub(super) struct Facts {
     pub(super) is_command_running: bool,
     /// Why systemd has rejected a reboot.
     pub(super) reboot_error: String,
+    /// The directory in which an uninstallation has left the replicas of earlier nodes.
+    pub(super) kept_replicas: String,
 }
 
 impl Facts {
@@ -90,6 +92,7 @@ impl Facts {
             recorded_boot: text("recorded_boot"),
             is_command_running: values.contains_key("command_running"),
             reboot_error: text("reboot_error"),
+            kept_replicas: text("kept_replicas"),
             // The most severe finding of a check is its first one.
             has_leader: findings.find(|it| it.check == "cluster").is_some_and(|it| it.status != "error"),
         }

@@ -8,6 +8,7 @@ connection=${1:-}
 programs=/usr/lib/shoal
 api_timeout=10
 reboot_record=/var/lib/shoal-reboot
+uninstaller=/var/lib/shoal-uninstall
 command_lock=/run/shoal-reboot.lock
 command_log=/var/log/shoal-reboot.log
 
@@ -202,26 +203,45 @@ remove_package() {
   elif rpm --query shoal >/dev/null 2>&1; then
     quietly rpm --erase shoal
     rm -rf /var/lib/shoal /etc/shoal
-  else
+  elif [ -e "$programs/shoal" ]; then
     echo 'Shoal was not installed from a package' >&2
     return 1
   fi
 }
 
+# The argument is a script that calls `uninstall`.
+save_uninstaller() {
+  (umask 077 && printf %s "$1" >"$uninstaller")
+}
+
+# The argument is the ID of the removed node, which may have left already.
+leave_cluster() {
+  info=$(json info | tr -d ' ')
+  case $info in
+    *'"LocalNodeState":"inactive"'*) return ;;
+    *"\"$1\""*) ;;
+    *'"LocalNodeState":"active"'*) fail "the host has become another node" ;;
+    '') [ -e /var/lib/shoal/node.bin ] || return 0 ;;
+  esac
+
+  api_timeout=180
+  quietly api swarm leave --force
+}
+
 # Arguments: the ID and the advertised address of the removed node. This is one call that prints
-# nothing, so that it finishes even if the connection is lost.
+# nothing before its end, so that it finishes even if the connection is lost. It can be repeated.
 uninstall() {
   root=$(engine '{{.DockerRootDir}}')
   replicas=${root:?the engine does not respond}/shoal-replicas
 
-  api_timeout=180
-  quietly api swarm leave --force
+  leave_cluster "$1"
   close_firewall "$2"
   remove_package
 
   # The replicas of an earlier node on this host can be the last copies of their volumes.
   rm -rf "${replicas:?}/${1:?}"
-  rmdir "$replicas" 2>/dev/null || true
+  rm -f "$uninstaller"
+  [ ! -d "$replicas" ] || rmdir "$replicas" 2>/dev/null || fact kept_replicas "$replicas"
 }
 
 grant_access() {

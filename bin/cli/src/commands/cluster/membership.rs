@@ -115,11 +115,12 @@ pub(super) fn sort_for_demotion(leaving: &mut [Node]) {
 }
 
 /// Checks that a node is clearly live or dead. Recovering the volumes of one that is about to return
-/// would discard writes.
+/// would discard writes. A ready node can have the window of an interrupted removal.
 pub(super) fn check_settled(node: &Node) -> Checked<()> {
     let state = match node.maintenance_until() {
+        _ if is_ready(node) => return Ok(()),
         Some(_) => "in maintenance",
-        None if is_ready(node) || is_down(node) => return Ok(()),
+        None if is_down(node) => return Ok(()),
         None => node.state(),
     };
     Err(sanitize(&format!("node {} is {state}: wait until that has ended, or pass --force", node.hostname())))

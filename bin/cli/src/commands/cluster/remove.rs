@@ -3,14 +3,17 @@
 //! Each phase handles all nodes before the next one starts. The nodes therefore stay in the cluster
 //! until the slow phases are over, and an interrupted command can be repeated.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use shoal_api_types::{Node, Service, SystemInfo};
 use shoal_model::labels::SSH_LABEL;
 
 use super::facts::Facts;
-use super::membership::{self, is_manager, is_ready};
+use super::maintenance;
+use super::membership::{self, is_down, is_manager, is_ready};
 use super::plan::{self, Checked};
-use super::session::{Session, accept, inspect, resumable, wait};
+use super::session::{Session, accept, inspect, resumable, script, wait};
 use super::volumes::{self, RemovalPlan};
 use crate::args::{BackupCommand, CaArgs, ConvergeArgs, NodeRemove, RemovalArgs};
 use crate::client::{Client, encode};
@@ -19,6 +22,11 @@ use crate::error::{CliError, Outcome};
 use crate::objects::{change_node, find_node, get_list};
 use crate::output::{self, sanitize};
 use crate::spec::json::put;
+
+/// Time in which the stateless tasks of a node have to move.
+const EVACUATION_TIMEOUT: Duration = Duration::from_mins(15);
+/// The command that runs the script which `save_uninstaller` in `host.sh` has written.
+const FINISH_UNINSTALL: &str = "sudo sh /var/lib/shoal-uninstall";
 
 pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     client.follow_managers();
@@ -54,7 +62,7 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
 
 async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
     // Nothing may keep a compromised node in the cluster, and older managers cannot list the data.
-    match volumes::losses(client, &ids(leaving)).await {
+    match volumes::losses(client, &ids(leaving), &RemovalPlan::default()).await {
         Ok(losses) => report_losses(&losses),
         Err(error) => print_status!("warning: failed to list the data that is lost: {error}"),
     }
@@ -91,7 +99,9 @@ pub(super) struct Removal<'a> {
     logins: Vec<(&'a Node, Session)>,
     /// Whether tasks or data move. Otherwise only the entries of dead nodes are deleted.
     affects_services: bool,
-    data: RemovalPlan,
+    is_forced: bool,
+    /// `None` if the managers are too old to list the data.
+    data: Option<RemovalPlan>,
     pub(super) lines: Vec<String>,
 }
 
@@ -108,36 +118,32 @@ impl<'a> Removal<'a> {
             leaving.iter().try_for_each(membership::check_settled).map_err(refused)?;
         }
 
-        let data = volumes::plan_removal(client, &ids(leaving), mode != Mode::Remove).await;
-        let data = data.map_err(|error| {
-            refused(format!("failed to check the data: {error}; `shoal node rm --force` skips this check"))
-        })?;
-        if !is_forced && !data.losses.is_empty() {
-            let remedy = match mode {
-                Mode::Remove => "--force gives it up, and also moves no other volume",
-                Mode::Replace | Mode::ReplaceByForce => "--force gives it up",
-            };
-            return Err(refused(format!(
-                "{}\nSave or delete this data first. {remedy}.",
-                describe_losses(&data.losses)
-            )));
+        if leaving.iter().any(is_ready) {
+            check_no_maintenance(client, leaving).await.map_err(refused)?;
         }
 
+        let data = plan_data(client, leaving, mode).await?;
         let logins = if is_forced || args.keep_installed { Vec::new() } else { log_in(leaving).await? };
         warn_of_stranded(client, leaving).await?;
 
-        let affects_services = leaving.iter().any(is_ready) || !data.lines.is_empty();
+        let mut lines: Vec<String> = data.iter().flat_map(|it| &it.lines).cloned().collect();
+        let affects_services = leaving.iter().any(is_ready) || !lines.is_empty();
         let has_login = |node: &Node| logins.iter().any(|(it, _)| it.id() == node.id());
-        let mut lines = data.lines.clone();
-        lines.extend(data.losses.iter().map(|loss| format!("lose {loss}")));
+        lines.extend(data.iter().flat_map(|it| &it.losses).map(|loss| format!("lose {loss}")));
         lines.extend(leaving.iter().map(|node| describe(node, has_login(node))));
         lines.extend(args.rotate_keys.then(|| "rotate the backup key and the root CA".to_owned()));
 
-        Ok(Self { leaving, logins, affects_services, data, lines })
+        Ok(Self { leaving, logins, affects_services, is_forced, data, lines })
     }
 
     pub(super) async fn execute(&self, client: &Client) -> Outcome {
-        Box::pin(self.vacate(client)).await.map_err(resumable)?;
+        if let Some(data) = &self.data {
+            Box::pin(self.vacate(client, data)).await.map_err(resumable)?;
+        }
+        for (node, session) in &self.logins {
+            save_uninstaller(node, session).await.map_err(resumable)?;
+        }
+
         Box::pin(expel(client, self.leaving)).await.map_err(resumable)?;
         self.uninstall().await?;
 
@@ -149,26 +155,46 @@ impl<'a> Removal<'a> {
         Ok(())
     }
 
-    async fn vacate(&self, client: &Client) -> Outcome {
+    async fn vacate(&self, client: &Client, data: &RemovalPlan) -> Outcome {
         // Volumes go first, because a drained node could not restart the tasks of a failed move.
         let ids = ids(self.leaving);
-        Box::pin(volumes::evacuate(client, &ids, &self.data)).await?;
+        Box::pin(volumes::evacuate(client, &ids, data)).await?;
+        // The unpinned mounts of a task are listed only while it runs.
+        await_saved(client, &ids, data).await?;
 
-        let live = || self.leaving.iter().filter(|node| is_ready(node));
-        for node in live() {
-            change_node(client, node.id(), |spec| put(spec, "Availability", "drain")).await?;
-        }
-        for node in live() {
+        for node in self.leaving.iter().filter(|node| is_ready(node)) {
+            let drained = Box::pin(self.start_drain(client, node)).await;
+            drained.and(maintenance::end(client, node).await)?;
             Box::pin(drain::watch(client, node.id(), &name(node), &ConvergeArgs::default())).await?;
         }
 
-        // Data can have arrived since the plan, and a new manager needs time to copy the images.
-        let check = async || match volumes::losses(client, &ids).await {
-            Ok(losses) if losses.len() <= self.data.losses.len() => Ok(losses),
-            Ok(losses) => Err(describe_losses(&losses)),
-            Err(error) => Err(error.to_string()),
-        };
-        report_losses(&wait(check).await.map_err(CliError::Failed)?);
+        // The replicas on a drained node protect their volumes until the new ones are complete.
+        if !self.is_forced && self.leaving.iter().any(is_ready) {
+            Box::pin(volumes::await_replicas(client)).await?;
+        }
+
+        await_saved(client, &ids, data).await?;
+        report_losses(&data.losses);
+        Ok(())
+    }
+
+    /// A drain stops a task before it starts the next, so a maintenance window first moves all it can.
+    async fn start_drain(&self, client: &Client, node: &Node) -> Outcome {
+        if !maintenance::preview(client, node).await?.moving.is_empty() {
+            match maintenance::begin(client, node, EVACUATION_TIMEOUT).await {
+                Ok(()) => {
+                    maintenance::await_evacuation(client, node, EVACUATION_TIMEOUT).await?;
+                }
+                Err(error) if error.is_temporary() => return Err(error),
+                // A cluster with older nodes has no windows.
+                Err(error) => {
+                    check_no_maintenance(client, self.leaving).await?;
+                    print_status!("warning: tasks stop before their replacements start: {error}");
+                }
+            }
+        }
+
+        change_node(client, node.id(), |spec| put(spec, "Availability", "drain")).await?;
         Ok(())
     }
 
@@ -181,19 +207,85 @@ impl<'a> Removal<'a> {
         }
 
         Err(CliError::Failed(format!(
-            "{}\nThe cluster has removed the node. On its host, run `shoal cluster leave --force`, purge the \
-             package, and delete shoal-replicas in Docker's data directory.",
+            "{}\nThe cluster has removed the node. Fix the cause, and run `{FINISH_UNINSTALL}` on its host.",
             errors.join("\n")
         )))
     }
 }
 
-async fn uninstall(node: &Node, session: &Session) -> Outcome {
+/// Returns `None` for dead nodes of older managers, whose removal touches no data.
+async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<Option<RemovalPlan>> {
+    let only_forgets = mode == Mode::Remove && leaving.iter().all(is_down);
+    let data = match volumes::plan_removal(client, &ids(leaving), mode != Mode::Remove).await {
+        Ok(data) => data,
+        Err(CliError::Client(error)) if error.is_not_found() && only_forgets => {
+            print_status!("warning: managers before 0.4 cannot list a node's data, so none is recovered");
+            return Ok(None);
+        }
+        Err(error) => {
+            return Err(refused(format!(
+                "failed to check the data: {error}; `shoal node rm --force` skips this check"
+            )));
+        }
+    };
+
+    if data.losses.is_empty() || mode == Mode::ReplaceByForce {
+        return Ok(Some(data));
+    }
+
+    let remedy = match mode {
+        Mode::Remove => "--force gives it up, and also moves no other volume",
+        Mode::Replace | Mode::ReplaceByForce => "--force gives it up",
+    };
+    Err(refused(format!("{}\nSave or delete this data first. {remedy}.", describe_losses(&data.losses))))
+}
+
+/// Data can have arrived since the plan, and a new manager needs time to copy the images.
+async fn await_saved(client: &Client, ids: &[String], confirmed: &RemovalPlan) -> Outcome {
+    let check = async || match volumes::losses(client, ids, confirmed).await {
+        Ok(losses) if losses.is_empty() => Ok(()),
+        Ok(losses) => Err(describe_losses(&losses)),
+        Err(error) => Err(error.to_string()),
+    };
+    Box::pin(wait(check)).await.map_err(CliError::Failed)
+}
+
+/// A remaining node in maintenance is about to go down, so the quorum and the tasks cannot rely on it.
+async fn check_no_maintenance(client: &Client, leaving: &[Node]) -> Outcome {
+    let nodes: Vec<Node> = get_list(client, "/nodes").await?;
+    let mut staying = nodes.iter().filter(|node| leaving.iter().all(|it| it.id() != node.id()));
+
+    let Some(node) = staying.find(|node| node.maintenance_until().is_some()) else { return Ok(()) };
+    Err(CliError::Failed(format!("node {} is in maintenance: wait until that has ended", name(node))))
+}
+
+/// Leaves the last step on the host, because a repeated command cannot find a node that is removed.
+async fn save_uninstaller(node: &Node, session: &Session) -> Outcome {
     // The ID becomes part of a path that is deleted.
     if !node.id().chars().all(|c| c.is_ascii_alphanumeric()) {
         return Err(session.failed("uninstall Shoal", "the node has an invalid ID"));
     }
-    session.change("uninstall Shoal", &["uninstall", node.id(), node.addr()]).await.map(drop)
+
+    let uninstaller = script(&["uninstall", node.id(), node.addr()]);
+    session.change("prepare to uninstall Shoal", &["save_uninstaller", uninstaller.as_str()]).await?;
+    print_status!(
+        "{}: if this command stops after the removal, run `{FINISH_UNINSTALL}` there",
+        session.host
+    );
+    Ok(())
+}
+
+async fn uninstall(node: &Node, session: &Session) -> Outcome {
+    let facts = session.change("uninstall Shoal", &["uninstall", node.id(), node.addr()]).await?;
+
+    if !facts.kept_replicas.is_empty() {
+        print_status!(
+            "warning: {} keeps the replicas of an earlier node in {}: delete them unless you need their data",
+            session.host,
+            sanitize(&facts.kept_replicas)
+        );
+    }
+    Ok(())
 }
 
 fn describe(node: &Node, has_login: bool) -> String {
@@ -355,4 +447,51 @@ fn ids(nodes: &[Node]) -> Vec<String> {
 
 pub(super) fn name(node: &Node) -> String {
     sanitize(node.hostname())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use serde_json::{Value, json};
+    use tokio::process::Command;
+
+    use super::Duration;
+    use crate::command_tests::run;
+    use crate::process;
+
+    /// Responds like a manager that lacks Shoal's routes, and whose worker `w` is in `state`.
+    fn respond(path: &str, state: &str) -> Option<Value> {
+        let worker = json!({"ID": "w", "Spec": {"Role": "worker"}, "Status": {"State": state}});
+        match path {
+            "/nodes" => Some(json!([{"ID": "m", "Spec": {"Role": "manager"}}, worker])),
+            "/nodes/w" => Some(worker),
+            "/info" => Some(json!({})),
+            "/services" => Some(json!([])),
+            _ => None,
+        }
+    }
+
+    #[tokio::test]
+    async fn older_managers_remove_only_a_dead_node_unchecked() {
+        run("node rm w", |path, _| respond(path, "down")).await.0.unwrap();
+
+        let (outcome, _) = run("node rm --yes w", |path, _| respond(path, "ready")).await;
+        assert!(outcome.unwrap_err().to_string().contains("failed to check the data"));
+    }
+
+    #[tokio::test]
+    async fn repeated_uninstallation_makes_only_the_removed_node_leave() {
+        for (id, state, expected) in
+            [("old", "active", Some("left")), ("", "inactive", Some("")), ("new", "active", None)]
+        {
+            let info = json!({"NodeID": id, "LocalNodeState": state});
+            let script = format!(
+                "{}\njson() {{ echo '{info}'; }}\nquietly() {{ printf left; }}\nleave_cluster old\n",
+                include_str!("host.sh")
+            );
+
+            let output =
+                process::run(&mut Command::new("sh"), script.as_bytes(), 1024, Duration::from_secs(60)).await;
+            assert_eq!(output.ok().as_deref(), expected.map(str::as_bytes), "{info}");
+        }
+    }
 }

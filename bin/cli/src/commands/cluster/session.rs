@@ -102,7 +102,7 @@ impl Session {
 
     /// Calls a function with arguments, which appear on no command line.
     pub(super) async fn call(&self, call: &[&str], limit: Duration) -> Checked<Facts> {
-        let script = format!("{SCRIPT}\n{} </dev/null\n", quote(call));
+        let script = script(call);
         let output = self.run(r#"sh -s -- "$SSH_CONNECTION""#, script.as_bytes(), limit).await?;
         Ok(Facts::parse(&String::from_utf8_lossy(&output)))
     }
@@ -117,6 +117,11 @@ impl Session {
     pub(super) fn failed(&self, what: impl Display, cause: &str) -> CliError {
         CliError::Failed(format!("{}: failed to {what}: {cause}", self.host))
     }
+}
+
+/// Returns a shell script that calls one function of `host.sh`.
+pub(super) fn script(call: &[&str]) -> String {
+    format!("{SCRIPT}\n{} </dev/null\n", quote(call))
 }
 
 /// Joins words into a line for a POSIX shell.

@@ -41,6 +41,8 @@ pub(super) struct RemovalPlan {
     pub(super) losses: Vec<String>,
     /// The volumes for which `lines` announce lost writes.
     recovered: BTreeSet<String>,
+    /// The node ID and the name of each loss.
+    abandoned: BTreeSet<(String, String)>,
 }
 
 impl RemovalPlan {
@@ -51,13 +53,20 @@ impl RemovalPlan {
                 "switch" | "move" | "promote" | "restore" | "wait" | "warn" => plan.lines.push(line(data)),
                 "add-node" if is_replaced && data.loses_writes => plan.lines.push(line(data)),
                 "add-node" if is_replaced => plan.lines.push(format!("{}: move to the new node", data.name)),
-                _ => plan.losses.push(line(data)),
+                _ => {
+                    plan.losses.push(line(data));
+                    plan.abandoned.insert((data.node_id.clone(), data.name.clone()));
+                }
             }
             if data.loses_writes {
                 plan.recovered.extend(data.volumes.iter().cloned());
             }
         }
         plan
+    }
+
+    fn abandons(&self, data: &NodeData) -> bool {
+        self.abandoned.contains(&(data.node_id.clone(), data.name.clone()))
     }
 
     /// A node can fail after the confirmation, which then does not cover its lost writes.
@@ -165,14 +174,25 @@ pub(super) async fn evacuate(client: &Client, nodes: &[String], confirmed: &Remo
     Box::pin(save_all(client, nodes, |data| confirmed.covers(data))).await
 }
 
-/// Describes the data that is lost if the nodes leave now.
-pub(super) async fn losses(client: &Client, nodes: &[String]) -> Outcome<Vec<String>> {
-    let describe = |data: &NodeData| match data.action.as_str() {
-        "warn" => None,
-        _ if data.target_id.is_some() => Some(format!("{}: to save it, {}", data.name, data.message)),
-        _ => Some(line(data)),
+/// Describes the data that is lost if the nodes leave now, except for the confirmed losses.
+pub(super) async fn losses(
+    client: &Client,
+    nodes: &[String],
+    confirmed: &RemovalPlan,
+) -> Outcome<Vec<String>> {
+    let all = list(client, nodes).await?;
+    Ok(all.iter().filter(|data| data.action != "warn" && !confirmed.abandons(data)).map(loss).collect())
+}
+
+/// The remedies also work after the node has been removed.
+fn loss(data: &NodeData) -> String {
+    let remedy = match (data.action.as_str(), data.volumes.first()) {
+        ("switch" | "promote", Some(volume)) => format!("its replica, run `shoal volume failover {volume}`"),
+        ("restore", Some(volume)) => format!("its backup, run `shoal volume restore {volume} --replace`"),
+        ("move", _) => return format!("{}: it has not been moved", data.name),
+        _ => return line(data),
     };
-    Ok(list(client, nodes).await?.iter().filter_map(describe).collect())
+    format!("{}: to continue from {remedy}", data.name)
 }
 
 async fn list(client: &Client, nodes: &[String]) -> Outcome<Vec<NodeData>> {
@@ -270,6 +290,25 @@ mod tests {
 
     fn data(action: &str, loses_writes: bool) -> NodeData {
         NodeData { volumes: vec!["data".into()], action: action.into(), loses_writes, ..NodeData::default() }
+    }
+
+    #[test]
+    fn confirmed_loss_covers_no_other_data() {
+        let lost = |name: &str, node: &str| NodeData {
+            name: name.into(),
+            node_id: node.into(),
+            ..data("lose", false)
+        };
+        let plan = RemovalPlan::new(&[lost("a", "n1")], true);
+
+        let found = [lost("a", "n1"), lost("b", "n1"), lost("a", "n2")];
+        assert_eq!(found.map(|it| plan.abandons(&it)), [true, false, false]);
+    }
+
+    #[test]
+    fn loss_names_the_command_that_recovers_it() {
+        assert!(loss(&data("promote", true)).contains("`shoal volume failover data`"));
+        assert!(loss(&data("restore", true)).contains("`shoal volume restore data --replace`"));
     }
 
     #[test]
