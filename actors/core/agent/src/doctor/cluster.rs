@@ -43,7 +43,7 @@ fn quorum(mut check: Check, member: &MemberFacts) -> Vec<Finding> {
         Err(error) => {
             let restore = format!(
                 "Start or reconnect managers: a leader needs {} of {managers}. If they are lost, see \
-                 operations/quorum-recovery.md in the documentation",
+                 operations/disaster-recovery.md in the documentation",
                 managers / 2 + 1
             );
             let (cause, remedy) = match member.blocked_path {

@@ -12,7 +12,7 @@ const INTRODUCTION: &str = "\
 <!-- Generated from actors/core/model/src/problems/registry.rs. Do not edit. -->
 
 Shoal keeps one list of [problems](../operations/monitoring.md#problems). `shoal top`, `shoal doctor`,
-the dashboard, [notifications](../operations/notifications.md) and the metric `shoal_problems` all
+the dashboard, [notifications](../operations/monitoring.md#get-notified) and the metric `shoal_problems` all
 show it. This page lists the kinds of problems by the check under which `shoal doctor` shows them.
 
 A problem is shown at once, and sent to notification targets once it has lasted for the given time.
