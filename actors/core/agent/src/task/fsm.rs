@@ -257,7 +257,8 @@ pub fn with_updated_message(local: &Local, now: Timestamp) -> Option<TaskStatus>
 
 /// Error message for an unhealthy task whose health check gave no details.
 const UNHEALTHY: &str = "unhealthy container";
-const HOST_STOPPING: &str = "the host is shutting down";
+/// The error of a task that its node stops before the host goes down.
+pub const HOST_STOPPING: &str = "the host is shutting down";
 const LEASE_EXPIRED: &str = "lease expired: the node lost contact with the leader and stopped the task";
 
 pub(super) fn moved(local: &Local, now: Timestamp, state: TaskState) -> TaskStatus {

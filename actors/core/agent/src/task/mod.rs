@@ -16,7 +16,7 @@ pub use controller::{
     CleanupOutcome, Controller, ControllerError, ExitStatus, LocalContainer, Progress, RunState,
 };
 pub use engine_health::{EngineHealth, EngineMonitor, EngineProbe, Outage};
-pub use fsm::{Action, Next, awaits_start, interrupts, step, with_updated_message};
+pub use fsm::{Action, HOST_STOPPING, Next, awaits_start, interrupts, step, with_updated_message};
 pub use inputs::{Input, InputError, InputRequest, input};
 pub use lease::Lease;
 pub use local::{Container, Health, Local, Outcome, RETRY_DELAY_MAX, retry_delay};

@@ -7,6 +7,7 @@ use shoal_model::{Service, Slot, Task, TaskState};
 use shoal_state::store::State;
 
 use super::global::exclusion_reason;
+use super::maintenance::own_history;
 use super::outdated::has_outdated_spec;
 use super::restart::{Restart, exited_on_its_own, restart};
 use super::slot::{SlotTasks, slots_of};
@@ -65,7 +66,9 @@ impl<'a> Convergence<'a> {
 
         if runs(task) {
             self.running.push(task);
-        } else if !exited_on_its_own(task) || restart(service, &slot.tasks, task) != Restart::Never {
+        } else if !exited_on_its_own(task)
+            || restart(service, &own_history(state, slot), task) != Restart::Never
+        {
             self.waiting.push(task);
         } else if task.status.state == TaskState::Complete {
             self.finished += 1;

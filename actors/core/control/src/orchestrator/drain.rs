@@ -5,6 +5,7 @@ use std::sync::Arc;
 use shoal_model::{Availability, Service, Task, TaskState, UpdateOrder};
 use shoal_state::store::State;
 
+use super::maintenance::own_history;
 use super::pass::{ReconcilePass, ReplaceOptions};
 use super::reason::StopReason;
 use super::restart::{Restart, restart};
@@ -45,7 +46,7 @@ fn budget(state: &State, service: &Service) -> u64 {
         return u64::MAX;
     }
     let starting = slots_of(state, service.id).into_values().filter(|slot| {
-        slot.tasks.iter().any(|task| is_evicted_by_drain(state, task)) && is_starting(service, slot)
+        slot.tasks.iter().any(|task| is_evicted_by_drain(state, task)) && is_starting(state, service, slot)
     });
     parallelism.saturating_sub(starting.count() as u64)
 }
@@ -62,10 +63,10 @@ pub(super) fn is_evicted_by_drain(state: &State, task: &Task) -> bool {
 
 /// Returns whether the slot's replacement is still starting. An unschedulable task does not count,
 /// so a drain finishes even without capacity, as in Swarm.
-fn is_starting(service: &Service, slot: &SlotTasks<'_>) -> bool {
+fn is_starting(state: &State, service: &Service, slot: &SlotTasks<'_>) -> bool {
     slot.holders().any(|task| match task.status.state {
         TaskState::Pending if task.desired == TaskState::Running => task.status.error.is_empty(),
-        state if state.is_terminal() => restart(service, &slot.tasks, task) != Restart::Never,
+        ended if ended.is_terminal() => restart(service, &own_history(state, slot), task) != Restart::Never,
         _ => !task.is_running_healthy(),
     })
 }

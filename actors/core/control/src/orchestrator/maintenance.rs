@@ -2,13 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 
+use shoal_agent::task::HOST_STOPPING;
 use shoal_model::{AuditRecord, Node, NodeId, ObjectId, Service, Task, Timestamp};
 use shoal_state::plan::{Plan, Step};
 use shoal_state::store::{Expect, State, Write};
 
 use super::mobility::{Obstacle, destination, may_overlap, node_of, obstacle};
+use super::reason::NodeReason;
+use super::slot::SlotTasks;
 use crate::scheduler::{NodeVerdict, Scheduler};
+
+/// The age from which a task is believed to have stopped with its host. It limits how often a worker
+/// can have a task replaced without a restart delay.
+const SHUTDOWN_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// How a task leaves a node in maintenance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,16 +99,29 @@ fn departure(
 
 /// Returns whether the maintenance of its node is taken to have ended a task or made it unhealthy.
 ///
-/// The task must be older than the window or than the node's last change of state, so a task that
-/// keeps exiting is still subject to its restart policy.
+/// Unless it has stopped with its host, the task must be older than the window or than the node's
+/// last change of state, so a task that keeps exiting is still subject to its restart policy.
 pub(super) fn is_interrupted(state: &State, task: &Task) -> bool {
     let is_ending = task.status.state.is_terminal() || task.is_unhealthy();
     let Some(node) = node_of(state, task).filter(|_| is_ending) else { return false };
 
+    let (created_at, ended_at) = (task.meta.created_at, task.meta.updated_at);
+    let is_shutdown =
+        task.status.error.starts_with(HOST_STOPPING) && ended_at >= created_at.plus(SHUTDOWN_AGE_MIN);
     node.maintenance.is_some_and(|window| {
-        task.meta.updated_at >= window.started_at
-            && task.meta.created_at < window.started_at.max(node.status.since)
+        ended_at >= window.started_at
+            && (is_shutdown || created_at < window.started_at.max(node.status.since))
     })
+}
+
+pub(super) fn was_stopped_for_maintenance(state: &State, task: &Task) -> bool {
+    let record = state.stop_record(task.id).filter(|record| !record.is_routine);
+    record.is_some_and(|record| record.reason.ends_with(&NodeReason::Maintenance.to_string()))
+}
+
+/// Returns the slot's tasks whose exits can count as restart attempts.
+pub(super) fn own_history<'a>(state: &State, slot: &SlotTasks<'a>) -> Vec<&'a Arc<Task>> {
+    slot.tasks.iter().copied().filter(|task| !was_stopped_for_maintenance(state, task)).collect()
 }
 
 /// Ends the node's window at its deadline, because the client that has started it may be gone.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use shoal_faults::{Bug, is_injected};
-use shoal_model::{RestartCondition, Service, Task, TaskState};
+use shoal_model::{Service, Task, TaskState};
 
 use super::drain;
-use super::maintenance::is_interrupted;
+use super::maintenance::{is_interrupted, own_history};
 use super::mobility::node_of;
 use super::node_impact::{NodeImpact, blocks_update, node_impact};
 use super::outdated::outdated;
@@ -69,7 +69,6 @@ fn classify_tasks<'a>(
         }
         if task.status.state.is_terminal()
             && is_interrupted(pass.state, task)
-            && service.spec.task.restart.condition != RestartCondition::None
             && let Some(node) = node_of(pass.state, task)
         {
             let why = StopReason::Node(node.name().to_owned(), NodeReason::Maintenance);
@@ -185,7 +184,7 @@ pub(super) fn settle<'a>(
                 &why,
             );
         }
-        Some((task, _)) => match restart(service, &own_history(pass, slot), task) {
+        Some((task, _)) => match restart(service, &own_history(pass.state, slot), task) {
             Restart::Retry(attempt) => {
                 progress.replaced = true;
                 let why = StopReason::of_ended(task);
@@ -198,13 +197,6 @@ pub(super) fn settle<'a>(
         },
     }
     Some(progress)
-}
-
-/// Returns the slot's tasks without those that the cluster has ended, as for maintenance. Their
-/// exits are not restart attempts.
-fn own_history<'a>(pass: &ReconcilePass<'_>, slot: &SlotTasks<'a>) -> Vec<&'a Arc<Task>> {
-    let tasks = slot.tasks.iter().copied();
-    tasks.filter(|task| pass.state.stop_record(task.id).is_none_or(|record| record.is_routine)).collect()
 }
 
 /// Creates the replacement of a task that is leaving its node, if the drain's parallelism allows.

@@ -11,6 +11,7 @@ use shoal_model::{NodeState, Service, Slot, Task, TaskState};
 use shoal_state::store::{State, Write};
 
 use super::drain::is_evicted_by_drain;
+use super::maintenance::was_stopped_for_maintenance;
 use super::pass::{ReconcilePass, StopWait};
 use super::reason::StopReason;
 use super::restart::is_attempt;
@@ -135,7 +136,9 @@ fn trim(
         if policy.window.is_zero() { 0 } else { policy.max_attempts.min(COUNTED_PER_SLOT_MAX) };
     let mut kept = 0;
     for task in ended.iter().rev() {
-        let counts = attempts > 0 && newest.is_some_and(|newest| is_attempt(service, task, newest));
+        let counts = attempts > 0
+            && !was_stopped_for_maintenance(pass.state, task)
+            && newest.is_some_and(|newest| is_attempt(service, task, newest));
         if counts {
             attempts -= 1;
         }

@@ -1,5 +1,6 @@
 //! Tests of maintenance windows.
 
+use shoal_agent::task::HOST_STOPPING;
 use shoal_model::{Maintenance, MountKind};
 
 use super::*;
@@ -137,4 +138,39 @@ fn writer_is_replaced_only_after_the_window_expires() {
     world.settle();
     assert!(!world.state.node(node).unwrap().in_maintenance());
     assert_ne!(world.live_in(1).node_id, Some(node));
+}
+
+#[test]
+fn task_without_restarts_survives_an_engine_restart_and_the_reboot() {
+    let mut task = writer();
+    task.restart.condition = RestartCondition::None;
+    let (mut world, node) = running(1, task);
+    begin(&mut world, node);
+
+    for (error, live) in [("engine restart", 1), (HOST_STOPPING, 1), ("own failure", 0)] {
+        world.pass(Duration::from_secs(5));
+        let task = world.live_in(1);
+        let status = TaskStatus { state: TaskState::Failed, error: error.into(), ..task.status.clone() };
+        world.write(Write::TaskStatus(task.id, status));
+        world.act();
+
+        assert_eq!(world.live().len(), live, "{error}");
+    }
+}
+
+#[test]
+fn failure_during_another_stop_still_uses_an_attempt() {
+    let mut task = spec("a");
+    task.restart.max_attempts = 1;
+    let (mut world, node) = running(1, task);
+    let first = world.live_in(1).id;
+
+    world.availability(node, Availability::Drain);
+    world.orchestrate();
+    world.report(first, TaskState::Failed);
+    world.settle();
+    exit(&mut world, TaskState::Failed);
+    world.settle();
+
+    assert!(world.live().is_empty());
 }
