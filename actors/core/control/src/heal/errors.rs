@@ -73,6 +73,12 @@ impl NodeCounts {
         let services: BTreeMap<_, _> =
             watched(state, now).map(|(service, ..)| (service.id, service)).collect();
         self.0.retain(|(id, version), _| services.get(id).is_some_and(|it| it.task_spec_version == *version));
+
+        // A database that is down for a reboot causes errors in any revision, on all nodes.
+        if state.nodes().any(|node| node.in_maintenance()) {
+            return;
+        }
+
         for (task, at, sample) in cache.tasks(state) {
             let Some((service, node)) = services.get(&task.service_id).zip(task.node_id) else { continue };
             if is_current(at, now) && !has_outdated_spec(state, service, task) {

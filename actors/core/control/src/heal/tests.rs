@@ -382,3 +382,17 @@ fn invalid_heal_labels_are_rejected() {
         assert!(error.starts_with(label) && error.contains(log_message), "{error}");
     }
 }
+
+#[test]
+fn errors_during_maintenance_trigger_no_rollback() {
+    let labels = [("shoal.heal.errors", "2x")];
+    let mut healing = Healing::new(&labels);
+    healing.deploy_revision(&labels, "web:2");
+    let window = shoal_model::Maintenance { started_at: healing.now, until: healing.now.plus(HOUR) };
+
+    for (window, rollbacks) in [(Some(window), 0), (None, 1)] {
+        healing.write_all(vec![Write::NodeMaintenance(NODE, window)]);
+
+        assert_eq!(healing.compare((1e5, 0.0), (1e5, 1e4)).len(), rollbacks);
+    }
+}
