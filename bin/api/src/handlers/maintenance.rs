@@ -106,7 +106,10 @@ pub(crate) async fn end(context: &Context, EndMaintenance { name }: EndMaintenan
 pub(crate) async fn spread_status(context: &Context, _: GetSpread) -> Handled<SpreadStatus> {
     let services = uneven_services(context).await?;
 
-    let (moving, uneven): (Vec<_>, Vec<_>) = services.into_iter().partition(|service| service.is_spreading);
+    let (moving, mut uneven): (Vec<_>, Vec<_>) =
+        services.into_iter().partition(|service| service.is_spreading);
+    // Any other task changes the best node for a single replica, which is not a failed move.
+    uneven.retain(|service| service.spec.mode.slots() > Some(1));
     Ok(Reply::json(&SpreadStatus { moving: names(&moving), uneven: names(&uneven) }))
 }
 

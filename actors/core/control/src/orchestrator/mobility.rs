@@ -101,17 +101,32 @@ pub(super) fn destination<'a>(verdicts: &'a [NodeVerdict], task: &Task) -> Resul
     let others = || verdicts.iter().filter(|verdict| Some(verdict.node) != task.node_id);
     let eligible = others().filter(|verdict| verdict.fits());
 
-    eligible.min_by_key(|verdict| (is_failing(verdict), verdict.service_tasks)).ok_or_else(|| {
-        let closest = others().min_by_key(|verdict| verdict.rejections.len());
-        Obstacle::NoNode(closest.and_then(|it| Some(format!("{}: {}", it.name, it.rejections.first()?.why))))
-    })
+    eligible.min_by_key(|verdict| (is_failing(verdict), verdict.service_tasks, verdict.tasks)).ok_or_else(
+        || {
+            let closest = others().min_by_key(|verdict| verdict.rejections.len());
+            Obstacle::NoNode(
+                closest.and_then(|it| Some(format!("{}: {}", it.name, it.rejections.first()?.why))),
+            )
+        },
+    )
 }
 
 fn is_failing(verdict: &NodeVerdict) -> bool {
     verdict.score.as_ref().is_some_and(|score| score.is_failing)
 }
 
-pub(super) fn replicas_by_node(state: &State, service: &Service) -> BTreeMap<NodeId, u32> {
+pub(super) fn is_single(service: &Service) -> bool {
+    service.spec.mode.slots() == Some(1)
+}
+
+/// Returns the counts that spreading evens out: those of the service's replicas, or those of all
+/// tasks if it has only one.
+pub(super) fn load_by_node(state: &State, service: &Service) -> BTreeMap<NodeId, usize> {
+    if is_single(service) {
+        let live = |node: NodeId| state.tasks_of_node(node).filter(|task| task.is_live()).count();
+        return state.nodes().map(|node| (node.id, live(node.id))).collect();
+    }
+
     let mut counts = BTreeMap::new();
     for node in state.tasks_of_service(service.id).filter(|task| task.is_live()).filter_map(|it| it.node_id) {
         *counts.entry(node).or_default() += 1;
@@ -119,7 +134,7 @@ pub(super) fn replicas_by_node(state: &State, service: &Service) -> BTreeMap<Nod
     counts
 }
 
-/// Returns a task whose node has at least two more replicas than another eligible one. `verdicts`
+/// Returns a task whose node's load exceeds that of another eligible one by two or more. `verdicts`
 /// is expensive, and is called only if there is a candidate.
 pub(super) fn surplus_task<'a>(
     state: &'a State,
@@ -129,25 +144,26 @@ pub(super) fn surplus_task<'a>(
     // With spread preferences or a strategy, the scheduler does not balance the counts of nodes.
     let spec = &service.spec;
     if !may_overlap(service)
+        || is_single(service) && !starts_first(spec)
         || spec.settings().strategy().is_some()
         || !spec.task.placement.preferences.is_empty()
     {
         return None;
     }
 
-    let replicas = replicas_by_node(state, service);
+    let load = load_by_node(state, service);
     let (fullest, task) = state
         .tasks_of_service(service.id)
         .filter(|task| {
             is_movable(state, service, task) && node_of(state, task).is_some_and(Node::is_schedulable)
         })
-        .filter_map(|task| Some((*replicas.get(&task.node_id?)?, task)))
+        .filter_map(|task| Some((*load.get(&task.node_id?)?, task)))
         .filter(|(count, _)| *count >= 2)
         .max_by_key(|(count, task)| (*count, task.slot))?;
 
     let verdicts = verdicts();
     let target = destination(&verdicts, task).ok()?;
-    (!is_failing(target) && fullest >= target.service_tasks + 2).then_some(task)
+    (!is_failing(target) && fullest >= load.get(&target.node).copied().unwrap_or(0) + 2).then_some(task)
 }
 
 /// Returns whether moving a stateless replica would spread the service more evenly.

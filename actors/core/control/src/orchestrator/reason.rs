@@ -43,7 +43,7 @@ pub(crate) enum NodeReason {
     Drained,
     DrainDeadline,
     Maintenance,
-    /// The node has more replicas of the service than another one.
+    /// The node has more replicas than another one.
     Crowded,
     /// The node has fewer resources than its tasks reserve.
     LacksResources,

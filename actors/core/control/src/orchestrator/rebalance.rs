@@ -12,7 +12,7 @@ use std::time::Duration;
 use shoal_model::{AuditRecord, Node, ObjectId, Service, Slot, Task, TaskState, Timestamp};
 use shoal_state::store::{State, Write};
 
-use super::mobility::{destination, is_movable, may_overlap, node_of, replicas_by_node, surplus_task};
+use super::mobility::{destination, is_movable, is_single, load_by_node, may_overlap, node_of, surplus_task};
 use super::outdated::outdated;
 use super::pass::{ReconcilePass, ReplaceOptions};
 use super::reason::{NodeReason, StopReason};
@@ -24,6 +24,8 @@ use crate::scheduler::Scheduler;
 const COOLDOWN: Duration = Duration::from_secs(300);
 /// Time after which an evacuation that has failed, or has found no node, is tried again.
 const RETRY: Duration = Duration::from_secs(20);
+/// How often a single replica checks whether it may move.
+const TURN_INTERVAL: Duration = Duration::from_millis(500);
 /// A move is abandoned if its new task is not running within this time.
 const START_MAX: Duration = Duration::from_secs(600);
 
@@ -49,7 +51,7 @@ pub(super) fn advance(
     }
 
     pass.awaits_running = true;
-    if service.update.as_ref().is_some_and(|update| update.state.is_under_way()) {
+    if is_updating(service) {
         return None;
     }
 
@@ -92,18 +94,33 @@ fn next_to_evacuate<'a>(pass: &mut ReconcilePass<'a>, service: &Service) -> Opti
 }
 
 fn next_to_spread<'a>(pass: &mut ReconcilePass<'a>, service: &Service) -> Option<&'a Arc<Task>> {
-    let is_due =
-        service.is_spreading || service.spec.settings().rebalances() && has_cooled_down(pass, service);
+    let is_due = service.is_spreading
+        || service.spec.settings().rebalances() && !is_single(service) && has_cooled_down(pass, service);
     if !is_due {
         return None;
     }
 
     let (state, now) = (pass.state, pass.now);
+    if awaits_turn(state, service) {
+        pass.wake(now.plus(TURN_INTERVAL));
+        return None;
+    }
+
     let task = surplus_task(state, service, || Scheduler::new(state).explain(state, service, now));
     if task.is_none() {
         end_request(pass, service);
     }
     task
+}
+
+/// Single replicas move last and one after the other. Otherwise all would leave a full node.
+fn awaits_turn(state: &State, service: &Service) -> bool {
+    let mut spreading = state.services().filter(|other| other.is_spreading && !is_updating(other));
+    is_single(service) && spreading.any(|other| !is_single(other) || other.id < service.id)
+}
+
+fn is_updating(service: &Service) -> bool {
+    service.update.as_ref().is_some_and(|update| update.state.is_under_way())
 }
 
 fn end_request(pass: &mut ReconcilePass<'_>, service: &Service) {
@@ -191,8 +208,8 @@ impl<'a> Move<'a> {
             Some(_) if self.source.in_maintenance() => true,
             // Every move must improve the spread, so that spreading ends.
             Some(target) => {
-                let replicas = replicas_by_node(pass.state, service);
-                replicas.get(&target.id) < replicas.get(&self.source.id)
+                let load = load_by_node(pass.state, service);
+                load.get(&target.id) < load.get(&self.source.id)
             }
         };
         let can_run = self.new.desired == TaskState::Running && !self.new.status.state.is_terminal();

@@ -1,5 +1,7 @@
 //! Tests of rebalancing after a node returns.
 
+use shoal_model::UpdateOrder;
+
 use super::*;
 
 /// Returns the number of live tasks on each node.
@@ -121,4 +123,27 @@ fn failed_move_ends_the_request_and_keeps_the_old_tasks() {
 
     assert_eq!(world.live(), before);
     assert!(!world.state.service(S).unwrap().is_spreading);
+}
+
+#[test]
+fn request_spreads_single_replicas_only_if_they_start_first() {
+    for (order, expected) in [(UpdateOrder::StartFirst, [2, 2]), (UpdateOrder::StopFirst, [4, 0])] {
+        let mut world = World::new(2);
+        world.uses_scheduler = true;
+        world.availability(n(2), Availability::Pause);
+        let ids = [900, 901, 902, 903].map(ServiceId::from_u128);
+        for id in ids {
+            world.create(id, ServiceMode::Replicated { replicas: 1 }, spec("a"));
+            world.change(id, |spec| spec.update = Some(UpdateConfig { order, ..UpdateConfig::default() }));
+        }
+        world.settle();
+
+        world.availability(n(2), Availability::Active);
+        world.write_all(ids.map(|id| Write::ServiceSpreading(id, true)).into());
+        world.settle();
+
+        let live = |node| world.state.tasks_of_node(n(node)).filter(|task| task.is_live()).count();
+        assert_eq!([1, 2].map(live), expected);
+        assert!(world.state.services().all(|service| !service.is_spreading));
+    }
 }
