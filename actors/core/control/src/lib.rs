@@ -13,6 +13,7 @@
 //! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
 //! - [`redundancy`]: the single points of failure.
+//! - [`readiness`]: the reasons to wait before a node goes down.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`release_admission`]: admits a release of a stack as a whole.
 //! - [`previews`]: removes expired previews and their volumes.
@@ -36,6 +37,7 @@ pub mod notify;
 pub mod orchestrator;
 pub mod previews;
 pub mod problems;
+pub mod readiness;
 #[cfg(test)]
 mod recovery_tests;
 pub mod redundancy;

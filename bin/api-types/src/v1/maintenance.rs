@@ -17,13 +17,25 @@ responses! {
     pub struct Evacuation {
         /// The tasks that have yet to leave the node.
         pub moving: Vec<EvacuatedTask>,
-        /// The tasks that cannot leave the node.
+        /// The tasks and running cluster containers that cannot leave the node.
         pub staying: Vec<EvacuatedTask>,
+        /// The jobs, releases, updates, moves and backups that should end before the node goes down.
+        pub unfinished: Vec<String>,
+        /// The cluster's services that have members missing from the catalog.
+        pub unready: Vec<UnreadyService>,
+    }
+
+    /// A service whose tasks register themselves in the catalog, but are not all healthy there.
+    pub struct UnreadyService {
+        /// The service's name.
+        pub name: String,
+        /// The number of its tasks that are registered without a critical check.
+        pub ready_tasks: u64,
     }
 
     /// A task on a node that is in maintenance, or is about to be.
     pub struct EvacuatedTask {
-        /// The name of the task's service.
+        /// The name of the task's service, or of the cluster container.
         pub service: String,
         /// The task's name, such as `web.1`.
         pub task: String,

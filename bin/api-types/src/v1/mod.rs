@@ -84,7 +84,7 @@ pub use ingress::{
     ReplacedProxy, TraefikEntryPoint, TraefikImport,
 };
 pub use logs::LogRecord;
-pub use maintenance::{EvacuatedTask, Evacuation, MaintenanceRequest, SpreadStatus};
+pub use maintenance::{EvacuatedTask, Evacuation, MaintenanceRequest, SpreadStatus, UnreadyService};
 pub use managers::ManagersRequest;
 pub use node_data::{NodeData, PendingReplica, RetiredCopy};
 pub use notifications::{NotificationTarget, NotificationTargetRequest};

@@ -7,9 +7,10 @@ use shoal_api_types::Empty;
 use shoal_api_types::v1::operations::{
     BeginMaintenance, EndMaintenance, GetEvacuation, GetSpread, StartSpread,
 };
-use shoal_api_types::v1::{EvacuatedTask, Evacuation, SpreadStatus};
+use shoal_api_types::v1::{EvacuatedTask, Evacuation, SpreadStatus, UnreadyService};
 use shoal_control::orchestrator::{Evacuee, evacuation, is_uneven};
-use shoal_model::{Maintenance, Node, ObjectId, Service};
+use shoal_control::readiness::{unfinished_work, unready_services};
+use shoal_model::{ContainerState, Maintenance, Node, ObjectId, Service};
 use shoal_state::store::{Expect, State, Write};
 
 use super::nodes::resolve;
@@ -48,6 +49,19 @@ pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacua
             reason,
             interrupts,
         });
+    }
+
+    let containers = state.containers_of_node(node.id).filter(|it| it.state == ContainerState::Running);
+    response.staying.extend(containers.map(|container| EvacuatedTask {
+        service: container.name.clone(),
+        task: container.name.clone(),
+        reason: "it is a container, and returns only by its restart or rescheduling policy".to_owned(),
+        interrupts: true,
+    }));
+
+    response.unfinished = unfinished_work(&state, node.id, clock::now());
+    for (service, ready) in unready_services(&state) {
+        response.unready.push(UnreadyService { name: service.spec.name.clone(), ready_tasks: ready as u64 });
     }
     Ok(Reply::json(&response))
 }

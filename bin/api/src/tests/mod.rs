@@ -18,6 +18,7 @@ mod harness;
 mod images;
 mod locked;
 mod logs;
+mod maintenance;
 mod networks;
 mod openapi;
 mod overview;

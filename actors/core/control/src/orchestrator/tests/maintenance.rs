@@ -5,6 +5,7 @@ use shoal_model::{Maintenance, MountKind};
 
 use super::*;
 use crate::orchestrator::{Departure, Obstacle, evacuation};
+use crate::readiness::unfinished_work;
 use crate::scheduler::Scheduler;
 
 const WINDOW: Duration = Duration::from_secs(900);
@@ -173,4 +174,17 @@ fn failure_during_another_stop_still_uses_an_attempt() {
     world.settle();
 
     assert!(world.live().is_empty());
+}
+
+#[test]
+fn job_is_awaited_on_its_node_until_it_ends() {
+    let mut world = World::new(1);
+    world.create(S, ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 }, spec("a"));
+    world.settle();
+    assert_eq!(unfinished_work(&world.state, n(1), world.now), ["job s900"]);
+    assert!(unfinished_work(&world.state, n(2), world.now).is_empty());
+
+    let task = world.live()[0].id;
+    world.report(task, TaskState::Complete);
+    assert!(unfinished_work(&world.state, n(1), world.now).is_empty());
 }

@@ -15,6 +15,7 @@ use shoal_state::storage::{PinRequest, Replacement, ReplicaUse, data_fault, pin}
 
 use super::with_scheduler::*;
 use super::*;
+use crate::readiness::unfinished_work;
 use crate::volume_moves::{MoveRequest, plan_moves};
 use crate::volume_protection::{
     BackupPlan, Circumstances, Job, REPLACE_DELAY, Snapshot, SourceDigests, Writer, backup_standbys,
@@ -672,4 +673,29 @@ fn loss_of_a_node_names_the_newest_remaining_copy() {
     world.wait(seconds(30));
     assert!(loss(&world, &[1]).contains("last 30 s") && loss(&world, &[1]).contains("automatically"));
     assert!(loss(&world, &[1, 2]).contains("all data") && loss(&world, &[2]).is_empty());
+}
+
+#[test]
+fn due_backup_is_awaited_on_its_source_and_standby() {
+    let mut world = backed_up(seconds(3600));
+    assert!(unfinished_work(&world.state, n(1), world.now).is_empty());
+
+    world.write(Work::Backup("data".into()).write(WorkChange::Requested));
+    assert_eq!([1, 2, 3].map(|node| unfinished_work(&world.state, n(node), world.now).len()), [1, 1, 0]);
+}
+
+#[test]
+fn replica_is_promoted_only_after_the_maintenance_of_its_source() {
+    let mut world = protected(&AUTOMATIC);
+    let window = shoal_model::Maintenance { started_at: world.now, until: world.now.plus(seconds(900)) };
+    world.write(Write::NodeMaintenance(n(1), Some(window)));
+
+    world.node_state(n(1), NodeState::Down);
+    world.wait(seconds(40));
+    world.run_jobs();
+    assert_eq!(world.home(), 1);
+
+    world.write(Write::NodeMaintenance(n(1), None));
+    world.run_jobs();
+    assert_eq!(world.home(), 2);
 }

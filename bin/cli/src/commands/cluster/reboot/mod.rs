@@ -9,7 +9,7 @@ mod tests;
 
 use std::time::Duration;
 
-use shoal_api_types::v1::RetiredCopy;
+use shoal_api_types::v1::{Evacuation, RetiredCopy};
 use shoal_api_types::{Node, Swarm};
 use shoal_model::labels::MIN_VERSION;
 use shoal_model::units::format_duration;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use self::plan::{Reboot, has_window};
 use super::facts::Facts;
-use super::plan::{Checked, ssh_host};
+use super::plan::{Checked, Degraded, ssh_host};
 use super::rolling::Rolling;
 use super::session::{Session, accept, inspect, resumable, wait_for};
 use super::{maintenance, volumes};
@@ -37,8 +37,13 @@ const WINDOW_VERSION: ShoalVersion = ShoalVersion::new(0, 4);
 pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
     client.follow_managers();
 
-    let mut run =
-        Run { client, args, rolling: Rolling::new(client, "reboot", args.timeout), deletions: Vec::new() };
+    let mut run = Run {
+        client,
+        args,
+        rolling: Rolling::new(client, "reboot", args.timeout),
+        deletions: Vec::new(),
+        members: Degraded::new(),
+    };
     let mut ids = Vec::new();
     for name in &args.nodes {
         ids.push(find_node(client, name).await?.id().to_owned());
@@ -52,6 +57,7 @@ pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
     let mut hosts: Vec<(&Session, &Reboot<'_>)> = sessions.iter().zip(&plans).collect();
     run.print_plan(&hosts).await?;
     run.rolling.record_degraded(args.allow_degraded).await?;
+    run.record_members(&selected).await?;
     if !args.yes {
         output::confirm("")?;
     }
@@ -76,6 +82,8 @@ struct Run<'a> {
     rolling: Rolling<'a>,
     /// The outdated copies of volumes that the plan has named.
     deletions: Vec<RetiredCopy>,
+    /// The services that lacked members in the catalog before the first change.
+    members: Degraded,
 }
 
 impl Run<'_> {
@@ -97,6 +105,19 @@ impl Run<'_> {
         }
 
         print_status!("Warning: {loss}. Meanwhile, it accepts no changes and replaces no tasks.");
+        Ok(())
+    }
+
+    async fn record_members(&mut self, nodes: &[&Node]) -> Outcome {
+        let Some(node) = nodes.first() else { return Ok(()) };
+        let evacuation = maintenance::preview(self.client, node).await?;
+        let Err(problem) = plan::check_members(&evacuation, &self.members) else { return Ok(()) };
+        if !self.args.allow_degraded {
+            return Err(self.rolling.rejected(&format!("{problem}; repair it, or pass --allow-degraded")));
+        }
+
+        print_status!("Warning: {problem}.");
+        self.members = evacuation.unready.into_iter().map(|it| (it.name, it.ready_tasks)).collect();
         Ok(())
     }
 
@@ -127,6 +148,9 @@ impl Run<'_> {
             let evacuation = maintenance::preview(self.client, plan.node).await?;
             let switch = volumes::plan_switchovers(self.client, plan.node.id()).await?;
             print_status!("  {}: move tasks off {}, {steps}", session.host, sanitize(plan.node.hostname()));
+            for work in &evacuation.unfinished {
+                print_status!("    wait for {}", sanitize(work));
+            }
             for line in switch.lines.iter().chain(&plan::interruptions(&evacuation, &switch.services)) {
                 print_status!("    {}", sanitize(line));
             }
@@ -175,6 +199,8 @@ impl Run<'_> {
         }
 
         maintenance::end(self.client, node).await?;
+        let rejoined = self.await_preview(node, |it| plan::check_members(it, &self.members)).await;
+        rejoined.map_err(|reason| session.failed("return to a healthy cluster", &reason))?;
         self.await_replicas().await?;
 
         print_status!("{}: ready after the reboot", session.host);
@@ -185,7 +211,7 @@ impl Run<'_> {
     async fn prepare(&self, session: &Session, node: &Node) -> Outcome {
         maintenance::await_evacuation(self.client, node, self.args.timeout).await?;
 
-        self.hold_window(node).await?;
+        self.await_health(session, node).await?;
         self.limited(
             "switch the volumes over",
             volumes::switch_over(self.client, node.id(), &self.deletions),
@@ -202,8 +228,23 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits for a healthy cluster, and leaves a whole window for the next step.
+    async fn await_preview(&self, node: &Node, check: impl Fn(&Evacuation) -> Checked<()>) -> Checked<()> {
+        let attempt = async || match maintenance::preview(self.client, node).await {
+            Ok(evacuation) => check(&evacuation),
+            Err(error) => Err(error.to_string()),
+        };
+        Box::pin(wait_for(self.args.timeout, attempt)).await
+    }
+
+    /// Waits for unfinished work and a healthy cluster, and leaves a whole window for the next step.
     async fn await_health(&self, session: &Session, node: &Node) -> Outcome {
+        self.hold_window(node).await?;
+        let check =
+            |it: &Evacuation| plan::check_idle(it).and_then(|()| plan::check_members(it, &self.members));
+        self.await_preview(node, check).await.map_err(|reason| {
+            session.failed("start the reboot", &format!("{reason}; to wait longer, pass --timeout"))
+        })?;
+
         self.hold_window(node).await?;
         self.rolling.await_health(session).await?;
         self.hold_window(node).await

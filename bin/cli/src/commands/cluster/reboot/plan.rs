@@ -6,7 +6,7 @@ use shoal_api_types::Node;
 use shoal_api_types::v1::{EvacuatedTask, Evacuation};
 
 use crate::commands::cluster::facts::Facts;
-use crate::commands::cluster::plan::{Checked, rank};
+use crate::commands::cluster::plan::{Checked, Degraded, rank};
 use crate::output::{counted, sanitize};
 
 /// The smallest number of managers that keeps its quorum without one of them.
@@ -83,4 +83,18 @@ pub(super) fn interruptions(evacuation: &Evacuation, switched: &[String]) -> BTr
         .chain(staying)
         .map(|(task, time)| format!("{} is down {time}: {}", task.service, task.reason))
         .collect()
+}
+
+/// Checks that no service has fewer members in the catalog than `floors` accepts.
+pub(super) fn check_members(evacuation: &Evacuation, floors: &Degraded) -> Checked<()> {
+    let mut unready = evacuation.unready.iter();
+    let worse = unready.find(|it| floors.get(&it.name).is_none_or(|floor| it.ready_tasks < *floor));
+
+    worse.map_or(Ok(()), |service| {
+        Err(format!("not all tasks of service {} are healthy in the catalog", sanitize(&service.name)))
+    })
+}
+
+pub(super) fn check_idle(evacuation: &Evacuation) -> Checked<()> {
+    evacuation.unfinished.first().map_or(Ok(()), |work| Err(format!("{} is in progress", sanitize(work))))
 }

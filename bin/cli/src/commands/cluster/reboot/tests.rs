@@ -1,9 +1,10 @@
 use serde_json::json;
 use shoal_api_types::Node;
-use shoal_api_types::v1::Evacuation;
+use shoal_api_types::v1::{Evacuation, UnreadyService};
 
 use super::plan::{self, Reboot};
 use crate::commands::cluster::facts::Facts;
+use crate::commands::cluster::plan::Degraded;
 use crate::commands::cluster::tests::node;
 use crate::objects::fixture;
 
@@ -72,12 +73,26 @@ fn plan_names_each_interrupted_service_once() {
     let evacuation: Evacuation = fixture(json!({
         "Moving": [task("web", false), task("queue", true)],
         "Staying": [task("db", true), task("files", true), task("files", true), task("agent", false)],
+        "Unfinished": [],
+        "Unready": [],
     }));
 
     assert_eq!(
         Vec::from_iter(plan::interruptions(&evacuation, &["db".to_owned()])),
         ["files is down during the reboot: cause", "queue is down while it moves: cause"]
     );
+}
+
+#[test]
+fn missing_member_is_accepted_only_if_it_was_missing_before() {
+    let unready = vec![UnreadyService { name: "pg".to_owned(), ready_tasks: 1 }];
+    let evacuation = Evacuation { unready, ..Evacuation::default() };
+
+    for (name, floor, is_accepted) in [("pg", 1, true), ("pg", 2, false), ("other", 1, false)] {
+        let floors = Degraded::from([(name.to_owned(), floor)]);
+
+        assert_eq!(plan::check_members(&evacuation, &floors).is_ok(), is_accepted, "{name} {floor}");
+    }
 }
 
 #[cfg(target_os = "linux")]
