@@ -908,6 +908,8 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     out.gauge("shoal_store_nodes", "Number of nodes in the cluster", state.nodes().len() as u64)?;
     out.gauge("shoal_store_nodes_ready", "Number of nodes that are ready", nodes(NodeState::Ready))?;
     out.gauge("shoal_store_nodes_down", "Number of nodes that are down", nodes(NodeState::Down))?;
+    let windows = state.nodes().filter(|node| node.in_maintenance()).count() as u64;
+    out.gauge("shoal_store_nodes_in_maintenance", "Number of nodes with a maintenance window", windows)?;
     conditions(out, state)?;
     sources(out, state)?;
     uploads(out, state)?;
