@@ -272,7 +272,9 @@ impl Run<'_> {
             Ok(facts) if facts.reboot_error.is_empty() => {}
             Ok(facts) => return Err(session.failed("reboot", &facts.reboot_error)),
             // The shutdown can end the connection before the response.
-            Err(error) => print_status!("{}: {error}", session.host),
+            Err(error) => {
+                print_status!("{}: disconnected, as expected in a shutdown ({error})", session.host)
+            }
         }
 
         let host = &session.host;
