@@ -127,7 +127,7 @@ impl<'lab> Shop<'lab> {
     }
 
     pub fn database_host(&self) -> Result<usize> {
-        host_of(&self.volume()?)
+        host_of(&self.volume()?["Pins"][0])
     }
 
     /// Waits until a second host has all rows that have been written so far.
