@@ -309,6 +309,13 @@ fn report_losses(losses: &[String]) {
     for loss in losses {
         print_status!("warning: lost: {}", sanitize(loss));
     }
+
+    if !losses.is_empty() {
+        print_status!(
+            "Services that use a lost volume wait for it. If it has no replica or backup, start them without \
+             their data: shoal volume pin VOLUME NODE --allow-empty --force"
+        );
+    }
 }
 
 /// Logs in to the live hosts that were set up over SSH, and checks that they are these nodes.
