@@ -421,7 +421,7 @@ pub(crate) fn full_task_spec() -> TaskSpec {
 }
 
 pub(crate) fn maintenance() -> Vec<u8> {
-    let maintenance = Some(shoal_model::Maintenance { started_at: Timestamp(1), until: Timestamp(2) });
+    let maintenance = Some(Maintenance { started_at: Timestamp(1), until: Timestamp(2) });
     let all = (
         Node { maintenance, ..Node::default() },
         Service { is_spreading: true, ..service() },
