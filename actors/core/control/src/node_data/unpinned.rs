@@ -40,7 +40,7 @@ impl Leaving<'_> {
             return None;
         }
 
-        if !is_used && self.is_replaced(name) {
+        if !is_used && self.is_replaced(name, node) {
             return Some(Rescue::Optional(REPLACED.to_owned()));
         }
         if is_used && volume.pins.is_empty() && volume.copies.keys().any(|other| self.stays(*other)) {
@@ -73,11 +73,28 @@ impl Leaving<'_> {
     }
 
     /// Returns whether this copy was set aside for the present data of a pinned volume.
-    fn is_replaced(&self, name: &str) -> bool {
-        let Some((original, _)) = name.rsplit_once(".replaced-") else { return false };
+    fn is_replaced(&self, name: &str, node: &Node) -> bool {
+        let replaced = name.rsplit_once(".replaced-").map(|(original, _)| original);
+        let Some(original) = replaced.or_else(|| self.source_of_lost_replica(name, node)) else {
+            return false;
+        };
 
         let mut pins = self.state.volume(original).into_iter().flat_map(|it| it.pins.values());
         pins.any(|pin| self.is_accounted_for(original, pin.node))
+    }
+
+    /// Returns the volume whose former replica this is, if the node is dead and the volume has backups.
+    ///
+    /// Such a copy can also have the last files of a removed or emptied volume. It therefore counts
+    /// as a loss while a user can still save it, or if there is no backup.
+    fn source_of_lost_replica<'n>(&self, name: &'n str, node: &Node) -> Option<&'n str> {
+        let (original, _) = name.rsplit_once(".replica-")?;
+        let protection = self.state.protection();
+
+        let is_dead = node.is_down() && !node.status.is_connected();
+        let has_backup =
+            protection.offsite.is_some() && protection.of(original).backups.succeeded_at.is_some();
+        (is_dead && has_backup).then_some(original)
     }
 
     /// Returns whether a pinned volume is intact, or is listed itself.

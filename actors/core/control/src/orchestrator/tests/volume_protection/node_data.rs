@@ -14,6 +14,14 @@ fn rescues(world: &World, nodes: &[u128]) -> Vec<Rescue> {
     node_data(&world.state, &nodes, world.now).into_iter().map(|data| data.rescue).collect()
 }
 
+fn back_up(world: &mut World) {
+    let (destination, key) = (Destination::default(), Default::default());
+    world.write(ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into());
+
+    let at = world.now;
+    world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request: None }));
+}
+
 /// Moves the volume from node 1 to node 2, and returns the name of the copy that is left.
 fn switch(world: &mut World) -> String {
     let request = MoveRequest { name: Some("data"), source: None, target: Some(n(2)) };
@@ -109,12 +117,7 @@ fn dead_node_and_its_replica_are_needed_until_the_promotion_has_ended() {
 fn backup_is_restored_only_if_no_replica_is_newer() {
     for is_replica_newer in [false, true] {
         let mut world = protected(&REPLICATED);
-        let (destination, key) = (Destination::default(), Default::default());
-        world.write(
-            ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into(),
-        );
-        let at = world.now;
-        world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request: None }));
+        back_up(&mut world);
 
         if is_replica_newer {
             world.wait(seconds(5));
@@ -155,6 +158,24 @@ fn replaced_copy_is_a_loss_only_while_its_volume_is_unavailable() {
 
     world.node_state(n(1), NodeState::Down);
     assert!(matches!(rescues(&world, &[2])[..], [Rescue::Impossible(_)]));
+}
+
+#[test]
+fn former_replica_is_no_loss_only_on_a_dead_node_and_with_a_backup() {
+    for has_backup in [false, true] {
+        let mut world = protected(&REPLICATED);
+        world.report_copy(n(3), "data.replica-20260102-030405", FoundCopy::Unstamped);
+        if has_backup {
+            back_up(&mut world);
+        }
+        assert!(matches!(rescues(&world, &[3])[..], [Rescue::Impossible(_)]));
+
+        world.node_state(n(3), NodeState::Down);
+        assert_eq!(matches!(rescues(&world, &[3])[0], Rescue::Optional(_)), has_backup);
+
+        world.node_state(n(1), NodeState::Down);
+        assert!(matches!(rescues(&world, &[3])[..], [Rescue::Impossible(_)]));
+    }
 }
 
 #[test]
