@@ -53,12 +53,13 @@ pub(super) async fn run(client: &Client, request: &MoveRequest, flags: &Converge
 }
 
 /// Moves volumes as one step of a longer command, which keeps standard output and Ctrl-C to itself.
-pub(super) async fn run_step(client: &Client, request: MoveRequest) -> Outcome {
-    for moving in client.call(MoveVolumes { request }).await?.moves {
-        let text = outcome(&follow(client, &moving, false).await?).map_err(CliError::Failed)?;
+pub(super) async fn run_step(client: &Client, request: MoveRequest) -> Outcome<Vec<VolumeMove>> {
+    let moves = client.call(MoveVolumes { request }).await?.moves;
+    for moving in &moves {
+        let text = outcome(&follow(client, moving, false).await?).map_err(CliError::Failed)?;
         print_status!("{text}");
     }
-    Ok(())
+    Ok(moves)
 }
 
 /// Returns the last state of a move.

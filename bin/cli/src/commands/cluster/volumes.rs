@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_api_types::v1::operations::{ListNodeData, ListPendingReplicas, PlanVolumeRemoval, RemoveVolume};
-use shoal_api_types::v1::{MoveRequest, NodeData, RetiredCopy, VolumeRemovalRequest};
+use shoal_api_types::v1::{MoveRequest, NodeData, RetiredCopy, VolumeMove, VolumeRemovalRequest};
 use shoal_model::units::{format_duration, format_size};
 use tokio::time::{Instant, sleep};
 
@@ -29,8 +29,6 @@ pub(super) struct SwitchPlan {
     pub(super) lines: Vec<String>,
     /// The services that continue on another node.
     pub(super) services: Vec<String>,
-    /// The copies whose deletion `lines` announce.
-    pub(super) deletions: Vec<RetiredCopy>,
 }
 
 /// The fate of the data on nodes that leave.
@@ -90,11 +88,7 @@ pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<Swi
             _ if data.services.is_empty() => {}
             "switch" | "wait" => {
                 plan.lines.push(line(&data));
-                plan.lines.extend(
-                    data.retired_copies.iter().map(|it| format!("delete the outdated copy {}", it.name)),
-                );
                 plan.services.extend(data.services);
-                plan.deletions.extend(data.retired_copies);
             }
             "move" | "add-node" => {
                 plan.lines.push(format!("{} stays: no usable node has a replica", data.name))
@@ -106,28 +100,33 @@ pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<Swi
 }
 
 /// Moves the node's replicated volumes to their replicas, and waits until their tasks run.
-pub(super) async fn switch_over(client: &Client, node: &str, deletions: &[RetiredCopy]) -> Outcome {
+pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome<Vec<VolumeMove>> {
     let nodes = [node.to_owned()];
-
-    // Each switchover leaves another full copy behind.
-    for data in list(client, &nodes).await? {
-        for copy in data.retired_copies.iter().filter(|copy| is_announced(copy, deletions)) {
-            match delete(client, copy).await {
-                Ok(()) => print_status!("Deleted the outdated copy {}.", copy.name),
-                Err(error) => {
-                    print_status!("warning: failed to delete the outdated copy {}: {error}", copy.name)
-                }
-            }
-        }
-    }
-
     let is_selected =
         |data: &NodeData| matches!(data.action.as_str(), "switch" | "wait") && !data.volumes.is_empty();
     Box::pin(save_all(client, &nodes, is_selected)).await
 }
 
-fn is_announced(copy: &RetiredCopy, deletions: &[RetiredCopy]) -> bool {
-    deletions.iter().any(|it| it.name == copy.name && it.node_id == copy.node_id)
+/// Deletes the copies that `moves` have left, as far as replicas supersede them.
+pub(super) async fn delete_retired(client: &Client, moves: &[VolumeMove]) -> Outcome {
+    let targets: BTreeSet<_> = moves.iter().map(|it| it.target.clone()).collect();
+
+    let mut copies = Vec::new();
+    for target in targets {
+        let all = list(client, &[target]).await?;
+        copies.extend(all.into_iter().flat_map(|data| data.retired_copies));
+    }
+    copies.retain(|copy| is_left_by(copy, moves));
+
+    for copy in &copies {
+        delete(client, copy).await?;
+        print_status!("Deleted the outdated copy {}.", copy.name);
+    }
+    Ok(())
+}
+
+fn is_left_by(copy: &RetiredCopy, moves: &[VolumeMove]) -> bool {
+    moves.iter().any(|it| it.retired_volumes.contains(&copy.name))
 }
 
 async fn delete(client: &Client, RetiredCopy { name, node_id }: &RetiredCopy) -> Outcome {
@@ -171,7 +170,7 @@ pub(super) async fn plan_removal(
 
 /// Moves the volumes of live nodes, and recovers those of dead ones. [`losses`] has the rest.
 pub(super) async fn evacuate(client: &Client, nodes: &[String], confirmed: &RemovalPlan) -> Outcome {
-    Box::pin(save_all(client, nodes, |data| confirmed.covers(data))).await
+    Box::pin(save_all(client, nodes, |data| confirmed.covers(data))).await.map(drop)
 }
 
 /// Describes the data that is lost if the nodes leave now, except for the confirmed losses.
@@ -203,20 +202,25 @@ async fn list(client: &Client, nodes: &[String]) -> Outcome<Vec<NodeData>> {
         .await
 }
 
-/// Carries out the selected actions until none is left.
-async fn save_all(client: &Client, nodes: &[String], is_selected: impl Fn(&NodeData) -> bool) -> Outcome {
+/// Carries out the selected actions until none is left. Returns the moves that it has started.
+async fn save_all(
+    client: &Client,
+    nodes: &[String],
+    is_selected: impl Fn(&NodeData) -> bool,
+) -> Outcome<Vec<VolumeMove>> {
+    let mut moves = Vec::new();
     let mut waiting = Waiting::new();
     let mut attempted = BTreeSet::new();
     loop {
         let all = list(client, nodes).await?;
         let next = all.into_iter().filter(&is_selected).min_by_key(|data| data.action == "wait");
-        let Some(data) = next else { return Ok(()) };
+        let Some(data) = next else { return Ok(moves) };
 
         if data.action == "wait" {
             waiting.pause(line(&data), STALL_TIMEOUT).await?;
         } else if attempted.insert((data.node_id.clone(), data.volumes.clone())) {
             print_status!("{}", line(&data));
-            save(client, data).await?;
+            moves.extend(save(client, data).await?);
         } else {
             return Err(CliError::failed(format!(
                 "failed to save {}: see `shoal volume inspect`",
@@ -227,7 +231,7 @@ async fn save_all(client: &Client, nodes: &[String], is_selected: impl Fn(&NodeD
 }
 
 /// A promotion or a restore is only started, and is then listed with the action `wait`.
-async fn save(client: &Client, data: NodeData) -> Outcome {
+async fn save(client: &Client, data: NodeData) -> Outcome<Vec<VolumeMove>> {
     let volume =
         data.volumes.first().cloned().ok_or_else(|| CliError::failed("the manager has named no volume"))?;
     let node = data.target_id;
@@ -236,7 +240,7 @@ async fn save(client: &Client, data: NodeData) -> Outcome {
     match data.action.as_str() {
         "promote" => {
             let flags = VolumePromote { volume, node, force: false, yes: true, converge };
-            Box::pin(volume_protection::promote(client, flags)).await
+            Box::pin(volume_protection::promote(client, flags)).await.map(|()| Vec::new())
         }
         "restore" => {
             let flags = VolumeRestore {
@@ -250,7 +254,7 @@ async fn save(client: &Client, data: NodeData) -> Outcome {
                 yes: true,
                 converge,
             };
-            Box::pin(volume_protection::restore(client, flags)).await
+            Box::pin(volume_protection::restore(client, flags)).await.map(|()| Vec::new())
         }
         _ => {
             volume_move::run_step(client, MoveRequest { name: Some(volume), from: Some(data.node_id), node })
@@ -312,11 +316,12 @@ mod tests {
     }
 
     #[test]
-    fn only_announced_copies_are_deleted() {
-        let copy = |name: &str, node: &str| RetiredCopy { name: name.into(), node_id: node.into() };
-        let found = [copy("a", "n1"), copy("b", "n1"), copy("a", "n2")];
+    fn copies_of_other_moves_are_kept() {
+        let own = [VolumeMove { retired_volumes: vec!["data.moved-1".into()], ..VolumeMove::default() }];
+        let copy = |name: &str| RetiredCopy { name: name.into(), node_id: "n1".into() };
 
-        assert_eq!(found.map(|it| is_announced(&it, &[copy("a", "n1")])), [true, false, false]);
+        assert!(is_left_by(&copy("data.moved-1"), &own));
+        assert!(!is_left_by(&copy("data.moved-2"), &own));
     }
 
     #[test]

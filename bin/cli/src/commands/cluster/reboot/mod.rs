@@ -9,7 +9,8 @@ mod tests;
 
 use std::time::Duration;
 
-use shoal_api_types::v1::{Evacuation, RetiredCopy};
+use parking_lot::Mutex;
+use shoal_api_types::v1::{Evacuation, VolumeMove};
 use shoal_api_types::{Node, Swarm};
 use shoal_model::labels::MIN_VERSION;
 use shoal_model::units::format_duration;
@@ -41,7 +42,7 @@ pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
         client,
         args,
         rolling: Rolling::new(client, "reboot", args.timeout),
-        deletions: Vec::new(),
+        switchovers: Mutex::default(),
         members: Degraded::new(),
     };
     let mut ids = Vec::new();
@@ -80,8 +81,8 @@ struct Run<'a> {
     client: &'a Client,
     args: &'a ClusterReboot,
     rolling: Rolling<'a>,
-    /// The outdated copies of volumes that the plan has named.
-    deletions: Vec<RetiredCopy>,
+    /// The moves that this command has started.
+    switchovers: Mutex<Vec<VolumeMove>>,
     /// The services that lacked members in the catalog before the first change.
     members: Degraded,
 }
@@ -135,9 +136,10 @@ impl Run<'_> {
         Ok((sessions, plans))
     }
 
-    async fn print_plan(&mut self, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
+    async fn print_plan(&self, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
         let steps = if self.args.run.is_some() { "run the command, reboot" } else { "reboot" };
 
+        let mut has_switchovers = false;
         print_status!("\nPlan:");
         for (session, plan) in hosts {
             if plan.boot.is_none() {
@@ -154,7 +156,10 @@ impl Run<'_> {
             for line in switch.lines.iter().chain(&plan::interruptions(&evacuation, &switch.services)) {
                 print_status!("    {}", sanitize(line));
             }
-            self.deletions.extend(switch.deletions);
+            has_switchovers |= !switch.services.is_empty();
+        }
+        if has_switchovers {
+            print_status!("  Delete the outdated volumes that these switchovers leave.");
         }
         print_status!("  Finally, spread the replicas of stateless services.");
         print_status!("Tasks and volumes that move to a later host move again when it reboots.");
@@ -180,6 +185,11 @@ impl Run<'_> {
 
         let maintain = async |session: &Session, plan: &Reboot<'n>| self.maintain(session, plan).await;
         self.rolling.for_each(hosts, maintain).await?;
+
+        let switchovers = std::mem::take(&mut *self.switchovers.lock());
+        if let Err(error) = Box::pin(volumes::delete_retired(self.client, &switchovers)).await {
+            print_status!("Warning: failed to delete the outdated copies of volumes: {error}");
+        }
 
         maintenance::spread(self.client).await.map_err(resumable)
     }
@@ -212,11 +222,9 @@ impl Run<'_> {
         maintenance::await_evacuation(self.client, node, self.args.timeout).await?;
 
         self.await_health(session, node).await?;
-        self.limited(
-            "switch the volumes over",
-            volumes::switch_over(self.client, node.id(), &self.deletions),
-        )
-        .await?;
+        let moves =
+            self.limited("switch the volumes over", volumes::switch_over(self.client, node.id())).await?;
+        self.switchovers.lock().extend(moves);
         self.await_health(session, node).await?;
 
         if let Some(command) = &self.args.run {
@@ -295,7 +303,7 @@ impl Run<'_> {
         self.limited("update the replicas of volumes", volumes::await_replicas(self.client)).await
     }
 
-    async fn limited(&self, action: &str, step: impl Future<Output = Outcome>) -> Outcome {
+    async fn limited<T>(&self, action: &str, step: impl Future<Output = Outcome<T>>) -> Outcome<T> {
         timeout(self.args.timeout, Box::pin(step)).await.map_err(|_| {
             let limit = format_duration(self.args.timeout);
             CliError::Failed(format!("failed to {action} within {limit}: pass a longer --timeout"))
