@@ -1,4 +1,6 @@
 //! Maintenance windows, and requests to spread replicas.
+//!
+//! Clients take a host down because of these responses, so they must not be stale.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,19 +23,8 @@ use crate::{clock, scheduler};
 
 const SECONDS_MAX: u64 = 24 * 3600;
 
-/// Clients take a host down because of these responses, so they must not be stale.
-async fn current_state(context: &Context) -> Result<State, HttpError> {
-    let snapshot = context.read().await?;
-    if snapshot.is_fresh() {
-        return Ok(snapshot.state);
-    }
-
-    context.await_leader(&snapshot).await?;
-    Ok(context.api.state()?)
-}
-
 pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacuation) -> Handled<Evacuation> {
-    let state = current_state(context).await?;
+    let state = context.read_fresh().await?;
     let node = resolve(context, &state, &name)?;
     let mut scheduler = scheduler::build(&state).await?;
 
@@ -77,7 +68,7 @@ pub(crate) async fn begin(
         )));
     }
 
-    let state = current_state(context).await?;
+    let state = context.read_fresh().await?;
     let node = resolve(context, &state, &name)?;
     let expects = exclusive(&state, &node)?;
 
@@ -107,7 +98,7 @@ fn exclusive(state: &State, node: &Node) -> Result<Vec<Expect>, HttpError> {
 }
 
 pub(crate) async fn end(context: &Context, EndMaintenance { name }: EndMaintenance) -> Handled<Empty> {
-    let state = current_state(context).await?;
+    let state = context.read_fresh().await?;
     let node = resolve(context, &state, &name)?;
 
     if node.in_maintenance() {
@@ -140,7 +131,7 @@ pub(crate) async fn spread(context: &Context, _: StartSpread) -> Handled<SpreadS
 
 /// Returns the services that are being spread, or could be.
 async fn uneven_services(context: &Context) -> Result<Vec<Arc<Service>>, HttpError> {
-    let state = current_state(context).await?;
+    let state = context.read_fresh().await?;
     let mut scheduler = scheduler::build(&state).await?;
 
     let now = clock::now();

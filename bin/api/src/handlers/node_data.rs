@@ -1,4 +1,6 @@
 //! Reports the data that depends on certain nodes.
+//!
+//! Clients take a host down because of these responses, so they must not be stale.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +25,7 @@ pub(crate) async fn list(
     context: &Context,
     ListNodeData { nodes: names }: ListNodeData,
 ) -> Handled<Vec<v1::NodeData>> {
-    let snapshot = context.read().await?;
-    let state = &snapshot.state;
+    let state = &context.read_fresh().await?;
 
     let mut leaving = Vec::new();
     for name in names.unwrap_or_default().split(',') {
@@ -43,22 +44,22 @@ pub(crate) async fn list(
     });
 
     let found: Vec<_> = found.into_iter().map(|data| data_json(state, data)).collect();
-    Ok(snapshot.mark(Reply::json(&found)))
+    Ok(Reply::json(&found))
 }
 
 pub(crate) async fn list_pending_replicas(
     context: &Context,
     _: ListPendingReplicas,
 ) -> Handled<Vec<v1::PendingReplica>> {
-    let snapshot = context.read().await?;
-    let pending = pending_replicas(&snapshot.state, clock::now()).into_iter().map(|it| v1::PendingReplica {
+    let state = context.read_fresh().await?;
+    let pending = pending_replicas(&state, clock::now()).into_iter().map(|it| v1::PendingReplica {
         volumes: it.volumes.into_iter().collect(),
-        node: name_of(&snapshot.state, it.node),
+        node: name_of(&state, it.node),
         status: status_json(&it.updates),
     });
 
     let pending: Vec<_> = pending.collect();
-    Ok(snapshot.mark(Reply::json(&pending)))
+    Ok(Reply::json(&pending))
 }
 
 fn name_of(state: &State, node: NodeId) -> String {

@@ -41,6 +41,16 @@ async fn pin(server: &Server, volume: &str, request: Value) -> Reply {
 }
 
 #[tokio::test]
+async fn stale_manager_reports_neither_node_data_nor_pending_replicas() {
+    let (fake, server) = with_database().await;
+    fake.faults(|faults| faults.stale = true);
+
+    for path in ["/shoal/v1/node-data?nodes=host2", "/shoal/v1/pending-replicas"] {
+        assert_eq!(server.call("GET", path, "").await.status, 503, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn node_data_lists_only_the_volumes_of_the_given_nodes() {
     let (_fake, server) = with_database().await;
 
