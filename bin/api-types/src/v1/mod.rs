@@ -86,7 +86,7 @@ pub use ingress::{
 pub use logs::LogRecord;
 pub use maintenance::{EvacuatedTask, Evacuation, MaintenanceRequest, SpreadStatus, UnreadyService};
 pub use managers::ManagersRequest;
-pub use node_data::{NodeData, PendingReplica, RetiredCopy};
+pub use node_data::{DataAction, NodeData, PendingReplica, RetiredCopy};
 pub use notifications::{NotificationTarget, NotificationTargetRequest};
 pub use operation::Operation;
 pub use overview::{Gauge, NodeOverview, Overview, Problem, ServiceOverview, TaskSlots};

@@ -3,6 +3,32 @@
 use super::protection::WorkStatus;
 use super::responses;
 
+/// The way to save the data of a node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DataAction {
+    /// Move it to a node that has a replica.
+    Switch,
+    /// Move it to another node.
+    Move,
+    /// Continue from a replica.
+    Promote,
+    /// Continue from a backup.
+    Restore,
+    /// The cluster is already saving it.
+    Wait,
+    /// Only a new node can take it.
+    AddNode,
+    /// The cluster cannot save it.
+    Lose,
+    /// It is normally redundant, and is not saved.
+    Warn,
+    /// An action of a later version. Clients must treat it as a loss.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
 responses! {
     /// Data that would be lost with a node.
     pub struct NodeData {
@@ -16,7 +42,8 @@ responses! {
         /// The services that these volumes pin to the node.
         pub services: Vec<String>,
         /// `switch`, `move`, `promote`, `restore`, `wait`, `add-node`, `lose` or `warn`.
-        pub action: String,
+        #[cfg_attr(test, schema(value_type = String))]
+        pub action: DataAction,
         /// Describes the action, or the obstacle and its remedy.
         pub message: String,
         /// Whether the data can only be saved without its last writes.

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{ListNodeData, ListPendingReplicas};
+use shoal_api_types::v1::{self, DataAction};
 use shoal_control::node_data::{NodeData, Rescue, node_data};
 use shoal_control::volume_protection::pending_replicas;
 use shoal_model::NodeId;
@@ -68,14 +68,14 @@ fn name_of(state: &State, node: NodeId) -> String {
 
 fn data_json(state: &State, data: NodeData) -> v1::NodeData {
     let (action, target) = match data.rescue {
-        Rescue::Switch { target, .. } => ("switch", Some(target)),
-        Rescue::Move { target } => ("move", Some(target)),
-        Rescue::Promote { target, .. } => ("promote", Some(target)),
-        Rescue::Restore { target: None, .. } | Rescue::NeedsNode(_) => ("add-node", None),
-        Rescue::Restore { target, .. } => ("restore", target),
-        Rescue::InProgress(_) => ("wait", None),
-        Rescue::Impossible(_) => ("lose", None),
-        Rescue::Optional(_) => ("warn", None),
+        Rescue::Switch { target, .. } => (DataAction::Switch, Some(target)),
+        Rescue::Move { target } => (DataAction::Move, Some(target)),
+        Rescue::Promote { target, .. } => (DataAction::Promote, Some(target)),
+        Rescue::Restore { target: None, .. } | Rescue::NeedsNode(_) => (DataAction::AddNode, None),
+        Rescue::Restore { target, .. } => (DataAction::Restore, target),
+        Rescue::InProgress(_) => (DataAction::Wait, None),
+        Rescue::Impossible(_) => (DataAction::Lose, None),
+        Rescue::Optional(_) => (DataAction::Warn, None),
     };
 
     let mut retired_copies = Vec::new();
@@ -92,7 +92,7 @@ fn data_json(state: &State, data: NodeData) -> v1::NodeData {
         node_id: data.node.to_string(),
         volumes: data.volumes.into_iter().collect(),
         services: data.services,
-        action: action.to_owned(),
+        action,
         target_id: target.map(|node| node.to_string()),
         retired_copies,
     }

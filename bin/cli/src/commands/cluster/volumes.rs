@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_api_types::v1::operations::{ListNodeData, ListPendingReplicas, PlanVolumeRemoval, RemoveVolume};
-use shoal_api_types::v1::{MoveRequest, NodeData, RetiredCopy, VolumeMove, VolumeRemovalRequest};
+use shoal_api_types::v1::{DataAction, MoveRequest, NodeData, RetiredCopy, VolumeMove, VolumeRemovalRequest};
 use shoal_model::units::{format_duration, format_size};
 use tokio::time::{Instant, sleep};
 
@@ -47,11 +47,18 @@ impl RemovalPlan {
     fn new(all: &[NodeData], is_replaced: bool) -> Self {
         let mut plan = Self::default();
         for data in all {
-            match data.action.as_str() {
-                "switch" | "move" | "promote" | "restore" | "wait" | "warn" => plan.lines.push(line(data)),
-                "add-node" if is_replaced && data.loses_writes => plan.lines.push(line(data)),
-                "add-node" if is_replaced => plan.lines.push(format!("{}: move to the new node", data.name)),
-                _ => {
+            match data.action {
+                DataAction::Switch
+                | DataAction::Move
+                | DataAction::Promote
+                | DataAction::Restore
+                | DataAction::Wait
+                | DataAction::Warn => plan.lines.push(line(data)),
+                DataAction::AddNode if is_replaced && data.loses_writes => plan.lines.push(line(data)),
+                DataAction::AddNode if is_replaced => {
+                    plan.lines.push(format!("{}: move to the new node", data.name))
+                }
+                DataAction::AddNode | DataAction::Lose | DataAction::Unknown => {
                     plan.losses.push(line(data));
                     plan.abandoned.insert((data.node_id.clone(), data.name.clone()));
                 }
@@ -69,9 +76,11 @@ impl RemovalPlan {
 
     /// A node can fail after the confirmation, which then does not cover its lost writes.
     fn covers(&self, data: &NodeData) -> bool {
-        match data.action.as_str() {
-            "switch" | "move" | "wait" => true,
-            "promote" | "restore" => data.volumes.iter().all(|volume| self.recovered.contains(volume)),
+        match data.action {
+            DataAction::Switch | DataAction::Move | DataAction::Wait => true,
+            DataAction::Promote | DataAction::Restore => {
+                data.volumes.iter().all(|volume| self.recovered.contains(volume))
+            }
             _ => false,
         }
     }
@@ -84,13 +93,13 @@ fn line(data: &NodeData) -> String {
 pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<SwitchPlan> {
     let mut plan = SwitchPlan::default();
     for data in list(client, &[node.to_owned()]).await? {
-        match data.action.as_str() {
+        match data.action {
             _ if data.services.is_empty() => {}
-            "switch" | "wait" => {
+            DataAction::Switch | DataAction::Wait => {
                 plan.lines.push(line(&data));
                 plan.services.extend(data.services);
             }
-            "move" | "add-node" => {
+            DataAction::Move | DataAction::AddNode => {
                 plan.lines.push(format!("{} stays: no usable node has a replica", data.name))
             }
             _ => plan.lines.push(format!("{} stays: {}", data.name, data.message)),
@@ -102,8 +111,9 @@ pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<Swi
 /// Moves the node's replicated volumes to their replicas, and waits until their tasks run.
 pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome<Vec<VolumeMove>> {
     let nodes = [node.to_owned()];
-    let is_selected =
-        |data: &NodeData| matches!(data.action.as_str(), "switch" | "wait") && !data.volumes.is_empty();
+    let is_selected = |data: &NodeData| {
+        matches!(data.action, DataAction::Switch | DataAction::Wait) && !data.volumes.is_empty()
+    };
     Box::pin(save_all(client, &nodes, is_selected)).await
 }
 
@@ -180,15 +190,23 @@ pub(super) async fn losses(
     confirmed: &RemovalPlan,
 ) -> Outcome<Vec<String>> {
     let all = list(client, nodes).await?;
-    Ok(all.iter().filter(|data| data.action != "warn" && !confirmed.abandons(data)).map(loss).collect())
+    Ok(all
+        .iter()
+        .filter(|data| data.action != DataAction::Warn && !confirmed.abandons(data))
+        .map(loss)
+        .collect())
 }
 
 /// The remedies also work after the node has been removed.
 fn loss(data: &NodeData) -> String {
-    let remedy = match (data.action.as_str(), data.volumes.first()) {
-        ("switch" | "promote", Some(volume)) => format!("its replica, run `shoal volume failover {volume}`"),
-        ("restore", Some(volume)) => format!("its backup, run `shoal volume restore {volume} --replace`"),
-        ("move", _) => return format!("{}: it has not been moved", data.name),
+    let remedy = match (data.action, data.volumes.first()) {
+        (DataAction::Switch | DataAction::Promote, Some(volume)) => {
+            format!("its replica, run `shoal volume failover {volume}`")
+        }
+        (DataAction::Restore, Some(volume)) => {
+            format!("its backup, run `shoal volume restore {volume} --replace`")
+        }
+        (DataAction::Move, _) => return format!("{}: it has not been moved", data.name),
         _ => return line(data),
     };
     format!("{}: to continue from {remedy}", data.name)
@@ -213,10 +231,10 @@ async fn save_all(
     let mut attempted = BTreeSet::new();
     loop {
         let all = list(client, nodes).await?;
-        let next = all.into_iter().filter(&is_selected).min_by_key(|data| data.action == "wait");
+        let next = all.into_iter().filter(&is_selected).min_by_key(|data| data.action == DataAction::Wait);
         let Some(data) = next else { return Ok(moves) };
 
-        if data.action == "wait" {
+        if data.action == DataAction::Wait {
             waiting.pause(line(&data), STALL_TIMEOUT).await?;
         } else if attempted.insert((data.node_id.clone(), data.volumes.clone())) {
             print_status!("{}", line(&data));
@@ -237,12 +255,12 @@ async fn save(client: &Client, data: NodeData) -> Outcome<Vec<VolumeMove>> {
     let node = data.target_id;
     let converge = ConvergeArgs { detach: true, ..ConvergeArgs::default() };
 
-    match data.action.as_str() {
-        "promote" => {
+    match data.action {
+        DataAction::Promote => {
             let flags = VolumePromote { volume, node, force: false, yes: true, converge };
             Box::pin(volume_protection::promote(client, flags)).await.map(|()| Vec::new())
         }
-        "restore" => {
+        DataAction::Restore => {
             let flags = VolumeRestore {
                 volume,
                 backup: None,
@@ -291,9 +309,10 @@ impl Waiting {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::fixture;
 
-    fn data(action: &str, loses_writes: bool) -> NodeData {
-        NodeData { volumes: vec!["data".into()], action: action.into(), loses_writes, ..NodeData::default() }
+    fn data(action: DataAction, loses_writes: bool) -> NodeData {
+        NodeData { volumes: vec!["data".into()], action, loses_writes, ..NodeData::default() }
     }
 
     #[test]
@@ -301,7 +320,7 @@ mod tests {
         let lost = |name: &str, node: &str| NodeData {
             name: name.into(),
             node_id: node.into(),
-            ..data("lose", false)
+            ..data(DataAction::Lose, false)
         };
         let plan = RemovalPlan::new(&[lost("a", "n1")], true);
 
@@ -311,8 +330,8 @@ mod tests {
 
     #[test]
     fn loss_names_the_command_that_recovers_it() {
-        assert!(loss(&data("promote", true)).contains("`shoal volume failover data`"));
-        assert!(loss(&data("restore", true)).contains("`shoal volume restore data --replace`"));
+        assert!(loss(&data(DataAction::Promote, true)).contains("`shoal volume failover data`"));
+        assert!(loss(&data(DataAction::Restore, true)).contains("`shoal volume restore data --replace`"));
     }
 
     #[test]
@@ -326,16 +345,16 @@ mod tests {
 
     #[test]
     fn writes_are_lost_only_if_the_plan_has_announced_it() {
-        let restore = data("restore", true);
+        let restore = data(DataAction::Restore, true);
 
-        assert!(!RemovalPlan::new(&[data("move", false)], true).covers(&restore));
-        assert!(!RemovalPlan::new(&[data("add-node", false)], true).covers(&restore));
-        assert!(RemovalPlan::new(&[data("add-node", true)], true).covers(&restore));
+        assert!(!RemovalPlan::new(&[data(DataAction::Move, false)], true).covers(&restore));
+        assert!(!RemovalPlan::new(&[data(DataAction::AddNode, false)], true).covers(&restore));
+        assert!(RemovalPlan::new(&[data(DataAction::AddNode, true)], true).covers(&restore));
     }
 
     #[test]
     fn data_without_a_known_rescue_is_a_loss() {
-        let all = ["move", "warn", "add-node", "lose", "unknown"].map(|action| data(action, false));
+        let all = ["move", "warn", "add-node", "lose", "archive"].map(|action| data(fixture(action), false));
 
         assert_eq!(RemovalPlan::new(&all, false).losses.len(), 3);
         assert_eq!(RemovalPlan::new(&all, true).losses.len(), 2);
