@@ -15,6 +15,12 @@ object! {
 }
 
 impl Node {
+    /// Returns whether the node's desired role is that of a manager.
+    #[must_use]
+    pub fn is_manager(&self) -> bool {
+        self.role() == "manager"
+    }
+
     /// Returns the deadline of the node's maintenance window, if it has one.
     #[must_use]
     pub fn maintenance_until(&self) -> Option<&str> {

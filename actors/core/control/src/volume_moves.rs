@@ -369,7 +369,9 @@ fn advance(moving: &VolumeMove, to: MovePhase, message: &str) -> Write {
     Write::VolumeMove(Box::new(write))
 }
 
-pub(crate) fn name_of(state: &State, node: NodeId) -> String {
+/// Returns a node's name, or its ID if the node is unknown.
+#[must_use]
+pub fn name_of(state: &State, node: NodeId) -> String {
     node_names(state, &BTreeSet::from([node]))
 }
 

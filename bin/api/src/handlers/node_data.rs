@@ -2,15 +2,12 @@
 //!
 //! Clients take a host down because of these responses, so they must not be stale.
 
-use std::collections::BTreeSet;
-
 use shoal_api_types::v1::operations::{ListNodeData, ListPendingReplicas};
 use shoal_api_types::v1::{self, DataAction};
 use shoal_control::node_data::{NodeData, Rescue, node_data};
+use shoal_control::volume_moves::name_of;
 use shoal_control::volume_protection::pending_replicas;
-use shoal_model::NodeId;
 use shoal_model::units::format_duration;
-use shoal_state::storage::node_names;
 use shoal_state::store::State;
 
 use super::nodes;
@@ -60,10 +57,6 @@ pub(crate) async fn list_pending_replicas(
 
     let pending: Vec<_> = pending.collect();
     Ok(Reply::json(&pending))
-}
-
-fn name_of(state: &State, node: NodeId) -> String {
-    node_names(state, &BTreeSet::from([node]))
 }
 
 fn data_json(state: &State, data: NodeData) -> v1::NodeData {

@@ -45,7 +45,7 @@ fn read_key() -> std::io::Result<String> {
 }
 
 fn is_unreachable_manager(node: &Node) -> bool {
-    node.role() == "manager" && node.state() != "ready"
+    node.is_manager() && node.state() != "ready"
 }
 
 pub(crate) async fn unlock_key(client: &Client, rotate: bool, quiet: bool, format: Format) -> Outcome {

@@ -11,7 +11,7 @@ use shoal_model::labels::SSH_LABEL;
 use crate::host::{HOSTS_MAX, Host, SshHost, split_port};
 
 fn managers(nodes: &[Node]) -> impl Iterator<Item = &Node> {
-    nodes.iter().filter(|node| node.role() == "manager").take(HOSTS_MAX)
+    nodes.iter().filter(|node| node.is_manager()).take(HOSTS_MAX)
 }
 
 /// Returns the managers' addresses for a client that is connected to `in_use`, as `HOST:PORT`.

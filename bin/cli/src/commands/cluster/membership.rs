@@ -10,10 +10,6 @@ use crate::output::sanitize;
 /// The node label whose value `false` keeps `node add` from promoting a worker.
 pub(super) const AUTO_PROMOTE_LABEL: &str = "auto-promote";
 
-pub(super) fn is_manager(node: &Node) -> bool {
-    node.role() == "manager"
-}
-
 pub(super) fn is_ready(node: &Node) -> bool {
     node.state() == "ready"
 }
@@ -55,7 +51,7 @@ pub(super) fn grow<'a>(
     }
 
     let wanted = default_managers(nodes.len() + new);
-    let missing = wanted.saturating_sub(nodes.iter().filter(|node| is_manager(node)).count());
+    let missing = wanted.saturating_sub(nodes.iter().filter(|node| node.is_manager()).count());
     let new_managers = missing.min(new);
 
     // In a cluster that was already large enough, the operator has chosen the workers.
@@ -81,13 +77,13 @@ fn may_promote(node: &Node, services: &[Service]) -> bool {
         .iter()
         .any(|constraint| services.iter().any(|service| has_constraint(service, constraint)));
 
-    !is_manager(node) && is_default && is_usable && !is_reserved
+    !node.is_manager() && is_default && is_usable && !is_reserved
 }
 
 /// Checks that the cluster keeps its quorum without the `leaving` nodes, after `new_managers` have
 /// joined. Returns the number of managers that it then has.
 pub(super) fn check_quorum(nodes: &[Node], leaving: &[Node], new_managers: usize) -> Checked<usize> {
-    let stays = |node: &&Node| is_manager(node) && leaving.iter().all(|it| it.id() != node.id());
+    let stays = |node: &&Node| node.is_manager() && leaving.iter().all(|it| it.id() != node.id());
     let staying = nodes.iter().filter(stays);
     let managers = staying.clone().count() + new_managers;
     let reachable = staying.filter(|node| node.reachability() == "reachable").count() + new_managers;
@@ -99,7 +95,7 @@ pub(super) fn check_quorum(nodes: &[Node], leaving: &[Node], new_managers: usize
                 .into(),
         );
     }
-    if leaving.iter().any(is_manager) && reachable <= managers / 2 {
+    if leaving.iter().any(Node::is_manager) && reachable <= managers / 2 {
         return Err(format!(
             "the cluster would lose its quorum, with {reachable} of {managers} managers reachable: start, \
              replace or remove the unreachable managers first"
@@ -159,8 +155,8 @@ pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> 
 /// A dead manager is demoted before its replacement joins. A command that is repeated after that
 /// finds a dead worker and an even number of managers.
 pub(super) fn needs_manager_as_replacement(nodes: &[Node], old: &Node) -> bool {
-    let lacks_manager = nodes.iter().filter(|node| is_manager(node)).count().is_multiple_of(2);
-    is_manager(old) || lacks_manager && !is_ready(old) && !has_label(old, AUTO_PROMOTE_LABEL, "false")
+    let lacks_manager = nodes.iter().filter(|node| node.is_manager()).count().is_multiple_of(2);
+    old.is_manager() || lacks_manager && !is_ready(old) && !has_label(old, AUTO_PROMOTE_LABEL, "false")
 }
 
 /// Returns the labels that a replacement takes over.

@@ -54,7 +54,7 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
     let earlier = plan::earlier_manager(&facts);
     let client = sessions[earlier.unwrap_or(0)].client();
     let nodes: Vec<Node> = if earlier.is_some() { get_list(&client, "/nodes").await? } else { Vec::new() };
-    let existing = nodes.iter().filter(|node| node.role() == "manager").count();
+    let existing = nodes.iter().filter(|node| node.is_manager()).count();
     let new_managers = managers.saturating_sub(existing);
     let goal = Goal { may_extend: false, ..join::goal(&setup.options, &source, &nodes, new_managers) };
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
@@ -71,11 +71,8 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
     let is_proven = |host: &SshHost, node: &Node| {
         *host == setup.hosts[earlier.unwrap_or(0)] || node.labels().get(SSH_LABEL) == Some(&host.to_string())
     };
-    let managers = setup
-        .hosts
-        .iter()
-        .zip(&nodes)
-        .filter(|(host, node)| node.role() == "manager" && is_proven(host, node));
+    let managers =
+        setup.hosts.iter().zip(&nodes).filter(|(host, node)| node.is_manager() && is_proven(host, node));
     let hosts = managers.map(|(host, _)| endpoint(host)).collect();
     let context = DockerContext { hosts, tls: TlsFiles::default() };
     let stored = context.store(name, "Shoal cluster", &config_dir);

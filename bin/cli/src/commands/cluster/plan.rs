@@ -325,7 +325,7 @@ pub(super) fn is_older(version: &str, other: &str) -> bool {
 
 /// Lower ranks restart first: workers, followers, then the leader. This causes only one election.
 pub(super) fn rank(node: &Node) -> u8 {
-    u8::from(node.role() == "manager") + u8::from(node.is_leader())
+    u8::from(node.is_manager()) + u8::from(node.is_leader())
 }
 
 #[derive(Debug)]
@@ -395,7 +395,7 @@ pub(super) fn check_node(node: &Node) -> Checked<()> {
         let reason = if node.message().is_empty() { state } else { node.message() };
         return Err(sanitize(&format!("node {name} is not ready ({reason})")));
     }
-    if node.role() == "manager" && node.reachability() != "reachable" {
+    if node.is_manager() && node.reachability() != "reachable" {
         return Err(sanitize(&format!("manager {name} is not reachable")));
     }
     Ok(())

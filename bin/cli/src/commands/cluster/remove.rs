@@ -11,7 +11,7 @@ use shoal_model::labels::SSH_LABEL;
 
 use super::facts::Facts;
 use super::maintenance;
-use super::membership::{self, is_down, is_manager, is_ready};
+use super::membership::{self, is_down, is_ready};
 use super::plan::{self, Checked};
 use super::session::{Session, accept, inspect, resumable, script, wait};
 use super::volumes::{self, RemovalPlan};
@@ -54,7 +54,7 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     }
     args.nodes.iter().for_each(|name| output::print(name));
 
-    for node in leaving.iter().filter(|node| is_manager(node)) {
+    for node in leaving.iter().filter(|node| node.is_manager()) {
         print_status!("Remove the DNS records that point to {} ({}).", name(node), sanitize(node.addr()));
     }
     settle_keys(client, args.removal).await
@@ -291,7 +291,7 @@ async fn uninstall(node: &Node, session: &Session) -> Outcome {
 fn describe(node: &Node, has_login: bool) -> String {
     let steps = [
         (is_ready(node), "move its tasks away"),
-        (is_manager(node), "demote"),
+        (node.is_manager(), "demote"),
         (true, "remove from the cluster"),
         (has_login, "uninstall Shoal and delete its replicas (Docker and its volumes stay)"),
         (!has_login, "leave the host as it is"),
@@ -347,7 +347,7 @@ async fn warn_of_stranded(client: &Client, leaving: &[Node]) -> Outcome {
         for service in membership::tied_services(node, &services) {
             print_status!("warning: service {service} can run only on {name}: change its constraint");
         }
-        if is_manager(node) && is_ready(node) {
+        if node.is_manager() && is_ready(node) {
             print_status!(
                 "warning: if DNS records point to {name}, remove them first: its ingress will stop"
             );
@@ -360,7 +360,7 @@ async fn warn_of_stranded(client: &Client, leaving: &[Node]) -> Outcome {
 pub(super) fn check_quorum(nodes: &[Node], leaving: &[Node], new_managers: usize) -> Outcome {
     let managers = membership::check_quorum(nodes, leaving, new_managers).map_err(refused)?;
 
-    if managers == 2 && leaving.iter().any(is_manager) {
+    if managers == 2 && leaving.iter().any(Node::is_manager) {
         print_status!(
             "warning: two managers remain, and the cluster needs both: add a third with `shoal node add` or \
              `shoal node promote`"
@@ -394,7 +394,7 @@ async fn expel(client: &Client, leaving: &[Node]) -> Outcome {
 pub(super) async fn demote(client: &Client, node: &Node) -> Outcome {
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
 
-    if nodes.iter().any(|it| it.id() == node.id() && is_manager(it)) {
+    if nodes.iter().any(|it| it.id() == node.id() && it.is_manager()) {
         print_status!("{}: demote", name(node));
         change_node(client, node.id(), |spec| put(spec, "Role", "worker")).await?;
     }

@@ -5,7 +5,7 @@ use std::slice;
 use shoal_api_types::Node;
 use shoal_model::labels::SSH_LABEL;
 
-use super::membership::{self, is_down, is_manager};
+use super::membership::{self, is_down};
 use super::remove::{self, Mode, Removal, interruptible, name, refused};
 use super::session::{Session, accept, inspect, resumable};
 use super::source::Source;
@@ -32,7 +32,7 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
 
     let leaving = slice::from_ref(old);
     let adds_manager =
-        membership::needs_manager_as_replacement(&nodes, old) && !joined.is_some_and(is_manager);
+        membership::needs_manager_as_replacement(&nodes, old) && !joined.is_some_and(Node::is_manager);
     remove::check_quorum(&nodes, leaving, usize::from(adds_manager))?;
 
     // A reinstalled host can have the name and the address of the dead node.
@@ -85,7 +85,7 @@ async fn inherit(client: &Client, old: &Node, new: &Node, adds_manager: bool) ->
     let labels = membership::inherited_labels(old);
     change_node(client, new.id(), |spec| edit_map(spec, "Labels", &labels, &[])).await?;
 
-    if adds_manager && !is_manager(new) {
+    if adds_manager && !new.is_manager() {
         join::promote(client, new).await?;
     }
     Ok(())

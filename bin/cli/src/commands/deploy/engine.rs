@@ -205,7 +205,7 @@ fn docker_host(host: &Host, node: &Node, is_connected: bool) -> Option<String> {
         }
         Host::Unix(_) if is_connected => Some(host.to_string()),
         Host::Tls(authority) | Host::Plain(authority) if is_connected => Some(format!("tcp://{authority}")),
-        Host::Tls(authority) if node.role() == "manager" => {
+        Host::Tls(authority) if node.is_manager() => {
             Some(format!("tcp://{}", std::net::SocketAddr::new(address?, split_port(authority)?.1?)))
         }
         Host::Unix(_) | Host::Tls(_) | Host::Plain(_) => None,

@@ -61,8 +61,8 @@ pub(super) fn select<'a>(nodes: &'a [Node], ids: &[String]) -> Checked<Vec<&'a N
 
 /// Describes the loss of the quorum that rebooting the `selected` nodes causes, if any.
 pub(super) fn quorum_loss(nodes: &[Node], selected: &[&Node]) -> Option<String> {
-    let managers = nodes.iter().filter(|node| node.role() == "manager").count();
-    let manager = selected.iter().find(|node| node.role() == "manager")?;
+    let managers = nodes.iter().filter(|node| node.is_manager()).count();
+    let manager = selected.iter().find(|node| node.is_manager())?;
 
     (managers < MANAGERS_MIN).then(|| {
         format!(
