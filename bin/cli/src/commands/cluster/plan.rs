@@ -425,7 +425,11 @@ pub(super) fn check_services(services: &Degraded, floors: &Degraded) -> Checked<
 
 /// Returns the remedy for an error of ssh or of the remote shell.
 pub(super) fn login_remedy(error: &str) -> &'static str {
-    if error.contains("Host key verification failed") {
+    // ssh never offers to accept a key that has changed.
+    if error.contains("has changed and you have requested strict checking") {
+        "only if you have reinstalled the host, remove its old key with `ssh-keygen -R HOST`, then connect \
+         once with ssh and check the new fingerprint"
+    } else if error.contains("Host key verification failed") {
         "connect once with ssh, and accept the host key only if its fingerprint is correct"
     } else if error.contains("sudo: ") {
         "log in as root, or as a user who can run sudo without a password"

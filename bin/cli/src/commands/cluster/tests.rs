@@ -76,6 +76,19 @@ fn first_hosts_become_managers_and_get_only_missing_steps() {
 }
 
 #[test]
+fn only_a_changed_host_key_has_to_be_removed() {
+    let unknown = "No ED25519 host key is known for h1 and you have requested strict checking.";
+    let changed = "Host key for h1 has changed and you have requested strict checking.";
+
+    for (cause, is_removed) in [(unknown, false), (changed, true)] {
+        let remedy = plan::login_remedy(&format!("{cause} Host key verification failed."));
+
+        assert_eq!(remedy.contains("ssh-keygen -R"), is_removed, "{remedy}");
+        assert!(remedy.contains("fingerprint"), "{remedy}");
+    }
+}
+
+#[test]
 fn docker_socket_is_served_except_in_a_swarm_or_by_an_old_version() {
     let goal = Goal {
         nodes: &[],
