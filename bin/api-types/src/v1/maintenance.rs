@@ -43,6 +43,8 @@ responses! {
         pub reason: String,
         /// Whether the service has no running task during the move, or while the node is down.
         pub interrupts: bool,
+        /// Whether the task stays only because no other node accepts it.
+        pub stranded: bool,
     }
 
     /// The services whose stateless replicas are not spread evenly.

@@ -10,7 +10,7 @@ use shoal_api_types::v1::operations::{
     BeginMaintenance, EndMaintenance, GetEvacuation, GetSpread, StartSpread,
 };
 use shoal_api_types::v1::{EvacuatedTask, Evacuation, SpreadStatus, UnreadyService};
-use shoal_control::orchestrator::{Evacuee, evacuation, is_uneven};
+use shoal_control::orchestrator::{Evacuee, Obstacle, evacuation, is_uneven};
 use shoal_control::readiness::{unfinished_work, unready_services};
 use shoal_model::{ContainerState, Maintenance, Node, ObjectId, Service};
 use shoal_state::store::{Expect, State, Write};
@@ -30,6 +30,7 @@ pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacua
 
     let mut response = Evacuation::default();
     for Evacuee { task, departure, interrupts } in evacuation(&state, &mut scheduler, node.id, clock::now()) {
+        let stranded = matches!(departure, Err(Obstacle::NoNode(_)));
         let (list, reason) = match departure {
             Ok(departure) => (&mut response.moving, departure.to_string()),
             Err(obstacle) => (&mut response.staying, obstacle.to_string()),
@@ -39,6 +40,7 @@ pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacua
             task: task.slot_name(),
             reason,
             interrupts,
+            stranded,
         });
     }
 
@@ -48,6 +50,7 @@ pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacua
         task: container.name.clone(),
         reason: "it is a container, and returns only by its restart or rescheduling policy".to_owned(),
         interrupts: true,
+        stranded: false,
     }));
 
     response.unfinished = unfinished_work(&state, node.id, clock::now());

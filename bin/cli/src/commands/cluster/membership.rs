@@ -1,5 +1,6 @@
 //! Decides the roles in a growing cluster, and whether nodes may leave it. Does no I/O.
 
+use shoal_api_types::v1::{EvacuatedTask, Evacuation};
 use shoal_api_types::{Node, Service};
 use shoal_model::labels::{PAUSED, SSH_LABEL};
 
@@ -127,6 +128,15 @@ pub(super) fn tied_services<'a>(node: &Node, services: &'a [Service]) -> Vec<&'a
     let constraints = [format!("node.id=={}", node.id()), format!("node.hostname=={}", node.hostname())];
     let is_tied = |service: &&Service| constraints.iter().any(|it| has_constraint(service, it));
     services.iter().filter(is_tied).map(Service::name).collect()
+}
+
+/// Describes the tasks that get no replacement if their node is removed.
+pub(super) fn stranded_tasks(evacuation: &Evacuation) -> Vec<String> {
+    let describe = |task: &EvacuatedTask| {
+        let effect = if task.interrupts { "down" } else { "degraded" };
+        format!("stop {}, which leaves {} {effect}: {}", task.task, task.service, task.reason)
+    };
+    evacuation.staying.iter().filter(|task| task.stranded).map(describe).collect()
 }
 
 /// Finds the node to replace. The node of the new host is skipped, because it can have the same name.

@@ -3,7 +3,7 @@ use shoal_api_types::{Node, Service};
 
 use super::membership::{
     check_quorum, check_settled, find_replaced, grow, inherited_labels, needs_manager_as_replacement,
-    sort_for_demotion, tied_services,
+    sort_for_demotion, stranded_tasks, tied_services,
 };
 use crate::args::Role;
 use crate::objects::fixture;
@@ -130,6 +130,20 @@ fn service_is_tied_only_to_the_node_that_it_names() {
 
     assert!(tied_services(&nodes[0], &services).is_empty());
     assert_eq!(tied_services(&nodes[1], &services), ["web"]);
+}
+
+#[test]
+fn removal_names_only_the_tasks_that_no_other_node_accepts() {
+    let evacuation = json!({"Staying": [
+        {"Service": "gpu", "Task": "gpu.1", "Reason": "cause", "Interrupts": true, "Stranded": true},
+        {"Service": "web", "Task": "web.3", "Reason": "cause", "Interrupts": false, "Stranded": true},
+        {"Service": "db", "Task": "db.1", "Reason": "volume", "Interrupts": true, "Stranded": false},
+    ]});
+
+    assert_eq!(
+        stranded_tasks(&fixture(evacuation)),
+        ["stop gpu.1, which leaves gpu down: cause", "stop web.3, which leaves web degraded: cause"]
+    );
 }
 
 #[test]

@@ -70,7 +70,11 @@ async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
 }
 
 async fn remove_in_order(client: &Client, leaving: &[Node], args: &NodeRemove) -> Outcome {
-    let removal = Removal::plan(client, leaving, Mode::Remove, args.removal).await?;
+    let mut removal = Removal::plan(client, leaving, Mode::Remove, args.removal).await?;
+    for node in leaving.iter().filter(|node| is_ready(node)) {
+        let evacuation = maintenance::preview(client, node).await.map_err(refused)?;
+        removal.lines.extend(membership::stranded_tasks(&evacuation));
+    }
 
     print_status!("\nPlan:");
     for line in &removal.lines {
