@@ -66,6 +66,7 @@ mod releases;
 mod remote;
 mod replacement;
 mod restarts;
+mod returning_hosts;
 mod role_cycles;
 mod roles;
 mod rolling_updates;
@@ -161,6 +162,7 @@ fn main() -> ExitCode {
         ports::SCENARIOS,
         package::SCENARIOS,
         provisioning::SCENARIOS,
+        returning_hosts::SCENARIOS,
         dashboard::SCENARIOS,
         dashboard_stacks::SCENARIOS,
         up::SCENARIOS,

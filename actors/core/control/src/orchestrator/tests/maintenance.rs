@@ -113,6 +113,24 @@ fn task_without_another_node_restarts_without_using_an_attempt() {
 }
 
 #[test]
+fn abandoned_window_leaves_the_availability_that_the_operator_chose() {
+    for availability in [Availability::Active, Availability::Pause, Availability::Drain] {
+        let (mut world, node) = running(2, spec("a"));
+        world.availability(node, availability);
+
+        begin(&mut world, node);
+        world.act();
+        world.elect();
+        world.settle();
+
+        let node = world.state.node(node).unwrap();
+        assert!(!node.in_maintenance());
+        assert_eq!(node.spec.availability, availability);
+        assert_eq!(node.is_schedulable(), availability == Availability::Active);
+    }
+}
+
+#[test]
 fn stopped_writer_waits_for_its_node() {
     let (mut world, node) = running(1, writer());
     begin(&mut world, node);
