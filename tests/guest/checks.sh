@@ -68,9 +68,11 @@ has_replica() {
     jq --exit-status 'any(.[0].Replicas[]; .Node == "g2" and .PauseSeconds > 0)'
 }
 
-# Each round pauses the task through the cgroup's freezer.
+# Each round pauses the task through the cgroup's freezer. Under emulation, that can take half of the
+# default limit, which `shoal doctor --strict` would report.
 replica() {
-  shoal service update --detach --constraint-rm node.hostname==g1 --label-add shoal.volume.replicas=1 app_web
+  shoal service update --detach --constraint-rm node.hostname==g1 --label-add shoal.volume.replicas=1 \
+    --label-add shoal.volume.pause=10s app_web
   eventually has_replica
   eventually expect '^0$' cat "$(cgroup app_web)/cgroup.freeze"
 }
@@ -78,7 +80,7 @@ replica() {
 open_firewall() {
   ufw allow 9323/tcp >/dev/null
   expect 'shoal cluster backup key' shoal doctor
-  shoal backup key >/dev/null
+  shoal cluster backup key >/dev/null
   eventually shoal doctor --strict
 }
 
@@ -139,10 +141,10 @@ after_reboot() {
 
 # The process runtime creates cgroups itself.
 process_runtime() {
-  shoal swarm leave --force >/dev/null
+  shoal cluster leave --force >/dev/null
   echo 'engine = "process"' >>/etc/shoal/node.toml
   systemctl restart shoal-node
-  shoal swarm init --advertise-addr eth1 --dispatcher-heartbeat 10s >/dev/null
+  shoal cluster init --advertise-addr eth1 --dispatcher-heartbeat 10s >/dev/null
   shoal service create --detach --name plain --limit-memory 32M --limit-cpu 0.5 plain sleep 86399 >/dev/null
   eventually pgrep -fx 'sleep 86399'
   # systemd must not remove the task's controllers when it reapplies its own settings.
