@@ -255,7 +255,19 @@ impl Run<'_> {
 
         self.hold_window(node).await?;
         self.rolling.await_health(session).await?;
-        self.hold_window(node).await
+        self.hold_window(node).await?;
+        self.confirm_quorum(session, node).await
+    }
+
+    /// Managers can have been demoted or removed since the plan.
+    async fn confirm_quorum(&self, session: &Session, node: &Node) -> Outcome {
+        if self.args.force {
+            return Ok(());
+        }
+
+        let nodes: Vec<Node> = get_list(self.client, "/nodes").await?;
+        plan::check_quorum_without(&nodes, node.id())
+            .map_err(|problem| session.failed("start the reboot", &problem))
     }
 
     /// Ends the window of a host that stays up, unless a command may still be working on it.

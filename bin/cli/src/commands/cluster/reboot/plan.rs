@@ -73,6 +73,22 @@ pub(super) fn quorum_loss(nodes: &[Node], selected: &[&Node]) -> Option<String> 
     })
 }
 
+/// Checks that the other managers are a quorum, by the roles that the `nodes` have now.
+pub(super) fn check_quorum_without(nodes: &[Node], id: &str) -> Checked<()> {
+    let managers = || nodes.iter().filter(|node| node.is_manager());
+    let total = managers().count();
+    let remaining = managers().filter(|node| node.id() != id && node.reachability() == "reachable").count();
+    if remaining > total / 2 {
+        return Ok(());
+    }
+
+    Err(format!(
+        "the cluster would lose its quorum, with {remaining} of {} left; add or repair managers, or pass \
+         --force",
+        counted(total, "manager")
+    ))
+}
+
 /// Describes each interrupted service, except the `switched` ones, which move with their volumes.
 pub(super) fn interruptions(evacuation: &Evacuation, switched: &[String]) -> BTreeSet<String> {
     let is_interrupted = |task: &&EvacuatedTask| task.interrupts && !switched.contains(&task.service);

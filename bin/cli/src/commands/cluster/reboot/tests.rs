@@ -40,6 +40,16 @@ fn quorum_is_lost_with_one_of_fewer_than_three_managers() {
     }
 }
 
+#[test]
+fn demotion_since_the_plan_stops_only_the_reboot_of_a_manager() {
+    let mut nodes = [1, 2, 3].map(|number| node(number, "manager"));
+    plan::check_quorum_without(&nodes, "n2").unwrap();
+
+    nodes[2] = node(3, "worker");
+    assert!(plan::check_quorum_without(&nodes, "n2").unwrap_err().contains("1 of 2 managers"));
+    plan::check_quorum_without(&nodes, "n3").unwrap();
+}
+
 /// Returns the boot that must end, or the problem.
 fn pending_boot(node_id: &str, output: &str) -> Result<Option<String>, String> {
     let facts = Facts { node_id: node_id.to_owned(), ..Facts::parse(output) };
