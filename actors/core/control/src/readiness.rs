@@ -12,7 +12,8 @@ use shoal_state::store::State;
 
 use crate::volume_protection::{Circumstances, Job, backup_standbys, plan};
 
-/// Names the work that ends by itself, and that the node's absence could make fail.
+/// Names the work that ends by itself, and that the node's absence could make fail. Each entry
+/// includes the remedy in case the work is stuck.
 #[must_use]
 pub fn unfinished_work(state: &State, node: NodeId, now: Timestamp) -> Vec<String> {
     let mut work = jobs(state, node);
@@ -20,18 +21,25 @@ pub fn unfinished_work(state: &State, node: NodeId, now: Timestamp) -> Vec<Strin
     // A promotion is not awaited, because it can take days.
     for release in state.releases().unfinished() {
         if matches!(release.status.phase, ReleasePhase::Running | ReleasePhase::RollingBack) {
-            work.push(format!("release {} of stack {}", release.number, release.stack));
+            let (number, stack) = (release.number, &release.stack);
+            work.push(format!("release {number} of stack {stack} (`shoal stack cancel {stack}` stops it)"));
         }
     }
     for service in state.services().filter(|service| state.rollout(service.id).is_none()) {
         if service.update.as_ref().is_some_and(|update| update.state.is_under_way()) {
-            work.push(format!("the update of service {}", service.spec.name));
+            let name = &service.spec.name;
+            work.push(format!(
+                "the update of service {name} (`shoal service ps {name}` explains it, and `shoal service \
+                 rollback {name}` reverts it)"
+            ));
         }
     }
 
     for moving in state.volume_moves().filter(|it| !it.phase.is_finished()) {
         if moving.source == node || moving.target == node {
-            work.extend(moving.volumes.iter().map(|volume| format!("the move of volume {volume}")));
+            work.extend(moving.volumes.iter().map(|volume| {
+                format!("the move of volume {volume} (`shoal volume cancel {volume}` stops it)")
+            }));
         }
     }
 
@@ -54,8 +62,9 @@ fn jobs(state: &State, node: NodeId) -> Vec<String> {
     for job in state.services().filter(|service| service.spec.mode.is_job()) {
         let needs_node = stack_of(&job.spec.labels).is_some_and(|stack| stacks.contains(&stack));
         let mut tasks = state.tasks_of_service(job.id).filter(|task| task.is_live() && task.occupies_node());
-        if tasks.any(|task| needs_node || task.node_id == Some(node)) {
-            names.push(format!("job {}", job.spec.name));
+        if let Some(task) = tasks.find(|task| needs_node || task.node_id == Some(node)) {
+            let name = &job.spec.name;
+            names.push(format!("task {} of job {name} (`shoal service rm {name}` deletes the job)", task.id));
         }
     }
     names
@@ -74,7 +83,12 @@ fn backups(state: &State, node: NodeId, now: Timestamp) -> Vec<String> {
         if let Job::BackUp { volumes, .. } = &planned.job
             && planned.due_at.is_some_and(|at| at <= now)
         {
-            names.extend(volumes.iter().filter(is_affected).map(|it| format!("the backup of volume {it}")));
+            names.extend(
+                volumes
+                    .iter()
+                    .filter(is_affected)
+                    .map(|it| format!("the backup of volume {it} (see `shoal volume inspect {it}`)")),
+            );
         }
     }
     names

@@ -199,10 +199,12 @@ fn job_is_awaited_on_its_node_until_it_ends() {
     let mut world = World::new(1);
     world.create(S, ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 }, spec("a"));
     world.settle();
-    assert_eq!(unfinished_work(&world.state, n(1), world.now), ["job s900"]);
-    assert!(unfinished_work(&world.state, n(2), world.now).is_empty());
 
     let task = world.live()[0].id;
+    let expected = format!("task {task} of job s900 (`shoal service rm s900` deletes the job)");
+    assert_eq!(unfinished_work(&world.state, n(1), world.now), [expected]);
+    assert!(unfinished_work(&world.state, n(2), world.now).is_empty());
+
     world.report(task, TaskState::Complete);
     assert!(unfinished_work(&world.state, n(1), world.now).is_empty());
 }

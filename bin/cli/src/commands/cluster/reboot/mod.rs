@@ -181,6 +181,9 @@ impl Run<'_> {
     }
 
     async fn execute<'n>(&self, hosts: &[(&Session, &Reboot<'n>)]) -> Outcome {
+        for (_, plan) in hosts.iter().filter(|(_, plan)| plan.boot.is_some()) {
+            self.await_current_work(plan.node).await?;
+        }
         self.await_replicas().await?;
 
         let maintain = async |session: &Session, plan: &Reboot<'n>| self.maintain(session, plan).await;
@@ -192,6 +195,15 @@ impl Run<'_> {
         }
 
         maintenance::spread(self.client).await.map_err(resumable)
+    }
+
+    /// Finds endless work before the first change. Later work is ignored, because a frequent cron job
+    /// may leave the node only during its window.
+    async fn await_current_work(&self, node: &Node) -> Outcome {
+        let current = maintenance::preview(self.client, node).await?.unfinished;
+
+        let ended = self.await_preview(node, |it| plan::check_ended(it, &current)).await;
+        ended.map_err(|reason| self.rolling.rejected(&format!("{reason}; to wait longer, pass --timeout")))
     }
 
     async fn maintain(&self, session: &Session, plan: &Reboot<'_>) -> Outcome {
@@ -247,8 +259,9 @@ impl Run<'_> {
     /// Waits for unfinished work and a healthy cluster, and leaves a whole window for the next step.
     async fn await_health(&self, session: &Session, node: &Node) -> Outcome {
         self.hold_window(node).await?;
-        let check =
-            |it: &Evacuation| plan::check_idle(it).and_then(|()| plan::check_members(it, &self.members));
+        let check = |it: &Evacuation| {
+            plan::check_ended(it, &it.unfinished).and_then(|()| plan::check_members(it, &self.members))
+        };
         self.await_preview(node, check).await.map_err(|reason| {
             session.failed("start the reboot", &format!("{reason}; to wait longer, pass --timeout"))
         })?;

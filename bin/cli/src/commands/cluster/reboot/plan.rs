@@ -111,6 +111,8 @@ pub(super) fn check_members(evacuation: &Evacuation, floors: &Degraded) -> Check
     })
 }
 
-pub(super) fn check_idle(evacuation: &Evacuation) -> Checked<()> {
-    evacuation.unfinished.first().map_or(Ok(()), |work| Err(format!("{} is in progress", sanitize(work))))
+/// Checks that none of the `awaited` work is still in progress.
+pub(super) fn check_ended(evacuation: &Evacuation, awaited: &[String]) -> Checked<()> {
+    let work = awaited.iter().find(|work| evacuation.unfinished.contains(work));
+    work.map_or(Ok(()), |work| Err(format!("{} is in progress", sanitize(work))))
 }

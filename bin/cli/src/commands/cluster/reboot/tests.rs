@@ -105,6 +105,14 @@ fn missing_member_is_accepted_only_if_it_was_missing_before() {
     }
 }
 
+#[test]
+fn later_run_of_a_job_does_not_extend_the_wait() {
+    let evacuation = Evacuation { unfinished: vec!["run 2".to_owned()], ..Evacuation::default() };
+
+    plan::check_ended(&evacuation, &["run 1".to_owned()]).unwrap();
+    assert_eq!(plan::check_ended(&evacuation, &evacuation.unfinished).unwrap_err(), "run 2 is in progress");
+}
+
 #[cfg(target_os = "linux")]
 mod script {
     use std::path::Path;
