@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_agent::task::HOST_STOPPING;
 use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::{Service, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
@@ -43,7 +44,15 @@ pub(super) fn failed_job(state: &State, job: &Service) -> Option<Problem> {
     Some(Problem {
         task: Some(task.id),
         ..Problem::new(ProblemKind::JobFailed, Subject::service(job), cause)
+            .critical_if(!is_interrupted_schedule(state, job))
     })
+}
+
+/// Returns whether a cron job has failed only because hosts were shut down. The failure lasts until
+/// the next run, and so outlasts a maintenance window.
+fn is_interrupted_schedule(state: &State, job: &Service) -> bool {
+    let mut failed = state.tasks_of_service(job.id).filter(|task| has_failed(task) || is_abandoned(task));
+    job.spec.is_scheduled() && failed.all(|task| task.status.error.starts_with(HOST_STOPPING))
 }
 
 fn is_complete(task: &Task) -> bool {

@@ -123,10 +123,10 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// Returns whether the service is interrupted, or another one of its stack, such as its database.
+    /// Returns whether the service is interrupted, or one that it may need, such as its database.
     fn interrupts(&self, id: ServiceId) -> bool {
-        let stack = self.state.service(id).and_then(|service| stack_of(&service.spec.labels));
-        self.interrupted.iter().any(|it| it.id == id || stack.is_some() && stack_of(&it.spec.labels) == stack)
+        let Some(service) = self.state.service(id) else { return false };
+        self.interrupted.iter().any(|it| it.id == id || may_depend_on(service, it))
     }
 
     /// Returns whether a task of the service has failed on another node during the window.
@@ -134,4 +134,13 @@ impl<'a> Window<'a> {
         let mut elsewhere = self.state.tasks_of_service(id).filter(|task| task.node_id != Some(self.node.id));
         elsewhere.any(|task| has_failed(task) && task.meta.updated_at >= self.started_at)
     }
+}
+
+/// Returns whether the services share a stack or a network.
+fn may_depend_on(service: &Service, other: &Service) -> bool {
+    let stack = stack_of(&service.spec.labels);
+    let mut networks = service.spec.task.networks.iter().map(|it| it.network);
+
+    stack.is_some() && stack == stack_of(&other.spec.labels)
+        || networks.any(|network| other.spec.task.networks.iter().any(|it| it.network == network))
 }

@@ -1,13 +1,16 @@
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::metrics::Sample;
 use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_agent::problems::ProblemReport;
+use shoal_agent::task::HOST_STOPPING;
 use shoal_model::host::{Disk, DiskSpace};
 use shoal_model::labels::STACK_LABEL;
 use shoal_model::problems::Severity;
 use shoal_model::{
-    Maintenance, ManagerStatus, Metric, NodeState, Role, ServiceId, ServiceMode, Slot, TaskId, TaskState,
+    Maintenance, ManagerStatus, Metric, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeState, Pool,
+    Role, ServiceId, ServiceMode, Slot, TaskId, TaskState, TaskStatus,
 };
 use shoal_state::store::{NewTask, Write};
 use shoal_state::testkit::{Cluster, assign, cluster_record, create_node, node, node_id, service};
@@ -204,17 +207,26 @@ fn open_window(cluster: &mut Cluster, node: u128) -> Timestamp {
 }
 
 #[test]
-fn maintenance_explains_only_its_node_and_the_stacks_that_it_interrupts() {
+fn maintenance_explains_only_its_node_and_the_stacks_and_networks_that_it_interrupts() {
     let mut cluster = cluster(3);
+    let shared = NetworkId::from_u128(1);
+    let pools = vec![Pool::new("10.9.0.0/24".parse().unwrap(), None).unwrap()];
+    let spec = NetworkSpec { name: "shared".into(), pools, ..NetworkSpec::default() };
+    cluster.write(Write::NetworkCreate(Box::new(Network { id: shared, spec, ..Network::default() })));
+
     let services = [
         ("db", "shop", 2, TaskState::Running),
         ("web", "shop", 1, TaskState::Failed),
         ("cache", "shop", 4, TaskState::Running),
         ("blog", "blog", 1, TaskState::Failed),
+        ("wiki", "wiki", 1, TaskState::Failed),
     ];
     for (number, (name, stack, node, status)) in (1..).zip(services) {
         let mut created = service(number, name);
         created.spec.labels.insert(STACK_LABEL.into(), stack.into());
+        if matches!(name, "db" | "wiki") {
+            Arc::make_mut(&mut created.spec.task).networks = vec![NetworkAttachment::new(shared, Vec::new())];
+        }
         cluster.write(Write::ServiceCreate(Box::new(created)));
 
         let task = TaskId::from_u128(number);
@@ -231,7 +243,7 @@ fn maintenance_explains_only_its_node_and_the_stacks_that_it_interrupts() {
     let names = |severity: Severity| {
         Vec::from_iter(found.iter().filter(|it| it.severity == severity).map(|it| it.subject.object().name()))
     };
-    assert_eq!(names(Severity::Notice), ["h2", "db", "web"]);
+    assert_eq!(names(Severity::Notice), ["h2", "db", "web", "wiki"]);
     assert_eq!(names(Severity::Critical), ["h4", "blog", "cache"]);
 }
 
@@ -243,5 +255,25 @@ fn loss_of_the_leader_is_planned_only_if_the_quorum_needs_the_node() {
 
         assert_eq!(is_leader_loss_planned(&cluster.state, node_id(1), NOW), is_planned);
         assert!(!is_leader_loss_planned(&cluster.state, node_id(1), deadline));
+    }
+}
+
+#[test]
+fn scheduled_run_that_ends_with_its_host_is_only_a_warning() {
+    for (error, severity) in [(HOST_STOPPING, Severity::Warning), ("exit code 1", Severity::Critical)] {
+        let mut cluster = cluster(1);
+        let mut job = service(1, "job");
+        job.spec.mode = ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 };
+        job.spec.labels.insert("shoal.schedule".into(), "0 2 * * *".into());
+        cluster.write(Write::ServiceCreate(Box::new(job)));
+
+        let task = TaskId::from_u128(1);
+        let status = TaskStatus { state: TaskState::Failed, error: error.into(), ..TaskStatus::default() };
+        cluster.write(Write::TaskCreate(NewTask::new(task, ServiceId::from_u128(1), Slot::Replica(1))));
+        cluster.write(assign(task, node_id(2), NOW));
+        cluster.write(Write::TaskStatus(task, status));
+
+        let found = find(&cluster, &MetricsCache::default());
+        assert_eq!((found[0].kind, found[0].severity), (ProblemKind::JobFailed, severity));
     }
 }

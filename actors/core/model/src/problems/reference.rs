@@ -21,8 +21,9 @@ Targets get critical problems, and with `--all` warnings too. Notices are not se
 While a node is in maintenance, as during `shoal cluster reboot`, the problems that follow from its
 absence are notices. They concern the node's status and networking, its services, and the copies of
 its volumes. If a service runs on no other node, they include the missing tasks and failing routes
-of its whole stack. Other problems are sent as usual, and so are these once the maintenance ends or
-passes its deadline. Routes, replicas and backups then get two minutes to recover.
+of all services that share a stack or a network with it. Other problems are sent as usual, and so
+are these once the maintenance ends or passes its deadline. Routes, replicas and backups then get
+two minutes to recover. A cron job that has failed only because a host shut down is a warning.
 ";
 
 /// Returns the reference page in Markdown.
