@@ -51,7 +51,7 @@ responses! {
     pub struct SpreadStatus {
         /// The names of the services that are being spread.
         pub moving: Vec<String>,
-        /// The names of the others. After a request, these are the services whose move has failed.
+        /// The names of the others, once none is moving. After a request, their move has failed.
         pub uneven: Vec<String>,
     }
 }

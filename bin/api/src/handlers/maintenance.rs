@@ -10,7 +10,7 @@ use shoal_api_types::v1::operations::{
     BeginMaintenance, EndMaintenance, GetEvacuation, GetSpread, StartSpread,
 };
 use shoal_api_types::v1::{EvacuatedTask, Evacuation, SpreadStatus, UnreadyService};
-use shoal_control::orchestrator::{Evacuee, Obstacle, evacuation, is_uneven};
+use shoal_control::orchestrator::{Evacuee, Obstacle, evacuation, has_failed_move, is_uneven};
 use shoal_control::readiness::{unfinished_work, unready_services};
 use shoal_model::{ContainerState, Maintenance, Node, ObjectId, Service};
 use shoal_state::store::{Expect, State, Write};
@@ -112,17 +112,20 @@ pub(crate) async fn end(context: &Context, EndMaintenance { name }: EndMaintenan
 }
 
 pub(crate) async fn spread_status(context: &Context, _: GetSpread) -> Handled<SpreadStatus> {
-    let services = uneven_services(context).await?;
+    let state = current_state(context).await?;
 
-    let (moving, mut uneven): (Vec<_>, Vec<_>) =
-        services.into_iter().partition(|service| service.is_spreading);
-    // Any other task changes the best node for a single replica, which is not a failed move.
-    uneven.retain(|service| service.spec.mode.slots() > Some(1));
+    // Clients poll until nothing moves, which needs no scheduler.
+    let moving: Vec<_> = state.services().filter(|service| service.is_spreading).cloned().collect();
+    let mut uneven = if moving.is_empty() { uneven_services(&state).await? } else { Vec::new() };
+
+    // Any other task changes the best node for a single replica, so being uneven proves no failure.
+    uneven.retain(|service| service.spec.mode.slots() > Some(1) || has_failed_move(&state, service));
     Ok(Reply::json(&SpreadStatus { moving: names(&moving), uneven: names(&uneven) }))
 }
 
 pub(crate) async fn spread(context: &Context, _: StartSpread) -> Handled<SpreadStatus> {
-    let services = uneven_services(context).await?;
+    let state = current_state(context).await?;
+    let services = uneven_services(&state).await?;
 
     if !services.is_empty() {
         let writes = services.iter().map(|service| Write::ServiceSpreading(service.id, true)).collect();
@@ -133,12 +136,11 @@ pub(crate) async fn spread(context: &Context, _: StartSpread) -> Handled<SpreadS
 }
 
 /// Returns the services that are being spread, or could be.
-async fn uneven_services(context: &Context) -> Result<Vec<Arc<Service>>, HttpError> {
-    let state = context.read_fresh().await?;
-    let mut scheduler = scheduler::build(&state).await?;
+async fn uneven_services(state: &State) -> Result<Vec<Arc<Service>>, HttpError> {
+    let mut scheduler = scheduler::build(state).await?;
 
     let now = clock::now();
-    let uneven = state.services().filter(|it| it.is_spreading || is_uneven(&state, &mut scheduler, it, now));
+    let uneven = state.services().filter(|it| it.is_spreading || is_uneven(state, &mut scheduler, it, now));
     Ok(uneven.cloned().collect())
 }
 

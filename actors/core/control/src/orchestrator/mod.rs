@@ -65,6 +65,7 @@ pub use pass::STOP_LIMIT;
 use pass::{PassTimes, ReconcilePass};
 pub use promotion::{PromoteError, promote};
 use reason::StopReason;
+pub use rebalance::has_failed_move;
 use task_reaper::history_limit;
 
 /// Number of steps after which no more services are added to a plan. The remaining services wait

@@ -67,6 +67,19 @@ pub(super) fn advance(
     Some(slot.slot)
 }
 
+/// Returns whether the service's newest task was part of a move, and has failed or timed out.
+#[must_use]
+pub fn has_failed_move(state: &State, service: &Service) -> bool {
+    let newest = state.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
+    let Some(task) = newest else { return false };
+    let has_failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
+
+    state.stop_record(task.id).is_some_and(|record| {
+        record.reason == StopReason::MoveAbandoned.to_string()
+            && (has_failed || record.at.since(task.meta.created_at) >= START_MAX)
+    })
+}
+
 fn spreads(service: &Service) -> bool {
     service.is_spreading || service.spec.settings().rebalances()
 }

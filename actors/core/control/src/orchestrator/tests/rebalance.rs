@@ -3,6 +3,7 @@
 use shoal_model::UpdateOrder;
 
 use super::*;
+use crate::orchestrator::has_failed_move;
 
 /// Returns the number of live tasks on each node.
 fn spread(world: &World) -> Vec<usize> {
@@ -110,6 +111,7 @@ fn request_spreads_at_once_and_keeps_the_slots() {
     assert_eq!(spread(&world), [2, 2, 2]);
     assert!((1..=6).all(|slot| world.live_in(slot).is_running_healthy()));
     assert!(!world.state.service(S).unwrap().is_spreading);
+    assert!(!has_failed_move(&world.state, world.state.service(S).unwrap()));
 }
 
 #[test]
@@ -123,6 +125,7 @@ fn failed_move_ends_the_request_and_keeps_the_old_tasks() {
 
     assert_eq!(world.live(), before);
     assert!(!world.state.service(S).unwrap().is_spreading);
+    assert!(has_failed_move(&world.state, world.state.service(S).unwrap()));
 }
 
 #[test]
