@@ -8,13 +8,12 @@ use shoal_api_types::v1::operations::{
     BeginMaintenance, EndMaintenance, GetEvacuation, GetSpread, StartSpread,
 };
 use shoal_api_types::v1::{Evacuation, MaintenanceRequest, Operation};
-use tokio::time::{Instant, sleep};
 
-use super::session::wait;
+use super::session::wait_for;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
+use crate::progress::{ProgressDisplay, call_with_retries};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than the time after which the leader abandons a move.
 const SPREAD_TIMEOUT: Duration = Duration::from_mins(15);
 
@@ -37,49 +36,37 @@ pub(super) async fn end(client: &Client, node: &Node) -> Outcome {
     result.map(drop).map_err(|error| error.failed_to(&format!("end the maintenance of {}", node.hostname())))
 }
 
-/// Waits until the tasks that can move have stopped on the node. Returns those that stay.
-pub(super) async fn await_evacuation(client: &Client, node: &Node, timeout: Duration) -> Outcome<Evacuation> {
-    let (host, started_at) = (node.hostname(), Instant::now());
-    let mut printed = String::new();
+/// Waits until the tasks that can move have stopped on the node.
+pub(super) async fn await_evacuation(client: &Client, node: &Node, timeout: Duration) -> Outcome {
+    let has_moved = async || {
+        let evacuation = preview(client, node).await.map_err(|error| error.to_string())?;
+        evacuation.moving.first().map_or(Ok(()), |it| {
+            Err(format!("task {} is moving: {} (see `shoal service ps {}`)", it.task, it.reason, it.service))
+        })
+    };
 
-    loop {
-        let evacuation = preview(client, node).await?;
-        let Some(first) = evacuation.moving.first() else { return Ok(evacuation) };
-        if started_at.elapsed() >= timeout {
-            return Err(CliError::Failed(format!(
-                "failed to move task {} off {host} within {} s: {}; run `shoal service ps {}`",
-                first.task,
-                timeout.as_secs(),
-                first.reason,
-                first.service
-            )));
-        }
-
-        let tasks: Vec<&str> = evacuation.moving.iter().map(|it| it.task.as_str()).collect();
-        print_change(&mut printed, format!("{host}: moving {}", tasks.join(", ")));
-        sleep(POLL_INTERVAL).await;
-    }
+    let moved = Box::pin(wait_for(timeout, has_moved)).await;
+    moved.map_err(|reason| {
+        CliError::Failed(format!("failed to move the tasks off {}: {reason}", node.hostname()))
+    })
 }
 
 /// Spreads the stateless replicas of all services, and waits for the result.
 pub(super) async fn spread(client: &Client) -> Outcome {
-    let mut status =
-        call(client, StartSpread {}).await.map_err(|error| error.failed_to("spread the replicas"))?;
-    let requested = status.moving.clone();
-    let (started_at, mut printed) = (Instant::now(), String::new());
-
-    while !status.moving.is_empty() {
-        let services = status.moving.join(", ");
-        if started_at.elapsed() >= SPREAD_TIMEOUT {
-            return Err(CliError::NotConverged(format!(
-                "the cluster is still spreading the replicas of {services}: follow it with `shoal service ps`"
-            )));
-        }
-
-        print_change(&mut printed, format!("Spreading the replicas of {services}"));
-        sleep(POLL_INTERVAL).await;
-        status = call(client, GetSpread {}).await?;
+    let started = call(client, StartSpread {}).await;
+    let requested = started.map_err(|error| error.failed_to("spread the replicas"))?.moving;
+    if requested.is_empty() {
+        return Ok(());
     }
+
+    let has_ended = async || match call(client, GetSpread {}).await {
+        Ok(status) if status.moving.is_empty() => Ok(status),
+        Ok(status) => Err(format!("the cluster is spreading the replicas of {}", status.moving.join(", "))),
+        Err(error) => Err(error.to_string()),
+    };
+    let status = Box::pin(wait_for(SPREAD_TIMEOUT, has_ended))
+        .await
+        .map_err(|reason| CliError::NotConverged(format!("{reason}: follow it with `shoal service ps`")))?;
 
     let Some(service) = status.uneven.iter().find(|name| requested.contains(name)) else { return Ok(()) };
     Err(CliError::Failed(format!(
@@ -88,21 +75,10 @@ pub(super) async fn spread(client: &Client) -> Outcome {
     )))
 }
 
-fn print_change(printed: &mut String, line: String) {
-    if *printed != line {
-        print_status!("{line}");
-        *printed = line;
-    }
-}
-
 /// Calls an idempotent operation, and repeats it while a manager restarts or is elected.
 async fn call<O>(client: &Client, operation: O) -> Outcome<O::Response>
 where
     O: Operation<Upload = (), Response: DeserializeOwned> + Clone,
 {
-    let attempt = async || match client.call(operation.clone()).await {
-        Err(error) if error.is_temporary() => Err(error.to_string()),
-        result => Ok(result),
-    };
-    Box::pin(wait(attempt)).await.map_err(CliError::Temporary)?
+    Box::pin(call_with_retries(client, &operation, &ProgressDisplay::new(true))).await
 }
