@@ -15,14 +15,25 @@ use shoal_tests::runner::Scenario;
 
 use super::{ensure_contains, eventually, ours};
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[ours("ledger_survives_the_life_of_a_cluster", life).alone().long()];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    ours("ledger_survives_the_life_of_a_cluster", life).alone().long(),
+    ours("killed_reboot_and_removal_continue_with_autolock", killed_commands).alone().long(),
+];
 
 /// The absolute path of the packages to start from. By default, they are the current ones.
 const EARLIER_PACKAGES: &str = "SHOAL_EARLIER_PACKAGES";
 const WEBHOOK: &str = "/events";
 const CRITICAL: &str = r#""Level":"critical""#;
 const RESTORED_PORT: u16 = 5433;
+
+/// Defines `kill_at TEXT COMMAND...`, which kills a command once it has printed the text.
+const KILL_AT: &str = r#"
+    kill_at() {
+      text=$1; shift; : >killed.log
+      "$@" >>killed.log 2>&1 &
+      while kill -0 $! && ! grep -q "$text" killed.log; do sleep 0.05; done
+      kill -KILL $! || { cat killed.log; return 1; }
+    }"#;
 
 struct Backup {
     id: String,
@@ -144,7 +155,10 @@ fn remove(shop: &mut Shop<'_>) -> Result<()> {
     let host = shop.database_host()?;
     shop.remove_record(host);
     run_without_loss(shop, &format!("shoal node rm --yes h{host}"))?;
+    ensure_removed(shop, host)
+}
 
+fn ensure_removed(shop: &Shop<'_>, host: usize) -> Result<()> {
     let nodes = shop.site.run("shoal node ls --quiet")?;
     ensure!(nodes.lines().count() == 2, "expected two nodes: {nodes}");
 
@@ -154,6 +168,58 @@ fn remove(shop: &mut Shop<'_>) -> Result<()> {
     let left = shop.site.on(host, &list)?;
     ensure!(left.is_empty(), "h{host} still has: {left}");
     Ok(())
+}
+
+fn killed_commands(lab: &mut Lab, _: Peer) -> Result<()> {
+    let site = Site::boot(lab)?;
+    site.build_packages()?;
+    site.create_cluster(&[1, 2, 3], INSTALL)?;
+    site.run("shoal cluster update --autolock; shoal cluster unlock-key --quiet >unlock.key")?;
+    let mut shop = Shop::deploy(site, &[1, 2, 3])?;
+    shop.await_replica()?;
+
+    repeat_killed_reboot(&shop).context("failed to repeat a reboot")?;
+    repeat_killed_removal(&mut shop).context("failed to repeat a removal")
+}
+
+/// The first command dies while a manager is locked. The second one has to wait for both managers.
+fn repeat_killed_reboot(shop: &Shop<'_>) -> Result<()> {
+    let command = "shoal cluster reboot h1 h2 --run 'echo patched >>/var/lib/patch' --timeout 4m --yes";
+    let script = format!(
+        "{KILL_AT}
+        kill_at 'manager is locked' {command}
+        {command} &
+        while kill -0 $! 2>/dev/null; do
+          sleep 3
+          for login in {}; do
+            timeout 30 ssh -o ConnectTimeout=2 $login /usr/lib/shoal/shoal cluster unlock <unlock.key 2>/dev/null || true
+          done
+        done
+        wait $!",
+        logins(&[1, 2])
+    );
+    ensure_contains(&shop.site.show(&script)?, "Rebooted 1 of 3 nodes. Already rebooted: 1.")?;
+
+    for host in [1, 2] {
+        ensure!(shop.site.on(host, "cat /var/lib/patch")? == "patched", "h{host} was patched repeatedly");
+    }
+    ensure_redundant(shop)
+}
+
+/// The first command dies as the volume starts to move, and the second one after the drain.
+fn repeat_killed_removal(shop: &mut Shop<'_>) -> Result<()> {
+    let host = shop.database_host()?;
+    shop.remove_record(host);
+
+    let command = format!("shoal node rm --yes h{host}");
+    let script = format!(
+        "{KILL_AT}
+        kill_at '^[^ ].*shop_data' {command}
+        kill_at 'prepare to uninstall' {command}
+        {command}"
+    );
+    run_without_loss(shop, &script)?;
+    ensure_removed(shop, host)
 }
 
 /// Runs a script that must fail no request to the stateless service, and lose no row.

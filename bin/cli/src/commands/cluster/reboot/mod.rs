@@ -50,13 +50,19 @@ pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
         ids.push(find_node(client, name).await?.id().to_owned());
     }
 
+    // This precedes all waits, because an interrupted command can have left a manager locked.
+    let cluster: Swarm = client.get_as("/swarm").await?;
+    if cluster.spec.has_autolock() {
+        print_status!("Warning: autolock is on. Run `shoal cluster unlock` on each manager after its boot.");
+    }
+
     let nodes = run.ready_nodes().await?;
     let selected = plan::select(&nodes, &ids).map_err(|problem| run.rolling.rejected(&problem))?;
     run.check_quorum(&nodes, &selected)?;
     let (sessions, plans) = run.check_hosts(&selected).await?;
 
     let mut hosts: Vec<(&Session, &Reboot<'_>)> = sessions.iter().zip(&plans).collect();
-    run.print_plan(&hosts).await?;
+    run.print_plan(&cluster, &hosts).await?;
     run.rolling.record_degraded(args.allow_degraded).await?;
     run.record_members(&selected).await?;
     if !args.yes {
@@ -111,6 +117,14 @@ impl Run<'_> {
 
     async fn record_members(&mut self, nodes: &[&Node]) -> Outcome {
         let Some(node) = nodes.first() else { return Ok(()) };
+        // After an interrupted command, the members on its last host can still be rejoining.
+        if has_window(node) && !self.args.allow_degraded {
+            let rejoined = self.await_preview(node, |it| plan::check_members(it, &self.members)).await;
+            return rejoined.map_err(|reason| {
+                self.rolling.rejected(&format!("{reason}; repair it, or pass --allow-degraded"))
+            });
+        }
+
         let evacuation = maintenance::preview(self.client, node).await?;
         let Err(problem) = plan::check_members(&evacuation, &self.members) else { return Ok(()) };
         if !self.args.allow_degraded {
@@ -136,7 +150,7 @@ impl Run<'_> {
         Ok((sessions, plans))
     }
 
-    async fn print_plan(&self, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
+    async fn print_plan(&self, cluster: &Swarm, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
         let steps = if self.args.run.is_some() { "run the command, reboot" } else { "reboot" };
 
         let mut has_switchovers = false;
@@ -164,16 +178,6 @@ impl Run<'_> {
         print_status!("  Finally, spread the replicas of stateless services.");
         print_status!("Tasks and volumes that move to a later host move again when it reboots.");
 
-        self.print_cluster_warnings().await
-    }
-
-    async fn print_cluster_warnings(&self) -> Outcome {
-        let cluster: Swarm = self.client.get_as("/swarm").await?;
-        if cluster.spec.has_autolock() {
-            print_status!(
-                "Warning: autolock is on. Run `shoal cluster unlock` on each manager after its boot."
-            );
-        }
         if MIN_VERSION.stored(cluster.spec.labels()).is_none_or(|version| version < WINDOW_VERSION) {
             print_status!("Afterwards, the cluster needs Shoal {} or later.", WINDOW_VERSION.numbers());
         }
