@@ -10,6 +10,8 @@ use crate::output::sanitize;
 
 /// The node label whose value `false` keeps `node add` from promoting a worker.
 pub(super) const AUTO_PROMOTE_LABEL: &str = "auto-promote";
+/// The node label from which a repeated `node replace` learns that it has demoted the node.
+pub(super) const WAS_MANAGER_LABEL: &str = "was-manager";
 
 pub(super) fn is_ready(node: &Node) -> bool {
     node.state() == "ready"
@@ -162,15 +164,12 @@ pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> 
     }
 }
 
-/// A dead manager is demoted before its replacement joins. A command that is repeated after that
-/// finds a dead worker and an even number of managers.
-pub(super) fn needs_manager_as_replacement(nodes: &[Node], old: &Node) -> bool {
-    let lacks_manager = nodes.iter().filter(|node| node.is_manager()).count().is_multiple_of(2);
-    old.is_manager() || lacks_manager && !is_ready(old) && !has_label(old, AUTO_PROMOTE_LABEL, "false")
+pub(super) fn needs_manager_as_replacement(old: &Node) -> bool {
+    old.is_manager() || has_label(old, WAS_MANAGER_LABEL, "true")
 }
 
 /// Returns the labels that a replacement takes over.
 pub(super) fn inherited_labels(old: &Node) -> Vec<(String, String)> {
-    let own = [SSH_LABEL, PAUSED.key];
+    let own = [SSH_LABEL, WAS_MANAGER_LABEL, PAUSED.key];
     old.labels().clone().into_iter().filter(|(key, _)| !own.contains(&key.as_str())).collect()
 }

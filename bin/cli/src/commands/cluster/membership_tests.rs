@@ -160,18 +160,16 @@ fn reinstalled_host_is_never_the_replaced_node() {
 
 #[test]
 fn replacement_of_a_demoted_manager_gets_its_role_and_labels() {
-    let labels = json!({"zone": "a", "ssh-address": "old", "shoal.paused": "x"});
+    let labels = json!({"zone": "a", "ssh-address": "old", "shoal.paused": "x", "was-manager": "true"});
     let nodes = cluster_with("MMw", "Spec/Labels", labels);
 
-    assert!(needs_manager_as_replacement(&nodes, &nodes[2]));
+    assert!(needs_manager_as_replacement(&nodes[2]));
     assert_eq!(inherited_labels(&nodes[2]), [("zone".to_owned(), "a".to_owned())]);
 }
 
 #[test]
 fn replacement_of_a_worker_is_a_worker() {
-    let chosen = cluster_with("MMw", "Spec/Labels/auto-promote", json!("false"));
-
-    for nodes in [cluster("MWw"), cluster("MMMw"), cluster("MMW"), chosen] {
-        assert!(!needs_manager_as_replacement(&nodes, nodes.last().unwrap()), "{nodes:?}");
+    for nodes in [cluster("MWw"), cluster("MMMw"), cluster("MMW"), cluster("MMw"), cluster("MMMMw")] {
+        assert!(!needs_manager_as_replacement(nodes.last().unwrap()), "{nodes:?}");
     }
 }

@@ -5,7 +5,7 @@ use std::slice;
 use shoal_api_types::Node;
 use shoal_model::labels::SSH_LABEL;
 
-use super::membership::{self, is_down};
+use super::membership::{self, WAS_MANAGER_LABEL, is_down};
 use super::remove::{self, Mode, Removal, interruptible, name, refused};
 use super::session::{Session, accept, inspect, resumable};
 use super::source::Source;
@@ -31,8 +31,7 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let old = membership::find_replaced(&nodes, &args.old, &new_id).map_err(refused)?;
 
     let leaving = slice::from_ref(old);
-    let adds_manager =
-        membership::needs_manager_as_replacement(&nodes, old) && !joined.is_some_and(Node::is_manager);
+    let adds_manager = membership::needs_manager_as_replacement(old) && !joined.is_some_and(Node::is_manager);
     remove::check_quorum(&nodes, leaving, usize::from(adds_manager))?;
 
     // A reinstalled host can have the name and the address of the dead node.
@@ -49,7 +48,7 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
 
     // Next to a dead manager, a new one would be needed for the quorum from the moment it joins.
     if old.reachability() != "reachable" {
-        remove::demote(client, old).await.map_err(resumable)?;
+        Box::pin(demote_early(client, old)).await.map_err(resumable)?;
     }
     let labels = membership::inherited_labels(old);
     let new = Box::pin(join::execute(client, &sessions, &plans, &files, &labels)).await?.remove(0);
@@ -78,6 +77,15 @@ fn check_claim(node: &Node, args: &NodeReplace) -> Outcome {
         name(node),
         node.id()
     )))
+}
+
+/// Demotes a node before its replacement has joined, and records its role for a repeated command.
+async fn demote_early(client: &Client, old: &Node) -> Outcome {
+    if old.is_manager() {
+        let labels = [(WAS_MANAGER_LABEL.to_owned(), "true".to_owned())];
+        change_node(client, old.id(), |spec| edit_map(spec, "Labels", &labels, &[])).await?;
+    }
+    remove::demote(client, old).await
 }
 
 /// Passes on the labels and the role, which a host that has joined earlier can lack.
