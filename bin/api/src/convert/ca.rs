@@ -170,15 +170,15 @@ pub(crate) fn root_warnings(state: &State) -> Vec<String> {
     if let Some(since) = state.root_key_exposed().filter(|_| !runs && !is_automatic) {
         let since = clock::text(since);
         warnings.push(format!(
-            "a node that was a manager until {since} knows the root CA key: run `shoal cluster ca \
-             --rotate` to replace the key"
+            "each manager that was demoted or removed since {since} knows the root CA key: run \
+             `shoal cluster ca --rotate` to replace the key"
         ));
     }
     if let Some(since) = state.backup_key_exposed() {
         let since = clock::text(since);
         warnings.push(format!(
-            "a node that was a manager until {since} knows the backup key, which opens all later \
-             backups: run `shoal cluster backup key --rotate`, and store the new key"
+            "each manager that was demoted or removed since {since} knows the backup key, which opens \
+             all later backups: run `shoal cluster backup key --rotate`, and store the new key"
         ));
     }
     warnings

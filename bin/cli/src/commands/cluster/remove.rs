@@ -27,6 +27,8 @@ use crate::spec::json::put;
 const EVACUATION_TIMEOUT: Duration = Duration::from_mins(15);
 /// The command that runs the script which `save_uninstaller` in `host.sh` has written.
 const FINISH_UNINSTALL: &str = "sudo sh /var/lib/shoal-uninstall";
+/// Without `--force`, the command still refuses to discard a copy that remains.
+const START_EMPTY: &str = "shoal volume pin VOLUME NODE --allow-empty";
 
 pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     client.follow_managers();
@@ -40,7 +42,7 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     let mut leaving: Vec<Node> =
         nodes.iter().filter(|node| ids.iter().any(|id| id == node.id())).cloned().collect();
     membership::sort_for_demotion(&mut leaving);
-    check_quorum(&nodes, &leaving, 0)?;
+    let managers = membership::check_quorum(&nodes, &leaving, 0).map_err(refused)?;
     if depends_on(client, &leaving).await? {
         return Err(refused(
             "the command is connected to a node that it removes: select another manager with --host",
@@ -48,9 +50,10 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     }
 
     if args.force {
+        warn_of_two_managers(&leaving, managers);
         Box::pin(remove_at_once(client, &leaving)).await?;
     } else {
-        Box::pin(remove_in_order(client, &leaving, args)).await?;
+        Box::pin(remove_in_order(client, &leaving, managers, args)).await?;
     }
     args.nodes.iter().for_each(|name| output::print(name));
 
@@ -69,8 +72,9 @@ async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
     expel(client, leaving).await
 }
 
-async fn remove_in_order(client: &Client, leaving: &[Node], args: &NodeRemove) -> Outcome {
+async fn remove_in_order(client: &Client, leaving: &[Node], managers: usize, args: &NodeRemove) -> Outcome {
     let mut removal = Removal::plan(client, leaving, Mode::Remove, args.removal).await?;
+    warn_of_two_managers(leaving, managers);
     for node in leaving.iter().filter(|node| is_ready(node)) {
         let evacuation = maintenance::preview(client, node).await.map_err(refused)?;
         removal.lines.extend(membership::stranded_tasks(&evacuation));
@@ -237,11 +241,16 @@ async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<Opt
         return Ok(Some(data));
     }
 
-    let remedy = match mode {
+    let remedy = if leaving.iter().all(is_down) {
+        "To keep this data, bring its host back first"
+    } else {
+        "Save or delete this data first"
+    };
+    let alternative = match mode {
         Mode::Remove => "--force gives it up, and also moves no other volume",
         Mode::Replace | Mode::ReplaceByForce => "--force gives it up",
     };
-    Err(refused(format!("{}\nSave or delete this data first. {remedy}.", describe_losses(&data.losses))))
+    Err(refused(format!("{}\n{remedy}. {alternative}.", describe_losses(&data.losses))))
 }
 
 /// Data can have arrived since the plan, and a new manager needs time to copy the images.
@@ -317,7 +326,7 @@ fn report_losses(losses: &[String]) {
     if !losses.is_empty() {
         print_status!(
             "Services that use a lost volume wait for it. If it has no replica or backup, start them without \
-             their data: shoal volume pin VOLUME NODE --allow-empty --force"
+             their data: {START_EMPTY}"
         );
     }
 }
@@ -361,16 +370,14 @@ async fn warn_of_stranded(client: &Client, leaving: &[Node]) -> Outcome {
     Ok(())
 }
 
-pub(super) fn check_quorum(nodes: &[Node], leaving: &[Node], new_managers: usize) -> Outcome {
-    let managers = membership::check_quorum(nodes, leaving, new_managers).map_err(refused)?;
-
+/// `managers` is the number that remains. Call this after all checks have passed.
+pub(super) fn warn_of_two_managers(leaving: &[Node], managers: usize) {
     if managers == 2 && leaving.iter().any(Node::is_manager) {
         print_status!(
             "warning: two managers remain, and the cluster needs both: add a third with `shoal node add` or \
              `shoal node promote`"
         );
     }
-    Ok(())
 }
 
 /// Returns whether the client can reach the cluster only through one of these nodes.
@@ -465,7 +472,7 @@ mod tests {
     use serde_json::{Value, json};
     use tokio::process::Command;
 
-    use super::Duration;
+    use super::{Duration, START_EMPTY};
     use crate::command_tests::run;
     use crate::process;
 
@@ -487,6 +494,25 @@ mod tests {
 
         let (outcome, _) = run("node rm --yes w", |path, _| respond(path, "ready")).await;
         assert!(outcome.unwrap_err().to_string().contains("failed to check the data"));
+    }
+
+    #[tokio::test]
+    async fn refusal_for_a_dead_node_asks_for_its_host() {
+        let (outcome, _) = run("node rm --yes w", |path, _| match path {
+            "/shoal/v1/node-data" => Some(json!([{"Name": "volume data on w", "Action": "lose"}])),
+            _ => respond(path, "down"),
+        })
+        .await;
+
+        let error = outcome.unwrap_err().to_string();
+        assert!(error.contains("bring its host back"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn hint_for_a_lost_volume_pins_it() {
+        let (_, paths) = run(START_EMPTY.trim_start_matches("shoal "), |_, _| Some(json!({}))).await;
+
+        assert!(paths.iter().any(|path| path == "/shoal/v1/volumes/VOLUME/pin"), "{paths:?}");
     }
 
     #[tokio::test]

@@ -32,7 +32,7 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
 
     let leaving = slice::from_ref(old);
     let adds_manager = membership::needs_manager_as_replacement(old) && !joined.is_some_and(Node::is_manager);
-    remove::check_quorum(&nodes, leaving, usize::from(adds_manager))?;
+    let managers = membership::check_quorum(&nodes, leaving, usize::from(adds_manager)).map_err(refused)?;
 
     // A reinstalled host can have the name and the address of the dead node.
     let others: Vec<Node> = nodes.iter().filter(|it| it.id() != old.id() || !is_down(old)).cloned().collect();
@@ -40,6 +40,7 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
     let mode = if args.force { Mode::ReplaceByForce } else { Mode::Replace };
     let removal = Box::pin(Removal::plan(client, leaving, mode, args.removal)).await?;
+    remove::warn_of_two_managers(leaving, managers);
 
     let role = if adds_manager { "become a manager, " } else { "" };
     let mut more = vec![format!("{}: {role}take over the labels of {}", args.new, old.hostname())];

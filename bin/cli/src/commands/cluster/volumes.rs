@@ -48,6 +48,10 @@ impl RemovalPlan {
         let mut plan = Self::default();
         for data in all {
             match data.action {
+                // The target is chosen again once the new node has joined.
+                DataAction::Move | DataAction::Restore if is_replaced => {
+                    plan.lines.push(format!("{} (the new node may take it instead)", line(data)));
+                }
                 DataAction::Switch
                 | DataAction::Move
                 | DataAction::Promote
@@ -350,6 +354,14 @@ mod tests {
         assert!(!RemovalPlan::new(&[data(DataAction::Move, false)], true).covers(&restore));
         assert!(!RemovalPlan::new(&[data(DataAction::AddNode, false)], true).covers(&restore));
         assert!(RemovalPlan::new(&[data(DataAction::AddNode, true)], true).covers(&restore));
+    }
+
+    #[test]
+    fn plan_of_a_replacement_leaves_the_target_open() {
+        for is_replaced in [true, false] {
+            let plan = RemovalPlan::new(&[data(DataAction::Restore, true)], is_replaced);
+            assert_eq!(plan.lines[0].contains("the new node"), is_replaced);
+        }
     }
 
     #[test]
