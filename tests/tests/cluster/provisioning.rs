@@ -131,7 +131,12 @@ fn check_removal(laptop: Laptop<'_>, h4: &Systemd<'_>) -> Result<()> {
     check(laptop, &format!("{rm} --force h1 h2 h3"), 1, &["last manager", "Nothing was changed"])?;
     check(laptop, &format!("{rm} h4"), 2, &["uninstall Shoal", "pass --yes"])?;
 
-    check(laptop, &format!("{rm} --yes h4"), 0, &["h4: remove from the cluster"])?;
+    let hook = "/etc/apt/apt.conf.d/99fail";
+    h4.run(&["sh", "-ec", &format!("echo 'DPkg::Pre-Invoke {{ \"false\"; }};' >{hook}")])?;
+    check(laptop, &format!("{rm} --yes h4"), 1, &["h4: remove from the cluster", "repeat the command"])?;
+
+    h4.run(&["rm", hook])?;
+    check(laptop, &format!("{rm} --yes h4"), 0, &["h4: already removed", "uninstall Shoal"])?;
     check(laptop, "shoal --context lab node inspect h4", 1, &[])?;
     h4.run(&["sh", "-ec", "test ! -e /usr/lib/shoal/node; test ! -e /var/lib/shoal/node.bin"]).map(drop)
 }

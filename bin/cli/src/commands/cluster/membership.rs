@@ -141,15 +141,16 @@ pub(super) fn stranded_tasks(evacuation: &Evacuation) -> Vec<String> {
     evacuation.staying.iter().filter(|task| task.stranded).map(describe).collect()
 }
 
-/// Finds the node to replace. The node of the new host is skipped, because it can have the same name.
-pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> Checked<&'a Node> {
+pub(super) fn is_named(node: &Node, name: &str) -> bool {
     // A name such as `db` must not select another node by its ID once the named node is gone.
     const ID_PREFIX_MIN: usize = 12;
 
-    let has_id =
-        |node: &Node| node.id() == name || name.len() >= ID_PREFIX_MIN && node.id().starts_with(name);
-    let mut found =
-        nodes.iter().filter(|node| node.id() != new_id && (has_id(node) || node.hostname() == name));
+    node.hostname() == name || node.id() == name || name.len() >= ID_PREFIX_MIN && node.id().starts_with(name)
+}
+
+/// Finds the node to replace. The node of the new host is skipped, because it can have the same name.
+pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> Checked<&'a Node> {
+    let mut found = nodes.iter().filter(|node| node.id() != new_id && is_named(node, name));
 
     match (found.next(), found.next()) {
         (_, Some(_)) => Err(format!("invalid node {name:?}: several nodes match, so specify an ID")),

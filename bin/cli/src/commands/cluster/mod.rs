@@ -1,13 +1,14 @@
 //! The `shoal cluster` and `shoal node` commands that manage hosts over SSH.
 //!
 //! Each command first gathers the [`facts`] of all hosts, from which [`plan`] derives steps or
-//! problems. A [`session`] changes its host only if no host has a problem. The commands keep no
-//! state: after an interruption, the facts show what remains to be done.
+//! problems. A [`session`] changes its host only if no host has a problem. After an interruption,
+//! the facts show what remains to be done. Only a removal also needs a [`journal`].
 
 pub(super) mod add;
 mod facts;
 pub(super) mod image;
 mod join;
+mod journal;
 mod maintenance;
 mod membership;
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! The `shoal node rm` command, which is also the second half of `shoal node replace`.
 //!
 //! Each phase handles all nodes before the next one starts. The nodes therefore stay in the cluster
-//! until the slow phases are over, and an interrupted command can be repeated.
+//! until the slow phases are over, and an interrupted command can be repeated. The [`Journal`]
+//! covers the steps after that.
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use shoal_api_types::{Node, Service, SystemInfo};
 use shoal_model::labels::SSH_LABEL;
 
 use super::facts::Facts;
+use super::journal::{Entry, Journal, is_id};
 use super::maintenance;
 use super::membership::{self, is_down, is_ready};
 use super::plan::{self, Checked};
@@ -25,6 +27,7 @@ use crate::spec::json::put;
 
 /// Time in which the stateless tasks of a node have to move.
 const EVACUATION_TIMEOUT: Duration = Duration::from_mins(15);
+const UNINSTALL: &str = "uninstall Shoal and delete its replicas (Docker and its volumes stay)";
 /// The command that runs the script which `save_uninstaller` in `host.sh` has written.
 const FINISH_UNINSTALL: &str = "sudo sh /var/lib/shoal-uninstall";
 /// Without `--force`, the command still refuses to discard a copy that remains.
@@ -33,11 +36,17 @@ const START_EMPTY: &str = "shoal volume pin VOLUME NODE --allow-empty";
 pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     client.follow_managers();
 
-    let mut ids = Vec::new();
+    let nodes: Vec<Node> = get_list(client, "/nodes").await?;
+    let journal = Journal::open(client).await;
+    let (mut ids, mut unfinished) = (Vec::new(), Vec::new());
     for name in &args.nodes {
-        ids.push(find_node(client, name).await?.id().to_owned());
+        match journal.find(name, &nodes) {
+            Some(entry) => unfinished.push(entry),
+            None => ids.push(find_node(client, name).await?.id().to_owned()),
+        }
     }
 
+    // A node that has joined since the first list must not be skipped.
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
     let mut leaving: Vec<Node> =
         nodes.iter().filter(|node| ids.iter().any(|id| id == node.id())).cloned().collect();
@@ -52,15 +61,57 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     if args.force {
         warn_of_two_managers(&leaving, managers);
         Box::pin(remove_at_once(client, &leaving)).await?;
-    } else {
+    } else if !leaving.is_empty() {
         Box::pin(remove_in_order(client, &leaving, managers, args)).await?;
+    }
+
+    for entry in unfinished {
+        Box::pin(resume(&entry, args.force || args.removal.keep_installed, args.yes)).await?;
+        leaving.push(entry.node);
     }
     args.nodes.iter().for_each(|name| output::print(name));
 
     for node in leaving.iter().filter(|node| node.is_manager()) {
         print_status!("Remove the DNS records that point to {} ({}).", name(node), sanitize(node.addr()));
     }
-    settle_keys(client, args.removal).await
+    settle_keys(client, args.removal).await?;
+
+    for node in &leaving {
+        journal.forget(node);
+    }
+    Ok(())
+}
+
+/// Finishes the work on the host of a node that an earlier command has removed.
+pub(super) async fn resume(entry: &Entry, keep_installed: bool, yes: bool) -> Outcome {
+    let node = &entry.node;
+    print_status!("{}: already removed from the cluster", name(node));
+    if keep_installed || !entry.needs_uninstall {
+        return Ok(());
+    }
+
+    let hosts = [plan::ssh_host(node).map_err(CliError::Failed)?];
+    let (sessions, facts) = inspect(&hosts, "").await;
+    let check = |facts: Checked<Facts>| match facts {
+        Ok(facts) if is_another_node(&facts, node.id()) => {
+            Err("it may have become another node: pass --keep-installed".to_owned())
+        }
+        Ok(_) => Ok(()),
+        Err(problem) => Err(format!("{problem}, or pass --keep-installed")),
+    };
+    accept(&sessions, facts.into_iter().map(check).collect())?;
+
+    print_status!("\nPlan:\n  {}: {UNINSTALL}", hosts[0]);
+    if !yes {
+        output::confirm("")?;
+    }
+    uninstall(node, &sessions[0]).await.map_err(resumable)
+}
+
+/// A node that has learned of its removal reports an error, and can lack its ID.
+fn is_another_node(facts: &Facts, id: &str) -> bool {
+    let is_removed = facts.state == "error" && facts.node_id.is_empty();
+    facts.has_identity && facts.node_id != id && !is_removed
 }
 
 async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
@@ -152,8 +203,16 @@ impl<'a> Removal<'a> {
             save_uninstaller(node, session).await.map_err(resumable)?;
         }
 
+        let journal = Journal::open(client).await;
+        for node in self.leaving {
+            journal.record(node, self.logins.iter().any(|(it, _)| it.id() == node.id()));
+        }
+
         Box::pin(expel(client, self.leaving)).await.map_err(resumable)?;
         self.uninstall().await?;
+        for (node, _) in &self.logins {
+            journal.record(node, false);
+        }
 
         if self.affects_services
             && let Err(error) = Box::pin(volumes::await_replicas(client)).await
@@ -215,7 +274,8 @@ impl<'a> Removal<'a> {
         }
 
         Err(CliError::Failed(format!(
-            "{}\nThe cluster has removed the node. Fix the cause, and run `{FINISH_UNINSTALL}` on its host.",
+            "{}\nThe cluster has removed the node. Fix the cause and repeat the command, or run \
+             `{FINISH_UNINSTALL}` on its host.",
             errors.join("\n")
         )))
     }
@@ -272,19 +332,15 @@ async fn check_no_maintenance(client: &Client, leaving: &[Node]) -> Outcome {
     Err(CliError::Failed(format!("node {} is in maintenance: wait until that has ended", name(node))))
 }
 
-/// Leaves the last step on the host, because a repeated command cannot find a node that is removed.
+/// Leaves the last step on the host, because only this client has the journal.
 async fn save_uninstaller(node: &Node, session: &Session) -> Outcome {
     // The ID becomes part of a path that is deleted.
-    if !node.id().chars().all(|c| c.is_ascii_alphanumeric()) {
+    if !is_id(node.id()) {
         return Err(session.failed("uninstall Shoal", "the node has an invalid ID"));
     }
 
     let uninstaller = script(&["uninstall", node.id(), node.addr()]);
     session.change("prepare to uninstall Shoal", &["save_uninstaller", uninstaller.as_str()]).await?;
-    print_status!(
-        "{}: if this command stops after the removal, run `{FINISH_UNINSTALL}` there",
-        session.host
-    );
     Ok(())
 }
 
@@ -306,7 +362,7 @@ fn describe(node: &Node, has_login: bool) -> String {
         (is_ready(node), "move its tasks away"),
         (node.is_manager(), "demote"),
         (true, "remove from the cluster"),
-        (has_login, "uninstall Shoal and delete its replicas (Docker and its volumes stay)"),
+        (has_login, UNINSTALL),
         (!has_login, "leave the host as it is"),
     ];
     let steps: Vec<&str> = steps.into_iter().filter_map(|(applies, step)| applies.then_some(step)).collect();
@@ -472,7 +528,7 @@ mod tests {
     use serde_json::{Value, json};
     use tokio::process::Command;
 
-    use super::{Duration, START_EMPTY};
+    use super::{Duration, Facts, START_EMPTY, is_another_node};
     use crate::command_tests::run;
     use crate::process;
 
@@ -513,6 +569,18 @@ mod tests {
         let (_, paths) = run(START_EMPTY.trim_start_matches("shoal "), |_, _| Some(json!({}))).await;
 
         assert!(paths.iter().any(|path| path == "/shoal/v1/volumes/VOLUME/pin"), "{paths:?}");
+    }
+
+    #[test]
+    fn resumed_removal_spares_a_host_that_has_joined_again() {
+        let hosts = [("active", "old"), ("error", ""), ("active", "new"), ("locked", ""), ("", "")];
+        let spared = hosts.map(|(state, id)| {
+            let facts =
+                Facts { has_identity: true, state: state.into(), node_id: id.into(), ..Facts::default() };
+            is_another_node(&facts, "old")
+        });
+
+        assert_eq!(spared, [false, false, true, true, true]);
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use std::slice;
 use shoal_api_types::Node;
 use shoal_model::labels::SSH_LABEL;
 
+use super::journal::Journal;
 use super::membership::{self, WAS_MANAGER_LABEL, is_down};
 use super::remove::{self, Mode, Removal, interruptible, name, refused};
 use super::session::{Session, accept, inspect, resumable};
@@ -28,6 +29,17 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
     let joined = nodes.iter().find(|node| node.id() == new_id);
     joined.map_or(Ok(()), |node| check_claim(node, args))?;
+
+    let journal = Journal::open(client).await;
+    let earlier: Vec<Node> = nodes.iter().filter(|node| node.id() != new_id).cloned().collect();
+    if let Some(new) = joined
+        && let Some(entry) = journal.find(&args.old, &earlier).filter(|it| it.node.id() != new_id)
+    {
+        let keep_installed = args.force || args.removal.keep_installed;
+        Box::pin(remove::resume(&entry, keep_installed, args.options.install.yes)).await?;
+        return Box::pin(finish(client, &journal, &entry.node, new, args)).await;
+    }
+
     let old = membership::find_replaced(&nodes, &args.old, &new_id).map_err(refused)?;
 
     let leaving = slice::from_ref(old);
@@ -58,9 +70,8 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let client = lasting_client(client, old, &sessions[0]).await.map_err(resumable)?;
     let retire = async {
         removal.execute(&client).await?;
-        report(old, &new);
-        remove::settle_keys(&client, args.removal).await?;
-        join::spread(&client).await
+        output::print(&format!("Node {} has replaced {}.", name(&new), name(old)));
+        finish(&client, &journal, old, &new, args).await
     };
     interruptible(Box::pin(retire)).await
 }
@@ -106,9 +117,17 @@ async fn lasting_client(client: &Client, old: &Node, new: &Session) -> Outcome<C
     Ok(if needs_old { new.client() } else { client.clone() })
 }
 
-fn report(old: &Node, new: &Node) {
-    output::print(&format!("Node {} has replaced {}.", name(new), name(old)));
+/// Takes the steps that follow the removal.
+async fn finish(client: &Client, journal: &Journal, old: &Node, new: &Node, args: &NodeReplace) -> Outcome {
+    report_addresses(old, new);
+    remove::settle_keys(client, args.removal).await?;
+    join::spread(client).await?;
 
+    journal.forget(old);
+    Ok(())
+}
+
+fn report_addresses(old: &Node, new: &Node) {
     if old.addr() != new.addr() {
         let (from, to) = (sanitize(old.addr()), sanitize(new.addr()));
         output::print(&format!(
