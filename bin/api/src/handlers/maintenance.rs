@@ -112,7 +112,7 @@ pub(crate) async fn end(context: &Context, EndMaintenance { name }: EndMaintenan
 }
 
 pub(crate) async fn spread_status(context: &Context, _: GetSpread) -> Handled<SpreadStatus> {
-    let state = current_state(context).await?;
+    let state = context.read_fresh().await?;
 
     // Clients poll until nothing moves, which needs no scheduler.
     let moving: Vec<_> = state.services().filter(|service| service.is_spreading).cloned().collect();
@@ -124,7 +124,7 @@ pub(crate) async fn spread_status(context: &Context, _: GetSpread) -> Handled<Sp
 }
 
 pub(crate) async fn spread(context: &Context, _: StartSpread) -> Handled<SpreadStatus> {
-    let state = current_state(context).await?;
+    let state = context.read_fresh().await?;
     let services = uneven_services(&state).await?;
 
     if !services.is_empty() {
