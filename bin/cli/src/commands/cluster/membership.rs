@@ -59,7 +59,9 @@ pub(super) fn grow<'a>(
 
     // In a cluster that was already large enough, the operator has chosen the workers.
     let was_small = nodes.iter().filter(|node| !hosts.contains(&node.id())).count() < wanted;
-    let candidates = nodes.iter().filter(|node| was_small && may_promote(node, services));
+    // Hosts can be old members, or claim to be, so their IDs alone do not prove that.
+    let has_one_worker = nodes.iter().filter(|node| !node.is_manager()).count() == 1;
+    let candidates = nodes.iter().filter(|node| was_small && has_one_worker && may_promote(node, services));
     let promoted: Vec<&Node> = candidates.take(missing - new_managers).collect();
 
     // Two managers are less available than one, so add all that are missing or none.

@@ -64,6 +64,15 @@ fn growing_cluster_gets_the_managers_of_a_new_one() {
 }
 
 #[test]
+fn host_with_the_id_of_a_member_promotes_no_chosen_worker() {
+    let nodes = cluster("MWW");
+
+    for hosts in [vec!["n1"], vec!["n3"], vec!["n2", ""]] {
+        assert!(grow(&nodes, &[], &hosts, None).promoted.is_empty(), "{hosts:?}");
+    }
+}
+
+#[test]
 fn explicit_role_promotes_no_other_node() {
     let nodes = cluster("MW");
 
