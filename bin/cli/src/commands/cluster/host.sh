@@ -197,7 +197,16 @@ close_firewall() {
   esac
 }
 
+# Deleting a directory also empties what is mounted in it, such as a share with backups.
+check_no_mounts() {
+  mounts=$(findmnt --raw --noheadings --output TARGET)
+  mounted=$(printf '%s\n' "$mounts" | grep -E -m 1 '^/(var/lib|etc)/shoal/') || return 0
+  fail "the files in the mount $mounted would be deleted: unmount it"
+}
+
 remove_package() {
+  check_no_mounts
+
   if dpkg --status shoal >/dev/null 2>&1; then
     quietly apt-get purge --yes -o DPkg::Lock::Timeout=300 shoal
   elif rpm --query shoal >/dev/null 2>&1; then

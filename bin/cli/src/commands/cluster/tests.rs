@@ -269,3 +269,19 @@ async fn package_with_a_wrong_checksum_is_rejected() {
         assert!(error.to_string().contains("checksum differs"), "{error}");
     }
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn package_is_not_purged_with_a_mount_in_its_directories() {
+    for (mount, expected) in [("/var/lib/shoal/backups", None), ("/var/lib/shoal.old", Some("purged"))] {
+        let script = format!(
+            "{}\nfindmnt() {{ echo /; echo {mount}; }}\ndpkg() {{ :; }}\nquietly() {{ printf purged; }}\n\
+             remove_package\n",
+            include_str!("host.sh")
+        );
+
+        let (mut shell, limit) = (Command::new("sh"), Duration::from_secs(50));
+        let output = process::run(&mut shell, script.as_bytes(), 1024, limit).await;
+        assert_eq!(output.ok().as_deref(), expected.map(str::as_bytes), "{mount}");
+    }
+}
