@@ -8,7 +8,7 @@ use std::time::Duration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{
     Cluster, KeyDigest, Node, NodeDescription, NodeId, NodeSpec, NodeState, NodeStatus, ObjectId, Role,
-    Timestamp,
+    Timestamp, has_shell_syntax,
 };
 use shoal_net::limits::RateLimiter;
 use shoal_net::pki::ca::{self, CertificateAuthority};
@@ -105,7 +105,7 @@ impl CaServer {
         let Ok(addr) = request.addr.parse::<SocketAddr>() else {
             return Err(JoinRejection::BadCsr("invalid addr: expected IP:PORT".into()));
         };
-        check_size("hostname", request.hostname.len(), TEXT_BYTES_MAX)?;
+        check_hostname(&request.hostname)?;
         let is_known =
             |state: &State| state.cluster().and_then(|known| role_of(known, &request.token)).is_some();
         // The token may just have been rotated on another manager. Checking for such a rotation
@@ -391,6 +391,19 @@ fn role_of(cluster: &Cluster, token: &str) -> Option<Role> {
     }
 }
 
+/// Users copy commands that contain the hostname.
+fn check_hostname(hostname: &str) -> Result<(), JoinRejection> {
+    check_size("hostname", hostname.len(), TEXT_BYTES_MAX)?;
+
+    if has_shell_syntax(hostname) {
+        return Err(JoinRejection::BadCsr(format!(
+            "invalid hostname {hostname:?}: expected letters, digits, `.`, `_` and inner `-`; start the \
+             daemon with another --name"
+        )));
+    }
+    Ok(())
+}
+
 fn check_size(field: &str, len: usize, most: usize) -> Result<(), JoinRejection> {
     if len > most {
         Err(JoinRejection::BadCsr(format!("{field} is too large: {len} bytes (maximum {most})")))
@@ -429,5 +442,11 @@ mod tests {
         assert!(awaited.add(hosts[0], *last, &write(Write::NodeDescription(first[1], reported))));
         assert!(awaited.add(hosts[1], *last, &State::default()));
         assert_eq!(awaited.0.len(), 2, "{awaited:?}");
+    }
+
+    #[test]
+    fn hostname_with_shell_syntax_is_rejected() {
+        check_hostname("db-1.example.com").unwrap();
+        check_hostname("$(id)").unwrap_err();
     }
 }

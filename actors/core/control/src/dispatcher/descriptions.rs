@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::{Node, NodeDescription, NodeId, Timestamp};
+use shoal_model::{Node, NodeDescription, NodeId, Timestamp, has_shell_syntax};
 use shoal_state::store::State;
 
 /// Minimum interval between writes of a node's description. A description can be about 60 KB and
@@ -45,6 +45,14 @@ impl Descriptions {
 fn changed(state: &State, node: NodeId, reported: NodeDescription) -> Option<NodeDescription> {
     let known = state.node(node)?.description.as_ref();
     let mut description = reported.after(known);
+
+    // Users copy commands that contain the hostname.
+    if let Some(known) = known
+        && has_shell_syntax(&description.hostname)
+    {
+        description.hostname.clone_from(&known.hostname);
+    }
+
     // Services can be pinned to hostnames, so a node must not take another node's hostname, either
     // directly or by clearing its own first.
     let is_named =
@@ -96,5 +104,18 @@ mod tests {
         assert_eq!(due, [(id, called("h4999"))]);
         descriptions.add(id, called("h4000"));
         assert!(descriptions.due(&known, Timestamp(9_000)).is_empty() && descriptions.waiting.is_empty());
+    }
+
+    #[test]
+    fn node_cannot_change_its_hostname_to_shell_syntax() {
+        let (id, mut state) = (NodeId::from_u128(1), State::default());
+        let node = Node { id, description: Some(called("")), ..Node::default() };
+        let writes = vec![Write::NodeCreate(Box::new(node))];
+        state.apply(1, 1, Command { writes, ..Command::default() }).unwrap();
+
+        for hostname in ["$(id)", "a;id", "a --force", "--force", "a`id`", "a\nid"] {
+            assert_eq!(changed(&state, id, called(hostname)), None, "{hostname}");
+        }
+        assert_eq!(changed(&state, id, called("Db_1.eu-west")), Some(called("Db_1.eu-west")));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_model::labels::is_disposable;
-use shoal_model::{Node, NodeId, Service, Volume, VolumeMove, VolumeScope, WritableKind};
+use shoal_model::{Node, NodeId, Service, Volume, VolumeMove, VolumeScope, WritableKind, has_shell_syntax};
 use shoal_state::protection::{Group, groups, mounts_lost_with};
 use shoal_state::storage::{Uncovered, data_fault, has_mount, pinned_services, scope_on};
 
@@ -47,6 +47,8 @@ impl Leaving<'_> {
             return Some(Rescue::Optional(PER_NODE.to_owned()));
         }
         Some(Rescue::Impossible(if is_ready(state, node.id) {
+            // The node has chosen this name, and users copy the commands.
+            let name = if has_shell_syntax(name) { "VOLUME" } else { name };
             format!(
                 "no service is pinned to it: save it with `shoal volume export {name} --node {0}`, and delete \
                  it with `shoal volume rm {name} --node {0}`",

@@ -121,7 +121,7 @@ pub use task::{
     ChosenPort, ContainerFault, ContainerStatus, Slot, Task, TaskState, TaskStatus, has_latest_spec,
     is_assigned_to_node,
 };
-pub use text::{Quoted, is_datacenter_name, is_host_name, is_word, sanitize_text};
+pub use text::{Quoted, has_shell_syntax, is_datacenter_name, is_host_name, is_word, sanitize_text};
 pub use time::Timestamp;
 pub use unlock_key::UnlockKey;
 pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateStatus};

@@ -55,6 +55,12 @@ pub fn is_word(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
+/// Returns whether a name would not be a plain argument in a command that a message suggests.
+#[must_use]
+pub fn has_shell_syntax(name: &str) -> bool {
+    name.starts_with('-') || !name.chars().all(|it| it.is_alphanumeric() || matches!(it, '-' | '_' | '.'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -187,3 +187,11 @@ fn replica_can_be_promoted_after_its_source_was_removed() {
 
     assert_eq!(promotion(&world.state, "data", None, false).unwrap().node.id, n(2));
 }
+
+#[test]
+fn suggested_commands_omit_a_volume_name_with_shell_syntax() {
+    let mut world = protected(&[]);
+    world.report_copy(n(3), "$(id)", FoundCopy::Unstamped);
+
+    assert!(matches!(&rescues(&world, &[3])[..], [Rescue::Impossible(text)] if !text.contains("$(id)")));
+}
