@@ -3,8 +3,8 @@
 use shoal_agent::attach::takeover_warning;
 use shoal_agent::mesh::{hostname_warning, is_behind_traefik};
 use shoal_model::labels::{
-    GATEWAY, SCALE, ScaleOptions, Strategy, container_label_warning, read_only_socket_warning,
-    rollout_label_warning, start_first_warning,
+    GATEWAY, Labels, SCALE, ScaleOptions, Strategy, VOLUME_BACKUP, VOLUME_REPLICAS, container_label_warning,
+    read_only_socket_warning, rollout_label_warning, start_first_warning,
 };
 use shoal_model::{
     EndpointMode, MountKind, NetworkSpec, Service, ServiceId, ServiceSpec, TaskSpec, Timestamp,
@@ -22,7 +22,10 @@ pub(super) fn collect<const N: usize>(
     specific: [Option<String>; N],
 ) -> Vec<String> {
     let networks = spec.task.networks.iter().filter_map(|it| state.network(it.network));
+    let current = state.service(id).map(|service| &service.spec.labels);
     let general = [
+        current.and_then(|current| ended_backups(current, &spec.labels)),
+        current.and_then(|current| ended_replication(current, &spec.labels)),
         start_first_warning(spec),
         hostname_warning(state, spec),
         container_label_warning(spec),
@@ -43,6 +46,27 @@ pub(super) fn collect<const N: usize>(
         .chain(routes)
         .chain(protection::warnings(state, spec))
         .collect()
+}
+
+/// A deployment or a rollback replaces all labels, also those that were added by other means.
+fn ended_backups(current: &Labels, new: &Labels) -> Option<String> {
+    (VOLUME_BACKUP.is_set(current) && !VOLUME_BACKUP.is_set(new)).then(|| {
+        format!(
+            "this change ends the service's backups: to continue them, run `shoal deploy --backup \
+             INTERVAL`, or restore the label {VOLUME_BACKUP}"
+        )
+    })
+}
+
+fn ended_replication(current: &Labels, new: &Labels) -> Option<String> {
+    let replicas = VOLUME_REPLICAS.stored(current).unwrap_or(0);
+
+    (replicas > 0 && !VOLUME_REPLICAS.is_set(new)).then(|| {
+        format!(
+            "this change ends the replication of the service's volumes: to continue it, restore the label \
+             {VOLUME_REPLICAS}={replicas}, in a Compose file under `deploy.labels`"
+        )
+    })
 }
 
 fn read_only_socket(spec: &ServiceSpec) -> Option<String> {

@@ -121,6 +121,10 @@ fn restored(
         if project.is_some_and(|it| it.routes.contains_key(&service.key)) {
             keep_routes(&current.spec.labels, &mut spec.labels, target);
         }
+    } else if let Some(last) =
+        state.releases().of_stack(&target.stack).rev().find_map(|it| it.service(&service.key))
+    {
+        keep_backups(&last.spec.labels, &mut spec.labels);
     }
 
     ReleaseService {

@@ -13,6 +13,7 @@ use shoal_state::testkit::catalog::port;
 use shoal_state::testkit::{self, Cluster, data_mount};
 
 use super::*;
+use crate::admission::Target;
 
 const NOW: Timestamp = Timestamp(1_000);
 
@@ -326,4 +327,38 @@ fn rollback_keeps_added_host_names_but_never_without_their_middleware() {
     let both = ("shoal.route", "a.test:81,b.test:80");
     assert_eq!(routes_after(&[both]), "a.test:80,b.test:80/https");
     assert_eq!(routes_after(&[both, ("shoal.route.middlewares", "auth")]), "a.test:80");
+}
+
+#[test]
+fn rollback_recreates_a_service_with_its_last_backup_schedule() {
+    let last = labeled(&[("shoal.volume.backup", "hourly")]);
+    let mut cluster = Cluster::at(NOW);
+    for web in [labeled(&[]), last.clone()] {
+        deploy(&mut cluster, vec![web, service(2, "other", "a")], ReleasePhase::Succeeded);
+    }
+    cluster.write(Write::ServiceRemove(last.id));
+
+    let restored = roll_back(&cluster, Some(1)).unwrap().release;
+    assert_eq!(restored.service("web").unwrap().spec.labels, last.spec.labels);
+}
+
+#[test]
+fn deployment_or_service_rollback_that_ends_protection_warns() {
+    for label in [("shoal.volume.backup", "daily"), ("shoal.volume.replicas", "1")] {
+        let mut cluster = Cluster::at(NOW);
+        deploy(&mut cluster, vec![labeled(&[])], ReleasePhase::Succeeded);
+        deploy(&mut cluster, vec![labeled(&[label])], ReleasePhase::Succeeded);
+
+        let state = &cluster.state;
+        let warns = |request: ServiceRequest| {
+            let warnings = Trial::new(state, None, NOW).submit(request).unwrap();
+            warnings.iter().any(|it| it.starts_with("this change ends") && it.contains(label.0))
+        };
+
+        assert!(warns(service_request(state, &labeled(&[]))));
+        assert!(warns(ServiceRequest::Rollback {
+            target: Target::of(state.service_named("shop_web").unwrap())
+        }));
+        assert!(!warns(service_request(state, &labeled(&[label, ("team", "a")]))));
+    }
 }
