@@ -39,7 +39,7 @@ pub(super) async fn run(client: &Client, subcommand: DestinationCommand) -> Outc
             await_upload(client, &WAITING).await?;
             output::print(&format!(
                 "Backups now go to {}, and the cluster is backed up there. To back up a service's volumes, \
-                 add the label shoal.volume.backup=daily.",
+                 run `shoal deploy --backup daily`, or add the label shoal.volume.backup=daily.",
                 set.url
             ));
         }

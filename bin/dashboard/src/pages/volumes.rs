@@ -121,7 +121,8 @@ fn protection_table<'a>(volume: &'a Volume, may_change: bool) -> Table<'a, Prote
         .actions(promote_button)
         .empty(
             "No replica or backup",
-            "Add the label shoal.volume.backup or shoal.volume.replicas to the service.",
+            "Run shoal deploy --backup daily, or add the label shoal.volume.backup or \
+             shoal.volume.replicas to the service.",
         )
 }
 

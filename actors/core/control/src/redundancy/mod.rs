@@ -97,14 +97,14 @@ fn of_placement(state: &State, service: &Service) -> Option<(Risk, String)> {
     let active = state.nodes().filter(|node| node.spec.availability == Availability::Active);
     let eligible = active.filter(|node| constraints.iter().all(|it| it.matches(node))).count();
     let volumes: Vec<_> = tasks().flat_map(|task| pinned_volumes(state, service, task)).collect();
-    let is_promoted = |volume: &String| {
-        Group::of(state, volume)
-            .is_some_and(|it| it.policy.replicas > 0 && it.policy.promote_max_age.is_some())
-    };
+    let has_replica = |volume: &String| Group::of(state, volume).is_some_and(|it| it.policy.replicas > 0);
+    let is_promoted =
+        |volume: &String| Group::of(state, volume).is_some_and(|it| it.policy.promote_max_age.is_some());
 
     let risk = match service.spec.mode {
         _ if eligible <= 1 => Risk::OneEligibleNode,
-        _ if !volumes.iter().all(is_promoted) => Risk::PinnedService,
+        _ if !volumes.iter().all(has_replica) => Risk::PinnedService,
+        _ if !volumes.iter().all(is_promoted) => Risk::ManualFailover,
         // More replicas would not help a service with data, and could corrupt it.
         _ if !volumes.is_empty() => return None,
         ServiceMode::Replicated { replicas: 1 } => Risk::OneReplica,

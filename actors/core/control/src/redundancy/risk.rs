@@ -16,6 +16,7 @@ pub enum Risk {
     OneReplica,
     OneEligibleNode,
     PinnedService,
+    ManualFailover,
     NoVolumeReplica,
     NoVolumeBackup,
     UploadOnOneNode,
@@ -64,6 +65,7 @@ impl Risk {
             Self::OneReplica => "services with only one replica",
             Self::OneEligibleNode => "services that no other node may run",
             Self::PinnedService => "services that stay down if the node with their data fails",
+            Self::ManualFailover => "services whose volume replica takes over only on request",
             Self::NoVolumeReplica => "volumes with backups but no replica",
             Self::NoVolumeBackup => "volumes with a replica but no backups",
             Self::UploadOnOneNode => "services whose uploaded image or files only one manager keeps",
@@ -99,8 +101,14 @@ impl Risk {
                 "Add the service label shoal.volume.replicas=1, and run `shoal volume failover VOLUME` after \
                  a failure. shoal.volume.replicas.promote-max-age automates that, but loses the last writes"
             }
+            Self::ManualFailover => {
+                "Run `shoal volume failover VOLUME` after a failure. The service label \
+                 shoal.volume.replicas.promote-max-age automates that, but loses the last writes"
+            }
             Self::NoVolumeReplica => "Add the label shoal.volume.replicas=1 to their services",
-            Self::NoVolumeBackup => "Add the label shoal.volume.backup=1h to their services",
+            Self::NoVolumeBackup => {
+                "Run `shoal deploy --backup hourly`, or add the service label shoal.volume.backup=hourly"
+            }
             Self::ImageOnOneNode => "Push the image to a registry, or build it with `shoal deploy`",
             Self::NoBackupDestination => "Run `shoal cluster backup destination set URL`",
             Self::BackupDirectory => {

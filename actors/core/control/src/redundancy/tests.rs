@@ -96,10 +96,12 @@ fn service_on_one_node_is_listed_under_its_cause() {
 
 #[test]
 fn database_needs_both_copies_of_its_volume_instead_of_more_tasks() {
-    let cases =
-        [(VOLUME_BACKUP.key, "1h", Risk::NoVolumeReplica), (VOLUME_REPLICAS.key, "1", Risk::NoVolumeBackup)];
+    let cases = [
+        (VOLUME_BACKUP.key, "1h", Risk::PinnedService, Risk::NoVolumeReplica),
+        (VOLUME_REPLICAS.key, "1", Risk::ManualFailover, Risk::NoVolumeBackup),
+    ];
 
-    for (key, value, risk) in cases {
+    for (key, value, of_service, risk) in cases {
         let mut cluster = cluster(3, 3);
         let mut spec = TaskSpec::default();
         spec.container.mounts.push(data_mount(MountKind::Volume, "data"));
@@ -107,7 +109,7 @@ fn database_needs_both_copies_of_its_volume_instead_of_more_tasks() {
         cluster.write(Write::VolumePin(Box::new(pin_change(&cluster.state, "s1", "data", node_id(2)))));
         cluster.change(database, |spec| spec.labels.extend([(key.to_owned(), value.to_owned())]));
 
-        assert_eq!(kinds(&cluster)[..2], [Risk::PinnedService, risk]);
+        assert_eq!(kinds(&cluster)[..2], [of_service, risk]);
         assert_eq!(names(&cluster, risk), "data on h2");
     }
 }

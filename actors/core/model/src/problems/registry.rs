@@ -543,8 +543,8 @@ kinds! {
         check: "volumes",
         severity: Warning,
         condition: "A pinned volume, or another mount with data on a node, has no replica and no backup",
-        remedy: "Add the label shoal.volume.backup or shoal.volume.replicas to their services, or list them \
-                 in shoal.volume.disposable",
+        remedy: "Run `shoal deploy --backup daily`, add the label shoal.volume.backup or \
+                 shoal.volume.replicas to their services, or list them in shoal.volume.disposable",
         delay: Duration::from_secs(300),
     }
     MountUnprotected = "mount-unprotected" {
