@@ -169,6 +169,16 @@ fn revision_and_traffic(task: &Task) -> String {
     format!("{}{}", rollout_role(task), if has_none { ", no traffic" } else { "" })
 }
 
+/// The cluster does not keep the name of a removed node.
+fn node_text(id: &str, nodes: &Names, whole: bool) -> String {
+    match nodes.get(id) {
+        Some(name) => name.clone(),
+        None if id.is_empty() => String::new(),
+        None if whole => format!("{id} (removed)"),
+        None => "(removed)".to_owned(),
+    }
+}
+
 fn table(tasks: &[Task], nodes: &Names, services: &Services<'_>, whole: bool, now: OffsetDateTime) -> String {
     let has_revisions = tasks.iter().any(|task| !rollout_role(task).is_empty());
     let mut last = String::new();
@@ -185,12 +195,11 @@ fn table(tasks: &[Task], nodes: &Names, services: &Services<'_>, whole: bool, no
                 format!("{}…", text.chars().take(most - 1).collect::<String>())
             }
         };
-        let node = task.node_id();
         let mut row = vec![
             if whole { task.id().to_owned() } else { task.id().chars().take(12).collect() },
             shown,
             task.image().split('@').next().unwrap_or_default().to_owned(),
-            nodes.get(node).cloned().unwrap_or_else(|| node.to_owned()),
+            node_text(task.node_id(), nodes, whole),
             shown_desired_state(task).to_owned(),
             format!("{} {}", task.state(), short_age(task.timestamp(), now)),
             cut(message(task), ERROR_CHARS_MAX),
@@ -290,5 +299,15 @@ mod tests {
         let error =
             passes(&Task::default(), &[("colour".into(), "red".into())], &Names::new(), &Services::new());
         assert!(error.expect_err("the unknown filter should be rejected").to_string().contains("colour"));
+    }
+
+    #[test]
+    fn removed_node_is_marked_but_an_unassigned_task_is_not() {
+        for (node, is_marked) in [("gone", true), ("", false)] {
+            let task = fixture(json!({"ID": "a", "NodeID": node}));
+
+            let out = table(&[task], &Names::new(), &Services::new(), false, OffsetDateTime::UNIX_EPOCH);
+            assert_eq!(out.contains("(removed)"), is_marked, "{out}");
+        }
     }
 }

@@ -13,7 +13,14 @@ pub(super) fn unavailable_remedy(state: &State, volume: &str, id: NodeId) -> Str
             format!("Bring the node back. If another node has the data, run `shoal volume pin {volume} NODE`")
         })
     };
-    let Some(node) = state.node(id) else { return recovery() };
+    let Some(node) = state.node(id) else {
+        return recovery_remedy(state, volume, id).unwrap_or_else(|| {
+            format!(
+                "If another node has the data, run `shoal volume pin {volume} NODE`. To start without the \
+                 data, add --allow-empty"
+            )
+        });
+    };
 
     let mut sentences = Vec::new();
     if node.spec.availability != Availability::Active {

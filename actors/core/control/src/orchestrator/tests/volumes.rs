@@ -338,6 +338,16 @@ fn repinning_volume_moves_task_off_down_node() {
 }
 
 #[test]
+fn task_of_a_removed_node_is_not_advised_to_bring_it_back() {
+    let mut world = database();
+    world.write(Write::NodeRemove(n(3)));
+    world.settle();
+
+    let task = world.live_in(1);
+    assert!(task.status.error.contains("--allow-empty") && !task.status.error.contains("Bring"), "{task:?}");
+}
+
+#[test]
 fn new_node_with_same_hostname_does_not_inherit_volume_pin() {
     let mut world = database();
     let mut host = Node::clone(world.state.node(n(3)).unwrap());
