@@ -108,14 +108,15 @@ async fn send(
         }
     };
 
-    let layers = image.diff_ids().len();
-    print_status!(
-        "Uploaded {name}: {} for {} of {}",
-        sent(),
-        layers.saturating_sub(omit),
-        counted(layers, "layer")
-    );
+    print_status!("Uploaded {name}: {} for {}", sent(), sent_parts(image.diff_ids().len(), omit));
     Ok(upload.image)
+}
+
+fn sent_parts(layers: usize, omitted: usize) -> String {
+    match layers.saturating_sub(omitted) {
+        0 => "metadata (the cluster already has all layers)".to_owned(),
+        sent => format!("{sent} of {}", counted(layers, "layer")),
+    }
 }
 
 struct Counted {
@@ -128,5 +129,16 @@ impl Read for Counted {
         let count = self.stream.read(buffer)?;
         self.bytes.fetch_add(count as u64, Ordering::Relaxed);
         Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_without_new_layers_says_that_the_cluster_has_them() {
+        assert_eq!(sent_parts(2, 1), "1 of 2 layers");
+        assert_eq!(sent_parts(2, 2), "metadata (the cluster already has all layers)");
     }
 }

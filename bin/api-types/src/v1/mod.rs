@@ -102,7 +102,9 @@ pub use protection::{
     BackupDestination, DestinationRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeLoss,
     VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,
 };
-pub use release::{ProjectSettings, Release, ReleaseFailure, ReleaseSource, ReleaseStep, StackSummary};
+pub use release::{
+    PRE_START_NOTICE, ProjectSettings, Release, ReleaseFailure, ReleaseSource, ReleaseStep, StackSummary,
+};
 pub use release_request::{
     PreStart, RELEASE_BYTES_MAX, Rejection, ReleaseAccepted, ReleaseRequest, ReleaseService, RollbackRequest,
 };

@@ -6,6 +6,9 @@ use super::plan::ObjectChange;
 use super::responses;
 use super::sources::GitSource;
 
+/// The end of a plan's warning that announces migrations. It needs no action from the user.
+pub const PRE_START_NOTICE: &str = "its pre_start commands will run";
+
 responses! {
     /// A release of a stack.
     pub struct Release {

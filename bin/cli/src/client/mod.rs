@@ -16,7 +16,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api_types::Node;
-use shoal_api_types::v1::EXPIRY_HEADER;
+use shoal_api_types::v1::{EXPIRY_HEADER, PRE_START_NOTICE};
 pub(crate) use shoal_stack::api::{encode, filters};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -95,7 +95,7 @@ impl Client {
     /// Prints a warning, unless the dry run of the same request has printed it.
     pub(crate) fn warn_once(&self, warning: &str) {
         if self.spec_warnings.lock().insert(warning.to_owned()) {
-            print_status!("warning: {warning}");
+            print_status!("{}", warning_line(warning));
         }
     }
 
@@ -326,6 +326,10 @@ fn is_error(status: StatusCode) -> bool {
     status.is_client_error() || status.is_server_error()
 }
 
+fn warning_line(warning: &str) -> String {
+    if warning.ends_with(PRE_START_NOTICE) { warning.to_owned() } else { format!("warning: {warning}") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -337,5 +341,14 @@ mod tests {
 
         assert_eq!(client.take_warnings(&serde_json::json!({"Warnings": ["a"]})), ["a"]);
         assert_eq!(["a", "b"].map(|it| watcher.has_printed(it)), [true, false]);
+    }
+
+    #[test]
+    fn announcement_of_migrations_is_not_shown_as_a_warning() {
+        let notice = format!("web: {PRE_START_NOTICE}");
+        let response = serde_json::json!({"Warnings": [notice, "a"]});
+
+        let lines = shoal_stack::api::warnings(&response).map(|it| warning_line(&it));
+        assert_eq!(Vec::from_iter(lines), [notice.as_str(), "warning: a"]);
     }
 }

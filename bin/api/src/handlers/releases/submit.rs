@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
-use shoal_api_types::v1::{RELEASE_BYTES_MAX, ReleaseAccepted};
+use shoal_api_types::v1::{PRE_START_NOTICE, RELEASE_BYTES_MAX, ReleaseAccepted};
 use shoal_control::release_admission::{
     Rollback, check_dialect, mark_pending_uploads, rollback, share_uploads,
 };
@@ -114,7 +114,7 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
     // A forecast has only the final state, in which the commands have left no trace.
     if context.dry_run.is_some() {
         let migrating = release.services.iter().filter(|it| runs_pre_start(&state, &release, it));
-        warnings.extend(migrating.map(|it| format!("{}: its pre_start commands will run", it.key)));
+        warnings.extend(migrating.map(|it| format!("{}: {PRE_START_NOTICE}", it.key)));
     }
 
     Ok(Prepared { release, setup, state, expected_release: call.request.expected_release, warnings })
