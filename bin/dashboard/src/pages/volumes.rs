@@ -39,7 +39,7 @@ pub(super) fn table(volumes: &[Volume]) -> Table<'_, &Volume> {
         })
         .wide_only()
         .column("Replica", |it| work_cell(newest_replica(it)))
-        .column("Backup", |it| work_cell(it.backups.as_ref()))
+        .column("Backup", |it| backup_cell(it))
         .column("Nodes with a copy", |it| cells::names(it.copies.iter().map(|copy| &copy.node)))
         .wide_only()
         .column("Scope", |it| Cell::text(&it.scope))
@@ -62,6 +62,14 @@ fn status(volume: &Volume) -> Html {
 fn newest_replica(volume: &Volume) -> Option<&WorkStatus> {
     let statuses = volume.replicas.iter().filter(|replica| !replica.is_local).map(|replica| &replica.status);
     statuses.max_by_key(|status| &status.succeeded_at)
+}
+
+fn backup_cell(volume: &Volume) -> Cell {
+    let status = volume.backups.as_ref();
+    if volume.is_backup_empty && status.is_some_and(|it| it.error.is_empty()) {
+        return Cell::html(badge(Tone::Warning, "empty")).matching("empty");
+    }
+    work_cell(status)
 }
 
 /// Shows the age of a replica or a backup, unless it fails or has never completed.
@@ -104,10 +112,11 @@ fn protection_table<'a>(volume: &'a Volume, may_change: bool) -> Table<'a, Prote
     };
     Table::new("protection", rows, |(replica, _)| replica.map_or("backup", |it| &it.node_id).to_owned())
         .title("Replicas and backups")
-        .column("Copy", |(replica, _)| match replica {
+        .column("Copy", move |(replica, _)| match replica {
             Some(it) => {
                 Cell::link(format!("Replica on {}", it.node), format!("/ui/nodes/{}", escape(&it.node_id)))
             }
+            None if volume.is_backup_empty => Cell::text("Off-site backup (empty)"),
             None => Cell::text("Off-site backup"),
         })
         .column("Updated", |(_, status)| {
@@ -272,4 +281,23 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
         _ => return Err(visit.unknown_action()),
     };
     Ok(Outcome::Warnings(warnings))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_backup_is_marked_unless_backups_fail() {
+        for (is_backup_empty, error, expected) in
+            [(true, "", "empty"), (true, "refused", "failing"), (false, "", "2026")]
+        {
+            let succeeded_at = Some("2026-01-01T00:00:00Z".to_owned());
+            let status = WorkStatus { succeeded_at, error: error.to_owned(), ..WorkStatus::default() };
+            let volume = Volume { backups: Some(status), is_backup_empty, ..Volume::default() };
+
+            let shown = format!("{:?}", backup_cell(&volume));
+            assert!(shown.contains(expected), "{shown}");
+        }
+    }
 }
