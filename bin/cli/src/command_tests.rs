@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 
+use crate::client::Client;
 use crate::{Outcome, run_quietly};
 
 /// Starts a stub node, and returns the list to which it adds the requested paths.
@@ -261,4 +262,17 @@ async fn prune_without_an_active_service_sends_no_request() {
 #[tokio::test]
 async fn stacks_are_listed_by_a_node_without_releases() {
     run("stack ls", |path, _| (path == "/services").then(|| json!([]))).await.0.unwrap();
+}
+
+#[tokio::test]
+async fn interrupted_stream_distinguishes_a_lost_connection_from_a_rejection() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("node.sock");
+    serve(&socket, |_, earlier| Some(if earlier == 0 { json!({}) } else { json!(401) }));
+    let client = Client::new(format!("unix://{}", socket.display()).parse().unwrap());
+
+    for expected in ["failed to read the log: lost the connection to ", "the log was closed: "] {
+        let error = Box::pin(client.interrupted("log")).await.to_string();
+        assert!(error.starts_with(expected), "{error}");
+    }
 }

@@ -141,6 +141,7 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
     browser.script(&select(0))?;
     browser.fill("Search", "WEB.3")?;
     browser.wait_for("the log lines of one task", &format!("{LOGGED}.join() === 'web.3'"))?;
+    check_log_burst(&mut browser)?;
 
     browser.follow("Settings")?;
     browser.fill("Image", "bb:2")?;
@@ -207,6 +208,38 @@ fn live_updates(lab: &mut Lab, peer: Peer) -> Result<()> {
         "a log line from a task created after the page loaded",
         &format!("{LOGGED}.includes('web.7')"),
     )?;
+    Ok(())
+}
+
+/// Reopens the log's stream, and delivers 500 events on it. Returns how often the page has measured
+/// the log meanwhile, which forces a layout.
+const LOG_BURST: &str = "(async () => {
+    const log = document.getElementById('log');
+    const post = MessagePort.prototype.postMessage;
+    const [port, id] = await new Promise((resolve) => {
+        MessagePort.prototype.postMessage = function (message) {
+            post.call(this, message);
+            if (message.url?.startsWith(log.dataset.log)) resolve([this, message.id]);
+        };
+        document.querySelector('[name=task]').dispatchEvent(new Event('input', { bubbles: true }));
+    });
+
+    let layouts = 0;
+    Object.defineProperty(log, 'scrollHeight', { get: () => ++layouts });
+    for (let line = 1; line <= 500; line++) {
+        const data = JSON.stringify([{ time: '', text: 'burst ' + line }]);
+        port.onmessage({ data: { id, name: 'log', data } });
+    }
+    await new Promise((resolve) => requestAnimationFrame(resolve));
+    return layouts;
+})()";
+
+/// Checks that the open Logs tab renders many events at once, so that a busy service cannot freeze it.
+fn check_log_burst(browser: &mut Browser) -> Result<()> {
+    let layouts = browser.script(LOG_BURST)?;
+    ensure!(layouts.as_u64().is_some_and(|it| it < 10), "500 log lines forced {layouts} layouts");
+
+    browser.wait_for("the last line", "document.getElementById('log').textContent.includes('burst 500')")?;
     Ok(())
 }
 
