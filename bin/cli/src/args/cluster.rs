@@ -38,7 +38,7 @@ pub struct ClusterCreate {
     /// three hosts].
     #[arg(long, value_name = "N")]
     pub managers: Option<usize>,
-    /// Name of the Docker context to save.
+    /// Name of the Docker context to save, and of the cluster in notifications.
     #[arg(long, default_value = "shoal", value_parser = context_name)]
     pub name: String,
 }

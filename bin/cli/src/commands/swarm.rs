@@ -5,8 +5,8 @@ use shoal_api_types::v1::ManagersRequest;
 use shoal_api_types::v1::operations::SetManagers;
 use shoal_api_types::{InitRequest, JoinRequest, Peer, Swarm, SwarmSpec, SystemInfo};
 use shoal_model::labels::{
-    ALLOW, CONSUL_API, DATACENTER, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT, PLACEMENT_STRATEGY,
-    ROTATE_CA, SESSION_TTL_MIN, STATE_BUDGET,
+    ALLOW, CLUSTER_NAME_LABEL, CONSUL_API, DATACENTER, FAILURE_DELAY, MIN_VERSION, PLACEMENT_OVERCOMMIT,
+    PLACEMENT_STRATEGY, ROTATE_CA, SESSION_TTL_MIN, STATE_BUDGET,
 };
 
 use crate::args::{InitArgs, JoinArgs, RotateCa, SwarmCommand, SwarmUpdate, TokenRole};
@@ -113,6 +113,19 @@ pub(crate) fn settings(spec: &mut Value, flags: &SwarmUpdate) {
     if let Some(version) = &flags.min_version {
         set_label(spec, MIN_VERSION.key, version);
     }
+}
+
+/// Records the cluster's name for notifications, unless it has one. It is not used as the
+/// datacenter, which would change DNS names.
+pub(super) async fn record_name(client: &Client, name: &str) -> Outcome {
+    let cluster: WithJson<Swarm> = client.get_as("/swarm").await?;
+    let mut spec = cluster.spec_json().clone();
+
+    if spec["Labels"][CLUSTER_NAME_LABEL].is_null() {
+        set_label(&mut spec, CLUSTER_NAME_LABEL, name);
+        client.post(&format!("/swarm/update?version={}", cluster.version_index()), &spec).await?;
+    }
+    Ok(())
 }
 
 fn set_label(spec: &mut Value, name: &str, value: &str) {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use shoal_agent::logs::{LogLine, LogStream};
-use shoal_model::labels::DATACENTER;
+use shoal_model::labels::{CLUSTER_NAME_LABEL, DATACENTER};
 use shoal_model::problems::ProblemKind;
 use shoal_model::{NodeId, sanitize_text};
 use shoal_state::notifications::{Level, Notice, Subject, Target};
@@ -17,6 +17,7 @@ use super::wording::{abridged, without_advice};
 /// Chat services and ntfy truncate or reject messages of about 4 kB.
 const TEXT_BYTES_MAX: usize = 3_800;
 const LINE_CHARS_MAX: usize = 200;
+const NAME_CHARS_MAX: usize = 63;
 /// The name of a cluster that has none, as in the context that `shoal cluster create` saves.
 const DEFAULT_NAME: &str = "shoal";
 
@@ -122,7 +123,12 @@ impl Message {
     }
 
     pub(super) fn new(state: &State, id: String, items: Vec<Item>) -> Self {
-        let name = state.cluster().and_then(|cluster| DATACENTER.stored(&cluster.spec.labels));
+        let name = state.cluster().and_then(|cluster| {
+            let labels = &cluster.spec.labels;
+            DATACENTER.stored(labels).or_else(|| {
+                Some(format!("{:.NAME_CHARS_MAX$}", sanitize_text(labels.get(CLUSTER_NAME_LABEL)?)))
+            })
+        });
         Self { id, cluster: name.unwrap_or_else(|| DEFAULT_NAME.to_owned()), items, dropped: 0 }
     }
 

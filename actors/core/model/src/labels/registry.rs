@@ -20,6 +20,8 @@ use crate::version::ShoalVersion;
 pub const LABEL_PREFIX: &str = "shoal.";
 /// The node label with the address at which `shoal cluster upgrade` logs in.
 pub const SSH_LABEL: &str = "ssh-address";
+/// The cluster label with the name from `shoal cluster create`, which notifications show.
+pub const CLUSTER_NAME_LABEL: &str = "cluster-name";
 /// The service labels that hold URLs to which managers send requests.
 pub const URL_LABELS: [&str; 2] = [HEAL_WEBHOOK.key, SCALE_URL.key];
 /// Prefix of the labels that configure autoscaling, other than [`SCALE`].

@@ -38,6 +38,7 @@ pub(super) use self::session::wait;
 use self::session::{accept, inspect, resumable};
 use self::source::Source;
 use crate::args::ClusterCreate;
+use crate::commands::swarm::record_name;
 use crate::connection::context::DockerContext;
 use crate::connection::docker_config_dir;
 use crate::connection::tls::TlsFiles;
@@ -78,6 +79,11 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
     let context = DockerContext { hosts, tls: TlsFiles::default() };
     let stored = context.store(name, "Shoal cluster", &config_dir);
     stored.map_err(|error| resumable(format!("failed to save the context {name}: {error}")))?;
+
+    if let Err(error) = Box::pin(record_name(&client, name)).await {
+        print_status!("warning: failed to record the name for notifications: {error}. Repeat the command");
+    }
+
     let diagnosis = join::diagnose(&client, &nodes, goal.nodes).await;
     output::print(&format!(
         "\nThe cluster has {}. To use it from this machine, run one of:\n\n  \

@@ -14,7 +14,7 @@ use shoal_model::{
 };
 use shoal_state::notifications::{NotificationWrite, Outbox, OutboxChange};
 use shoal_state::store::{Command, Write};
-use shoal_state::testkit::{create_node, node};
+use shoal_state::testkit::{cluster_record, create_node, node};
 
 use super::shares::OPEN_MAX;
 use super::*;
@@ -342,4 +342,16 @@ proptest! {
         levels.extend(world.deliver("ops"));
         prop_assert!(levels.chunks(2).all(|pair| pair == [Level::Critical, Level::Resolved]), "{levels:?}");
     }
+}
+
+#[test]
+fn cluster_is_named_after_its_datacenter_or_else_as_at_its_creation() {
+    let name = |labels: &[(&str, &str)]| {
+        let mut world = World::new();
+        world.write(Write::Cluster(cluster_record(labels)));
+        Message::new(&world.state, String::new(), Vec::new()).cluster
+    };
+
+    assert_eq!(name(&[("cluster-name", "Prod")]), "Prod");
+    assert_eq!(name(&[("cluster-name", "Prod"), ("shoal.datacenter", "east")]), "east");
 }
