@@ -150,3 +150,16 @@ async fn every_kind_reaches_every_output_of_the_cli() {
         assert_shown(&problem, "doctor", &doctor, &[kind.declaration().check]);
     }
 }
+
+#[tokio::test]
+async fn doctor_names_a_key_that_a_former_manager_knows() {
+    let fake = Fake::manager();
+    let server = Server::start(&fake, None).await;
+    let diagnosis = async || server.call("GET", "/shoal/v1/doctor", "").await.json().to_string();
+    assert!(!diagnosis().await.contains("knows the root CA key"));
+
+    fake.apply(vec![Write::RootKeyExposed]);
+
+    let found = diagnosis().await;
+    assert!(found.contains("knows the root CA key") && found.contains("cluster ca --rotate"), "{found}");
+}

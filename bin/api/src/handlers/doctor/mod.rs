@@ -17,6 +17,7 @@ use shoal_state::{ingress, protection};
 
 use crate::clock;
 use crate::context::Context;
+use crate::convert::root_warnings;
 use crate::http::reply::{Handled, Reply};
 
 /// Maximum number of problems of one kind in a response. They are the most severe ones.
@@ -54,6 +55,7 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
         && let Some(state) = whole_cluster
     {
         own.findings.extend(ambiguous_names(state));
+        own.findings.extend(pending_key_rotations(state));
         own.findings.extend(single_points_of_failure(state, &names.with_one_address));
     }
 
@@ -76,6 +78,21 @@ fn single_points_of_failure(state: &State, single_address_names: &[String]) -> V
 
     let notice = Severity::Notice.as_str();
     risks.iter().map(|(risk, names)| finding(notice, risk.message(names), risk.remedy())).collect()
+}
+
+/// Returns a notice for each key that a former manager knows, and for a rotation that is stalled.
+fn pending_key_rotations(state: &State) -> Vec<v1::Finding> {
+    let finding = |warning: String| {
+        let (message, remedy) = warning.split_once(": ").unwrap_or((warning.as_str(), ""));
+        v1::Finding {
+            check: "keys".to_owned(),
+            status: Severity::Notice.as_str().to_owned(),
+            message: message.to_owned(),
+            remedy: remedy.to_owned(),
+        }
+    };
+
+    root_warnings(state).into_iter().map(finding).collect()
 }
 
 /// Returns a notice for each ambiguous name, because `docker stack deploy` discards the warnings of
