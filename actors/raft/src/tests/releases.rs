@@ -62,7 +62,21 @@ async fn released_manager_starts_with_its_state() {
             assert_eq!(content.spec.data.0, b"hello\n");
         }
         assert_eq!(state.node(node).unwrap().spec.labels["zone"], "eu");
+
+        if !manager.ends_with("0.3/manager") {
+            assert_has_stacks(&state);
+            assert!(state.node(node).unwrap().maintenance.is_some());
+        }
         raft.shutdown().await;
+    }
+}
+
+/// The first stack is in the snapshot, and the second is in the log.
+fn assert_has_stacks(state: &State) {
+    for stack in ["early", "late"] {
+        assert!(state.releases().latest(stack).is_some(), "{stack} has no release");
+        assert!(state.tenants().of_previews(stack).is_some(), "{stack} has no previews");
+        assert_eq!(state.sources().of_stack(stack).unwrap().branch, "main");
     }
 }
 
