@@ -134,6 +134,11 @@ require_unused() {
   [ -z "$nested" ] || fail "$nested is a mount point: unmount it, and run this command again"
 }
 
+mount_staging() {
+  mkdir -p "$staging"
+  mount --types btrfs --options "$options" "${device:-$image.new}" "$staging"
+}
+
 create_file_system() {
   say "Creating the file system"
   if [ -n "$device" ]; then
@@ -149,12 +154,15 @@ create_file_system() {
     options=loop,noatime,nodiscard,X-fstrim.notrim
   fi
 
-  mkdir -p "$staging"
-  mount --types btrfs --options "$options" "${device:-$image.new}" "$staging"
+  # Detect a kernel without btrfs while the engine still runs. The mount cannot stay: an engine that
+  # has bound its directory to itself unmounts everything in it when it stops.
+  mount_staging
+  umount "$staging"
 }
 
 copy_volumes() {
   say "Copying $(size "$used")"
+  mount_staging
   # Unless they are named, cp ignores failures to copy extended attributes.
   cp --archive --preserve=xattr --no-target-directory "$volumes" "$staging"
   sync --file-system "$staging"
