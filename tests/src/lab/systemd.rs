@@ -138,7 +138,7 @@ impl<'host> Systemd<'host> {
     /// code.
     pub fn run(&self, program: &[&str]) -> Result<String> {
         let pid = std::fs::read_to_string(&self.pid_file).context("systemd has not started")?;
-        let enter = ["nsenter", "--target", pid.trim(), "--mount", "--pid", "--root", "--wd=/", "--"];
+        let enter = ["nsenter", "--target", pid.trim(), "--mount", "--pid", "--root", "--wd", "--"];
         self.host.inside().run(&[&enter[..], program].concat())
     }
 }
