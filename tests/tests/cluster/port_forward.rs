@@ -104,13 +104,13 @@ fn echo(mut stream: &TcpStream, data: &[u8]) -> Result<()> {
     std::thread::scope(|scope| {
         scope.spawn(move || writer.write_all(data).and_then(|()| writer.shutdown(Shutdown::Write)));
 
-        for sent in data.chunks(64 << 10) {
+        for (index, sent) in data.chunks(64 << 10).enumerate() {
             let mut received = vec![0; sent.len()];
-            stream.read_exact(&mut received)?;
+            stream.read_exact(&mut received).with_context(|| format!("failed to read chunk {index}"))?;
             ensure!(received == sent, "the data was changed");
         }
 
-        let rest = std::io::read_to_string(stream)?;
+        let rest = std::io::read_to_string(stream).context("failed to read after the half-close")?;
         ensure!(rest == "bye\n", "received {rest:?} after the half-close");
         Ok(())
     })

@@ -81,9 +81,12 @@ impl Forwarder<'_> {
         let mut remote = self.connect().await?;
         let _ = local.set_nodelay(true);
 
-        // Either end may reset the connection, which is not a failure of this command.
-        let _ = copy_bidirectional_with_sizes(&mut local, &mut remote, BUFFER_BYTES, BUFFER_BYTES).await;
-        Ok(())
+        // In a shared task, busy connections would use up Tokio's budget and starve the others.
+        let copy = tokio::spawn(async move {
+            // Either end may reset the connection, which is not a failure of this command.
+            let _ = copy_bidirectional_with_sizes(&mut local, &mut remote, BUFFER_BYTES, BUFFER_BYTES).await;
+        });
+        copy.await.map_err(CliError::failed)
     }
 
     /// Connects to the current task, or else to the one that has replaced it.
