@@ -147,6 +147,8 @@ fn update_delay(lab: &mut Lab, peer: Peer) -> Result<()> {
     let spec = inspect(&cluster)?;
     ensure!(kept(&spec), "the update settings were not stored: {}", spec["Spec"]);
     cluster.docker(1, &[&UPDATE[..], &["--env-add", "A=1", "web"]].concat())?;
+    // With start-first, the last old task can outlive the command.
+    cluster.await_running("web", 3, &[], STOP_MAX)?;
     let at = start_times(&cluster)?;
     println!("started at {at:?}");
     ensure!(
