@@ -338,6 +338,12 @@ async fn between(
         }
         bulk = count == BUFFER_BYTES;
     }
+
+    // A draining task's node closes the connection once it has sent the response, so on a slow link
+    // both arrive together. Let `leave` move the connection before the client sees that close.
+    if side == Side::Task && watch.is_idle() {
+        tokio::task::yield_now().await;
+    }
     watch.finish(side, &to, over);
     Ok(())
 }

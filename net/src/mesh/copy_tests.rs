@@ -188,6 +188,45 @@ async fn drain_moves_http_after_its_response_and_never_ends_other_protocols() {
     assert_eq!(left(TLS_HELLO, &removed, Duration::ZERO).await, None);
 }
 
+#[tokio::test]
+async fn close_that_arrives_with_a_response_reaches_the_client_only_without_a_drain() {
+    const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
+
+    for is_draining in [true, false] {
+        let ((mut client, mut front), (mut task, back)) = (sockets().await, sockets().await);
+        let (flows, watch, count) = (Flows::default(), Watch::default(), AtomicU64::default());
+        let mut counted = flows.enter(TASK).unwrap();
+        watch.on_request_bytes(HTTP_REQUEST);
+        if is_draining {
+            flows.follow(&BackendChanges { removed: [TASK].into(), ..BackendChanges::default() });
+        }
+
+        task.write_all(RESPONSE).await.unwrap();
+        task.shutdown().await.unwrap();
+        while !back.ready(Interest::READABLE).await.unwrap().is_read_closed() {
+            tokio::task::yield_now().await;
+        }
+
+        let serve = async {
+            let bytes = ByteCounts { there: &count, back: &count };
+            let ended = relay(&mut front, back, &mut counted, &watch, bytes, |_| is_draining).await;
+            if ended == Ended::Reusable {
+                front.write_all(b"next").await.unwrap();
+            }
+            drop(front);
+        };
+        let receive = async move {
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.unwrap();
+            received
+        };
+
+        let ((), received) = tokio::join!(serve, receive);
+        let rest: &[u8] = if is_draining { b"next" } else { b"" };
+        assert_eq!(received, [RESPONSE, rest].concat());
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn connections_to_an_abandoned_task_end_at_once() {
     let abandoned = BackendChanges { abandoned: [TASK].into(), ..BackendChanges::default() };
