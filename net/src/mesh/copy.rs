@@ -222,6 +222,13 @@ impl Watch {
         self.lock().exchanges.is_idle()
     }
 
+    /// Returns whether another task could take over. It could not respond once the client has been
+    /// sent the close of this one.
+    fn is_movable(&self) -> bool {
+        let followed = self.lock();
+        followed.exchanges.is_idle() && !followed.has_task_closed
+    }
+
     /// Returns whether an HTTP connection only waits for its client to close it.
     fn is_complete(&self) -> bool {
         let mut followed = self.lock();
@@ -364,7 +371,7 @@ async fn leave(
             DrainSignal::Draining => true,
             DrainSignal::Active => is_due && !over.load(Ordering::Relaxed),
         };
-        if may_move && watch.is_idle() && should_move(counted) {
+        if may_move && watch.is_movable() && should_move(counted) {
             return Ended::Reusable;
         }
         let is_draining = signal == DrainSignal::Draining;

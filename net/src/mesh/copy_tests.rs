@@ -128,6 +128,7 @@ async fn client_reset_is_detected_while_write_is_blocked() {
 
 const HTTP_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
 const HTTP_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nab";
+const EMPTY_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
 #[tokio::test(start_paused = true)]
 async fn time_to_first_byte_is_recorded_once_per_exchange() {
@@ -167,7 +168,7 @@ async fn left(request: &[u8], changes: &BackendChanges, stays_for: Duration) -> 
     flows.follow(changes);
     let task = async {
         tokio::time::sleep(RESPONSE_TIME).await;
-        watch.on_response(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        watch.on_response(EMPTY_RESPONSE);
         tokio::time::sleep(Duration::from_secs(3_600)).await;
     };
     tokio::select! {
@@ -190,8 +191,6 @@ async fn drain_moves_http_after_its_response_and_never_ends_other_protocols() {
 
 #[tokio::test]
 async fn close_that_arrives_with_a_response_reaches_the_client_only_without_a_drain() {
-    const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
-
     for is_draining in [true, false] {
         let ((mut client, mut front), (mut task, back)) = (sockets().await, sockets().await);
         let (flows, watch, count) = (Flows::default(), Watch::default(), AtomicU64::default());
@@ -201,7 +200,7 @@ async fn close_that_arrives_with_a_response_reaches_the_client_only_without_a_dr
             flows.follow(&BackendChanges { removed: [TASK].into(), ..BackendChanges::default() });
         }
 
-        task.write_all(RESPONSE).await.unwrap();
+        task.write_all(EMPTY_RESPONSE).await.unwrap();
         task.shutdown().await.unwrap();
         while !back.ready(Interest::READABLE).await.unwrap().is_read_closed() {
             tokio::task::yield_now().await;
@@ -223,8 +222,28 @@ async fn close_that_arrives_with_a_response_reaches_the_client_only_without_a_dr
 
         let ((), received) = tokio::join!(serve, receive);
         let rest: &[u8] = if is_draining { b"next" } else { b"" };
-        assert_eq!(received, [RESPONSE, rest].concat());
+        assert_eq!(received, [EMPTY_RESPONSE, rest].concat());
     }
+}
+
+#[tokio::test]
+async fn drain_does_not_move_a_connection_that_its_task_has_closed() {
+    let ((mut client, mut front), (mut task, back)) = (sockets().await, sockets().await);
+    let (flows, watch, count) = (Flows::default(), Watch::default(), AtomicU64::default());
+    let mut counted = flows.enter(TASK).unwrap();
+    watch.on_request_bytes(HTTP_REQUEST);
+
+    let bytes = ByteCounts { there: &count, back: &count };
+    let close_then_drain = async {
+        task.write_all(EMPTY_RESPONSE).await.unwrap();
+        task.shutdown().await.unwrap();
+        client.read_to_end(&mut Vec::new()).await.unwrap();
+        flows.follow(&BackendChanges { removed: [TASK].into(), ..BackendChanges::default() });
+    };
+
+    let (ended, ()) =
+        tokio::join!(relay(&mut front, back, &mut counted, &watch, bytes, |_| true), close_then_drain);
+    assert_eq!(ended, Ended::Done);
 }
 
 #[tokio::test(start_paused = true)]
