@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_model::{Service, Slot, Task, TaskState};
+use shoal_model::{Service, Slot, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
 
 use super::global::exclusion_reason;
@@ -55,8 +55,12 @@ impl<'a> Convergence<'a> {
     }
 
     fn add(&mut self, state: &State, service: &Service, slot: &SlotTasks<'a>) {
-        let (old, new): (Vec<&Task>, Vec<&Task>) =
-            slot.holders().map(Arc::as_ref).partition(|task| has_outdated_spec(state, service, task));
+        // A job that runs again can have the same spec, but its earlier result no longer counts.
+        let is_old = |task: &&Task| {
+            has_outdated_spec(state, service, task)
+                || (service.spec.mode.is_job() && !has_latest_spec(service, task))
+        };
+        let (old, new): (Vec<&Task>, Vec<&Task>) = slot.holders().map(Arc::as_ref).partition(is_old);
 
         let rollout = state.rollout(service.id);
         self.outdated.extend(old.into_iter().filter(|task| rollout.is_none_or(|it| !it.withholds(task))));

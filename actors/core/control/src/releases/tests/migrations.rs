@@ -58,6 +58,29 @@ fn failed_migration_leaves_the_old_version_and_runs_again_only_in_the_next_relea
 }
 
 #[test]
+fn unchanged_migration_is_judged_only_by_its_new_run() {
+    for orchestrator_lag in 0..3 {
+        for (mut world, entries) in upgrades("manual") {
+            world.orchestrator_lag = orchestrator_lag;
+
+            for (exit, expected) in [
+                (TaskState::Failed, ReleasePhase::Failed),
+                (TaskState::Failed, ReleasePhase::Failed),
+                (TaskState::Complete, ReleasePhase::Succeeded),
+            ] {
+                world.submit(&entries);
+                world.run_for(SECOND);
+                assert_eq!(world.latest().status.phase, ReleasePhase::Running, "lag {orchestrator_lag}");
+
+                let task = world.state.tasks().find(|it| it.status.state == TaskState::Starting).unwrap().id;
+                world.report(task, exit);
+                assert_eq!(world.settle(), expected);
+            }
+        }
+    }
+}
+
+#[test]
 fn migration_on_a_lost_node_fails_the_release_without_a_second_run() {
     for (mut world, entries) in upgrades("hang") {
         world.submit(&entries);

@@ -115,6 +115,8 @@ struct World {
     started: Vec<String>,
     /// Returns the nodes' metrics. Without it, traffic is not checked.
     reports: Option<fn(&Self) -> MetricsCache>,
+    /// Number of passes in which the releases see their own writes before the orchestrator does.
+    orchestrator_lag: u32,
 }
 
 deref_to_cluster!(World, Orchestrator);
@@ -126,7 +128,14 @@ impl World {
         (1..=2).for_each(|number| cluster.add_node(number));
 
         let cluster = cluster.observed_by(Orchestrator::new);
-        Self { cluster, rng: ChaCha8Rng::seed_from_u64(7), term_start, started: Vec::new(), reports: None }
+        Self {
+            cluster,
+            rng: ChaCha8Rng::seed_from_u64(7),
+            term_start,
+            started: Vec::new(),
+            reports: None,
+            orchestrator_lag: 0,
+        }
     }
 
     fn running(entries: &[Entry]) -> Self {
@@ -162,9 +171,10 @@ impl World {
     fn tick(&mut self, limit: Duration) {
         let before = self.state.applied();
 
-        let cache = self.reports.map(|reports| reports(self));
-        let releases = decide(&self.state, cache.as_ref(), self.term_start, self.now);
-        self.commit_steps(releases.steps);
+        let releases_wake_at = self.advance_releases();
+        for _ in 0..self.orchestrator_lag {
+            self.advance_releases();
+        }
         let tasks = self.cluster.observer.decide(&self.cluster.state, self.cluster.now, &mut self.rng);
         self.commit_steps(tasks.steps);
         let placements = Scheduler::new(&self.state).decide(&self.state, self.now);
@@ -175,9 +185,17 @@ impl World {
         }
 
         if self.state.applied() == before {
-            let timers = releases.wake_at.into_iter().chain(tasks.wake_at);
+            let timers = releases_wake_at.into_iter().chain(tasks.wake_at);
             self.now = timers.fold(self.now.plus(limit), Timestamp::min).max(Timestamp(self.now.0 + 1));
         }
+    }
+
+    /// Returns when the releases need their next pass.
+    fn advance_releases(&mut self) -> Option<Timestamp> {
+        let cache = self.reports.map(|reports| reports(self));
+        let releases = decide(&self.state, cache.as_ref(), self.term_start, self.now);
+        self.commit_steps(releases.steps);
+        releases.wake_at
     }
 
     fn run_task(&mut self, task: &Task) {

@@ -30,8 +30,9 @@ proptest! {
         broken in prop::option::of(0..5usize),
         ticks in 0..30usize,
         cancels in any::<bool>(),
+        orchestrator_lag in 0..3u32,
     ) {
-        let mut world = World::running(&entries(&shapes, 1, None));
+        let mut world = World { orchestrator_lag, ..World::running(&entries(&shapes, 1, None)) };
         world.submit(&entries(&shapes, 2, broken));
 
         (0..ticks).for_each(|_| world.tick(SECOND));
