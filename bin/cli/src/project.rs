@@ -40,7 +40,7 @@ fn stack_name_in(flag: &ProjectName, environment: BTreeMap<String, String>) -> O
     })
 }
 
-async fn latest_release(client: &Client, stack: &str) -> Outcome<Option<Release>> {
+pub(crate) async fn latest_release(client: &Client, stack: &str) -> Outcome<Option<Release>> {
     match client.call(InspectRelease { name: stack.to_owned(), number: "latest".into() }).await {
         Err(CliError::Client(error)) if error.is_not_found() => Ok(None),
         release => release.map(Some),

@@ -38,6 +38,12 @@ const GUIDE_SETUP: &str = r#"PATH=$PWD/target/demo:$PATH
     export SHOAL_HOST=unix://$HOME/.local/state/shoal/node1/shoal.sock"#;
 /// Setup for the tutorial, whose base images cannot be pulled.
 const TUTORIAL_SETUP: &str = include_str!("deploy/guestbook-images.sh");
+/// Follows the page about staging, and forgets its `-p`.
+const FORGOTTEN_COPY: &str = r#"
+    if refusal=$(shoal deploy --env-file ../staging.env 2>&1); then exit 1; fi
+    grep -F -e '-p staging' <<<"$refusal"
+    shoal deploy -p guestbook --env-file ../staging.env --dry-run
+"#;
 /// Hides a daemon that is installed on this machine, which the CLI would prefer.
 const HIDE_DAEMON: &str = "[ ! -d /run/shoal ] || mount -t tmpfs none /run/shoal";
 
@@ -142,7 +148,10 @@ fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
 
     let mut script = String::new();
     for path in markdown::tutorial_pages()? {
-        script.push_str(&Document::parse(&fs::read_to_string(path)?).script());
+        script.push_str(&Document::parse(&fs::read_to_string(&path)?).script());
+        if path.ends_with("staging.md") {
+            script.push_str(FORGOTTEN_COPY);
+        }
     }
     ensure!(script.contains("shoal deploy"), "the tutorial has no deployment that is tested");
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use rand::RngCore;
 use shoal_model::labels::SCALE;
-use shoal_model::release::{Origin, Release, ReleasePhase, ReleaseService, StepChange, StepKind};
+use shoal_model::release::{
+    Origin, ProjectSettings, Release, ReleasePhase, ReleaseService, StepChange, StepKind,
+};
 use shoal_model::{Author, ReleaseId, Service, ServiceId, ServiceSpec};
 use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
 use shoal_state::store::State;
@@ -66,8 +68,7 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
         origin: Origin::Rollback { to: target.number },
         commit: target.commit.clone(),
         source: target.source.clone(),
-        // A path that has become a volume must stay one.
-        project: state.releases().latest(stack).and_then(|latest| latest.project.clone()),
+        project: restored_project(state, target),
         prune,
         ..Release::new(ReleaseId::random(rng), stack, author, services)
     };
@@ -102,6 +103,16 @@ fn target<'a>(state: &'a State, stack: &str, number: u32) -> Result<&'a Release,
 
 fn has_succeeded(release: &Release) -> bool {
     release.status.phase == ReleasePhase::Succeeded
+}
+
+/// Returns the latest settings, because a path that has become a volume must stay one. Only the
+/// selected files are those of `target`, which its specs came from.
+fn restored_project(state: &State, target: &Release) -> Option<Arc<ProjectSettings>> {
+    let mut project = state.releases().latest(&target.stack)?.project.clone()?;
+    if let Some(earlier) = &target.project {
+        Arc::make_mut(&mut project).selection.clone_from(&earlier.selection);
+    }
+    Some(project)
 }
 
 fn restored(

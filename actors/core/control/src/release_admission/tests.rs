@@ -4,7 +4,9 @@ use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use shoal_model::labels::{ROTATED_BY, SCALE, STACK_LABEL};
 use shoal_model::one_off::Overrides;
-use shoal_model::release::{Condition, StepChange, StepKind, StepPhase, StepStatus};
+use shoal_model::release::{
+    Condition, PathKind, ProjectSettings, StepChange, StepKind, StepPhase, StepStatus,
+};
 use shoal_model::{
     Author, Content, ContentId, ContentKind, ContentSpec, Meta, MountKind, ReleaseId, ResolvedImage, Secret,
 };
@@ -41,9 +43,13 @@ fn release(cluster: &mut Cluster, services: Vec<ReleaseService>) -> Release {
     Release::new(ReleaseId::from_u128(cluster.next_id()), "shop", author(), services)
 }
 
-/// Stores a release that has written all of its services, and ended in `phase`.
 fn deploy(cluster: &mut Cluster, services: Vec<ReleaseService>, phase: ReleasePhase) {
     let release = release(cluster, services);
+    store(cluster, &release, phase);
+}
+
+/// Stores a release that has written all of its services, and ended in `phase`.
+fn store(cluster: &mut Cluster, release: &Release, phase: ReleasePhase) {
     cluster.write(ReleaseWrite::Submit(release.clone()).into());
 
     let mut steps = Vec::new();
@@ -92,6 +98,24 @@ fn stack_keeps_the_dialect_of_its_latest_release_through_a_rollback() {
     cluster.write(ReleaseWrite::Submit(project).into());
     assert_eq!(check(&cluster), [Err(DialectError::IsProject("shop".into())), Ok(())]);
     assert!(roll_back(&cluster, Some(1)).unwrap().release.project.is_some());
+}
+
+#[test]
+fn rollback_restores_the_selected_files_and_keeps_other_settings() {
+    let selection = |file: &str| [("env-file".to_owned(), vec![file.to_owned()])].into();
+    let first = ProjectSettings { selection: selection("production.env"), ..ProjectSettings::default() };
+    let paths = [("data".to_owned(), PathKind::Volume)].into();
+    let second = ProjectSettings { selection: selection("qa.env"), paths, ..ProjectSettings::default() };
+
+    let mut cluster = Cluster::at(NOW);
+    for settings in [&first, &second] {
+        let project = Some(Arc::new(settings.clone()));
+        let release = Release { project, ..release(&mut cluster, vec![service(1, "web", "a")]) };
+        store(&mut cluster, &release, ReleasePhase::Succeeded);
+    }
+
+    let restored = roll_back(&cluster, Some(1)).unwrap().release.project.unwrap();
+    assert_eq!(*restored, ProjectSettings { selection: first.selection, ..second });
 }
 
 #[test]

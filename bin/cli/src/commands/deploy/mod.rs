@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 use shoal_api_types::Node;
 use shoal_api_types::v1::operations::{ListReleases, ListStacks, ListTenants, Whoami};
-use shoal_api_types::v1::{Forecast, ProjectSettings};
+use shoal_api_types::v1::{Forecast, ProjectSettings, StackSummary};
 use shoal_model::preview::tenant_name;
 use shoal_stack::api::Transport;
 use shoal_stack::deploy::preview::Preview;
@@ -33,7 +33,11 @@ use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;
 use crate::output;
+use crate::project::latest_release;
 use crate::transport::WithoutWarnings;
+
+/// The key of `--env-file` in the selection that a stack remembers.
+const ENV_FILE: &str = "env-file";
 
 pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     let preview = Box::pin(inputs::find_preview(client, flags)).await?;
@@ -236,7 +240,43 @@ impl<'a> Deployment<'a> {
         }
 
         let selection = self.selection.record(&self.remembered.selection);
-        self.remembered.selection = selection.map_err(|error| CliError::Usage(error.to_string()))?;
+        let selection = selection.map_err(|error| CliError::Usage(error.to_string()))?;
+        if let Some(files) = selection.get(ENV_FILE)
+            && self.remembered.selection.get(ENV_FILE) != Some(files)
+        {
+            self.check_not_meant_for_copy(client, &stacks, files).await?;
+        }
+
+        self.remembered.selection = selection;
+        Ok(())
+    }
+
+    /// Returns an error if `-p` is omitted and a copy of a project was deployed with `env_files`.
+    /// This prevents deploying the copy's credentials to production.
+    async fn check_not_meant_for_copy(
+        &self,
+        client: &Client,
+        stacks: &[StackSummary],
+        env_files: &[String],
+    ) -> Outcome {
+        let is_named = self.flags.project.project_name.is_some() || self.preview.is_some();
+        if is_named || self.remembered.is_copy {
+            return Ok(());
+        }
+
+        for other in stacks.iter().filter(|it| it.name != self.stack && it.release.is_some()) {
+            // A stack that the user cannot read must not block this one.
+            let release = latest_release(client, &other.name).await.unwrap_or_default();
+            let Some(settings) = release.and_then(|it| it.project) else { continue };
+
+            if settings.is_copy && settings.selection.get(ENV_FILE).is_some_and(|it| it == env_files) {
+                return Err(CliError::Usage(format!(
+                    "this --env-file belongs to the stack {0}, but the command would deploy {1}: pass \
+                     `-p {0}`, or `-p {1}` if that is intended",
+                    other.name, self.stack
+                )));
+            }
+        }
         Ok(())
     }
 
