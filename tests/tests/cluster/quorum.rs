@@ -49,6 +49,8 @@ fn quorum_lost_and_restored(lab: &mut Lab, peer: Peer) -> Result<()> {
     ensure_contains(&read.text(), "\"web\"")?;
     let warned = read.header("warning").is_some_and(|warning| warning.contains("stale"));
     ensure!(warned, "the response is not marked as stale: {:?}", read.head);
+    let removal = cluster.try_shoal(3, &["node", "rm", "--force", "h1"])?;
+    ensure_contains(&removal.stderr, "recover the quorum")?;
     ensure!(containers(&cluster)? == before, "expected the running tasks to stay unchanged without a quorum");
     cluster.restart(1)?;
     let took = measure::next_write(&cluster, &[1, 3], "again", START_MAX)?;

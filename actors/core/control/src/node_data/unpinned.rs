@@ -50,8 +50,8 @@ impl Leaving<'_> {
             // The node has chosen this name, and users copy the commands.
             let name = if has_shell_syntax(name) { "VOLUME" } else { name };
             format!(
-                "no service is pinned to it: save it with `shoal volume export {name} --node {0}`, and delete \
-                 it with `shoal volume rm {name} --node {0}`",
+                "no service is pinned to it: save it with `shoal volume export {name} --node {0} \
+                 --output FILE`, and delete it with `shoal volume rm {name} --node {0}`",
                 node.name()
             )
         } else {

@@ -88,6 +88,12 @@ fn may_promote(node: &Node, services: &[Service]) -> bool {
 /// Checks that the cluster keeps its quorum without the `leaving` nodes, after `new_managers` have
 /// joined. Returns the number of managers that it then has.
 pub(super) fn check_quorum(nodes: &[Node], leaving: &[Node], new_managers: usize) -> Checked<usize> {
+    if !nodes.iter().any(Node::is_leader) {
+        return Err("the cluster has no leader: start or reconnect its managers. Only if most of them are \
+                    lost for good, recover the quorum with `shoal cluster init --force-new-cluster`"
+            .into());
+    }
+
     let stays = |node: &&Node| node.is_manager() && leaving.iter().all(|it| it.id() != node.id());
     let staying = nodes.iter().filter(stays);
     let managers = staying.clone().count() + new_managers;

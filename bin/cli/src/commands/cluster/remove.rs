@@ -290,6 +290,7 @@ async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<Opt
             print_status!("warning: managers before 0.4 cannot list a node's data, so none is recovered");
             return Ok(None);
         }
+        Err(error) if error.is_temporary() => return Err(refused(error.failed_to("check the data"))),
         Err(error) => {
             return Err(refused(format!(
                 "failed to check the data: {error}; `shoal node rm --force` skips this check"
@@ -417,9 +418,7 @@ async fn warn_of_stranded(client: &Client, leaving: &[Node]) -> Outcome {
             print_status!("warning: service {service} can run only on {name}: change its constraint");
         }
         if node.is_manager() && is_ready(node) {
-            print_status!(
-                "warning: if DNS records point to {name}, remove them first: its ingress will stop"
-            );
+            print_status!("warning: if DNS records point to {name}, remove them first");
         }
         container::warn_of_staying(client, node.id(), &name).await;
     }
@@ -535,8 +534,9 @@ mod tests {
     /// Responds like a manager that lacks Shoal's routes, and whose worker `w` is in `state`.
     fn respond(path: &str, state: &str) -> Option<Value> {
         let worker = json!({"ID": "w", "Spec": {"Role": "worker"}, "Status": {"State": state}});
+        let manager = json!({"ID": "m", "Spec": {"Role": "manager"}, "ManagerStatus": {"Leader": true}});
         match path {
-            "/nodes" => Some(json!([{"ID": "m", "Spec": {"Role": "manager"}}, worker])),
+            "/nodes" => Some(json!([manager, worker])),
             "/nodes/w" => Some(worker),
             "/info" => Some(json!({})),
             "/services" => Some(json!([])),
@@ -562,6 +562,21 @@ mod tests {
 
         let error = outcome.unwrap_err().to_string();
         assert!(error.contains("bring its host back"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn forced_removal_without_a_leader_is_refused() {
+        let (outcome, paths) = run("node rm --force w", |path, _| {
+            let mut response = respond(path, "down")?;
+            if let Some(leader) = response.pointer_mut("/0/ManagerStatus/Leader") {
+                *leader = false.into();
+            }
+            Some(response)
+        })
+        .await;
+
+        assert!(outcome.unwrap_err().to_string().contains("recover the quorum"));
+        assert!(!paths.iter().any(|path| path.contains("node-data")), "{paths:?}");
     }
 
     #[tokio::test]
