@@ -70,7 +70,8 @@ impl CliError {
         };
 
         let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
-        terms::reword_error(message, &args)
+        // The daemon quotes Docker's commands in the errors that it shares with Swarm.
+        terms::reword_error(&message.replace("\"docker swarm ", "\"shoal cluster "), &args)
     }
 
     /// Names the action that has failed. A temporary error remains one.
@@ -141,6 +142,14 @@ mod tests {
 
         assert_eq!(rejected.in_user_terms(&["--expires-in".into()]), "--expires-in: a");
         assert_eq!(CliError::failed("Dockerfile: a").in_user_terms(&[]), "Dockerfile: a");
+    }
+
+    #[test]
+    fn swarm_commands_in_errors_become_those_of_shoal() {
+        let message = r#"Use "docker swarm init" or "docker swarm join""#.to_owned();
+        let rejected = CliError::from(ClientError::Rejected { status: 503, message });
+
+        assert_eq!(rejected.in_user_terms(&[]), r#"Use "shoal cluster init" or "shoal cluster join""#);
     }
 
     #[test]

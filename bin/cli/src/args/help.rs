@@ -41,7 +41,7 @@ Options:
   -H, --host URL      Node to connect to, such as ssh://root@example.com
   -h, --help          Print help, also after any command
 
-Exit codes: 0 success, 1 failure, 2 usage, 3 not converged, 4 gave up waiting
+Exit codes: 0 success, 1 failure, 2 usage, 3 not converged, 4 tasks fail
 ";
 
 /// The headings of `service create` and `service update`, with the prefixes of their flags.

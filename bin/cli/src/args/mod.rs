@@ -87,7 +87,7 @@ use crate::output::Format;
 #[command(name = "shoal", version, max_term_width = 110, disable_help_subcommand = true)]
 #[command(
     after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 started but not converged when the \
-         command exited, 4 gave up waiting."
+         command exited, 4 tasks fail or make no progress."
 )]
 pub struct Cli {
     /// Connection options.

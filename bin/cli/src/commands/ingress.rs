@@ -154,9 +154,7 @@ async fn change(client: &Client, enabled: Option<bool>, mut flags: IngressSettin
 
     output::print(&describe(&ingress));
     if enabled.is_some() && routes.is_empty() {
-        print_status!(
-            "\nTo serve a host name, run `shoal service update --publish-add HOST:PORT/https SERVICE`."
-        );
+        print_status!("\nTo serve a host name, run `shoal deploy --route HOST` in the project's directory.");
     }
 
     let failed =
