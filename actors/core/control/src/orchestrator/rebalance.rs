@@ -147,7 +147,7 @@ fn has_cooled_down(pass: &mut ReconcilePass<'_>, service: &Service) -> bool {
     let live = || state.tasks_of_service(service.id).filter(|task| task.is_live());
     let returns = state.nodes().filter(|node| node.is_schedulable()).map(|node| node.status.since);
     let changes = live().map(|task| task.meta.created_at).chain(returns).chain(pass.move_failed_at);
-    let end = changes.max().and_then(|at| at.pending_until(COOLDOWN, pass.now));
+    let end = Timestamp::any_pending_until(changes, COOLDOWN, pass.now);
 
     // No pass is triggered when a node without tasks of this service becomes ready.
     let next_check = pass.now.plus(COOLDOWN);

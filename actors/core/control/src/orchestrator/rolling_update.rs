@@ -235,7 +235,7 @@ pub(super) fn late<'a>(
         let is_launching = task.status.state < TaskState::Running && task.desired == TaskState::Running;
         is_launching && task.spec_version == service.meta.spec_version
     })?;
-    match no_progress_since(slot.slot, task).pending_until(run.deadline, pass.now) {
+    match Timestamp::any_pending_until(progress_times(slot.slot, task), run.deadline, pass.now) {
         Some(end) => {
             pass.wake(end);
             None
@@ -244,14 +244,14 @@ pub(super) fn late<'a>(
     }
 }
 
-/// Returns when the task last made progress. A new status message on a pending task is not
+/// Returns when the task has made progress. A new status message on a pending task is not
 /// progress, so for such a task this is when it was created or stopped being held back.
-fn no_progress_since(slot: &SlotTasks<'_>, task: &Task) -> Timestamp {
+fn progress_times(slot: &SlotTasks<'_>, task: &Task) -> Vec<Timestamp> {
     if task.status.state > TaskState::Pending {
-        return task.meta.updated_at;
+        return vec![task.meta.updated_at];
     }
     let others = slot.tasks.iter().filter(|other| other.id != task.id).map(|other| other.meta.updated_at);
-    others.chain(task.start_after).fold(task.meta.created_at, Timestamp::max)
+    others.chain(task.start_after).chain([task.meta.created_at]).collect()
 }
 
 pub(super) fn cause(task: &Task, stuck: bool) -> UpdateFailure {

@@ -150,7 +150,7 @@ impl Planner<'_> {
 
     /// Returns whether `delay` has passed since `start`, and since this leader can observe it.
     fn has_waited(&mut self, start: Timestamp, delay: Duration) -> bool {
-        let until = start.max(self.leading_since).pending_until(delay, self.now);
+        let until = Timestamp::any_pending_until([start, self.leading_since], delay, self.now);
         self.plan.wake_at = self.plan.wake_at.into_iter().chain(until).min();
         until.is_none()
     }

@@ -29,6 +29,18 @@ impl Timestamp {
         (end > now && self <= now.plus(length)).then_some(end)
     }
 
+    /// Like [`Self::pending_until`], for a wait that each of `starts` has begun again.
+    ///
+    /// Use this instead of the latest start, which would end the wait if it is far in the future.
+    #[must_use]
+    pub fn any_pending_until(
+        starts: impl IntoIterator<Item = Self>,
+        length: Duration,
+        now: Self,
+    ) -> Option<Self> {
+        starts.into_iter().filter_map(|start| start.pending_until(length, now)).max()
+    }
+
     /// Returns the time elapsed since `earlier`, or zero if that is later than `self`.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
@@ -49,5 +61,13 @@ mod tests {
         assert_eq!((pending_until(1_000, 1_100), pending_until(1_000, 2_000)), (None, None));
         // A start slightly in the future extends the wait. One far in the future cancels it.
         assert_eq!((pending_until(1_100, 1_000), pending_until(1_101, 1_000)), (Some(1_200), None));
+    }
+
+    #[test]
+    fn start_far_in_the_future_does_not_end_the_wait_of_others() {
+        let starts = [950, 5_000, 980, 10].map(Timestamp);
+        let end = Timestamp::any_pending_until(starts, Duration::from_millis(100), Timestamp(1_000));
+
+        assert_eq!(end, Some(Timestamp(1_080)));
     }
 }

@@ -390,6 +390,27 @@ fn hanging(config: UpdateConfig) -> World {
 }
 
 #[test]
+fn update_completes_after_a_fast_clock_is_corrected() {
+    let mut world = running(2, UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+    let now = world.now;
+    world.now = now.plus(Duration::from_secs(3_600));
+    for id in Vec::from_iter(world.live().iter().map(|task| task.id)) {
+        let status = TaskStatus { message: "later".into(), ..world.state.task(id).unwrap().status.clone() };
+        world.write(Write::TaskStatus(id, status));
+    }
+    world.now = now;
+
+    // The orchestrator sees the new task before the scheduler does.
+    update_to(&mut world, "b");
+    world.orchestrate();
+    world.orchestrate();
+    assert_eq!(world.update_state(), Some(UpdateState::Updating));
+
+    world.settle();
+    assert_eq!((images(&world), world.update_state()), ((0, 2), Some(UpdateState::Completed)));
+}
+
+#[test]
 fn stuck_task_pauses_update_at_progress_deadline() {
     let mut world = hanging(UpdateConfig::default());
     assert_eq!(world.wake_at, Some(world.now.plus(Duration::from_secs(100))));
