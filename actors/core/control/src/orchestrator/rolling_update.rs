@@ -351,12 +351,13 @@ fn starts_first(service: &Service, run: &Run, old: &Task) -> bool {
 
 /// Returns whether every new task that has not failed has run for the whole monitor period.
 fn is_settled(pass: &mut ReconcilePass<'_>, service: &Service, run: &Run, progress: &[Progress<'_>]) -> bool {
-    let monitored_until = progress
+    let starts = progress
         .iter()
         .filter(|slot| slot.participates(service) && failure(service, run, slot).is_none())
         .filter_map(|slot| slot.current)
-        .filter_map(|task| task.meta.updated_at.pending_until(run.config.monitor, pass.now))
-        .max();
+        .map(|task| task.meta.updated_at);
+
+    let monitored_until = Timestamp::any_pending_until(starts, run.config.monitor, pass.now);
     if let Some(end) = monitored_until {
         pass.wake(end);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use shoal_model::release::{FailureCause, StepChange, StepKind, StepPhase, StepStatus};
-use shoal_model::{Service, Task, TaskId, has_latest_spec};
+use shoal_model::{Service, Task, TaskId, Timestamp, has_latest_spec};
 use shoal_state::store::State;
 
 use super::change::Definition;
@@ -205,7 +205,7 @@ fn is_stable(pass: &mut Pass<'_>, service: &Service, step: &StepStatus, running:
     let monitor = service.spec.update.clone().unwrap_or_default().monitor;
     let monitored = running.iter().filter(|task| task.spec_version >= step.index || task.restarts > 0);
 
-    let end = monitored.filter_map(|task| task.meta.updated_at.pending_until(monitor, pass.now)).max();
+    let end = Timestamp::any_pending_until(monitored.map(|task| task.meta.updated_at), monitor, pass.now);
     if let Some(end) = end {
         pass.wake(end);
     }
