@@ -14,7 +14,7 @@ use super::host::{Host, clean, working_directory};
 use super::merge::{merge, sweep};
 use super::recovery::recover;
 use super::resolve::{Resolver, relative};
-use super::selection::{Choice, Selection};
+use super::selection::{Choice, ENV_FILE_FLAG, Selection};
 use super::tree::{Data, Node, documents, parse};
 use super::untrusted;
 use super::variables::{Variables, read_file};
@@ -279,7 +279,7 @@ impl Loader {
         // Only variable files have been read so far.
         self.choices = vec![
             Choice { flag: "file", values: in_project(&files), is_explicit: names_files },
-            Choice { flag: "env-file", values: in_project(&self.files), is_explicit: selected.is_some() },
+            Choice { flag: ENV_FILE_FLAG, values: in_project(&self.files), is_explicit: selected.is_some() },
         ];
         Ok(files)
     }

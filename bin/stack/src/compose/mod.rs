@@ -102,6 +102,7 @@ pub use project::{
     Condition, Content, ContentSource, Extension, Grant, Kind, NamedVolume, Network, Project, STACK_LABEL,
     Service, checked_project, project,
 };
+pub(crate) use selection::ENV_FILE_FLAG;
 pub use selection::{OmittedFlags, Selection};
 pub(crate) use tree::parse_yaml;
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};

@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 
+/// The flag that selects variable files.
+pub(crate) const ENV_FILE_FLAG: &str = "env-file";
+
 /// Values by flag name.
 type Recorded = BTreeMap<String, Vec<String>>;
 

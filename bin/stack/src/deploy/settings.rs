@@ -8,7 +8,7 @@ use shoal_model::PublishedHost;
 use shoal_model::labels::{ROUTE, VOLUME_BACKUP};
 
 use super::spec::{is_data_volume, is_public, mounts};
-use crate::compose::{ComposeErrors, Extension, Project, Service};
+use crate::compose::{ComposeErrors, ENV_FILE_FLAG, Extension, Project, Service};
 use crate::json::object;
 use crate::placement::ports;
 
@@ -27,6 +27,20 @@ pub fn recall(releases: &[Release]) -> ProjectSettings {
         settings.routes.clone_from(&earlier.routes);
     }
     settings
+}
+
+/// Returns whether `next` turns a stack that is not a copy over to other variable files.
+pub fn changes_env_files(earlier: &ProjectSettings, next: &ProjectSettings) -> bool {
+    !next.is_copy && env_files(next).is_some_and(|files| env_files(earlier) != Some(files))
+}
+
+/// Returns whether `other` is a copy that was deployed with the variable files of `settings`.
+pub fn is_copy_with_same_env_files(other: &ProjectSettings, settings: &ProjectSettings) -> bool {
+    other.is_copy && env_files(settings).is_some_and(|files| env_files(other) == Some(files))
+}
+
+fn env_files(settings: &ProjectSettings) -> Option<&Vec<String>> {
+    settings.selection.get(ENV_FILE_FLAG)
 }
 
 /// Records the values of `--route`. They replace the remembered routes of their services.
@@ -316,6 +330,35 @@ x-shoal: {backup: daily}
             assert_eq!(settings.routes["web"], expected);
             assert_eq!(settings.backups["web"], "new");
         }
+    }
+
+    fn deployed_with(env_file: &str, is_copy: bool) -> ProjectSettings {
+        let selection = BTreeMap::from([(ENV_FILE_FLAG.to_owned(), vec![env_file.to_owned()])]);
+        ProjectSettings { is_copy, selection, ..ProjectSettings::default() }
+    }
+
+    #[test]
+    fn only_new_env_files_of_an_original_count_as_a_change() {
+        let (defaults, production) = (ProjectSettings::default(), deployed_with("production.env", false));
+
+        assert!(changes_env_files(&defaults, &production));
+        assert!(changes_env_files(&production, &deployed_with("staging.env", false)));
+        assert!(!changes_env_files(&production, &production));
+        assert!(!changes_env_files(&production, &defaults));
+        assert!(!changes_env_files(&defaults, &deployed_with("staging.env", true)));
+    }
+
+    #[test]
+    fn env_files_belong_only_to_a_copy_that_names_them() {
+        let (mistake, defaults) = (deployed_with("staging.env", false), ProjectSettings::default());
+
+        assert!(is_copy_with_same_env_files(&deployed_with("staging.env", true), &mistake));
+        assert!(!is_copy_with_same_env_files(&deployed_with("staging.env", false), &mistake));
+        assert!(!is_copy_with_same_env_files(&deployed_with("demo.env", true), &mistake));
+        assert!(!is_copy_with_same_env_files(
+            &ProjectSettings { is_copy: true, ..defaults.clone() },
+            &defaults
+        ));
     }
 
     #[test]

@@ -29,15 +29,12 @@ use super::stack::deploy::{add_credentials, commit, release};
 use crate::args::{DeployArgs, RememberedArgs};
 use crate::client::{Client, filters};
 use crate::compose::{self, Project, Selection};
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, ClientError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;
 use crate::output;
 use crate::project::latest_release;
 use crate::transport::WithoutWarnings;
-
-/// The key of `--env-file` in the selection that a stack remembers.
-const ENV_FILE: &str = "env-file";
 
 pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     let preview = Box::pin(inputs::find_preview(client, flags)).await?;
@@ -241,35 +238,34 @@ impl<'a> Deployment<'a> {
 
         let selection = self.selection.record(&self.remembered.selection);
         let selection = selection.map_err(|error| CliError::Usage(error.to_string()))?;
-        if let Some(files) = selection.get(ENV_FILE)
-            && self.remembered.selection.get(ENV_FILE) != Some(files)
-        {
-            self.check_not_meant_for_copy(client, &stacks, files).await?;
+        let next = ProjectSettings { selection, ..self.remembered.clone() };
+
+        let is_named = self.flags.project.project_name.is_some() || self.preview.is_some();
+        if !is_named && settings::changes_env_files(&self.remembered, &next) {
+            self.check_not_meant_for_copy(client, &stacks, &next).await?;
         }
 
-        self.remembered.selection = selection;
+        self.remembered = next;
         Ok(())
     }
 
-    /// Returns an error if `-p` is omitted and a copy of a project was deployed with `env_files`.
+    /// Returns an error if a copy of a project was deployed with the variable files of `next`.
     /// This prevents deploying the copy's credentials to production.
     async fn check_not_meant_for_copy(
         &self,
         client: &Client,
         stacks: &[StackSummary],
-        env_files: &[String],
+        next: &ProjectSettings,
     ) -> Outcome {
-        let is_named = self.flags.project.project_name.is_some() || self.preview.is_some();
-        if is_named || self.remembered.is_copy {
-            return Ok(());
-        }
-
         for other in stacks.iter().filter(|it| it.name != self.stack && it.release.is_some()) {
-            // A stack that the user cannot read must not block this one.
-            let release = latest_release(client, &other.name).await.unwrap_or_default();
-            let Some(settings) = release.and_then(|it| it.project) else { continue };
+            let release = match latest_release(client, &other.name).await {
+                // A stack that the user may not read must not block this one.
+                Err(CliError::Client(ClientError::Rejected { status: 403, .. })) => None,
+                release => release?,
+            };
+            let Some(project) = release.and_then(|it| it.project) else { continue };
 
-            if settings.is_copy && settings.selection.get(ENV_FILE).is_some_and(|it| it == env_files) {
+            if settings::is_copy_with_same_env_files(&project, next) {
                 return Err(CliError::Usage(format!(
                     "this --env-file belongs to the stack {0}, but the command would deploy {1}: pass \
                      `-p {0}`, or `-p {1}` if that is intended",
