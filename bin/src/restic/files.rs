@@ -21,7 +21,7 @@ use shoal_state::storage::{DataWriter, FileListing, StreamError, VolumePath};
 use super::arguments::parent_argument;
 use super::channel::{Reader, channel, connect};
 use super::output::{FILES_TAG, file_name, host_name, manifest_name, stored_id};
-use super::process::{IDLE_TIMEOUT, SecretFiles};
+use super::process::{IDLE_TIMEOUT, MemoryFiles};
 use super::staging::Staged;
 use super::{Restic, TRANSFER_TIMEOUT, time_argument};
 
@@ -81,7 +81,7 @@ impl Restic {
         let mut args = vec!["backup", "--json", "--quiet", &parent];
         args.extend(["--host", &host, "--tag", &tags, "--time", &time, "--", volume]);
 
-        let process = self.start_with(&MountRoot::LAUNCHER, &args, root.into(), SecretFiles::default())?;
+        let process = self.start_with(&MountRoot::LAUNCHER, &args, root.into(), MemoryFiles::default())?;
         let output = process.output("upload the backup", TRANSFER_TIMEOUT).await?;
         let id = stored_id(&output).ok_or(RepositoryError::NoSnapshot)?;
 

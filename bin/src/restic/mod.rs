@@ -37,7 +37,7 @@ use tokio::sync::OnceCell;
 
 use self::arguments::{repack_argument, with_manifests};
 use self::output::{CLAIM_TAG, FILES_TAG, IMAGE_TAG, Listed, Lock, file_name, host_name, stored_id};
-use self::process::{IDLE_TIMEOUT, Process, SecretFiles, input_pair};
+use self::process::{IDLE_TIMEOUT, MemoryFiles, Process, input_pair};
 use self::staging::Staging;
 
 const TAG: &str = "shoal";
@@ -105,7 +105,7 @@ fn time_argument(at: Timestamp) -> String {
 }
 
 impl Restic {
-    fn command(&self, launcher: &[&str], files: &mut SecretFiles) -> io::Result<Command> {
+    fn command(&self, launcher: &[&str], files: &mut MemoryFiles) -> io::Result<Command> {
         let Destination { url, access_key_id, secret_access_key, region, ca, ssh_key, known_hosts } =
             &self.destination;
 
@@ -133,16 +133,17 @@ impl Restic {
         if let Some(SftpUrl { user, host, port }) = SftpUrl::parse(url) {
             let key = files.add(&ssh_key.0)?;
             let hosts = files.add(known_hosts.as_bytes())?;
+            let log = files.add_ssh_log()?;
             command.arg("--option").arg(format!(
                 "sftp.command=ssh -F none -i {key} -o IdentitiesOnly=yes -o BatchMode=yes -o StrictHostKeyChecking=yes \
                  -o UserKnownHostsFile={hosts} -o UpdateHostKeys=no -o ConnectTimeout=15 -o ServerAliveInterval=15 \
-                 -p {port} -l {user} {host} -s sftp"
+                 -E {log} -p {port} -l {user} {host} -s sftp"
             ));
         }
         Ok(command)
     }
 
-    fn start(&self, args: &[&str], stdin: Stdio, files: SecretFiles) -> Result<Process, RepositoryError> {
+    fn start(&self, args: &[&str], stdin: Stdio, files: MemoryFiles) -> Result<Process, RepositoryError> {
         self.start_with(&[], args, stdin, files)
     }
 
@@ -152,7 +153,7 @@ impl Restic {
         launcher: &[&str],
         args: &[&str],
         stdin: Stdio,
-        mut files: SecretFiles,
+        mut files: MemoryFiles,
     ) -> Result<Process, RepositoryError> {
         let subcommand = args.first().copied().unwrap_or_default();
         let mut command = self.command(launcher, &mut files).map_err(RepositoryError::NotStarted)?;
@@ -166,7 +167,7 @@ impl Restic {
     }
 
     async fn run(&self, action: &str, args: &[&str], limit: Duration) -> Result<Vec<u8>, RepositoryError> {
-        self.start(args, Stdio::null(), SecretFiles::default())?.output(action, limit).await
+        self.start(args, Stdio::null(), MemoryFiles::default())?.output(action, limit).await
     }
 
     /// Runs a command that locks the repository. A manager that was lost can have left its lock.
@@ -271,7 +272,7 @@ impl Restic {
         args.extend(options);
 
         let (input, stdin) = input_pair().map_err(RepositoryError::NotStarted)?;
-        let process = self.start(&args, stdin.into(), SecretFiles::default())?;
+        let process = self.start(&args, stdin.into(), MemoryFiles::default())?;
         let output = process.upload("upload the backup", input, content).await?;
         stored_id(&output).ok_or(RepositoryError::NoSnapshot)
     }
@@ -279,7 +280,7 @@ impl Restic {
     /// Writes a file of a snapshot as it is, or a directory as a tar archive.
     async fn dump(&self, id: &str, path: &str, content: &mut dyn DataWriter) -> Result<(), RepositoryError> {
         let args = ["dump", "--no-lock", "--quiet", id, &format!("/{path}")];
-        let process = self.start(&args, Stdio::null(), SecretFiles::default())?;
+        let process = self.start(&args, Stdio::null(), MemoryFiles::default())?;
         process.download("download the backup", content).await
     }
 
@@ -320,7 +321,7 @@ impl Repository for Restic {
         self.check_access().await?;
 
         let action = "add the new backup key to the destination";
-        let mut files = SecretFiles::default();
+        let mut files = MemoryFiles::default();
         let path = files
             .add(backup_key_text(key).as_bytes())
             .map_err(|error| RepositoryError::Failed { action: action.into(), cause: error.to_string() })?;
@@ -347,7 +348,7 @@ impl Repository for Restic {
         let mut args = vec!["backup", "--quiet", "--stdin", "--stdin-filename", "writer.txt"];
         args.extend(["--host", &host, "--tag", &tags]);
 
-        let mut files = SecretFiles::default();
+        let mut files = MemoryFiles::default();
         let text =
             files.add(CLAIM_TEXT.as_bytes()).and_then(File::open).map_err(RepositoryError::NotStarted)?;
         self.start(&args, text.into(), files)?.output("claim the repository", IDLE_TIMEOUT).await.map(drop)

@@ -14,8 +14,7 @@ const MANIFEST_SUFFIX: &str = ".manifest";
 const CLUSTER_FILE: &str = "cluster.backup";
 /// The age at which restic removes a lock without testing its process, and a margin.
 const LOCK_LIFETIME: Duration = Duration::from_secs(31 * 60);
-/// restic can exit before it has relayed ssh's last line, which has the cause.
-const HOST_KEY_ERRORS: [&str; 2] = ["REMOTE HOST IDENTIFICATION HAS CHANGED", "Host key verification failed"];
+const HOST_KEY_ERROR: &str = "Host key verification failed";
 const SUMMARY_LINES_MAX: usize = 3;
 const SUMMARY_CHARS_MAX: usize = 600;
 
@@ -38,7 +37,7 @@ pub(super) fn manifest_name(volume: &str) -> String {
 pub(super) fn summarize(errors: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(errors);
     let text = text.split("Is there a repository at").next().unwrap_or_default();
-    if HOST_KEY_ERRORS.iter().any(|error| text.contains(error)) {
+    if text.contains(HOST_KEY_ERROR) {
         return Some(
             "the server's host key is not among the known hosts: check --known-hosts-file".to_owned(),
         );

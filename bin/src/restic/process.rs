@@ -1,8 +1,8 @@
 //! Runs one restic process, and reports the cause of its failure.
 
 use std::fs::File;
-use std::io::{self, Write as _};
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::io::{self, PipeReader, Read as _, Write as _};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,21 +28,48 @@ const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 const ERROR_BYTES_MAX: usize = 4096;
 const READ_BYTES: usize = 256 << 10;
 
-/// Files in memory, through which restic and `ssh` read credentials.
+/// Files in memory for restic and `ssh`. Their paths are valid for as long as this value exists.
 #[derive(Default)]
-pub(super) struct SecretFiles(Vec<File>);
+pub(super) struct MemoryFiles {
+    secrets: Vec<File>,
+    /// A pipe, because its size is limited.
+    ssh_log: Option<PipeReader>,
+}
 
-impl SecretFiles {
-    /// Returns the path of a new file. It is valid for as long as this value exists.
+impl MemoryFiles {
+    /// Returns the path of a new file that only this user can read.
     pub(super) fn add(&mut self, content: &[u8]) -> io::Result<String> {
         let mut file = File::from(rustix::fs::memfd_create("secret", MemfdFlags::CLOEXEC)?);
         rustix::fs::fchmod(&file, Mode::RUSR)?;
         file.write_all(content)?;
 
-        let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
-        self.0.push(file);
+        let path = path_of(&file);
+        self.secrets.push(file);
         Ok(path)
     }
+
+    /// Returns the path to which `ssh` writes its errors. restic relays ssh's standard error, but
+    /// can exit before it has done so.
+    pub(super) fn add_ssh_log(&mut self) -> io::Result<String> {
+        let (reader, _) = io::pipe()?;
+        rustix::io::ioctl_fionbio(&reader, true)?;
+
+        Ok(path_of(self.ssh_log.insert(reader)))
+    }
+
+    /// Returns what `ssh` has logged so far.
+    fn read_ssh_log(&self) -> Vec<u8> {
+        let mut log = Vec::new();
+        if let Some(reader) = &self.ssh_log {
+            // While `ssh` runs, this fails after it has read all there is.
+            let _ = reader.take(ERROR_BYTES_MAX as u64).read_to_end(&mut log);
+        }
+        log
+    }
+}
+
+fn path_of(file: &impl AsRawFd) -> String {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())
 }
 
 /// A running restic. Dropping it interrupts the process, which then removes its lock.
@@ -50,7 +77,7 @@ pub(super) struct Process {
     child: Option<Child>,
     /// The daemon's end of the standard input of a backup.
     input: Option<Arc<UnixStream>>,
-    _files: SecretFiles,
+    files: MemoryFiles,
 }
 
 /// Why a transfer from or to restic has ended early.
@@ -83,14 +110,14 @@ impl Process {
     pub(super) fn start(
         mut command: Command,
         stdin: Stdio,
-        files: SecretFiles,
+        files: MemoryFiles,
     ) -> Result<Self, RepositoryError> {
         command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let child = command.spawn().map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => RepositoryError::NotInstalled,
             _ => RepositoryError::NotStarted(error),
         })?;
-        Ok(Self { child: Some(child), input: None, _files: files })
+        Ok(Self { child: Some(child), input: None, files })
     }
 
     pub(super) fn id(&self) -> Option<u32> {
@@ -177,12 +204,13 @@ impl Process {
         };
         drop(reading);
 
+        let errors = [self.files.read_ssh_log(), errors].concat();
         result.map_err(|stopped| stopped.into_error(action, summarize(&errors)))
     }
 }
 
 impl Stopped {
-    /// `cause` is from restic's standard error.
+    /// `cause` is from the errors of restic and `ssh`.
     fn into_error(self, action: &str, cause: Option<String>) -> RepositoryError {
         let action = action.to_owned();
         match (self, cause) {
@@ -248,14 +276,26 @@ mod tests {
         ] {
             let mut command = Command::new("sh");
             command.args(["-c", script]);
-            let process = Process::start(command, Stdio::null(), SecretFiles::default()).unwrap();
+            let process = Process::start(command, Stdio::null(), MemoryFiles::default()).unwrap();
             assert_eq!(process.output("open it", IDLE_TIMEOUT).await.unwrap_err().to_string(), expected);
         }
     }
 
     #[tokio::test]
+    async fn failure_has_the_error_of_ssh_that_restic_did_not_relay() {
+        let mut files = MemoryFiles::default();
+        let log = files.add_ssh_log().unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("echo Permission denied >>{log}; echo Fatal: no session >&2; exit 1")]);
+
+        let process = Process::start(command, Stdio::null(), files).unwrap();
+        let error = process.output("open it", IDLE_TIMEOUT).await.unwrap_err();
+
+        assert_eq!(error.to_string(), "failed to open it: Permission denied; no session");
+    }
+
+    #[tokio::test]
     async fn input_fails_unless_it_is_shut_down() {
-        use std::io::Read as _;
         for is_complete in [true, false] {
             let (own, other) = input_pair().unwrap();
             write_all(&own, b"data").await.unwrap();
