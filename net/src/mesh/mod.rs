@@ -91,7 +91,7 @@ pub enum Presence {
     Connected,
     /// The daemon is probably restarting. Clients prefer local tasks, and otherwise wait.
     Away,
-    /// The daemon stops after [`CLOSING_PERIOD`]. All ports are closed, and the clients that have
+    /// The daemon stops after `CLOSING_PERIOD`. All ports are closed, and the clients that have
     /// already connected still reach all tasks.
     Closing,
     /// Only local tasks get clients, and ports without them are closed.

@@ -1,6 +1,6 @@
-//! The checks of `shoal doctor` on one node: its [problems](crate::problems), and the probes that
-//! are too expensive to run all the time. The daemon gathers the facts, and the functions here turn
-//! them into findings with remedies.
+//! The checks of `shoal doctor` on one node: its [problems], and the probes that are too expensive
+//! to run all the time. The daemon gathers the facts, and the functions here turn them into
+//! findings with remedies.
 
 mod blocked;
 mod cluster;
