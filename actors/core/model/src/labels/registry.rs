@@ -256,7 +256,8 @@ registry! {
         VOLUME_DISPOSABLE: String = "shoal.volume.disposable",
             Service, text("a list of volume names or mount paths, or *");
         /// Marks the nodes that use one Docker Engine, so that a volume that all of them report is
-        /// one copy. Set by `shoal demo up`.
+        /// one copy, and each can use the network grants of the others' containers. Set by
+        /// `shoal demo up`.
         SHARED_ENGINE: bool = "shoal.shared-engine",
             Node, values::BOOLEAN, default "false";
         /// Gives the service's data the meaning that it has on a single host. Replicas and services

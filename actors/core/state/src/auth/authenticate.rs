@@ -91,7 +91,8 @@ impl Claim {
                 (Principal::Network(network.id), Arc::new(grants))
             }
         };
-        let Location { network, container, addresses } = location;
+        let Location { container_node, network, container, addresses } = location;
+        let node = container_node.unwrap_or(node);
         let user = self.token().and_then(|digest| state.tokens().user(digest));
         let is_restricted_user = user.is_some_and(|user| user.role != super::Role::Administrator);
         Ok(Caller { principal, grants, node: Some(node), network, container, addresses, is_restricted_user })
@@ -169,6 +170,7 @@ fn peer(state: &State, name: &str) -> Result<Caller, Denied> {
 /// The verified part of a [`Source`].
 #[derive(Default)]
 struct Location {
+    container_node: Option<NodeId>,
     network: Option<NetworkId>,
     container: Option<TaskId>,
     addresses: Vec<IpAddr>,
@@ -184,7 +186,11 @@ impl Location {
             Source::Remote(address) if is_in_overlay(state, address.to_canonical()) => Self::default(),
             Source::Remote(address) => Self { addresses: vec![address.to_canonical()], ..Self::default() },
             Source::Overlay(network, address) => {
-                Self::of_container(state, node, network, address.to_canonical()).unwrap_or_default()
+                // Nodes that share an engine also share its gateways, and any of them can listen there.
+                nodes_of_engine(state, node)
+                    .into_iter()
+                    .find_map(|node| Self::of_container(state, node, network, address.to_canonical()))
+                    .unwrap_or_default()
             }
         }
     }
@@ -200,8 +206,17 @@ impl Location {
         let standalone = state.attachments_of_node(node).map(|it| (it.id.as_task(), &it.networks));
         let (id, networks) = tasks.chain(standalone).find(|(_, networks)| networks.iter().any(is_source))?;
         let addresses = networks.iter().flat_map(|it| it.addresses.iter().copied()).collect();
-        Some(Self { network: Some(network), container: Some(id), addresses })
+        Some(Self { container_node: Some(node), network: Some(network), container: Some(id), addresses })
     }
+}
+
+/// Returns the nodes that use the engine of `node`, including itself.
+fn nodes_of_engine(state: &State, node: NodeId) -> Vec<NodeId> {
+    if !state.shares_engine(node) {
+        return vec![node];
+    }
+
+    state.nodes().map(|it| it.id).filter(|id| state.shares_engine(*id)).collect()
 }
 
 fn is_in_overlay(state: &State, address: IpAddr) -> bool {

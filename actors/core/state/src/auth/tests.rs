@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use shoal_model::grants::{Access, Grants};
-use shoal_model::labels::{CONSUL_HOST, GRANTS, validate_network};
+use shoal_model::labels::{CONSUL_HOST, GRANTS, SHARED_ENGINE, validate_network};
 use shoal_model::{
     AttachmentId, AuditKind, AuditRecord, Author, Network, NetworkAttachment, NetworkId, NetworkSpec, Node,
     NodeId, ObjectId, Secret, TaskId, Timestamp,
@@ -153,6 +153,27 @@ fn network_grants_need_a_container_on_the_sending_node() {
     }
     let remote = from_worker(&state, NODE, &token("s"), Source::Remote(granted)).unwrap();
     assert!(remote.addresses.is_empty(), "expected an overlay address to belong only to a known container");
+}
+
+#[test]
+fn container_is_known_to_another_node_only_if_both_share_an_engine() {
+    let caller_through_other_node = |sharing: &[NodeId]| {
+        let mut state = cluster();
+        for &id in sharing {
+            let mut spec = state.node(id).unwrap().spec.clone();
+            spec.labels.insert(SHARED_ENGINE.key.into(), "true".into());
+            apply(&mut state, Write::NodeSpec(id, spec)).unwrap();
+        }
+
+        let source = Source::Overlay(GRANTED, address_in(&state, GRANTED));
+        from_worker(&state, OTHER_NODE, &Credential::Anonymous, source)
+    };
+
+    let caller = caller_through_other_node(&[NODE, OTHER_NODE]).unwrap();
+    assert_eq!((caller.principal, caller.node), (Principal::Network(GRANTED), Some(NODE)));
+
+    assert_eq!(caller_through_other_node(&[NODE]), Err(Denied::NoCredential));
+    assert_eq!(caller_through_other_node(&[OTHER_NODE]), Err(Denied::NoCredential));
 }
 
 #[test]

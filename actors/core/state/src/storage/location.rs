@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_faults::{Bug, is_injected};
-use shoal_model::labels::{SHARED_ENGINE, STACK_LABEL, Storage, VolumeMount, has_one_writer};
+use shoal_model::labels::{STACK_LABEL, Storage, VolumeMount, has_one_writer};
 use shoal_model::{
     Node, NodeId, OneOff, PinCause, PinChange, Purpose, Service, Slot, Task, TaskState, Volume, VolumeClaim,
     VolumePin, VolumeScope,
@@ -414,8 +414,7 @@ fn choose(state: &State, service: &Service, candidates: Nodes) -> Location {
     let is_allowed =
         |id: &NodeId| candidates.len() == 1 || state.node(*id).is_none_or(|node| satisfies(node, service));
     let allowed: Vec<NodeId> = candidates.iter().copied().filter(is_allowed).collect();
-    let shares_engine =
-        |id: &NodeId| state.node(*id).is_some_and(|node| SHARED_ENGINE.stored_or_default(&node.spec.labels));
+    let shares_engine = |id: &NodeId| state.shares_engine(*id);
 
     match allowed[..] {
         [node] => Location::Node(node),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shoal_model::labels::{Permissions, SCALE};
+use shoal_model::labels::{Permissions, SCALE, SHARED_ENGINE};
 use shoal_model::{
     Attachment, AttachmentId, AuditRecord, Cluster, Content, ContentId, ContentKind, Meta, MoveId, Network,
     NetworkId, Node, NodeId, NodeState, ObjectId, Preemption, Rollout, ScaleStatus, ScheduleStatus, Service,
@@ -325,6 +325,11 @@ impl State {
     /// Returns a node's attachments, ordered by ID.
     pub fn attachments_of_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Attachment>> {
         self.attachments().filter(move |attachment| attachment.node == node)
+    }
+
+    /// Returns whether an administrator has marked the node as one of those that use one engine.
+    pub(crate) fn shares_engine(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|node| SHARED_ENGINE.stored_or_default(&node.spec.labels))
     }
 
     #[must_use]

@@ -68,8 +68,8 @@ pub enum Principal {
 pub struct Caller {
     pub principal: Principal,
     pub grants: Arc<Grants>,
-    /// The node that received the request. It owns the caller's agent registrations. `None` for a
-    /// peer.
+    /// The node that runs the client's container, or else the one that received the request. It owns
+    /// the caller's agent registrations. `None` for a peer.
     pub node: Option<NodeId>,
     /// The overlay network that the client called from.
     pub network: Option<NetworkId>,
