@@ -33,9 +33,9 @@ impl Host {
         if !self.has_engine() {
             self.start_engine()?;
         }
-        if !self.is_alone()? {
-            self.engine().call("POST", "/swarm/leave?force=1", None)?;
-        }
+        // Do not ask first: `/info` blocks on a manager whose peers have already left. An engine that
+        // is in no swarm rejects this request.
+        self.engine().call("POST", "/swarm/leave?force=1", None)?;
         let has_overlays = self.networks()?.iter().any(|network| network["Driver"] == NETWORK_DRIVER);
         let driver = has_overlays.then(|| self.start_driver()).transpose()?;
         self.remove_containers()?;
