@@ -57,11 +57,11 @@ impl MemoryFiles {
         Ok(path_of(self.ssh_log.insert(reader)))
     }
 
-    /// Returns what `ssh` has logged so far.
+    /// Reads the pending output of the `ssh` log, up to `ERROR_BYTES_MAX`, without blocking.
     fn read_ssh_log(&self) -> Vec<u8> {
         let mut log = Vec::new();
         if let Some(reader) = &self.ssh_log {
-            // While `ssh` runs, this fails after it has read all there is.
+            // If `ssh` is still running, this returns `WouldBlock` after reading the available data.
             let _ = reader.take(ERROR_BYTES_MAX as u64).read_to_end(&mut log);
         }
         log
