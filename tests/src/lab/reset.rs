@@ -33,8 +33,8 @@ impl Host {
         if !self.has_engine() {
             self.start_engine()?;
         }
-        // Do not ask first: `/info` blocks on a manager whose peers have already left. An engine that
-        // is in no swarm rejects this request.
+        // Leave unconditionally, because `/info` blocks on a manager that has lost its quorum. An
+        // engine that is not in a swarm rejects this request.
         self.engine().call("POST", "/swarm/leave?force=1", None)?;
         let has_overlays = self.networks()?.iter().any(|network| network["Driver"] == NETWORK_DRIVER);
         let driver = has_overlays.then(|| self.start_driver()).transpose()?;
