@@ -1,6 +1,7 @@
-//! Lets a start-first update continue if only the old task of a slot blocks the new one.
+//! Lets an update continue if only the old task of a slot blocks the new one. The two overlap in a
+//! start-first update, and when the old task's node returns after a failure.
 
-use shoal_model::{Task, TaskId, has_latest_spec};
+use shoal_model::{Service, Task, TaskId, UpdateFailure, UpdateState, has_latest_spec, needs_new_containers};
 use shoal_state::store::State;
 
 use super::Scheduler;
@@ -19,14 +20,15 @@ impl Scheduler {
         task: &Task,
     ) -> Option<PreemptionTarget> {
         let service = state.service(task.service_id)?;
-        let is_rolling = service.update.as_ref().is_some_and(|update| update.state.is_under_way())
-            && state.rollout(service.id).is_none();
-        if !is_rolling || !has_latest_spec(service, task) || pass.free_addresses.0 == 0 {
+        if state.rollout(service.id).is_some()
+            || !has_latest_spec(service, task)
+            || pass.free_addresses.0 == 0
+        {
             return None;
         }
 
         let overlaps = pass.overlaps.get_or_init(|| Overlaps::of(state, service.id));
-        let old = overlaps.predecessors.get(&task.id)?;
+        let old = overlaps.predecessors.get(&task.id).filter(|old| is_due(service, old))?;
 
         // An old task that stops anyway may make room without an interruption.
         let is_placed = |id: &TaskId| {
@@ -52,5 +54,20 @@ impl Scheduler {
             Filter::MaxReplicas => u64::from(replicas) <= demand.max_replicas,
             filter => filter.is_fixable_by_preemption() && self.table.is_freed_by(state, demand, slot, old),
         })
+    }
+}
+
+/// Returns whether an update is meant to replace `old`. That update need not be in progress: it can
+/// end, or pause for lack of a node, while the node of `old` is down.
+fn is_due(service: &Service, old: &Task) -> bool {
+    // The runs of a job can overlap, and do not replace each other.
+    let is_outdated = !service.spec.mode.is_job() && needs_new_containers(&service.spec.task, &old.spec);
+
+    match service.update.as_ref().map(|update| &update.state) {
+        Some(state) if state.is_under_way() => true,
+        Some(UpdateState::Paused(cause) | UpdateState::RollbackPaused(cause)) => {
+            is_outdated && matches!(cause, UpdateFailure::NoNode { .. })
+        }
+        _ => is_outdated,
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of when tasks on unreachable nodes are replaced.
 
-use shoal_model::MountKind;
 use shoal_model::labels::{AT_MOST_ONE, FAILURE_DELAY, VOLUME_DISPOSABLE};
+use shoal_model::{FailureAction, MountKind, UpdateFailure, UpdateOrder, UpdateStatus};
 use shoal_state::failure_policy::fence_time;
 
 use super::with_scheduler::*;
@@ -86,21 +86,88 @@ fn task_on_down_node_is_replaced_only_if_its_local_volume_is_disposable() {
     assert_eq!(delay_after_loss(world), Some(10));
 }
 
-#[test]
-fn update_without_spare_capacity_completes_after_a_node_returns() {
+/// Starts an update while a node is down, and no other node has room for the replacement of its
+/// task. Returns that node.
+fn update_without_spare_capacity(config: UpdateConfig) -> (World, NodeId) {
     let mut task = spec("a");
     task.placement.max_replicas = 1;
     let mut world = running(ServiceMode::Replicated { replicas: 3 }, task);
     let node = world.live_in(3).node_id.unwrap();
+
     world.node_state(node, NodeState::Down);
+    world.change(S, |spec| spec.update = Some(config));
     world.change_task(S, |task| task.container.image = "b".into());
     world.pass(seconds(2));
     world.settle_within(seconds(30));
+
     assert_eq!(world.live().len(), 4, "expected a replacement that has no node");
+    (world, node)
+}
+
+#[test]
+fn update_without_spare_capacity_completes_after_a_node_returns() {
+    let (mut world, node) = update_without_spare_capacity(UpdateConfig::default());
+
     world.node_state(node, NodeState::Ready);
     world.settle();
+
     assert_eq!(world.update_state(), Some(UpdateState::Completed));
     world.assert_converged();
+}
+
+#[test]
+fn update_without_spare_capacity_can_be_resumed_after_a_node_returns() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let (mut world, node) =
+            update_without_spare_capacity(UpdateConfig { order, ..UpdateConfig::default() });
+        world.settle();
+        world.node_state(node, NodeState::Ready);
+        world.settle();
+        assert!(world.update_state().unwrap().is_paused(), "{order:?}");
+
+        // Repeating an update clears its status.
+        world.write(Write::ServiceUpdate(S, None));
+        world.settle();
+
+        assert_eq!(world.update_state(), Some(UpdateState::Completed), "{order:?}");
+        world.assert_converged();
+    }
+}
+
+#[test]
+fn outdated_task_is_kept_if_its_node_returns_after_a_new_task_has_failed() {
+    let (mut world, node) = update_without_spare_capacity(UpdateConfig::default());
+    let old = Arc::clone(world.state.tasks_of_node(node).next().unwrap());
+    let paused = UpdateStatus::new(UpdateState::Paused(UpdateFailure::TaskFailed(old.id)), world.now);
+    world.write(Write::ServiceUpdate(S, Some(paused)));
+
+    world.node_state(node, NodeState::Ready);
+    world.settle();
+
+    assert!(world.live_ids().contains(&old.id));
+}
+
+#[test]
+fn outdated_task_is_replaced_if_its_node_returns_after_the_update() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        for is_status_cleared in [false, true] {
+            let config =
+                UpdateConfig { order, failure_action: FailureAction::Continue, ..UpdateConfig::default() };
+            let (mut world, node) = update_without_spare_capacity(config);
+            world.settle();
+            assert_eq!(world.update_state(), Some(UpdateState::Completed), "{order:?}");
+            if is_status_cleared {
+                world.write(Write::ServiceUpdate(S, None));
+            }
+
+            world.node_state(node, NodeState::Ready);
+            world.settle();
+
+            let images = Vec::from_iter(world.live().iter().map(|task| task.spec.container.image.clone()));
+            assert_eq!(images, ["b", "b", "b"], "{order:?}, cleared: {is_status_cleared}");
+            world.assert_converged();
+        }
+    }
 }
 
 #[test]

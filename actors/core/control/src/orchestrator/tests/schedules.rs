@@ -279,6 +279,21 @@ fn forced_run_waits_for_active_run_when_overlap_is_forbidden() {
 }
 
 #[test]
+fn active_scheduled_run_is_not_stopped_to_make_room_for_an_updated_one() {
+    let mut world = hourly(&[]);
+    world.uses_scheduler = true;
+    world.change_task(S, |task| task.placement.max_replicas = 1);
+    next_hour(&mut world);
+    let first = running(&world);
+
+    world.change_task(S, |task| task.container.image = "b".into());
+    next_hour(&mut world);
+
+    assert_eq!((first.len(), world.live().len()), (2, 4));
+    assert_eq!(running(&world), first);
+}
+
+#[test]
 fn active_scheduled_run_keeps_its_spec_when_job_is_updated() {
     let mut world = hourly(&[]);
     world.change(S, |spec| spec.mode = ServiceMode::ReplicatedJob { completions: 3, concurrent: 1 });
