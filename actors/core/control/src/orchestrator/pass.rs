@@ -244,7 +244,8 @@ impl<'a> ReconcilePass<'a> {
     /// stopping.
     pub(super) fn fill(&mut self, service: &Service, slot: Slot, tasks: &[&Arc<Task>]) {
         // A client attaches before it starts its command, so that it misses no output.
-        let held_back = service.has_purpose(Purpose::Attached) || tasks.iter().any(|task| self.may_run(task));
+        let held_back = service.has_purpose(Purpose::Attached)
+            || tasks.iter().any(|task| self.may_run(task) || may_be_assigned(task));
         let task = self.make(service, slot, held_back);
         self.log_reason(|| {
             format!("{}: creating task {} for an empty slot", slot.of(&service.spec.name), task.id)
@@ -268,7 +269,9 @@ impl<'a> ReconcilePass<'a> {
         why: &StopReason,
     ) {
         let stopping = |task: &&Arc<Task>| self.may_run(task) && !is_injected(Bug::ReplacementStartsEarly);
-        let held_back = slot.tasks.iter().any(stopping);
+        // The step fails if `old` is assigned in the meantime.
+        let is_racing = |task: &&Arc<Task>| task.id != old.id && may_be_assigned(task);
+        let held_back = slot.tasks.iter().any(|task| stopping(task) || is_racing(task));
         let mut new = self.make(service, old.slot, held_back);
         if let Some(Attempt { delay, restarts, attempts }) = how.restart {
             (new.restarts, new.attempts) = (restarts, attempts);
@@ -364,6 +367,11 @@ impl<'a> ReconcilePass<'a> {
             ..NewTask::new(TaskId::random(self.rng), service.id, slot)
         }
     }
+}
+
+/// Returns whether the scheduler can assign the task before this pass's plan stops it.
+fn may_be_assigned(task: &Task) -> bool {
+    task.is_live() && task.node_id.is_none()
 }
 
 /// Returns preconditions on a job slot's stopping tasks. If one completes before this plan is

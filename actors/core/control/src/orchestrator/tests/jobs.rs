@@ -76,6 +76,28 @@ fn rerun_of_unchanged_job_completes_each_slot_once_more() {
 }
 
 #[test]
+fn rerun_waits_for_a_task_that_is_assigned_while_it_is_being_removed() {
+    let mut world = job(1, 1, 0);
+    end(&mut world, TaskState::Complete);
+    world.write(Write::JobRerun(S));
+    world.orchestrate();
+    let first = world.live_in(1);
+
+    // This plan is made before the task is assigned and committed afterwards.
+    world.write(Write::JobRerun(S));
+    let late = world.decide();
+    world.schedule();
+    world.commit_steps(late.steps);
+    world.orchestrate();
+
+    assert!(world.state.task(first.id).unwrap().occupies_node());
+    assert_eq!(world.live_in(1).desired, TaskState::Ready);
+
+    world.settle();
+    assert_eq!(running(&world).len(), 1);
+}
+
+#[test]
 fn job_reruns_on_forced_update_but_not_label_change() {
     let mut world = job(2, 2, 0);
     end(&mut world, TaskState::Complete);
