@@ -123,6 +123,21 @@ impl Cluster {
         self.until_healed().await
     }
 
+    /// Waits until the first worker is admitted, and returns the term at that time.
+    ///
+    /// Before that, the first handshakes of all workers arrive at once, which a manager cannot pace.
+    /// They can stall a slow leader for longer than the election timeout, and so justify an election.
+    async fn term_of_first_admission(&self) -> anyhow::Result<u64> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while self.state().nodes().len() <= MANAGERS {
+            anyhow::ensure!(Instant::now() < deadline, "no worker was admitted");
+            sleep(POLL_INTERVAL).await;
+        }
+
+        let rafts = self.world.hosts.iter().filter_map(|host| host.node()?.raft());
+        rafts.map(|raft| raft.leadership().borrow().term).max().context("no manager is serving")
+    }
+
     async fn deploy(&self) -> anyhow::Result<()> {
         let mut web = service(1, "web");
         web.spec.endpoint.ports = vec![port(8080, 80)];
@@ -172,8 +187,7 @@ impl Cluster {
 /// Returns an error if the cluster cannot be formed, or has no leader when it should be idle.
 pub async fn run(seed: u64, size: Size) -> anyhow::Result<Measurements> {
     let (mut cluster, mut results) = (Cluster::start(seed, size).await?, Measurements::default());
-    let term = cluster.leader()?.2;
-    cluster.join_workers().await?;
+    let (term, ()) = tokio::try_join!(cluster.term_of_first_admission(), cluster.join_workers())?;
     cluster.deploy().await?;
     sleep(RECOVERY_TIME).await;
     let (leader, _, later_term) = cluster.leader()?;
