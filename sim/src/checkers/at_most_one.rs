@@ -35,9 +35,8 @@ const fn frozen_host(fault: &Fault) -> Option<usize> {
 
 impl AtMostOne {
     pub fn observe(&mut self, snapshot: &WorldSnapshot<'_>, activity: &Activity) -> Vec<String> {
-        let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));
         let frozen = snapshot.faults.iter().filter_map(frozen_host);
-        self.frozen_at.extend(dead.chain(frozen).map(|host| (host, Instant::now())));
+        self.frozen_at.extend(snapshot.interrupted_hosts().chain(frozen).map(|host| (host, Instant::now())));
         let is_responsive =
             |it: &Instance| self.frozen_at.get(&it.host).is_none_or(|at| at.elapsed() > STOP_TIME);
         let checked: Vec<&Instance> =

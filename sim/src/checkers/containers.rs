@@ -193,7 +193,8 @@ mod tests {
         let copies = [copy(1, 1, new), copy(2, host, new)];
         let promises = copies.iter().map(|copy| (copy.record.id, promise)).collect();
         let (nodes, states, turning) = (&BTreeMap::new(), &[(1, two_nodes())].into(), &BTreeSet::new());
-        let snapshot = WorldSnapshot { nodes, states, turning, faults: &[], hosts: 2 };
+        let snapshot =
+            WorldSnapshot { nodes, states, turning, exited: &BTreeSet::new(), faults: &[], hosts: 2 };
         Containers::default().observe(&snapshot, &copies, &promises)
     }
 

@@ -120,8 +120,7 @@ impl FailureDelays {
         if has_malicious_worker || may_distrust || has_faults {
             self.record_interruption();
         }
-        let dead = (1..=snapshot.hosts).filter(|host| !snapshot.nodes.contains_key(host));
-        self.dead_at.extend(dead.map(|host| (host, Instant::now())));
+        self.dead_at.extend(snapshot.interrupted_hosts().map(|host| (host, Instant::now())));
         let newest = snapshot.states.values().max_by_key(|state| state.applied());
         let mut found = Vec::new();
         if let Some(state) = newest.filter(|state| state.applied() > self.state.applied()) {

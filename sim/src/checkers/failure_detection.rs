@@ -141,6 +141,7 @@ mod tests {
                 nodes: &nodes,
                 states: &BTreeMap::new(),
                 turning: &Default::default(),
+                exited: &Default::default(),
                 faults: &[],
                 hosts: 3,
             });

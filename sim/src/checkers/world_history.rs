@@ -20,8 +20,17 @@ pub struct WorldSnapshot<'a> {
     pub states: &'a BTreeMap<usize, State>,
     /// Hosts whose node is starting or stopping. The process is running and may send messages.
     pub turning: &'a BTreeSet<usize>,
+    /// Hosts whose node has exited since the previous snapshot.
+    pub exited: &'a BTreeSet<usize>,
     pub faults: &'a [Fault],
     pub hosts: usize,
+}
+
+impl WorldSnapshot<'_> {
+    /// Returns the hosts whose node is not running, or has restarted since the previous snapshot.
+    pub(super) fn interrupted_hosts(&self) -> impl Iterator<Item = usize> {
+        (1..=self.hosts).filter(|host| !self.nodes.contains_key(host) || self.exited.contains(host))
+    }
 }
 
 /// Tracks how long hosts have been healthy and pairs of hosts have been connected.
@@ -248,6 +257,7 @@ mod tests {
                 nodes: &nodes,
                 states: &BTreeMap::new(),
                 turning: &BTreeSet::new(),
+                exited: &BTreeSet::new(),
                 faults,
                 hosts: 3,
             });
@@ -275,6 +285,7 @@ mod tests {
                 nodes: &nodes,
                 states: &BTreeMap::new(),
                 turning,
+                exited: &BTreeSet::new(),
                 faults: &[],
                 hosts: 1,
             });

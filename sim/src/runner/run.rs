@@ -72,6 +72,7 @@ struct Checkers {
     logs: Logs,
     bounded: Bounded,
     disks: Vec<SimDisk>,
+    exited: Rc<RefCell<BTreeSet<usize>>>,
     leading: BTreeMap<usize, u64>,
     /// Most recently checked state of each manager, by host number.
     now: BTreeMap<usize, State>,
@@ -97,6 +98,7 @@ impl Checkers {
             logs: Logs::new(time_scale, Rc::clone(&world.unlock_keys)),
             bounded: Bounded::new(world.hosts.len(), world.fabric.clone(), time_scale),
             disks: world.hosts.iter().map(|host| host.disk.clone()).collect(),
+            exited: Rc::clone(&world.exited),
             leading: BTreeMap::new(),
             now: BTreeMap::new(),
             found: Vec::new(),
@@ -170,7 +172,8 @@ impl Checkers {
                 self.watch.forgets(host);
             }
         }
-        let snapshot = WorldSnapshot { nodes, states, turning, faults, hosts: engines.len() };
+        let exited = &self.exited.take();
+        let snapshot = WorldSnapshot { nodes, states, turning, exited, faults, hosts: engines.len() };
         let pins = workload.client.pins();
         report("volumes", self.volumes.observe(&activity, faults, &pins));
         report("releases", self.releases.observe(&activity));

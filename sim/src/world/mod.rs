@@ -68,6 +68,8 @@ pub struct World {
     pub fault_free_since: Rc<Cell<Option<Instant>>>,
     /// Hosts whose nodes are being started or stopped.
     pub turning: Rc<RefCell<BTreeSet<usize>>>,
+    /// Hosts whose nodes have exited since the checkers last ran, even if they are running again.
+    pub exited: Rc<RefCell<BTreeSet<usize>>>,
     pub faults: Rc<RefCell<Vec<Fault>>>,
     /// Keys that managers may be locked with.
     pub unlock_keys: UnlockKeys,
@@ -102,6 +104,7 @@ impl World {
             newcomers: Newcomers::default(),
             fault_free_since: Rc::default(),
             turning: Rc::default(),
+            exited: Rc::default(),
             faults: Rc::default(),
             unlock_keys: UnlockKeys::default(),
             repository,
@@ -173,7 +176,7 @@ impl World {
     }
 
     async fn stop(&mut self, number: usize) -> anyhow::Result<()> {
-        self.nodes.borrow_mut().remove(&number);
+        self.record_exit(number);
         self.turning.borrow_mut().insert(number);
         let stopped = self.hosts[number - 1].stop().await;
         self.turning.borrow_mut().remove(&number);
@@ -181,8 +184,13 @@ impl World {
     }
 
     pub(crate) async fn kill(&mut self, number: usize) {
-        self.nodes.borrow_mut().remove(&number);
+        self.record_exit(number);
         self.hosts[number - 1].kill().await;
+    }
+
+    fn record_exit(&self, number: usize) {
+        self.nodes.borrow_mut().remove(&number);
+        self.exited.borrow_mut().insert(number);
     }
 
     /// Starts all nodes and joins them into one cluster.
