@@ -168,6 +168,14 @@ fn tenant_does_not_interfere_in_random_traces() {
 }
 
 #[test]
+fn tenant_does_not_interfere_with_hostname_of_removed_service() {
+    check_all(0..=0, async |api, start, _| {
+        let trace = operations::removal_of_slow_service();
+        start.clone().run(api, &trace).await.map_err(|problem| (trace.clone(), problem))
+    });
+}
+
+#[test]
 #[ignore = "long scenario"]
 fn tenant_does_not_interfere_in_any_trace_of_three_operations() {
     check_exhaustively(&operations::alphabet(), 3);

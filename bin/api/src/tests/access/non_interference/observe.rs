@@ -140,6 +140,14 @@ pub(super) fn surroundings(state: &State) -> BTreeSet<String> {
             own_names.extend(names.into_iter().filter(|_| !route.networks.is_empty()));
         }
     }
+    // A task's hostname resolves until the task has stopped, even if its service has been removed.
+    for route in routes.values().filter(|route| matches!(route.owner, RouteOwner::Hostname(_))) {
+        for task in route.tasks() {
+            for address in task.addresses.iter().flat_map(|(_, addresses)| addresses) {
+                holders.entry(*address).or_insert_with(|| format!("{}.{}", route.name, task.task));
+            }
+        }
+    }
     let table = NameTable::new(&routes);
     let mut look_up = |client: &str, scope: &Scope, name: &str| {
         let found = match table.answer(scope, name, QueryKind::A, 0) {

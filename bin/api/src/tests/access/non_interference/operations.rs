@@ -376,6 +376,16 @@ pub(super) fn alphabet() -> Vec<Operation> {
     ]
 }
 
+/// Returns a trace after which a task with a hostname is still stopping, and its service is gone.
+pub(super) fn removal_of_slow_service() -> Vec<Operation> {
+    let patch = with(container(json!({"Hostname": "wiki_1"})), stops_slowly());
+    vec![
+        Shop.creates("services", "shop_a", json!({})),
+        Wiki.creates("services", "wiki_b", patch),
+        Wiki.removes("services", "wiki_b"),
+    ]
+}
+
 /// Returns the reads that follow a random trace.
 pub(super) fn final_reads() -> impl Iterator<Item = Operation> {
     let of_wiki = LISTS.iter().chain(&SUMMARIES).map(|path| Wiki.reads(path));
