@@ -128,10 +128,6 @@ pub(super) fn surroundings(state: &State) -> BTreeSet<String> {
     for route in routes.values().filter(is_service) {
         holders
             .extend(route.networks.iter().flat_map(|it| &it.addresses).map(|it| (*it, route.name.clone())));
-        for task in route.tasks() {
-            let addresses = task.addresses.iter().flat_map(|(_, addresses)| addresses);
-            holders.extend(addresses.map(|it| (*it, format!("{}.{}", route.name, task.task))));
-        }
         if !is_of_shop(&route.name) {
             let ports = Vec::from_iter(route.ports.iter().map(|it| chosen_port(it.published_port)));
             let backends = Vec::from_iter(route.backends.iter().map(|it| it.task));
@@ -140,8 +136,9 @@ pub(super) fn surroundings(state: &State) -> BTreeSet<String> {
             own_names.extend(names.into_iter().filter(|_| !route.networks.is_empty()));
         }
     }
-    // A task's hostname resolves until the task has stopped, even if its service has been removed.
-    for route in routes.values().filter(|route| matches!(route.owner, RouteOwner::Hostname(_))) {
+    // The routes of services come first. A stopping task of a removed service has only the route of
+    // its hostname.
+    for route in routes.values() {
         for task in route.tasks() {
             for address in task.addresses.iter().flat_map(|(_, addresses)| addresses) {
                 holders.entry(*address).or_insert_with(|| format!("{}.{}", route.name, task.task));
