@@ -159,8 +159,7 @@ impl Cluster {
     async fn lose(&mut self, lost: &[usize], results: &mut Measurements) {
         let (storms, started_at) = (Storms::new(&self.state()), Instant::now());
         for number in lost {
-            self.world.nodes.borrow_mut().remove(number);
-            self.world.hosts[number - 1].kill().await;
+            self.world.kill(*number).await;
         }
         let mut detection = None;
         while started_at.elapsed() < RECOVERY_TIME {
