@@ -12,6 +12,10 @@ check:
 test *ARGS:
     cargo test --workspace --locked {{ARGS}}
 
+# Check everything, and test only the packages that differ from a commit: `just changed main`.
+changed COMMIT="HEAD":
+    tests/changed {{COMMIT}}
+
 # Run the long simulations, which `just test` ignores.
 simulations *ARGS:
     cargo test --profile sim --locked --package shoal-sim --test simulations -- --ignored {{ARGS}}
