@@ -46,7 +46,7 @@ sim *ARGS:
 package *ARGS:
     packaging/build {{ARGS}}
 
-# Test an upgrade to the working tree from 0.3.0, a commit or a directory of programs, as root.
+# Test an upgrade to the working tree from 0.4.0, a commit or a directory of programs, as root.
 upgrade-test *EARLIER:
     cargo build --workspace --bin node --bin shoal --locked
     tests/upgrade-test {{EARLIER}}

@@ -112,8 +112,7 @@ impl LocalIngress {
 
     /// Applies an update from the leader. Returns whether this node serves the ingress.
     pub(crate) fn update(&self, changes: Vec<IngressChange>, roster: Option<IngressRoster>) -> bool {
-        // A leader of version 0.3 sends no roster, and would not keep an earlier one up to date.
-        if roster.is_some() || matches!(changes.first(), Some(IngressChange::Clear)) {
+        if let Some(roster) = roster {
             self.change_origins(|origins| origins.set_roster(roster));
         }
 

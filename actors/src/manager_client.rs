@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use shoal_model::version::ShoalVersion;
 use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::Outcome;
 use shoal_wire::{Body, Kind};
@@ -29,12 +28,6 @@ pub(crate) struct ManagerClient {
 }
 
 impl ManagerClient {
-    /// Returns the newest version among the managers that this node has been connected to.
-    pub(crate) fn newest_version(&self) -> ShoalVersion {
-        let managers = self.addresses.candidates().into_iter();
-        managers.filter_map(|(id, _)| self.endpoint.node_version(id)).max().unwrap_or(ShoalVersion::BASE)
-    }
-
     /// Sends a request to one manager after the other, until one of them can handle it.
     pub(crate) async fn call<T: DeserializeOwned>(&self, kind: Kind, body: &dyn Body) -> Result<T, ApiError> {
         let asking = async {

@@ -55,13 +55,6 @@ impl ProblemReporter {
 
     async fn send_to(&self, manager: Peer, report: &ProblemReport) {
         let endpoint = &self.doctor.endpoint;
-
-        // The node's metrics keep a connection open, whose handshake has revealed the version.
-        let version = manager.node_id.and_then(|id| endpoint.node_version(id));
-        if version.is_none_or(|version| version < ProblemReport::SINCE) {
-            return;
-        }
-
         if let Err(error) = endpoint.call(&manager, Kind::Problems, &Report(report), STEP_TIMEOUT).await {
             tracing::debug!(%error, manager = ?manager.node_id, "failed to send problems to manager");
         }

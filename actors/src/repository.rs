@@ -240,8 +240,8 @@ pub trait ImageRepository: Send + Sync {
 pub struct ServedReplica<'a> {
     pub reader: &'a mut dyn DataReader,
     pub writer: &'a mut dyn DataWriter,
-    /// The content must have one of these. `None` if the volume's node is too old to have any.
-    pub digests: Option<Vec<PointDigest>>,
+    /// The content must have one of these.
+    pub digests: Vec<PointDigest>,
     /// Whether every version that a manager may run can restore a backup that is not one archive.
     pub allows_files: bool,
 }

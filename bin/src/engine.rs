@@ -14,7 +14,6 @@ use shoal_actors::engine::{EngineConnection, EngineConnector, ForwardRequest, In
 use shoal_model::{BoxFuture, NodeId};
 use shoal_runtime_docker::raw::Request;
 use shoal_runtime_docker::socket::connect_engine;
-use shoal_state::storage::DataReader;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf};
 use tokio::net::UnixStream;
 
@@ -51,14 +50,6 @@ impl EngineConnector for DockerConnector {
         name: &'a str,
     ) -> BoxFuture<'a, io::Result<Option<InspectedImage>>> {
         Box::pin(images::inspect(engine, node, name))
-    }
-
-    fn save_image<'a>(
-        &'a self,
-        engine: EngineConnection,
-        name: &'a str,
-    ) -> BoxFuture<'a, io::Result<Box<dyn DataReader>>> {
-        Box::pin(images::save(engine, name))
     }
 
     fn data_root(&self) -> BoxFuture<'_, io::Result<Option<PathBuf>>> {

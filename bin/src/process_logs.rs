@@ -18,7 +18,6 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use shoal_actors::engine::{EngineConnection, EngineConnector, InspectedImage};
 use shoal_model::{BoxFuture, NodeId, TaskId};
-use shoal_state::storage::DataReader;
 use tokio::sync::mpsc;
 
 use shoal_api_types::frames;
@@ -58,14 +57,6 @@ impl EngineConnector for ProcessConnector {
         _: &'a str,
     ) -> BoxFuture<'a, io::Result<Option<InspectedImage>>> {
         Box::pin(async { Ok(None) })
-    }
-
-    fn save_image<'a>(
-        &'a self,
-        _: EngineConnection,
-        _: &'a str,
-    ) -> BoxFuture<'a, io::Result<Box<dyn DataReader>>> {
-        Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 }
 

@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use shoal_agent::attach::{AttachRequest, AttachmentTracker, StandaloneContainer, Step, state_reports};
 use shoal_agent::task::Controller;
 use shoal_faults::{Bug, is_injected};
-use shoal_model::version::ShoalVersion;
 use shoal_model::{Attachment, AttachmentId, Network, NetworkId, NodeId};
 
 use shoal_wire::Kind;
@@ -265,9 +264,7 @@ impl Attachments {
             self.attach(request).await?;
         }
 
-        let is_manager = self.server.get().is_some();
-        let version = if is_manager { ShoalVersion::CURRENT } else { self.managers.newest_version() };
-        for report in state_reports(&attachments, &containers, version) {
+        for report in state_reports(&attachments, &containers) {
             self.request(&report).await?;
         }
         Ok(self.next_poll(&tracker, true))

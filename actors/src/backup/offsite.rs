@@ -11,6 +11,7 @@ use shoal_control::volume_protection::{
     Snapshot, SourceDigests, StoredBackup, Volumes, content_mark, images, is_in_future,
 };
 use shoal_model::labels::Labels;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, MoveId, NodeId, Timestamp};
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::protection::{Destination, LastSnapshot, RecoveryPoint};
@@ -24,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use super::FileStream;
 use super::images::{ImageBackup, MissingImage, StoredImages};
 use super::schedule::ManagerBackups;
-use super::verification::{FILES_SINCE, Origin, knows_files};
+use super::verification::Origin;
 use crate::error::ApiError;
 use crate::images::Images;
 use crate::repository::{
@@ -183,11 +184,10 @@ impl OffsiteBackups {
         volumes: &Volumes,
     ) -> Result<SourceDigests, VolumeError> {
         let mut newest = SourceDigests::new();
-        if self.repository()?.files().is_ok() && knows_files(&self.caller, origin.node) {
+        if self.repository()?.files().is_ok() {
             for volume in volumes {
-                if let Some(digests) = origin.digests(&self.caller, volume).await? {
-                    newest.insert(volume.clone(), digests.last().copied());
-                }
+                let digests = origin.digests(&self.caller, volume).await?;
+                newest.insert(volume.clone(), digests.last().copied());
             }
         }
         Ok(newest)
@@ -204,7 +204,7 @@ impl OffsiteBackups {
         now: Timestamp,
         bytes: &AtomicU64,
     ) -> Result<Vec<StoredBackup>, OffsiteError> {
-        let files = repository.files().ok().filter(|_| knows_files(&self.caller, origin.node));
+        let files = repository.files().ok();
         let volumes: Vec<_> = snapshots.iter().filter_map(|snapshot| snapshot.volume.clone()).collect();
         let call = match files {
             Some(_) => VolumeCall::ServeReplicas { volumes: volumes.clone() },
@@ -226,7 +226,7 @@ impl OffsiteBackups {
             let opened = archives.next_bytes().await.map(drop);
             let digests = match files {
                 Some(_) => self.digests(origin, &volumes, opened).await?,
-                None => opened.map(|()| vec![None; volumes.len()])?,
+                None => opened.map(|()| vec![Vec::new(); volumes.len()])?,
             };
 
             let mut stored = Vec::new();
@@ -235,8 +235,9 @@ impl OffsiteBackups {
                 let at = point.at.min(now).max(snapshot.at);
                 let snapshot = Snapshot { at, ..snapshot.of_point(&point) };
                 let result = if let Some(files) = files {
-                    // After a downgrade, a manager would overlook such backups and restore an older one.
-                    let allows_files = self.caller.raft.state().needs() >= FILES_SINCE;
+                    // A cluster whose minimum version is 0.3 can return to it. That version overlooks
+                    // such backups, and would restore an older one.
+                    let allows_files = self.caller.raft.state().needs() >= ShoalVersion::new(0, 4);
                     let replica =
                         ServedReplica { reader: &mut archives, writer: &mut requests, digests, allows_files };
                     files.store_replica(permit, &snapshot, replica).await
@@ -272,7 +273,7 @@ impl OffsiteBackups {
         origin: Origin,
         volumes: &[String],
         opened: Result<(), OffsiteError>,
-    ) -> Result<Vec<Option<Vec<PointDigest>>>, OffsiteError> {
+    ) -> Result<Vec<Vec<PointDigest>>, OffsiteError> {
         // The node itself notices damaged metadata.
         if matches!(opened, Err(OffsiteError::Export(VolumeError::Invalid(_)))) {
             origin.report_damage(&self.caller, volumes).await;
@@ -283,7 +284,7 @@ impl OffsiteBackups {
         for volume in volumes {
             all.push(origin.digests(&self.caller, volume).await.map_err(OffsiteError::Export)?);
         }
-        if all.iter().flatten().any(Vec::is_empty) { Err(OffsiteError::NoDigest) } else { Ok(all) }
+        if all.iter().any(Vec::is_empty) { Err(OffsiteError::NoDigest) } else { Ok(all) }
     }
 
     /// Creates a volume with one path of a snapshot, and moves that into its target, if any.
@@ -293,9 +294,6 @@ impl OffsiteBackups {
         bytes: &Arc<AtomicU64>,
     ) -> Result<PathOutcome, VolumeError> {
         let PathRestore { snapshot, path, node, name, target } = restore;
-        if target.is_some() {
-            self.caller.require_version(*node, "a restore of a path without --name", FILES_SINCE)?;
-        }
 
         let call = VolumeCall::Import {
             id: MoveId::from_u128(self.caller.random()),

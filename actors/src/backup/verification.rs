@@ -2,16 +2,11 @@
 //! the node of a replica cannot choose the content.
 
 use shoal_model::NodeId;
-use shoal_model::version::ShoalVersion;
 use shoal_state::storage::{PointDigest, VolumeError};
-use shoal_state::store::{Readers, Requirement};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 use tokio::time::timeout;
 
 use crate::volumes::{CallData, REPLY_TIMEOUT, VolumeCaller, unavailable};
-
-/// The first version that has digests, and backups that consist of files.
-pub(super) const FILES_SINCE: ShoalVersion = ShoalVersion::new(0, 4);
 
 /// The replicas from which a backup is made.
 #[derive(Clone, Copy)]
@@ -22,33 +17,19 @@ pub(crate) struct Origin {
     pub(crate) node: NodeId,
 }
 
-/// Returns whether `node` has [`FILES_SINCE`]. Once the cluster needs that version, no node can
-/// avoid the verification by claiming an older one.
-pub(super) fn knows_files(caller: &VolumeCaller, node: NodeId) -> bool {
-    let state = caller.raft.state();
-    let requirement =
-        Requirement { subject: "a backup of files", since: FILES_SINCE, readers: Readers::Node(node) };
-    state.needs() >= FILES_SINCE
-        || state.check_versions([requirement], |id| caller.endpoint.node_version(id)).is_ok()
-}
-
 impl Origin {
-    /// Returns the digests that the replica of `volume` may have, or `None` if the source is too
-    /// old. There are none after the source has restarted, and after [`Self::report_damage`].
+    /// Returns the digests that the replica of `volume` may have. There are none after the source
+    /// has restarted, and after [`Self::report_damage`].
     pub(super) async fn digests(
         self,
         caller: &VolumeCaller,
         volume: &str,
-    ) -> Result<Option<Vec<PointDigest>>, VolumeError> {
-        if !knows_files(caller, self.source) {
-            return Ok(None);
-        }
-
+    ) -> Result<Vec<PointDigest>, VolumeError> {
         match self
             .ask(caller, VolumeCall::SentDigests { volume: volume.to_owned(), target: self.node })
             .await?
         {
-            VolumeOutcome::Digests(digests) => Ok(Some(digests)),
+            VolumeOutcome::Digests(digests) => Ok(digests),
             _ => Err(VolumeError::Invalid("the node sent an invalid digest".into())),
         }
     }
@@ -56,9 +37,6 @@ impl Origin {
     /// Makes the next round repair the replicas. They share a disk, so all of them are compared.
     pub(super) async fn report_damage(self, caller: &VolumeCaller, volumes: &[String]) {
         tracing::warn!(?volumes, node = %self.node, "a replica differs from its volume; check that node's disk");
-        if !knows_files(caller, self.source) {
-            return;
-        }
 
         for volume in volumes {
             let call = VolumeCall::DistrustReplica { volume: volume.clone(), target: self.node };

@@ -43,15 +43,7 @@ impl Engines {
     }
 
     async fn remote_port(&self, node: NodeId, request: ForwardRequest) -> Result<EngineConnection, ApiError> {
-        // An older node skips the request, as it does every frame of an unknown kind.
         let (tx, mut rx) = self.open_stream(node, Kind::Forward, &request, Window::Large).await?;
-        if tx.version() < ForwardRequest::SINCE {
-            return Err(ApiError::Conflict(format!(
-                "its node runs Shoal {}: upgrade it to {} or later",
-                tx.version(),
-                ForwardRequest::SINCE
-            )));
-        }
 
         rx.set_limit(RESPONSE_BYTES_MAX);
         let frame = timeout(RESPONSE_TIMEOUT, rx.recv()).await.ok().and_then(Result::ok).flatten();

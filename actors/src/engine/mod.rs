@@ -11,7 +11,6 @@ pub use shoal_wire::v1::ForwardRequest;
 use std::io;
 
 use shoal_model::{BoxFuture, Digest, EngineImage, NodeId};
-use shoal_state::storage::DataReader;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A bidirectional byte stream.
@@ -47,13 +46,6 @@ pub trait EngineConnector: Send + Sync + 'static {
         node: NodeId,
         name: &'a str,
     ) -> BoxFuture<'a, io::Result<Option<InspectedImage>>>;
-
-    /// Exports an image from `engine`. Fails if the engine does not have it.
-    fn save_image<'a>(
-        &'a self,
-        engine: EngineConnection,
-        name: &'a str,
-    ) -> BoxFuture<'a, io::Result<Box<dyn DataReader>>>;
 
     /// Returns the engine's data directory, or `None` if it has none.
     fn data_root(&self) -> BoxFuture<'_, io::Result<Option<std::path::PathBuf>>> {

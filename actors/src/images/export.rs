@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use shoal_agent::image::{ExportedImage, ImageCall, ImageExport, ImageOffer, ImageStore};
+use shoal_agent::image::{ImageCall, ImageExport, ImageOffer, ImageStore};
 use shoal_agent::task::Controller;
 use shoal_model::{BoxFuture, NodeId};
 use shoal_net::transport::{Rx, Tx, Window};
@@ -47,31 +47,12 @@ impl Exporter {
             return self.store()?.export_image(export).await;
         }
 
-        // An older node skips the request, as it does every frame of an unknown kind.
         let call = ImageCall::Export(export);
         let opened = self.engines.open_stream(node, Kind::ImageCall, &call, Window::Large).await;
         let (tx, mut rx) = opened.map_err(|error| error.to_string())?;
-        if tx.version() < ImageExport::SINCE {
-            return Box::pin(self.open_on_old_node(node, export.image)).await;
-        }
 
         response::<()>(&mut rx).await?;
         Ok(Box::new(RemoteArchive::new(tx, rx)))
-    }
-
-    /// Returns the whole archive without compression, which every receiver accepts too.
-    async fn open_on_old_node(
-        &self,
-        node: NodeId,
-        image: ExportedImage,
-    ) -> Result<Box<dyn DataReader>, String> {
-        let ExportedImage::Engine(id) = image else {
-            return Err("the node is too old for uploads".to_owned());
-        };
-        let connector = self.engines.connector.as_ref().ok_or("this manager has no container engine")?;
-
-        let engine = self.engines.open(node, Window::Large).await.map_err(|error| error.to_string())?;
-        connector.save_image(engine, &id.to_string()).await.map_err(|error| error.to_string())
     }
 
     pub(super) async fn serve(&self, export: ImageExport, mut tx: FrameSender) {
@@ -124,7 +105,8 @@ pub(super) async fn copy(
 
 /// The rest of a stream from another node.
 pub(super) struct RemoteArchive {
-    pub(super) tx: Box<dyn Tx>,
+    /// Keeps the stream open.
+    _tx: Box<dyn Tx>,
     first: Bytes,
     rx: Box<dyn Rx>,
 }
@@ -132,7 +114,7 @@ pub(super) struct RemoteArchive {
 impl RemoteArchive {
     pub(super) fn new(tx: FrameSender, rx: FrameReceiver) -> Self {
         let (first, rx) = rx.into_raw();
-        Self { tx: tx.into_raw(), first, rx }
+        Self { _tx: tx.into_raw(), first, rx }
     }
 }
 

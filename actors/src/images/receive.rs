@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use shoal_agent::image::{
     ExportedImage, ImageExport, ImageOffer, ImageOffers, ImageRequest, ImageSource, PendingArchive, Transfer,
     TransferLimits, offer_upload,
@@ -95,12 +94,6 @@ impl PendingArchive for Relayed {
     fn accept(self: Box<Self>, omit: u32) -> BoxFuture<'static, Result<Box<dyn DataReader>, String>> {
         let Self { mut tx, rx, stats } = *self;
         Box::pin(async move {
-            if tx.version() < ImageExport::SINCE {
-                let mut archive = RemoteArchive::new(tx, rx);
-                archive.tx.write(Bytes::from_static(&[1])).await?;
-                return Ok(counted(Box::new(archive), stats));
-            }
-
             tx.send_message(Kind::ImageContent, &omit).await.map_err(|error| error.to_string())?;
             Ok(counted(Box::new(RemoteArchive::new(tx, rx)), stats))
         })

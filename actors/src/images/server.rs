@@ -93,10 +93,7 @@ impl Images {
 
     async fn call<T: DeserializeOwned>(&self, node: NodeId, call: ImageCall) -> Result<T, String> {
         let opened = self.engines.open_stream(node, Kind::ImageCall, &call, Window::Large).await;
-        let (tx, mut rx) = opened.map_err(|error| error.to_string())?;
-        if tx.version() < ImageExport::SINCE {
-            return Err(format!("the node runs Shoal {}, which has no uploads", tx.version()));
-        }
+        let (_tx, mut rx) = opened.map_err(|error| error.to_string())?;
         response(&mut rx).await
     }
 
@@ -216,11 +213,9 @@ impl Images {
         tx.send_message(Kind::ImageContent, &offer).await.ok()?;
         let Some(ImageOffer { id, size, holder, .. }) = offer else { return tx.finish().await.ok() };
 
-        let is_current = tx.version() >= ImageExport::SINCE;
-        let omit = timeout(TransferLimits::IDLE, acceptance(rx, is_current)).await.ok()??;
+        let omit = timeout(TransferLimits::IDLE, acceptance(rx)).await.ok()??;
         let image = request.upload.map_or(ExportedImage::Engine(id), ExportedImage::Upload);
-        self.relay_image(holder, ImageExport { image, omit, compress: is_current }, size, tx.into_raw())
-            .await;
+        self.relay_image(holder, ImageExport { image, omit, compress: true }, size, tx.into_raw()).await;
         Some(())
     }
 
@@ -309,15 +304,7 @@ impl Images {
 }
 
 /// Returns the number of layers to omit, or `None` if the receiver already has the image.
-async fn acceptance(mut rx: FrameReceiver, is_current: bool) -> Option<u32> {
-    if is_current {
-        rx.set_limit(ACCEPTANCE_BYTES_MAX);
-        return rx.recv().await.ok()??.decode().ok();
-    }
-
-    let (early, mut rx) = rx.into_raw();
-    if early.is_empty() {
-        rx.read().await.ok()??;
-    }
-    Some(0)
+async fn acceptance(mut rx: FrameReceiver) -> Option<u32> {
+    rx.set_limit(ACCEPTANCE_BYTES_MAX);
+    rx.recv().await.ok()??.decode().ok()
 }

@@ -104,11 +104,13 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 #[test]
 fn new_cluster_requires_the_version_of_its_creator_unless_another_is_given() {
-    for (given, expected) in [(None, ShoalVersion::CURRENT), (Some("0.3"), ShoalVersion::BASE)] {
+    for (given, expected) in
+        [(None, ShoalVersion::CURRENT), (Some(ShoalVersion::PREVIOUS), ShoalVersion::PREVIOUS)]
+    {
         let dir = tempfile::tempdir().unwrap();
         let machine = Machine::new(dir.path());
         let mut options = init();
-        options.spec.labels.extend(given.map(|text| (MIN_VERSION.key.to_owned(), text.to_owned())));
+        options.spec.labels.extend(given.map(|it| (MIN_VERSION.key.to_owned(), it.numbers())));
 
         actix_rt::System::new().block_on(async {
             let node = machine.start().await;

@@ -11,12 +11,10 @@ use rand::Rng as _;
 use rand_chacha::ChaCha12Rng;
 use shoal_control::volume_protection::PreflightPlan;
 use shoal_model::labels::Labels;
-use shoal_model::version::ShoalVersion;
 use shoal_model::{Backoff, MoveId, NodeId};
 use shoal_net::{Endpoint, FrameReceiver, Peer};
 use shoal_raft::RaftHandle;
 use shoal_state::storage::{DataReader, DataWriter, Preflight, VolumeError};
-use shoal_state::store::{Readers, Requirement};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply};
 use shoal_wire::{Kind, codec};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -55,18 +53,6 @@ impl VolumeCaller {
         let described = || self.raft.state().node(node)?.description.as_ref()?.addr.parse().ok();
         let known = (node != self.node).then(|| self.addresses.addr_of(node)).flatten();
         known.or_else(described).ok_or_else(|| unavailable(format!("the address of node {node} is unknown")))
-    }
-
-    /// Fails if `node` is known to be too old for the calls of `subject`.
-    pub(crate) fn require_version(
-        &self,
-        node: NodeId,
-        subject: &'static str,
-        since: ShoalVersion,
-    ) -> Result<(), VolumeError> {
-        let requirement = Requirement { subject, since, readers: Readers::Node(node) };
-        let checked = self.raft.state().check_versions([requirement], |id| self.endpoint.node_version(id));
-        checked.map_err(|error| VolumeError::Conflict(error.to_string()))
     }
 
     /// Sends a call to a node, and adds the node's name to an error.
@@ -183,10 +169,6 @@ impl VolumeCaller {
         let opened = self.endpoint.open(&peer, Kind::VolumeCall, &(), OPEN_TIMEOUT).await;
         // Dropping the sender cancels the call.
         let (mut tx, rx) = opened.map_err(unavailable)?;
-        // Version 0.3 has no such checks, which must not keep its nodes from taking over.
-        if matches!(call, VolumeCall::Preflight(_)) && tx.version() == ShoalVersion::BASE {
-            return Ok(VolumeOutcome::Done);
-        }
         let body = codec::encode(call, tx.version()).map_err(unavailable)?;
 
         let input = data.input.take();

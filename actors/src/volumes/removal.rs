@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use shoal_model::labels::files_volumes;
-use shoal_model::version::ShoalVersion;
 use shoal_model::{Backoff, NodeId};
 use shoal_state::protection::ProtectionChange;
 use shoal_state::storage::{CopyOwner, RemovalError, VolumeError, VolumeRemoval, mounts, plan_removal};
@@ -17,8 +16,6 @@ use tokio::time::{sleep, timeout};
 use super::{CallData, DATA_TIMEOUT, VolumeCaller, unavailable};
 use crate::clock::Clock;
 
-/// The first version that has [`VolumeCall::Delete`] and [`VolumeCall::Owner`].
-const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
 /// Time for the tasks of a removed service to stop, and for nodes to report a deletion.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,8 +41,6 @@ impl VolumeCaller {
         volume: &str,
         stack: &str,
     ) -> Result<CopyOwner, VolumeError> {
-        self.require_version(node, "the removal of a volume", SINCE)?;
-
         let call = VolumeCall::Owner { volume: volume.to_owned(), stack: stack.to_owned() };
         let response = timeout(QUERY_TIMEOUT, self.call(node, call, CallData::default())).await;
         match response.map_err(|_| unavailable("timed out waiting for a node"))?? {
@@ -82,9 +77,6 @@ impl VolumeCaller {
     /// Waits for tasks that are stopping. Returns the current plan, if it has the confirmed copies.
     async fn check_removal(&self, confirmed: &VolumeRemoval) -> Result<VolumeRemoval, VolumeError> {
         let volume = &confirmed.volume;
-        for node in confirmed.copies.keys() {
-            self.require_version(*node, "the removal of a volume", SINCE)?;
-        }
 
         let has_stopped = |state: &State| {
             let mut tasks = confirmed.copies.keys().flat_map(|node| state.tasks_of_node(*node));

@@ -260,11 +260,6 @@ async fn prune_without_an_active_service_sends_no_request() {
 }
 
 #[tokio::test]
-async fn stacks_are_listed_by_a_node_without_releases() {
-    run("stack ls", |path, _| (path == "/services").then(|| json!([]))).await.0.unwrap();
-}
-
-#[tokio::test]
 async fn interrupted_stream_distinguishes_a_lost_connection_from_a_rejection() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("node.sock");

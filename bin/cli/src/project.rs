@@ -77,7 +77,7 @@ pub(crate) async fn expand_names<'a>(
     Ok(())
 }
 
-/// Returns `None` if the node has no releases for this user, like a worker or one of version 0.3.
+/// Returns `None` if the node has no releases for this user, like a worker.
 async fn if_available<T>(client: &Client, response: Outcome<T>) -> Outcome<Option<T>> {
     let error = match response {
         Ok(value) => return Ok(Some(value)),

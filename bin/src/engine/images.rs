@@ -1,6 +1,4 @@
 //! Image requests to the engine of any node. The responses are untrusted.
-//!
-//! These requests need HTTP/1.1: only its chunked encoding shows that an image archive is complete.
 
 use std::io;
 
@@ -13,8 +11,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use shoal_actors::engine::{EngineConnection, InspectedImage};
-use shoal_model::{BoxFuture, EngineImage, NodeId, Reference};
-use shoal_state::storage::{DataReader, StreamError};
+use shoal_model::{EngineImage, NodeId, Reference};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -40,10 +37,6 @@ struct RootFsJson {
     layers: Option<Vec<String>>,
 }
 
-fn path(name: &str, action: &str) -> String {
-    format!("/images/{}/{action}", utf8_percent_encode(name, NON_ALPHANUMERIC))
-}
-
 fn unexpected(status: StatusCode) -> io::Error {
     io::Error::other(format!("the engine responded with status {status}"))
 }
@@ -53,7 +46,8 @@ pub(super) async fn inspect(
     node: NodeId,
     name: &str,
 ) -> io::Result<Option<InspectedImage>> {
-    let response = send_get(engine, &path(name, "json")).await?;
+    let path = format!("/images/{}/json", utf8_percent_encode(name, NON_ALPHANUMERIC));
+    let response = send_get(engine, &path).await?;
     let json: ImageJson = match response.status() {
         StatusCode::OK => read_json(response).await?,
         StatusCode::NOT_FOUND => return Ok(None),
@@ -68,25 +62,6 @@ pub(super) async fn inspect(
     let layers = json.root_fs.and_then(|root| root.layers).unwrap_or_default();
     let layers = layers.iter().take(LAYERS_MAX).map_while(|layer| layer.parse().ok()).collect();
     Ok(Some(InspectedImage { image, layers, created: created.map_or(0, OffsetDateTime::unix_timestamp) }))
-}
-
-pub(super) async fn save(engine: EngineConnection, name: &str) -> io::Result<Box<dyn DataReader>> {
-    let response = send_get(engine, &path(name, "get")).await?;
-    match response.status() {
-        StatusCode::OK => Ok(Box::new(Export(response.into_body()))),
-        status => Err(unexpected(status)),
-    }
-}
-
-struct Export(Incoming);
-
-impl DataReader for Export {
-    fn read(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, StreamError>> {
-        Box::pin(async {
-            let frame = self.0.frame().await.transpose().map_err(StreamError::broken)?;
-            Ok(frame.and_then(|frame| frame.into_data().ok()).map(Vec::from))
-        })
-    }
 }
 
 async fn read_json<T: serde::de::DeserializeOwned>(response: Response<Incoming>) -> io::Result<T> {

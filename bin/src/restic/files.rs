@@ -180,8 +180,8 @@ impl FileRepository for Restic {
     ) -> Result<StoredReplica, RepositoryError> {
         let ServedReplica { reader, writer, digests, allows_files } = replica;
         let volume = volume_of(snapshot);
-        let newest = digests.as_ref().and_then(|digests| digests.last().copied());
-        let manifest = match Manifest::read(reader, digests).await {
+        let newest = digests.last().copied();
+        let manifest = match Manifest::read(reader, Some(digests)).await {
             Err(FilesError::TooManyFiles) => {
                 tracing::warn!(volume, "storing a backup as one archive, because it has too many files");
                 request_archive(writer).await;

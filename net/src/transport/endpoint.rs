@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::AsyncUdpSocket;
 use shoal_faults::{Bug, is_injected};
-use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, Role, Timestamp};
 use shoal_wire::v1::Hello;
 use shoal_wire::{Body, Kind, Payload, Protocol, codec};
@@ -415,12 +415,9 @@ impl EndpointState {
         })?;
         let theirs: Hello = codec::decode(&theirs, ShoalVersion::BASE).map_err(|e| unreachable(&e))?;
         let version = ShoalVersion::from_number(theirs.version);
-        if version < ShoalVersion::EARLIEST {
-            connection.close(close::NOT_ALLOWED, "unsupported version");
-            return Err(CallError::NotAllowed(format!(
-                "the node at {addr} runs Shoal {}; {UNSUPPORTED_REMEDY}",
-                version.numbers()
-            )));
+        if let Err(error) = ShoalVersion::CURRENT.check_runs_with(version) {
+            connection.close(close::NOT_ALLOWED, &error.to_string());
+            return Err(CallError::NotAllowed(format!("the node at {addr} runs {version}: {error}")));
         }
         self.tracked.add(identity.map(|i| i.node_id), &connection, Opened::Locally);
         if let Some(identity) = identity {

@@ -254,7 +254,7 @@ impl Quic {
                 if close.error_code == TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL) =>
             {
                 CallError::Unreachable(format!(
-                    "the node at {} does not support the protocol {}: install Shoal 0.3 or later there",
+                    "the node at {} does not support the protocol {}: install this node's version there",
                     dial.addr,
                     dial.protocol.alpn().join(" or ")
                 ))

@@ -1,6 +1,7 @@
 //! Accepts connections, authenticates and authorizes peers, and dispatches their requests to the
 //! handler.
 
+use std::borrow::Cow;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -138,8 +139,6 @@ pub trait Handler: Send + Sync + 'static {
 pub(crate) const LEFT: &str = "left the cluster";
 
 const REMOVED: &str = "the node was removed from the cluster";
-const UNSUPPORTED_CALLER: &str = "nodes of Shoal 0.1 and 0.2 are not supported: install version 0.3 or \
-    later on the connecting node, and join with an empty data directory";
 
 /// Rate limits for logging rejections.
 #[derive(Debug, Default)]
@@ -338,9 +337,9 @@ async fn authenticate(inner: &EndpointState, incoming: IncomingConnection) -> Op
     if let Err((code, why)) = admit(inner, &*connection, protocol, &mut caller).await {
         count(&inner.counters.rejected_callers_total);
         if let Some(times) = inner.rejected.callers.should_log() {
-            tracing::info!(addr = %caller.addr, identity = ?caller.identity, ?protocol, why, times, "rejected connection");
+            tracing::info!(addr = %caller.addr, identity = ?caller.identity, ?protocol, why = &*why, times, "rejected connection");
         }
-        connection.close(code, why);
+        connection.close(code, &why);
         return None;
     }
     Some(Accepted::Node(connection, protocol, caller))
@@ -384,8 +383,8 @@ async fn admit(
     connection: &dyn Connection,
     protocol: Protocol,
     caller: &mut Caller,
-) -> Result<(), (u32, &'static str)> {
-    let not_allowed = |why| (close::NOT_ALLOWED, why);
+) -> Result<(), (u32, Cow<'static, str>)> {
+    let not_allowed = |why: &'static str| (close::NOT_ALLOWED, why.into());
     if connection.presented() == PresentedCertificate::NoIdentity {
         return Err(not_allowed("the certificate is missing a node ID, role or cluster ID"));
     }
@@ -394,7 +393,7 @@ async fn admit(
     }
     if let Some(identity) = &caller.identity {
         if inner.is_banned(identity.node_id) {
-            return Err((close::REMOVED, REMOVED));
+            return Err((close::REMOVED, REMOVED.into()));
         }
         if inner.identity().is_some_and(|us| us.cluster_id != identity.cluster_id) {
             return Err(not_allowed("the certificate belongs to another cluster"));
@@ -409,7 +408,9 @@ async fn admit(
         }
     }
     let hello = tokio::time::timeout(HELLO_TIMEOUT, exchange_hello(inner, connection)).await;
-    let hello = hello.unwrap_or(Err("timed out waiting for hello")).map_err(not_allowed)?;
+    let hello = hello
+        .unwrap_or_else(|_| Err("timed out waiting for hello".into()))
+        .map_err(|why| (close::NOT_ALLOWED, why))?;
     if hello.node_id != caller.identity.as_ref().map(|i| i.node_id) {
         return Err(not_allowed("the node ID in the hello does not match the certificate"));
     }
@@ -422,17 +423,21 @@ async fn admit(
 }
 
 /// Reads the caller's hello and responds to it. On failure, returns the reason to close with.
-async fn exchange_hello(inner: &EndpointState, connection: &dyn Connection) -> Result<Hello, &'static str> {
+async fn exchange_hello(
+    inner: &EndpointState,
+    connection: &dyn Connection,
+) -> Result<Hello, Cow<'static, str>> {
     const MALFORMED: &str = "malformed hello";
     let (mut tx, rx) = connection.accept().await.map_err(|_| "the connection was closed before its hello")?;
     let mut rx = FrameReceiver::bounded(rx, HELLO_BYTES_MAX, ShoalVersion::BASE);
     let frame = rx.recv().await.ok().flatten().filter(|f| f.kind == Kind::Hello).ok_or(MALFORMED)?;
     let hello: Hello = frame.decode().map_err(|_| MALFORMED)?;
-    if ShoalVersion::from_number(hello.version) < ShoalVersion::EARLIEST {
+    if let Err(error) = ShoalVersion::CURRENT.check_runs_with(ShoalVersion::from_number(hello.version)) {
         // Close before the stream is dropped, so that the caller reports this reason. The code must
         // not be `REMOVED`, which would make the caller delete its data.
-        connection.close(close::NOT_ALLOWED, UNSUPPORTED_CALLER);
-        return Err(UNSUPPORTED_CALLER);
+        let why = error.to_string();
+        connection.close(close::NOT_ALLOWED, &why);
+        return Err(why.into());
     }
     let ours = Hello { node_id: inner.node_id(), version: ShoalVersion::CURRENT.number() };
     respond(&mut *tx, response::DONE, codec::encode(&ours, ShoalVersion::BASE).map_err(|_| MALFORMED)?).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_model::fields::{InfoSince, Since};
-use shoal_model::version::{ShoalVersion, UNSUPPORTED_REMEDY};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, Role};
 use shoal_net::limits::admission::Admission;
 use shoal_net::pki::Proof;
@@ -18,7 +18,14 @@ use shoal_wire::{Kind, Protocol, codec};
 use crate::support::speaker::frame;
 use crate::support::{TestNetwork, WAIT, World};
 
-const UNSUPPORTED: [ShoalVersion; 2] = [ShoalVersion::new(0, 1), ShoalVersion::new(0, 2)];
+const CURRENT: u16 = ShoalVersion::CURRENT.number();
+/// The versions that cannot connect, each with the remedy in its error.
+const UNSUPPORTED: [(ShoalVersion, &str); 4] = [
+    (ShoalVersion::new(0, 1), "create a new cluster"),
+    (ShoalVersion::new(0, 2), "create a new cluster"),
+    (ShoalVersion::from_number(CURRENT - 2), "upgrade one minor version at a time"),
+    (ShoalVersion::from_number(CURRENT + 2), "upgrade one minor version at a time"),
+];
 /// The close code of a caller that is not allowed.
 const NOT_ALLOWED: u32 = 2;
 
@@ -31,7 +38,7 @@ pub async fn caller_of_unsupported_version_is_rejected_with_the_reason(net: Arc<
     let (manager, to) = world.node(1, Role::Manager);
     let (old, id) = (world.credentials(2, Role::Manager), NodeId::from_u128(2));
     let transport = world.transport(Scope::new(), Some(&old));
-    for version in UNSUPPORTED {
+    for (version, remedy) in UNSUPPORTED {
         for protocol in [Protocol::Join, Protocol::Dispatch, Protocol::Gossip, Protocol::Raft] {
             let (proof, node_id) = match protocol {
                 Protocol::Join => (Proof::Pinned(world.pin()), None),
@@ -45,7 +52,7 @@ pub async fn caller_of_unsupported_version_is_rejected_with_the_reason(net: Arc<
             tx.finish().unwrap();
             assert!(rx.read().await.is_err(), "{protocol:?}: the hello should get no response");
             let Some(Closed::ByPeer { code, why }) = connection.closed() else { panic!("not closed") };
-            assert!(why.contains("0.1 and 0.2 are not supported: install version 0.3"), "{why}");
+            assert!(why.contains(remedy), "{why}");
             assert_eq!(code, NOT_ALLOWED, "the code for a removed node would make it delete its data");
         }
     }
@@ -57,7 +64,7 @@ pub async fn server_of_unsupported_version_is_rejected(net: Arc<dyn TestNetwork>
     let transport = world.transport(Scope::new(), Some(&world.credentials(1, Role::Manager)));
     let (addr, admission) = (transport.local_addr().unwrap(), Admission::default());
     let (joining, _) = world.endpoint(None);
-    for version in UNSUPPORTED {
+    for (version, remedy) in UNSUPPORTED {
         let serve = async {
             let connection = transport.accept(&admission).await.unwrap().handshake.await.unwrap();
             let (mut tx, _rx) = connection.accept().await.unwrap();
@@ -69,17 +76,17 @@ pub async fn server_of_unsupported_version_is_rejected(net: Arc<dyn TestNetwork>
         let call = joining.join_call(addr, world.pin(), Kind::Join, b"token", WAIT);
         let (result, ()) = tokio::join!(call, serve);
         let Err(CallError::NotAllowed(why)) = result else { panic!("expected a rejection: {result:?}") };
-        assert!(why.contains(&format!("runs Shoal {}; {UNSUPPORTED_REMEDY}", version.numbers())), "{why}");
+        assert!(why.contains(&format!("runs {version}: ")) && why.contains(remedy), "{why}");
     }
 }
 
-/// Version 0.3 has only `id`.
+/// The previous version has only `id`.
 #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 struct Marked {
     id: u8,
-    #[serde(with = "Since::<4>")]
+    #[serde(with = "Since::<CURRENT>")]
     limit: u8,
-    #[serde(with = "InfoSince::<4>")]
+    #[serde(with = "InfoSince::<CURRENT>")]
     note: u8,
 }
 
@@ -91,7 +98,7 @@ pub async fn calls_use_the_format_of_the_older_node(net: Arc<dyn TestNetwork>) {
     let marked = |limit, note| Marked { id: 7, limit, note };
 
     for (number, version, expected) in
-        [(2, ShoalVersion::BASE, &[7][..]), (3, ShoalVersion::NEXT, &[7, 0, 9])]
+        [(2, ShoalVersion::PREVIOUS, &[7][..]), (3, ShoalVersion::NEXT, &[7, 0, 9])]
     {
         let echo = async {
             let connection = transport.accept(&admission).await.unwrap().handshake.await.unwrap();
@@ -123,7 +130,8 @@ pub async fn calls_use_the_format_of_the_older_node(net: Arc<dyn TestNetwork>) {
                 assert_eq!((version, response.decode().ok()), (ShoalVersion::NEXT, Some(marked(8, 9))))
             }
             Err(error) => assert!(
-                version == ShoalVersion::BASE && error.to_string().contains("needs version 0.4"),
+                version == ShoalVersion::PREVIOUS
+                    && error.to_string().contains(&format!("needs {}", ShoalVersion::CURRENT)),
                 "{error}"
             ),
         }

@@ -139,15 +139,14 @@ kinds! {
     Input = 54 in Dispatch,
     /// `v1::NodeMetrics` → `()`. Reports a node's metrics to each manager.
     Metrics = 56 in Dispatch,
-    /// `v1::ProblemReport` → `()`. Reports a node's own problems to each manager of version 0.4 or
-    /// later.
+    /// `v1::ProblemReport` → `()`. Reports a node's own problems to each manager.
     Problems = 118 in Dispatch,
     /// `v1::WakeRequest` → `v1::WakeResponse`. Wakes a service that is scaled to zero. Served only
     /// by the leader.
     Wake = 57 in Dispatch,
     /// A stream that transfers a task's image through a manager. The caller sends an `ImageRequest`
     /// and receives an optional `ImageOffer`. If it accepts by sending the number of layers to omit
-    /// as a `u32`, or one raw byte in version 0.3, the image archive follows.
+    /// as a `u32`, the image archive follows.
     ImageContent = 60 in Dispatch,
     /// `v1::RecordsRequest` → `v1::RecordsResponse`. Lists the caller's cluster containers, or
     /// reports their state. Also asks about the networks of its containers. Served by any manager.
@@ -177,16 +176,16 @@ kinds! {
     /// that the cluster uses. Served by any manager.
     ImagesInUse = 73 in Dispatch,
     /// `()` → `Option<(SocketAddr, IpAddr)>`. Has a manager connect to the caller's recorded address.
-    /// If that fails, returns that address and the request's source. Managers before 0.4 ignore it.
+    /// If that fails, returns that address and the request's source.
     DialBack = 78 in Dispatch,
     /// A stream that carries HTTP to and from the callee's container engine. Only managers may open
     /// it.
     Engine = 81 in Mesh,
     /// `v1::ForwardRequest` → `v1::ForwardResponse`, followed by the bytes of a TCP connection to a
-    /// task. Only managers may open it, to nodes of version 0.4 or later.
+    /// task. Only managers may open it.
     Forward = 125 in Mesh,
     /// `ImageCall` → `Result<_, String>`, and the archive of an export. Only managers may open
-    /// it, to nodes of version 0.4 or later.
+    /// it.
     ImageCall = 126 in Mesh,
     /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,

@@ -1,4 +1,4 @@
-# Version 0.3.0 must be able to deploy this file.
+# The previous release must be able to deploy this file.
 services:
   web:
     image: busybox:latest

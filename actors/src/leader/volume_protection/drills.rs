@@ -22,7 +22,6 @@ impl Attempt<'_> {
     pub(super) async fn drill(&self, volumes: &Volumes, node: Option<NodeId>) -> JobResult {
         let volume = volumes.first().ok_or_else(changed)?;
         let node = node.ok_or_else(|| unavailable(DrillError::NoNode(volume.clone())))?;
-        self.protector.caller.require_version(node, "a drill", Drills::SINCE)?;
         let _slot = self.slot(Pool::Drills(node), volume).await?;
 
         let inventory = self.offsite()?.repository()?.inventory().await?;

@@ -56,7 +56,7 @@ pub(crate) fn job(
     }
     spec.tty = tty == Some(true);
     spec.open_stdin = stdin == Some(true) && purpose == Purpose::Attached;
-    // A terminal has a key for the end of input, and therefore also works with nodes of version 0.3.
+    // A terminal has a key for the end of input.
     spec.stdin_once = spec.open_stdin && !spec.tty;
 
     templates::check(&job.spec)?;

@@ -5,10 +5,11 @@ use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState};
 use shoal_api_types::JoinTokens;
 use shoal_api_types::v1::operations::SetManagers;
 use shoal_model::labels::{DATACENTER, MIN_VERSION};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
 use shoal_state::auth::{HIDDEN, Permission};
 use shoal_state::catalog;
-use shoal_state::store::{Expect, State, Write};
+use shoal_state::store::{Expect, Write};
 
 use crate::clock;
 use crate::context::Context;
@@ -48,6 +49,7 @@ pub(crate) async fn init(context: &Context, bytes: &[u8]) -> Result<HttpResponse
     let autolock = request.auto_lock_managers == Some(true) || autolock(&spec) == Some(true);
     let mut spec = swarm_spec(spec, &ClusterSpec::default())?;
     set_data_path_port(&mut spec, request.data_path_port)?;
+    check_minimum_version(ShoalVersion::EARLIEST, None, &spec)?;
     let options = InitOptions {
         listen: listen(request.listen_addr),
         advertise: advertise(request.advertise_addr),
@@ -185,7 +187,7 @@ pub(crate) async fn update(
     let root = root_change(json.ca_config.as_ref(), cluster, rotation, clock::now())?;
     let mut next = Cluster::clone(cluster);
     next.spec = swarm_spec(json, &cluster.spec)?;
-    check_minimum_version(&snapshot.state, &cluster.spec, &next.spec)?;
+    check_minimum_version(snapshot.state.needs(), MIN_VERSION.stored(&cluster.spec.labels), &next.spec)?;
     let datacenter = DATACENTER.stored_or_default(&next.spec.labels);
     if datacenter != catalog::datacenter(&snapshot.state) {
         snapshot.state.peers().check_own_name(&datacenter)?;
@@ -207,17 +209,28 @@ pub(crate) async fn update(
     Ok(body::empty(StatusCode::OK))
 }
 
-/// Rejects a change of the label to a version below the cluster's minimum. It would have no effect.
-fn check_minimum_version(state: &State, before: &ClusterSpec, after: &ClusterSpec) -> Result<(), HttpError> {
+/// Rejects a change of the label to a version below `needs`, the cluster's minimum, or to one whose
+/// nodes could not connect. The version gate rejects a version that some node does not run yet.
+fn check_minimum_version(
+    needs: ShoalVersion,
+    before: Option<ShoalVersion>,
+    after: &ClusterSpec,
+) -> Result<(), HttpError> {
     let Some(version) = MIN_VERSION.stored(&after.labels) else { return Ok(()) };
-    if version >= state.needs() || MIN_VERSION.stored(&before.labels) == Some(version) {
+    let lowest = needs.max(ShoalVersion::PREVIOUS);
+    if version >= lowest || before == Some(version) {
         return Ok(());
     }
 
+    let reason = if needs == lowest {
+        "the minimum version cannot be lowered"
+    } else {
+        "only adjacent minor versions run together: upgrade the older nodes first"
+    };
     let problem = format!(
-        "invalid version {:?}: expected {} or later, because the minimum version cannot be lowered",
+        "invalid version {:?}: expected {} or later, because {reason}",
         version.numbers(),
-        state.needs().numbers()
+        lowest.numbers()
     );
     Err(HttpError::field(&format!("Spec.Labels.{}", MIN_VERSION.key), problem))
 }

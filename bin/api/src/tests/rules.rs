@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, NodeState, Role};
 use shoal_state::store::Write;
 
@@ -124,11 +125,25 @@ async fn minimum_version_cannot_be_lowered() {
         let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
         server.call("POST", &path, &json!({"Labels": {"shoal.release": version}}).to_string()).await
     };
-    assert_eq!(set("0.4").await.status, 200);
+    assert_eq!(set(&ShoalVersion::CURRENT.numbers()).await.status, 200);
 
-    let lowered = set("0.3").await;
+    let lowered = set(&ShoalVersion::PREVIOUS.numbers()).await;
     assert_eq!(lowered.status, 400);
     assert!(lowered.message().contains("cannot be lowered"), "{}", lowered.message());
+}
+
+#[tokio::test]
+async fn minimum_version_before_the_previous_one_is_rejected() {
+    let server = Server::start(&Fake::manager(), None).await;
+    let spec = json!({"Labels": {"shoal.release": ShoalVersion::PREVIOUS.previous().numbers()}});
+    let swarm = server.call("GET", "/swarm", "").await.json();
+    let update = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
+
+    for (path, body) in [("/swarm/init", json!({"Spec": spec})), (update.as_str(), spec.clone())] {
+        let reply = server.call("POST", path, &body.to_string()).await;
+        assert_eq!(reply.status, 400, "{path}");
+        assert!(reply.message().contains("only adjacent minor versions"), "{}", reply.message());
+    }
 }
 
 #[tokio::test]

@@ -98,7 +98,7 @@ async fn add(client: &Client, flags: &UserAdd) -> Outcome {
     issue(client, &flags.name, &flags.credentials, CreateUser { request }).await
 }
 
-/// A manager of 0.3 knows only the field for one tenant.
+/// A request has the first tenant in a field of its own.
 fn other_tenants(all: &[String]) -> Option<Vec<String>> {
     (all.len() > 1).then(|| all[1..].to_vec())
 }

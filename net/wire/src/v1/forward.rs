@@ -1,7 +1,6 @@
 //! Connections that a manager forwards to a task.
 
 use serde::{Deserialize, Serialize};
-use shoal_model::version::ShoalVersion;
 
 /// Requests a TCP connection to a task of the callee. It has no address, so that it cannot lead
 /// anywhere else.
@@ -12,10 +11,6 @@ pub struct ForwardRequest {
     pub port: u16,
     /// Whether the container may be on the host's network, where its ports are those of the host.
     pub allows_host_network: bool,
-}
-
-impl ForwardRequest {
-    pub const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
 }
 
 /// An error is the reason why the connection failed.

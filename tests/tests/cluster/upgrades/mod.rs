@@ -73,7 +73,7 @@ fn upgrade(lab: &mut Lab, peer: Peer) -> Result<()> {
             responded += stats["answered"].as_u64().unwrap_or_default();
         }
 
-        // A release needs the later version only on the managers.
+        // Workers of the earlier version must be able to run a release of the later one.
         if host == 3 {
             clients.pause_for(|| release_on_workers(cluster.lab, peer))?;
         }

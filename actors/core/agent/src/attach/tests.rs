@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use shoal_model::ObjectId;
-use shoal_model::version::ShoalVersion;
 use shoal_model::*;
 use shoal_state::store::{ApplyError, Command, State, Write};
 use shoal_state::testkit::check::check;
@@ -281,9 +280,8 @@ fn stopped_container_loses_its_backend_and_keeps_its_address() {
     ] {
         let listed = [StandaloneContainer { state: now, ..container("box", "box", None, &["open"]) }];
         let attachments = submit(&mut state, HERE, &AttachRequest::List).unwrap();
-        assert!(state_reports(&attachments, &listed, ShoalVersion::BASE).is_empty());
 
-        let reports = state_reports(&attachments, &listed, ShoalVersion::CURRENT);
+        let reports = state_reports(&attachments, &listed);
         for report in &reports {
             submit(&mut state, HERE, report).unwrap();
         }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::version::ShoalVersion;
 use shoal_model::{Attachment, AttachmentId, ContainerHealth, ContainerId, ContainerState, NetworkId};
 
 use super::request::{AttachRequest, STATES_MAX};
@@ -130,17 +129,12 @@ impl AttachmentTracker {
 /// Returns the requests that report the standalone containers that have stopped or started again.
 ///
 /// A container that has never run does not count as stopped, so that its names already resolve when
-/// it starts. There are no requests if the newest manager is too old to receive them.
+/// it starts.
 #[must_use]
 pub fn state_reports(
     attachments: &[Arc<Attachment>],
     containers: &[StandaloneContainer],
-    newest_manager: ShoalVersion,
 ) -> Vec<AttachRequest> {
-    if newest_manager < ShoalVersion::new(0, 4) {
-        return Vec::new();
-    }
-
     let change = |attachment: &Arc<Attachment>| {
         let container = containers.iter().find(|container| container.id == attachment.container)?;
         // The state of a cluster container is in its own record.

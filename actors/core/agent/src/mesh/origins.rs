@@ -31,7 +31,7 @@ impl IngressRoster {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origins {
-    /// `None` under a leader of version 0.3, which does not name them. Any node may then be one.
+    /// `None` while the node serves routes that version 0.3 has cached. Any node may then be one.
     pub ingress_nodes: Option<BTreeSet<NodeId>>,
     /// The hosts' addresses, which NAT gives to tenants' tasks. Empty without tenants.
     pub hosts: BTreeMap<NodeId, BTreeSet<IpAddr>>,
@@ -42,11 +42,11 @@ pub struct Origins {
 }
 
 impl Origins {
-    pub fn set_roster(&mut self, roster: Option<IngressRoster>) {
-        if roster.as_ref().is_some_and(|roster| !roster.has_tenants) {
+    pub fn set_roster(&mut self, roster: IngressRoster) {
+        if !roster.has_tenants {
             self.hosts.clear();
         }
-        self.ingress_nodes = roster.map(|roster| roster.nodes);
+        self.ingress_nodes = Some(roster.nodes);
     }
 
     /// Replaces the hosts' addresses, but keeps those that a new leader has not learned yet.
@@ -110,13 +110,13 @@ mod tests {
         let mut origins = Origins { bridges: vec!["fd00::1/64".parse().unwrap()], ..Origins::default() };
         origins.set_perimeter(&perimeter(&["192.0.2.9"]));
         origins.set_perimeter(&perimeter(&["192.0.2.1", "127.0.0.1"]));
-        origins.set_roster(None);
+        origins.set_roster(IngressRoster { nodes: BTreeSet::new(), has_tenants: true });
         origins.set_perimeter(&perimeter(&[]));
 
         let shared = Vec::from_iter(origins.shared_with_tenants(&[]).iter().map(IpNet::to_string));
         assert_eq!(shared, ["10.0.0.1/32", "192.0.2.1/32", "fd00::/64"]);
 
-        origins.set_roster(Some(IngressRoster::default()));
+        origins.set_roster(IngressRoster::default());
         assert!(origins.shared_with_tenants(&[]).is_empty());
     }
 
@@ -134,14 +134,12 @@ mod tests {
     }
 
     #[test]
-    fn only_listed_nodes_are_ingress_nodes_unless_the_leader_is_too_old() {
+    fn only_listed_nodes_are_ingress_nodes_once_a_leader_has_named_them() {
         let senders = [NODE, NodeId::from_u128(2)].map(|node| IpAddr::from(node.tunnel_address()));
         let mut origins = Origins::default();
-
-        origins.set_roster(Some(IngressRoster { nodes: [NODE].into(), has_tenants: false }));
-        assert_eq!(senders.map(|sender| origins.is_ingress(sender)), [true, false]);
-
-        origins.set_roster(None);
         assert_eq!(senders.map(|sender| origins.is_ingress(sender)), [true, true]);
+
+        origins.set_roster(IngressRoster { nodes: [NODE].into(), has_tenants: false });
+        assert_eq!(senders.map(|sender| origins.is_ingress(sender)), [true, false]);
     }
 }

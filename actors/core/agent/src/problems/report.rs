@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_model::problems::{Problem, ProblemKind, Severity, Source};
 use shoal_model::sanitize_text;
-use shoal_model::version::ShoalVersion;
 
 /// Interval at which a node checks itself and reports the result.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -31,9 +30,6 @@ pub struct ReportedProblem {
 }
 
 impl ProblemReport {
-    /// The first version that can read a report.
-    pub const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
-
     /// Creates the report of a node that has found `problems` in itself.
     #[must_use]
     pub fn new(mut problems: Vec<Problem>) -> Self {

@@ -22,8 +22,7 @@ pub use self::ambiguous_names::all_ambiguous_names;
 pub use self::error::AdmissionError;
 pub use self::request::{Base, Facts, ImageFact, ImageLookup, ServiceRequest, Target, Update};
 use shoal_agent::image::{self, Refresh};
-use shoal_model::labels::{MIN_VERSION, SCALE, ServiceSettings, UPDATE_PROMOTE};
-use shoal_model::version::ShoalVersion;
+use shoal_model::labels::{SCALE, ServiceSettings, UPDATE_PROMOTE};
 use shoal_model::{
     ObjectId, Promote, Reference, RollbackCause, Service, ServiceId, ServiceMode, ServiceSpec, UpdateState,
     UpdateStatus,
@@ -133,11 +132,7 @@ impl<'a> Admission<'a> {
         self.authorize(None, &mut job.spec)?;
         rules::check_contents(self.state, &job.spec)?;
 
-        // Until an upgrade is finalized, the job may need a worker that cannot read this field.
-        let oldest = self.state.cluster().and_then(|cluster| MIN_VERSION.stored(&cluster.spec.labels));
-        if oldest >= Some(ShoalVersion::new(0, 4)) {
-            Arc::make_mut(&mut job.spec.task).job_name = Some(job.spec.name.clone());
-        }
+        Arc::make_mut(&mut job.spec.task).job_name = Some(job.spec.name.clone());
 
         let mut expects = contents_exist(&job.spec);
         expects.push(Expect::Absent(ObjectId::Service(job.id)));

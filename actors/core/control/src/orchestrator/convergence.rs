@@ -88,8 +88,7 @@ impl<'a> Convergence<'a> {
             && self.outdated.is_empty()
     }
 
-    /// Returns whether the container of an up-to-date task has started. A node of version 0.3
-    /// reports that only once the container is healthy.
+    /// Returns whether the container of an up-to-date task has started.
     pub(crate) fn has_started(&self) -> bool {
         !self.running.is_empty()
             || self.finished > 0

@@ -89,7 +89,8 @@ impl<'a> Evidence<'a> {
         tasks.filter(|task| task.is_live() && self.state.is_running(task))
     }
 
-    /// Returns whether the task's node has yet to check its port. A node of version 0.3 never will.
+    /// Returns whether the task's node has yet to check its port. A node whose metrics have no
+    /// report about routes never will.
     pub(super) fn awaits_check(&self, task: &Task) -> bool {
         task.node_id.is_some_and(|node| match self.cache.route_report(node) {
             Some(report) => report.port(task.id, self.port).is_none(),

@@ -14,7 +14,7 @@ use super::retention::Series;
 use super::snapshot::{Snapshot, SnapshotGroup};
 
 /// By volume, the digest of the last point that the source has sent to a replica, or `None` if it
-/// cannot vouch for the replica. Empty if one of the two nodes has version 0.3.
+/// cannot vouch for the replica. Empty if the repository cannot store files.
 pub type SourceDigests = BTreeMap<String, Option<PointDigest>>;
 
 /// The backup of one volume at the destination.

@@ -1,6 +1,9 @@
 //! The version gate of rolling upgrades: a record is written only once every node that must read it
 //! runs a version that can. The marks of its [fields](shoal_model::fields) name that version and
 //! those nodes. See `docs/internals/formats.md`.
+//!
+//! A requirement stays when no node of an older version can connect any more. Applying a command
+//! raises the minimum version to it, and every version must compute the same state from a log.
 
 use shoal_model::fields::{Needs, SetField};
 use shoal_model::labels::{

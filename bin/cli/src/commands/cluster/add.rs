@@ -5,6 +5,7 @@ use shoal_api_types::{Node, Service};
 use super::membership::{self, AUTO_PROMOTE_LABEL};
 use super::session::{accept, inspect, resumable};
 use super::source::Source;
+use super::versions::Versions;
 use super::{join, plan};
 use crate::args::{Role, SetupArgs};
 use crate::client::Client;
@@ -22,7 +23,8 @@ pub(crate) async fn run(client: &Client, setup: &SetupArgs, role: Option<Role>) 
 
     let ids: Vec<&str> = facts.iter().flatten().map(|facts| facts.node_id.as_str()).collect();
     let growth = membership::grow(&nodes, &services, &ids, role);
-    let goal = join::goal(options, &source, &nodes, growth.new_managers);
+    let versions = Versions::fetch(client).await?;
+    let goal = join::goal(options, &source, &nodes, Some(versions), growth.new_managers);
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
     if growth.lacks_managers {
         print_status!(

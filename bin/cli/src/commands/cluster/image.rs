@@ -55,11 +55,7 @@ pub(crate) async fn select(
 
 /// Gives the image of `version` to the sources that have an uploaded one.
 pub(super) async fn upgrade(client: &Client, release: &Source, nodes: &[Node], version: &str) -> Outcome {
-    let mut outdated = match client.call(ListSources {}).await {
-        // Shoal 0.3 has no sources.
-        Err(CliError::Client(error)) if error.is_not_found() => return Ok(()),
-        sources => sources?,
-    };
+    let mut outdated = client.call(ListSources {}).await?;
     outdated.retain(|source| source.image != format!("{NAME}:{version}"));
 
     let is_uploaded = |source: &GitSource| source.image.starts_with(&format!("{NAME}:"));

@@ -9,6 +9,7 @@ use super::membership::is_down;
 use super::plan::{self, Checked, Goal, Membership, Setup, Step};
 use super::session::{PARALLEL_HOSTS_MAX, Session, resumable, wait};
 use super::source::{PackageFiles, Source};
+use super::versions::Versions;
 use crate::args::{HostOptions, Role};
 use crate::client::{Client, encode};
 use crate::commands::doctor;
@@ -18,7 +19,7 @@ use crate::output;
 use crate::spec::json::{edit_map, put};
 
 /// The line of a plan that announces [`spread`].
-pub(super) const SPREAD: &str = "spread the stateless replicas (this rules out a downgrade to 0.3)";
+pub(super) const SPREAD: &str = "spread the stateless replicas";
 
 pub(super) fn interface(options: &HostOptions) -> &str {
     options.advertise_interface.as_deref().unwrap_or_default()
@@ -28,10 +29,12 @@ pub(super) fn goal<'a>(
     options: &HostOptions,
     source: &'a Source,
     nodes: &'a [Node],
+    versions: Option<Versions>,
     new_managers: usize,
 ) -> Goal<'a> {
     Goal {
         nodes,
+        versions,
         packages: &source.packages,
         new_managers,
         may_extend: true,

@@ -26,6 +26,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 pub(crate) mod upgrade;
+mod versions;
 mod volumes;
 
 use std::path::PathBuf;
@@ -37,6 +38,7 @@ use self::plan::{Goal, Membership};
 pub(super) use self::session::wait;
 use self::session::{accept, inspect, resumable};
 use self::source::Source;
+use self::versions::Versions;
 use crate::args::ClusterCreate;
 use crate::commands::swarm::record_name;
 use crate::connection::context::DockerContext;
@@ -58,7 +60,9 @@ pub(crate) async fn create(args: &ClusterCreate) -> Outcome {
     let nodes: Vec<Node> = if earlier.is_some() { get_list(&client, "/nodes").await? } else { Vec::new() };
     let existing = nodes.iter().filter(|node| node.is_manager()).count();
     let new_managers = managers.saturating_sub(existing);
-    let goal = Goal { may_extend: false, ..join::goal(&setup.options, &source, &nodes, new_managers) };
+    let versions = if earlier.is_some() { Some(Versions::fetch(&client).await?) } else { None };
+    let goal =
+        Goal { may_extend: false, ..join::goal(&setup.options, &source, &nodes, versions, new_managers) };
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
     let new_nodes = plans.iter().filter(|plan| !matches!(plan.membership, Membership::Keep(_))).count();
     if args.managers.is_some() && existing + new_nodes.min(goal.new_managers) != managers {

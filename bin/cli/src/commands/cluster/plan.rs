@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use shoal_api_types::{Map, Node, Service};
+use shoal_api_types::{Node, Service};
 use shoal_model::constraint::normalize_arch;
-use shoal_model::labels::{MIN_VERSION, SSH_LABEL};
+use shoal_model::labels::SSH_LABEL;
 use shoal_model::version::ShoalVersion;
 
 use super::facts::Facts;
+use super::versions::{Versions, minor};
 use crate::args::Role;
 use crate::host::SshHost;
 use crate::output::sanitize;
@@ -17,8 +18,6 @@ use crate::output::sanitize;
 /// `packaging/build` rejects a release that needs a newer version.
 const GLIBC_MIN: &str = "2.35";
 const ENGINE_MIN: &str = "20.10";
-/// The first version that can serve the engine's socket.
-const DOCKER_SOCKET_MIN: &str = "0.4";
 /// The prefix and the suffix of a package's file name, and its format and architecture.
 const PACKAGE_NAMES: [[&str; 4]; 6] = [
     ["shoal_", "_amd64.deb", "deb", "x86_64"],
@@ -118,6 +117,8 @@ pub(super) struct Setup {
 pub(super) struct Goal<'a> {
     /// The cluster's nodes. Empty if the first host creates the cluster.
     pub(super) nodes: &'a [Node],
+    /// `None` if the first host creates the cluster.
+    pub(super) versions: Option<Versions>,
     pub(super) packages: &'a [Package],
     /// The number of new nodes that become managers. They are the first ones.
     pub(super) new_managers: usize,
@@ -155,6 +156,7 @@ pub(super) fn setup(hosts: &[Checked<Facts>], goal: &Goal<'_>) -> Vec<Checked<Se
     let is_listed = |node: &Node| hosts.iter().flatten().any(|facts| facts.node_id == node.id());
     let may_join = goal.may_extend || hosts.iter().any(Result::is_err) || goal.nodes.iter().all(is_listed);
     let mut joined = 0;
+    let mut versions = goal.versions;
     let plan = |(index, facts): (usize, &Checked<Facts>)| -> Checked<Setup> {
         let facts = facts.as_ref().map_err(String::clone)?;
         check_unique(facts, &hosts[..index])?;
@@ -174,7 +176,8 @@ pub(super) fn setup(hosts: &[Checked<Facts>], goal: &Goal<'_>) -> Vec<Checked<Se
         if !may_join {
             return Err("the first host is in a cluster with other nodes: use `shoal node add`".into());
         }
-        let mut steps = installation(facts, goal)?;
+        let (mut steps, version) = installation(facts, goal)?;
+        versions.get_or_insert_with(|| Versions::created_by(version)).check(version)?;
         steps.extend(access.into_iter().chain([Step::Start]));
         let address = address(facts, goal.nodes)?;
         joined += 1;
@@ -223,7 +226,8 @@ fn member<'a>(facts: &Facts, nodes: &'a [Node]) -> Checked<Option<&'a Node>> {
     }
 }
 
-fn installation(facts: &Facts, goal: &Goal<'_>) -> Checked<Vec<Step>> {
+/// Returns the steps that prepare a host, and the version that it then has.
+fn installation(facts: &Facts, goal: &Goal<'_>) -> Checked<(Vec<Step>, ShoalVersion)> {
     let Facts { machine, glibc, .. } = facts;
     if !matches!(machine.as_str(), "x86_64" | "aarch64") {
         return Err(format!("invalid architecture {machine:?}: expected x86_64 or aarch64"));
@@ -257,15 +261,24 @@ fn installation(facts: &Facts, goal: &Goal<'_>) -> Checked<Vec<Step>> {
         version = &package.version;
         steps.extend((package.version != facts.installed).then(|| Step::Install(package.clone())));
     }
+
+    let version = minor(version)?;
+    if version < ShoalVersion::PREVIOUS {
+        return Err(format!(
+            "the host would get {version}, which this CLI cannot set up: specify {} or later with --package",
+            ShoalVersion::PREVIOUS
+        ));
+    }
+
     steps.extend(
         (!facts.firewall.is_empty())
             .then(|| Step::OpenFirewall(facts.firewall.clone(), facts.address.clone())),
     );
     // The scripts that manage a Swarm still need the engine.
-    if !(goal.keep_docker_socket || facts.is_in_swarm || is_older(version, DOCKER_SOCKET_MIN)) {
+    if !(goal.keep_docker_socket || facts.is_in_swarm) {
         steps.push(Step::ServeDockerSocket);
     }
-    Ok(steps)
+    Ok((steps, version))
 }
 
 /// Returns the address that a new node advertises.
@@ -336,10 +349,11 @@ pub(super) struct Upgrade {
     pub(super) steps: Vec<Step>,
 }
 
-/// Plans `cluster upgrade`, with one result for each host.
+/// Plans `cluster upgrade`, with one result for each host. `minimum` is the cluster's minimum version.
 pub(super) fn upgrade(
     hosts: &[Checked<Facts>],
     nodes: &[Node],
+    minimum: ShoalVersion,
     packages: &[Package],
 ) -> Vec<Checked<Upgrade>> {
     let plan = |(index, facts): (usize, &Checked<Facts>)| -> Checked<Upgrade> {
@@ -347,6 +361,8 @@ pub(super) fn upgrade(
         let node = member(facts, nodes)?.ok_or("it is not a node of this cluster: check the address")?;
         check_unique(facts, &hosts[..index])?;
         let package = package(facts, packages)?;
+        Versions { minimum, running: minor(&facts.running)? }.check(minor(&package.version)?)?;
+
         let mut steps = Vec::new();
         steps.extend((facts.installed != package.version).then(|| Step::Install(package.clone())));
         steps.extend((!steps.is_empty() || facts.running != package.version).then_some(Step::Start));
@@ -355,15 +371,10 @@ pub(super) fn upgrade(
     hosts.iter().enumerate().map(plan).collect()
 }
 
-/// Returns the minimum version that finalizes these upgrades, unless the cluster's `labels` have it.
-pub(super) fn final_version(upgrades: &[Upgrade], labels: &Map) -> Option<ShoalVersion> {
-    let version = |upgrade: &Upgrade| {
-        let mut numbers = upgrade.version.split('.').map(|number| number.parse::<u8>().ok());
-        Some(ShoalVersion::new(numbers.next()??, numbers.next()??))
-    };
-
-    let oldest = upgrades.iter().map(version).min()??;
-    (oldest > MIN_VERSION.stored(labels).unwrap_or(ShoalVersion::BASE)).then_some(oldest)
+/// Returns the minimum version that finalizes these upgrades, unless the cluster already has it.
+pub(super) fn final_version(upgrades: &[Upgrade], minimum: ShoalVersion) -> Option<ShoalVersion> {
+    let oldest = upgrades.iter().map(|upgrade| minor(&upgrade.version).ok()).min()??;
+    (oldest > minimum).then_some(oldest)
 }
 
 /// Returns the address at which a node's host accepts SSH connections.

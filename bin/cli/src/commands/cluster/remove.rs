@@ -115,7 +115,7 @@ fn is_another_node(facts: &Facts, id: &str) -> bool {
 }
 
 async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
-    // Nothing may keep a compromised node in the cluster, and older managers cannot list the data.
+    // Nothing may keep a compromised node in the cluster, not even a failure to list its data.
     match volumes::losses(client, &ids(leaving), &RemovalPlan::default()).await {
         Ok(losses) => report_losses(&losses),
         Err(error) => print_status!("warning: failed to list the data that is lost: {error}"),
@@ -159,8 +159,7 @@ pub(super) struct Removal<'a> {
     /// Whether tasks or data move. Otherwise only the entries of dead nodes are deleted.
     affects_services: bool,
     is_forced: bool,
-    /// `None` if the managers are too old to list the data.
-    data: Option<RemovalPlan>,
+    data: RemovalPlan,
     pub(super) lines: Vec<String>,
 }
 
@@ -185,10 +184,10 @@ impl<'a> Removal<'a> {
         let logins = if is_forced || args.keep_installed { Vec::new() } else { log_in(leaving).await? };
         warn_of_stranded(client, leaving).await?;
 
-        let mut lines: Vec<String> = data.iter().flat_map(|it| &it.lines).cloned().collect();
+        let mut lines = data.lines.clone();
         let affects_services = leaving.iter().any(is_ready) || !lines.is_empty();
         let has_login = |node: &Node| logins.iter().any(|(it, _)| it.id() == node.id());
-        lines.extend(data.iter().flat_map(|it| &it.losses).map(|loss| format!("lose {loss}")));
+        lines.extend(data.losses.iter().map(|loss| format!("lose {loss}")));
         lines.extend(leaving.iter().map(|node| describe(node, has_login(node))));
         lines.extend(args.rotate_keys.then(|| "rotate the backup key and the root CA".to_owned()));
 
@@ -196,9 +195,7 @@ impl<'a> Removal<'a> {
     }
 
     pub(super) async fn execute(&self, client: &Client) -> Outcome {
-        if let Some(data) = &self.data {
-            Box::pin(self.vacate(client, data)).await.map_err(resumable)?;
-        }
+        Box::pin(self.vacate(client, &self.data)).await.map_err(resumable)?;
         for (node, session) in &self.logins {
             save_uninstaller(node, session).await.map_err(resumable)?;
         }
@@ -253,7 +250,7 @@ impl<'a> Removal<'a> {
                     maintenance::await_evacuation(client, node, EVACUATION_TIMEOUT).await?;
                 }
                 Err(error) if error.is_temporary() => return Err(error),
-                // A cluster with older nodes has no windows.
+                // The drain also works without a window.
                 Err(error) => {
                     check_no_maintenance(client, self.leaving).await?;
                     print_status!("warning: tasks stop before their replacements start: {error}");
@@ -281,15 +278,9 @@ impl<'a> Removal<'a> {
     }
 }
 
-/// Returns `None` for dead nodes of older managers, whose removal touches no data.
-async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<Option<RemovalPlan>> {
-    let only_forgets = mode == Mode::Remove && leaving.iter().all(is_down);
+async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<RemovalPlan> {
     let data = match volumes::plan_removal(client, &ids(leaving), mode != Mode::Remove).await {
         Ok(data) => data,
-        Err(CliError::Client(error)) if error.is_not_found() && only_forgets => {
-            print_status!("warning: managers before 0.4 cannot list a node's data, so none is recovered");
-            return Ok(None);
-        }
         Err(error) if error.is_temporary() => return Err(refused(error.failed_to("check the data"))),
         Err(error) => {
             return Err(refused(format!(
@@ -299,7 +290,7 @@ async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<Opt
     };
 
     if data.losses.is_empty() || mode == Mode::ReplaceByForce {
-        return Ok(Some(data));
+        return Ok(data);
     }
 
     let remedy = if leaving.iter().all(is_down) {
@@ -545,11 +536,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn older_managers_remove_only_a_dead_node_unchecked() {
-        run("node rm w", |path, _| respond(path, "down")).await.0.unwrap();
+    async fn removal_is_refused_if_the_data_cannot_be_listed() {
+        let (down, _) = run("node rm --yes w", |path, _| respond(path, "down")).await;
+        let (ready, _) = run("node rm --yes w", |path, _| respond(path, "ready")).await;
 
-        let (outcome, _) = run("node rm --yes w", |path, _| respond(path, "ready")).await;
-        assert!(outcome.unwrap_err().to_string().contains("failed to check the data"));
+        for outcome in [down, ready] {
+            assert!(outcome.unwrap_err().to_string().contains("failed to check the data"));
+        }
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@ use super::membership::{self, WAS_MANAGER_LABEL, is_down};
 use super::remove::{self, Mode, Removal, interruptible, name, refused};
 use super::session::{Session, accept, inspect, resumable};
 use super::source::Source;
+use super::versions::Versions;
 use super::{join, plan};
 use crate::args::{NodeReplace, Role};
 use crate::client::Client;
@@ -48,7 +49,8 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
 
     // A reinstalled host can have the name and the address of the dead node.
     let others: Vec<Node> = nodes.iter().filter(|it| it.id() != old.id() || !is_down(old)).cloned().collect();
-    let goal = join::goal(&args.options, &source, &others, usize::from(adds_manager));
+    let versions = Versions::fetch(client).await?;
+    let goal = join::goal(&args.options, &source, &others, Some(versions), usize::from(adds_manager));
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
     let mode = if args.force { Mode::ReplaceByForce } else { Mode::Replace };
     let removal = Box::pin(Removal::plan(client, leaving, mode, args.removal)).await?;

@@ -9,6 +9,7 @@ use super::facts::Facts;
 use super::plan::{self, Checked, Goal, Package, Step};
 use super::session::quote;
 use super::source::Source;
+use super::versions;
 use crate::args::InstallArgs;
 use crate::objects::fixture;
 use crate::process;
@@ -47,6 +48,7 @@ fn create(hosts: &[Checked<Facts>], nodes: &[Node], new_managers: usize) -> Vec<
     let packages = Package::list(SUMS);
     let goal = Goal {
         nodes,
+        versions: None,
         packages: &packages,
         new_managers,
         may_extend: false,
@@ -89,9 +91,10 @@ fn only_a_changed_host_key_has_to_be_removed() {
 }
 
 #[test]
-fn docker_socket_is_served_except_in_a_swarm_or_by_an_old_version() {
+fn docker_socket_is_served_except_in_a_swarm() {
     let goal = Goal {
         nodes: &[],
+        versions: None,
         packages: &[],
         new_managers: 1,
         may_extend: false,
@@ -106,7 +109,6 @@ fn docker_socket_is_served_except_in_a_swarm_or_by_an_old_version() {
 
     assert!(is_served("installed=0.4.0-dev"));
     assert!(!is_served("installed=0.4.0\nswarm=active"));
-    assert!(!is_served("installed=0.3.0"));
 }
 
 #[test]
@@ -124,6 +126,8 @@ fn unsuitable_host_is_reported_with_a_remedy() {
         ("address=10.0.0.1", "also has the address"),
         ("address=127.0.0.1", "found no IPv4 address"),
         ("installed=0.10.0", "newer than 0.4.0"),
+        ("format=\ninstalled=0.3.0", "specify version 0.4 or later"),
+        ("format=\ninstalled=0.6.0", "do not run together"),
         ("identity=yes", "no daemon responds"),
         (r#"info={"Swarm": {"LocalNodeState": "locked"}}"#, "shoal doctor"),
         (r#"info={"Swarm": {"LocalNodeState": "active", "NodeID": "x"}}"#, "another cluster"),
@@ -179,9 +183,22 @@ fn upgrade_skips_current_nodes_and_ranks_the_leader_last() {
         member(4, "0.3.0", "0.3.0"),
         host(5, ""),
     ];
-    let plans = plan::upgrade(&hosts, &nodes, &Package::list(SUMS));
+    let plans = plan::upgrade(&hosts, &nodes, ShoalVersion::BASE, &Package::list(SUMS));
     let plans: Vec<_> = plans.into_iter().map(|it| it.ok().map(|it| (it.rank, it.steps.len()))).collect();
     assert_eq!(plans, [Some((2, 2)), Some((1, 1)), Some((0, 0)), None, None, None]);
+}
+
+#[test]
+fn upgrade_of_a_cluster_that_is_not_finalized_is_rejected() {
+    let packages = Package::list("11  shoal_0.5.0_amd64.deb");
+    let plan = |running, minimum| {
+        let hosts = [member(1, running, running)];
+        plan::upgrade(&hosts, &[node(1, "manager")], ShoalVersion::new(0, minimum), &packages).remove(0)
+    };
+
+    assert!(plan("0.4.0", 3).unwrap_err().contains("`shoal cluster update --min-version 0.4`"));
+    assert!(plan("0.3.0", 3).unwrap_err().contains("starting with version 0.4"));
+    assert_eq!(plan("0.4.0", 4).unwrap().steps.len(), 2);
 }
 
 #[test]
@@ -230,7 +247,7 @@ fn upgrade_is_finalized_to_its_oldest_version_unless_the_cluster_has_it() {
             |version: &&str| plan::Upgrade { rank: 0, version: (*version).to_owned(), steps: Vec::new() };
         let upgrades: Vec<_> = versions.iter().map(upgrade).collect();
         let labels = minimum.iter().map(|text| ("shoal.release".to_owned(), (*text).to_owned())).collect();
-        plan::final_version(&upgrades, &labels).map(ShoalVersion::numbers)
+        plan::final_version(&upgrades, versions::minimum(&labels)).map(ShoalVersion::numbers)
     };
 
     assert_eq!(finalized(&["0.4.0-dev"], None).as_deref(), Some("0.4"));

@@ -1,12 +1,14 @@
 //! The `shoal cluster upgrade` command.
 
 use shoal_api_types::Swarm;
+use shoal_model::version::ShoalVersion;
 
 use super::image;
 use super::plan::{self, Checked, Step, Upgrade};
 use super::rolling::Rolling;
 use super::session::{Session, WAIT_TIMEOUT, accept, inspect, resumable};
 use super::source::{PackageFiles, Source};
+use super::versions;
 use crate::args::ClusterUpgrade;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
@@ -25,7 +27,9 @@ pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
         args.hosts.clone()
     };
     let (sessions, facts) = inspect(&hosts, "").await;
-    let plans = accept(&sessions, plan::upgrade(&facts, &nodes, &source.packages))?;
+    let cluster: Swarm = client.get_as("/swarm").await?;
+    let minimum = versions::minimum(cluster.spec.labels());
+    let plans = accept(&sessions, plan::upgrade(&facts, &nodes, minimum, &source.packages))?;
     let steps: Vec<&Step> = plans.iter().flat_map(|plan| &plan.steps).collect();
     let files = source.load(&steps).await?;
 
@@ -57,22 +61,20 @@ pub(crate) async fn run(client: &Client, args: &ClusterUpgrade) -> Outcome {
     {
         // The sources come last, so that none is newer than a manager.
         Box::pin(image::upgrade(client, &source, &nodes, &plan.version)).await.map_err(resumable)?;
-        suggest_finalizing(client, &plans).await?;
+        suggest_finalizing(&plans, minimum);
     }
     Ok(())
 }
 
 /// Shows how to finalize the upgrade. That cannot be undone, so it stays the operator's decision.
-async fn suggest_finalizing(client: &Client, plans: &[Upgrade]) -> Outcome {
-    let cluster: Swarm = client.get_as("/swarm").await?;
-    let Some(version) = plan::final_version(plans, cluster.spec.labels()) else { return Ok(()) };
+fn suggest_finalizing(plans: &[Upgrade], minimum: ShoalVersion) {
+    let Some(version) = plan::final_version(plans, minimum) else { return };
 
     print_status!(
         "The cluster stores the new details of {version} only after the upgrade is finalized. When you no \
          longer need to downgrade, run: shoal cluster update --min-version {}",
         version.numbers()
     );
-    Ok(())
 }
 
 async fn upgrade_node(

@@ -5,11 +5,9 @@ mod history;
 mod releases;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde_json::Value;
-use shoal_api_types::Service;
-use shoal_api_types::v1::StackSummary;
 use shoal_api_types::v1::operations::ListStacks;
 use shoal_stack::objects::{Object, list_in_stack, remove_releases};
 
@@ -18,10 +16,9 @@ use crate::client::Client;
 use crate::clock;
 use crate::commands::volume_removal::Removal;
 use crate::commands::{logs, service};
-use crate::compose::{self, LoadedProject, STACK_LABEL, Sources};
+use crate::compose::{self, LoadedProject, Sources};
 use crate::error::{CliError, Outcome};
 use crate::names::empty_stack;
-use crate::objects::get_list;
 use crate::objects::volumes;
 use crate::output::{self, Format};
 use crate::progress::{Goal, watch_all};
@@ -101,10 +98,7 @@ fn known<T>(stack: &str, found: Vec<T>) -> Outcome<Vec<T>> {
 }
 
 async fn ls(client: &Client, list: ListArgs) -> Outcome {
-    let stacks = match client.call(ListStacks {}).await {
-        Err(CliError::Client(error)) if error.is_not_found() => stacks_by_label(client).await?,
-        stacks => stacks?,
-    };
+    let stacks = client.call(ListStacks {}).await?;
     if list.quiet {
         stacks.iter().for_each(|stack| output::print(&stack.name));
     } else if list.format == Format::Json {
@@ -113,20 +107,6 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
         output::print(&table::render(&stacks, clock::now()));
     }
     Ok(())
-}
-
-/// Lists the stacks of a node that has no releases, such as one of version 0.3.
-async fn stacks_by_label(client: &Client) -> Outcome<Vec<StackSummary>> {
-    let mut counts: BTreeMap<String, u64> = BTreeMap::new();
-    for service in get_list::<Service>(client, "/services").await? {
-        if let Some(stack) = service.spec().labels().get(STACK_LABEL) {
-            *counts.entry(stack.clone()).or_default() += 1;
-        }
-    }
-    Ok(counts
-        .into_iter()
-        .map(|(name, services)| StackSummary { name, services, ..StackSummary::default() })
-        .collect())
 }
 
 /// Removes all objects of the stacks.

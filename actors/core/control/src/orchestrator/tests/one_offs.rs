@@ -202,13 +202,13 @@ fn job_does_not_pin_replicas_that_have_their_own_data() {
 }
 
 #[test]
-fn job_is_readable_by_old_workers_until_the_upgrade_is_finalized() {
+fn job_has_its_own_name_at_any_minimum_version() {
     let world = World::scheduled(1);
     let job = Box::new(derive(S, &parent(1, spec("a")), Purpose::PreStart, &Overrides::default()));
     let facts = Facts { now: world.now, is_fresh: true, image: ImageFact::Skipped };
 
     let writes = admit(&world.state, None, ServiceRequest::OneOff { job }, &facts).unwrap().writes;
-    assert!(matches!(&writes[..], [Write::ServiceCreate(job)] if job.spec.task.job_name.is_none()));
+    assert!(matches!(&writes[..], [Write::ServiceCreate(job)] if job.spec.task.job_name.is_some()));
 }
 
 #[test]

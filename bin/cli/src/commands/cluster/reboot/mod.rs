@@ -12,9 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use shoal_api_types::v1::{Evacuation, VolumeMove};
 use shoal_api_types::{Node, Swarm};
-use shoal_model::labels::MIN_VERSION;
 use shoal_model::units::format_duration;
-use shoal_model::version::ShoalVersion;
 use tokio::time::timeout;
 
 use self::plan::{Reboot, has_window};
@@ -32,8 +30,6 @@ use crate::output::{self, counted, sanitize};
 
 /// Time by which a maintenance window outlasts the timeout of the step in progress.
 const WINDOW_MARGIN: Duration = Duration::from_secs(30);
-/// The first version that has maintenance windows.
-const WINDOW_VERSION: ShoalVersion = ShoalVersion::new(0, 4);
 
 pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
     client.follow_managers();
@@ -62,7 +58,7 @@ pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
     let (sessions, plans) = run.check_hosts(&selected).await?;
 
     let mut hosts: Vec<(&Session, &Reboot<'_>)> = sessions.iter().zip(&plans).collect();
-    run.print_plan(&cluster, &hosts).await?;
+    run.print_plan(&hosts).await?;
     run.rolling.record_degraded(args.allow_degraded).await?;
     run.record_members(&selected).await?;
     if !args.yes {
@@ -150,7 +146,7 @@ impl Run<'_> {
         Ok((sessions, plans))
     }
 
-    async fn print_plan(&self, cluster: &Swarm, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
+    async fn print_plan(&self, hosts: &[(&Session, &Reboot<'_>)]) -> Outcome {
         let steps = if self.args.run.is_some() { "run the command, reboot" } else { "reboot" };
 
         let mut has_switchovers = false;
@@ -177,10 +173,6 @@ impl Run<'_> {
         }
         print_status!("  Finally, spread the replicas of stateless services.");
         print_status!("Tasks and volumes that move to a later host move again when it reboots.");
-
-        if MIN_VERSION.stored(cluster.spec.labels()).is_none_or(|version| version < WINDOW_VERSION) {
-            print_status!("Afterwards, the cluster needs Shoal {} or later.", WINDOW_VERSION.numbers());
-        }
         Ok(())
     }
 
