@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::RngCore;
-use shoal_control::releases::decide;
+use shoal_control::releases::{LabelCache, decide_with};
 use shoal_model::Timestamp;
 use shoal_state::plan::Plan;
 use shoal_state::store::{Event, State};
@@ -23,6 +23,7 @@ pub(crate) struct TrafficSource {
 pub(crate) struct ReleaseReconciler {
     since: Timestamp,
     traffic: Option<TrafficSource>,
+    labels: LabelCache,
 }
 
 impl Reconciler for ReleaseReconciler {
@@ -30,18 +31,16 @@ impl Reconciler for ReleaseReconciler {
     type Inputs = Option<TrafficSource>;
 
     fn from_state(_: &State, since: Timestamp, traffic: &Self::Inputs) -> Self {
-        Self { since, traffic: traffic.clone() }
+        Self { since, traffic: traffic.clone(), labels: LabelCache::default() }
     }
 
     fn observe(&mut self, _: &State, _: &Event) {}
 
     fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn RngCore) -> Plan {
         // Every commit causes a pass, and most need no copy of the metrics.
-        if state.releases().unfinished().next().is_none() {
-            return Plan::default();
-        }
+        let traffic = self.traffic.as_ref().filter(|_| state.releases().unfinished().next().is_some());
+        let cache = traffic.map(|it| it.node_metrics.cache((it.clock)()));
 
-        let cache = self.traffic.as_ref().map(|it| it.node_metrics.cache((it.clock)()));
-        decide(state, cache.as_ref(), self.since, now)
+        decide_with(&mut self.labels, state, cache.as_ref(), self.since, now)
     }
 }

@@ -56,7 +56,7 @@ pub fn admit_release(
     rng: &mut dyn RngCore,
 ) -> Result<AdmittedRelease, ReleaseError> {
     definition::check(state, release)?;
-    let order = order(state, &release.services).map_err(ReleaseError::cycle)?;
+    let order = order(state, release).map_err(ReleaseError::cycle)?;
 
     let mut trial = Trial::new(state, tenant, now);
     if release.prune {

@@ -10,13 +10,13 @@ use shoal_state::plan::Step;
 use shoal_state::store::{ApplyError, Write};
 
 use super::change::{Change, Definition, admitted, current_spec, replaces_tasks};
-use super::order::{Endpoints, Order, next_pre_start};
+use super::endpoints::{EndpointCache, Handovers};
+use super::order::{Order, next_pre_start};
 use super::pass::{Pass, job_id};
 use super::undo::has_data;
 use crate::admission::ServiceRequest;
-use crate::traffic;
 
-pub(super) fn advance(pass: &mut Pass<'_>) {
+pub(super) fn advance(pass: &mut Pass<'_>, endpoints: &mut EndpointCache) {
     let (state, release) = (pass.state, pass.release);
     if release.status.phase == ReleasePhase::Waiting {
         if let Some(failure) = lost_migration(pass) {
@@ -35,7 +35,7 @@ pub(super) fn advance(pass: &mut Pass<'_>) {
     let mut pending = definition.services.clone();
     pending.retain(|wanted| release.status.step(&wanted.spec.name, StepKind::Deploy).is_none());
     if !pending.is_empty() {
-        begin_ready(pass, &definition, &pending, &pruned);
+        begin_ready(pass, &definition, &pending, &pruned, endpoints);
     }
 
     let has_step = |phase| release.status.steps.iter().any(|step| step.phase == phase);
@@ -87,9 +87,10 @@ fn begin_ready<'a>(
     definition: &Definition<'a>,
     pending: &[&'a ReleaseService],
     pruned: &[&Service],
+    endpoints: &mut EndpointCache,
 ) {
-    let state = pass.state;
-    let order = Order::new(definition, pass.release);
+    let release = pass.release;
+    let order = Order::new(definition, release, Handovers::new(pass.state, release, endpoints));
 
     for wanted in pending {
         if !pass.may_write() || order.unmet_need(wanted).is_some() {
@@ -103,8 +104,8 @@ fn begin_ready<'a>(
             continue;
         }
 
-        let needed = Endpoints::of(state, &wanted.spec);
-        let mut obstacle = pruned.iter().find(|it| Endpoints::of(state, &it.spec).overlaps(&needed));
+        let mut obstacle =
+            pruned.iter().find(|it| endpoints.deployed(it).overlaps(&endpoints.wanted(release, wanted)));
         if obstacle.is_none()
             && let Err(error) = deploy(pass, definition, wanted)
         {
@@ -175,7 +176,7 @@ fn deploy(
     }
 
     let awaits_traffic = pass.cache.is_some()
-        && existing.is_some_and(|service| traffic::is_routed(state, service))
+        && existing.is_some_and(|service| !pass.routes.routes_to(state, service).is_empty())
         && replaces_tasks(state, wanted);
     pass.try_write(change, StepStatus { change: kind, awaits_traffic, ..step })
 }

@@ -1,15 +1,17 @@
 //! Carries out the releases of stacks.
 //!
-//! [`decide`] keeps nothing between calls. Each change to a service is committed together with the
-//! step that records it, so a new leader neither repeats nor misses one. The orchestrator replaces
-//! the tasks, as after any other update.
+//! [`decide`] needs nothing from earlier calls. Each change to a service is committed together with
+//! the step that records it, so a new leader neither repeats nor misses one. The orchestrator
+//! replaces the tasks, as after any other update.
 //!
 //! A pass over a release `watch`es the steps that run. It then begins the next ones (`forward`), or
 //! ends a release that has failed or was canceled (`undo`).
 
 mod change;
+mod endpoints;
 mod forward;
 mod order;
+mod outlook;
 mod pass;
 mod stall;
 #[cfg(test)]
@@ -28,25 +30,55 @@ use shoal_state::store::{State, Write};
 use self::change::Definition;
 pub(crate) use self::change::admitted;
 pub use self::change::{merged, replaces_tasks, service_request};
-use self::order::Order;
-pub use self::order::order;
+use self::endpoints::EndpointCache;
+pub(crate) use self::order::order;
+pub use self::outlook::Outlook;
 use self::pass::Pass;
 pub use self::pass::service_of;
 pub(crate) use self::undo::has_data;
 pub(crate) use self::watch::is_settled;
+use crate::traffic::RouteCache;
+
+/// What was parsed from the labels of services, which can have thousands. It affects no decision,
+/// but must follow the states of only one cluster.
+#[derive(Debug, Default)]
+pub struct LabelCache {
+    endpoints: EndpointCache,
+    routes: RouteCache,
+}
 
 /// Returns the next step of each stack that has an unfinished release. `since` is the start of the
 /// leader's term. Without `cache`, the traffic of new tasks is not checked.
 #[must_use]
 pub fn decide(state: &State, cache: Option<&MetricsCache>, since: Timestamp, now: Timestamp) -> Plan {
+    decide_with(&mut LabelCache::default(), state, cache, since, now)
+}
+
+/// Like [`decide`], for a caller that repeats it after every commit and keeps `labels`.
+#[must_use]
+pub fn decide_with(
+    labels: &mut LabelCache,
+    state: &State,
+    cache: Option<&MetricsCache>,
+    since: Timestamp,
+    now: Timestamp,
+) -> Plan {
     let mut plan = Plan::default();
+    if state.releases().unfinished().next().is_none() {
+        *labels = LabelCache::default();
+        return plan;
+    }
+
+    let LabelCache { endpoints, routes } = labels;
+    endpoints.refresh(state);
+    routes.refresh(state);
 
     for release in state.releases().unfinished() {
         if state.releases().active(&release.stack).is_some_and(|active| active.id != release.id) {
             continue;
         }
 
-        let mut pass = Pass::new(state, release, cache, since, now);
+        let mut pass = Pass::new(state, release, cache, routes, since, now);
         watch::running_steps(&mut pass);
 
         // The other modules read the stored status, so what was observed is committed first.
@@ -54,7 +86,7 @@ pub fn decide(state: &State, cache: Option<&MetricsCache>, since: Timestamp, now
             if release.status.failure.is_some() || release.status.canceled_by.is_some() {
                 undo::wind_down(&mut pass);
             } else {
-                forward::advance(&mut pass);
+                forward::advance(&mut pass, endpoints);
             }
         }
         plan.absorb(pass.finish());
@@ -117,7 +149,7 @@ pub(crate) fn target_state(state: &State, release: &Release, now: Timestamp) -> 
         target = target.assuming(removals.collect(), now);
     }
 
-    for position in order(state, &release.services).unwrap_or_default() {
+    for position in order(state, release).unwrap_or_default() {
         let (definition, wanted) = (Definition::of(&target, release), &release.services[position]);
         if !definition.skips(wanted)
             && let Ok(change) = definition.change(wanted, now)
@@ -126,26 +158,6 @@ pub(crate) fn target_state(state: &State, release: &Release, now: Timestamp) -> 
         }
     }
     target
-}
-
-/// Explains why a service of an active release is not deployed yet, or why its tasks do not run.
-#[must_use]
-pub fn waiting_reason(state: &State, release: &Release, wanted: &ReleaseService) -> Option<String> {
-    let (status, name) = (&release.status, &wanted.spec.name);
-    if !status.phase.is_active() {
-        return None;
-    }
-
-    if let Some(step) = status.steps.iter().find(|it| it.service == *name && !it.phase.is_finished()) {
-        let service = service_of(state, release, step)?;
-        return stall::obstacle(state, service).or_else(|| watch::traffic_wait(state, service, step));
-    }
-    if status.failure.is_some() || status.step(name, StepKind::Deploy).is_some() {
-        return None;
-    }
-
-    let order = Order::new(&Definition::of(state, release), release);
-    order.unmet_need(wanted).or_else(|| order.blocker(wanted)).map(|wait| wait.to_string())
 }
 
 /// Returns the keys of the services that were changed after the last successful release.

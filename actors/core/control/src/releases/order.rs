@@ -1,98 +1,73 @@
 //! Decides what each service of a release waits for.
 
-use std::borrow::Borrow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use shoal_faults::{Bug, is_injected};
-use shoal_model::ingress::{Declaration, Router, RouterIndex};
 use shoal_model::release::{Condition, Release, ReleaseService, StepKind, StepPhase};
-use shoal_model::{Protocol, ServiceSpec};
 use shoal_state::store::State;
 
 use super::change::Definition;
+use super::endpoints::{EndpointCache, Handovers};
 use crate::orchestrator::Convergence;
 
-/// Returns the positions of `services` in an order in which each follows its dependencies, and the
-/// services whose ports or routes it takes over.
+/// Returns the positions of the release's services in an order in which each follows its
+/// dependencies, and the services whose ports or routes it takes over.
 ///
 /// # Errors
 /// Returns the keys of the services that wait for each other.
-pub fn order(state: &State, services: &[impl Borrow<ReleaseService>]) -> Result<Vec<usize>, Vec<String>> {
-    let services: Vec<&ReleaseService> = services.iter().map(Borrow::borrow).collect();
-    let handovers = Handovers::new(state, &services);
-    let waits: Vec<BTreeSet<&str>> = services.iter().map(|it| handovers.predecessors(it)).collect();
-    let waits_for = |one: usize, other: usize| waits[one].contains(services[other].key.as_str());
+pub(crate) fn order(state: &State, release: &Release) -> Result<Vec<usize>, Vec<String>> {
+    sequence(release, &Handovers::new(state, release, &mut EndpointCache::new(state)))
+}
 
-    let mut left: Vec<usize> = (0..services.len()).collect();
-    let mut keys: BTreeSet<&str> = services.iter().map(|it| it.key.as_str()).collect();
-    let mut ordered = Vec::new();
-    while let Some(at) = left.iter().position(|one| waits[*one].is_disjoint(&keys)) {
-        keys.remove(services[left[at]].key.as_str());
-        ordered.push(left.remove(at));
+/// Like [`order`], with known handovers.
+pub(super) fn sequence<'a>(
+    release: &'a Release,
+    handovers: &Handovers<'a>,
+) -> Result<Vec<usize>, Vec<String>> {
+    let services = &release.services;
+    let positions: BTreeMap<&str, usize> = services.iter().map(|it| it.key.as_str()).zip(0..).collect();
+
+    let mut edges = Vec::new();
+    for (position, wanted) in services.iter().enumerate() {
+        let earlier = handovers.predecessors(wanted).filter_map(|key| positions.get(key));
+        edges.extend(earlier.map(|earlier| (*earlier, position)));
+    }
+
+    let ordered = sort_topologically(services.len(), edges.iter().copied());
+    if ordered.len() == services.len() {
+        return Ok(ordered);
     }
 
     // Services that only wait for a cycle are not a part of it.
-    while let Some(at) = left.iter().position(|one| !left.iter().any(|other| waits_for(*other, *one))) {
-        left.remove(at);
+    let waiting = sort_topologically(services.len(), edges.iter().map(|(from, to)| (*to, *from)));
+    let acyclic: BTreeSet<usize> = ordered.into_iter().chain(waiting).collect();
+    let cyclic = services.iter().enumerate().filter(|(position, _)| !acyclic.contains(position));
+    Err(cyclic.map(|(_, it)| it.key.clone()).collect())
+}
+
+/// Sorts the numbers below `count` so that each edge points forward, and otherwise prefers lower
+/// numbers. Omits those that a cycle precedes or contains.
+fn sort_topologically(count: usize, edges: impl Iterator<Item = (usize, usize)>) -> Vec<usize> {
+    let mut successors = vec![Vec::new(); count];
+    let mut awaited = vec![0usize; count];
+    for (from, to) in edges {
+        successors[from].push(to);
+        awaited[to] += 1;
     }
 
-    if left.is_empty() { Ok(ordered) } else { Err(left.iter().map(|at| services[*at].key.clone()).collect()) }
-}
-
-/// Published ports and routes, which only one service can have at a time.
-pub(super) struct Endpoints {
-    ports: BTreeSet<(Protocol, u16)>,
-    routers: Vec<Router>,
-}
-
-impl Endpoints {
-    pub(super) fn of(state: &State, spec: &ServiceSpec) -> Self {
-        let ports = spec.endpoint.ports.iter().filter(|port| port.published_port != 0);
-        Self {
-            ports: ports.map(|port| (port.protocol, port.published_port)).collect(),
-            routers: Declaration::of(&spec.labels, state.ingress().traefik()).routers,
+    let mut ready: BTreeSet<usize> = (0..count).filter(|it| awaited[*it] == 0).collect();
+    let mut sorted = Vec::new();
+    while let Some(next) = ready.pop_first() {
+        sorted.push(next);
+        for &successor in &successors[next] {
+            awaited[successor] -= 1;
+            if awaited[successor] == 0 {
+                ready.insert(successor);
+            }
         }
     }
-
-    pub(super) fn overlaps(&self, other: &Self) -> bool {
-        let own = RouterIndex::new(&self.routers);
-        !self.ports.is_disjoint(&other.ports)
-            || other.routers.iter().any(|router| own.conflict_with(router).is_some())
-    }
-
-    /// Returns those that `other` lacks, if there are any.
-    fn without(mut self, other: &Self) -> Option<Self> {
-        self.ports.retain(|port| !other.ports.contains(port));
-        let others = RouterIndex::new(&other.routers);
-        self.routers.retain(|router| others.conflict_with(router).is_none());
-        (!self.ports.is_empty() || !self.routers.is_empty()).then_some(self)
-    }
-}
-
-/// The ports and routes that services still have, and lose in the release.
-struct Handovers<'a> {
-    state: &'a State,
-    by_key: Vec<(&'a str, Endpoints)>,
-}
-
-impl<'a> Handovers<'a> {
-    fn new(state: &'a State, services: &[&'a ReleaseService]) -> Self {
-        let freed = services.iter().copied().filter_map(|wanted| {
-            let old = Endpoints::of(state, &state.service_named(&wanted.spec.name)?.spec);
-            Some((wanted.key.as_str(), old.without(&Endpoints::of(state, &wanted.spec))?))
-        });
-        Self { state, by_key: freed.collect() }
-    }
-
-    fn owners(&self, wanted: &ReleaseService) -> Vec<&'a str> {
-        let needed = Endpoints::of(self.state, &wanted.spec);
-        self.by_key.iter().filter(|(_, freed)| freed.overlaps(&needed)).map(|(key, _)| *key).collect()
-    }
-
-    fn predecessors(&self, wanted: &'a ReleaseService) -> BTreeSet<&'a str> {
-        wanted.needs.keys().map(String::as_str).chain(self.owners(wanted)).collect()
-    }
+    sorted
 }
 
 /// Why a service is not deployed yet. Each variant has the key of the service that it waits for.
@@ -143,9 +118,7 @@ pub(super) struct Order<'a> {
 }
 
 impl<'a> Order<'a> {
-    pub(super) fn new(definition: &Definition<'a>, release: &'a Release) -> Self {
-        let handovers = Handovers::new(definition.state, &definition.services);
-
+    pub(super) fn new(definition: &Definition<'a>, release: &'a Release, handovers: Handovers<'a>) -> Self {
         let mut migration = None;
         let mut open: Vec<&str> = Vec::new();
         for wanted in definition.services.iter().copied() {
@@ -187,9 +160,7 @@ impl<'a> Order<'a> {
             let owner = self.release.service(key);
             owner.is_some_and(|it| self.release.status.step(&it.spec.name, StepKind::Deploy).is_some())
         };
-        migration.or_else(|| {
-            self.handovers.owners(wanted).into_iter().find(|key| !has_begun(key)).map(Wait::Handover)
-        })
+        migration.or_else(|| self.handovers.owners(wanted).find(|key| !has_begun(key)).map(Wait::Handover))
     }
 
     /// Returns a migration that has to succeed before `wanted` replaces running code.

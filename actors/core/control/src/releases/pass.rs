@@ -11,6 +11,8 @@ use shoal_state::plan::{Plan, Step};
 use shoal_state::releases::{Progress, ReleaseWrite};
 use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 
+use crate::traffic::RouteCache;
+
 /// Maximum number of services that one pass writes. The next pass follows at once.
 const CHANGES_MAX: usize = 8;
 
@@ -35,6 +37,7 @@ pub(super) struct Pass<'a> {
     pub(super) state: &'a State,
     pub(super) release: &'a Release,
     pub(super) cache: Option<&'a MetricsCache>,
+    pub(super) routes: &'a RouteCache,
     /// The start of the leader's term.
     pub(super) since: Timestamp,
     pub(super) now: Timestamp,
@@ -48,11 +51,22 @@ impl<'a> Pass<'a> {
         state: &'a State,
         release: &'a Release,
         cache: Option<&'a MetricsCache>,
+        routes: &'a RouteCache,
         since: Timestamp,
         now: Timestamp,
     ) -> Self {
         let progress = Progress::of(release);
-        Self { state, release, cache, since, now, progress, changes: Vec::new(), plan: Plan::default() }
+        Self {
+            state,
+            release,
+            cache,
+            routes,
+            since,
+            now,
+            progress,
+            changes: Vec::new(),
+            plan: Plan::default(),
+        }
     }
 
     pub(super) fn service(&self, step: &StepStatus) -> Option<&'a Service> {

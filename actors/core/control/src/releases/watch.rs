@@ -11,7 +11,7 @@ use super::pass::Pass;
 use super::stall::{crash_loop, timed_out};
 use crate::orchestrator::{Convergence, JobOutcome, job_outcome};
 use crate::task_text::task_failure;
-use crate::traffic::{Verdict, describe_check, is_routed, verdict};
+use crate::traffic::{RouteCache, Verdict, describe_check, verdict};
 
 /// Time between passes over a release that waits for metrics, which cause no events.
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(250);
@@ -178,10 +178,14 @@ fn observe_rollout(
 
 /// Returns whether the service has passed the check of its routes.
 fn check_traffic(pass: &mut Pass<'_>, service: &Service, step: &StepStatus) -> Result<bool, Failure> {
-    let Some(cache) = pass.cache.filter(|_| is_routed(pass.state, service)) else { return Ok(true) };
+    let Some(cache) = pass.cache else { return Ok(true) };
+    let routes = pass.routes.routes_to(pass.state, service);
+    if routes.is_empty() {
+        return Ok(true);
+    }
     pass.wake(pass.now.plus(TRAFFIC_INTERVAL));
 
-    match verdict(pass.state, cache, service, step.started_at, pass.now) {
+    match verdict(pass.state, cache, &routes, step.started_at, pass.now) {
         Verdict::Passed => Ok(true),
         Verdict::Pending => Ok(false),
         Verdict::Failed(fault) => {
@@ -191,13 +195,18 @@ fn check_traffic(pass: &mut Pass<'_>, service: &Service, step: &StepStatus) -> R
 }
 
 /// Describes the check of the routes, if the step may be waiting for it.
-pub(super) fn traffic_wait(state: &State, service: &Service, step: &StepStatus) -> Option<String> {
+pub(super) fn traffic_wait(
+    state: &State,
+    routes: &RouteCache,
+    service: &Service,
+    step: &StepStatus,
+) -> Option<String> {
     let tasks = Convergence::of(state, service);
     let is_checked = step.phase == StepPhase::Running
         && !tasks.running.is_empty()
         && (step.awaits_traffic || tasks.is_reached());
 
-    describe_check(state, service).filter(|_| is_checked)
+    is_checked.then(|| describe_check(service, &routes.routes_to(state, service)))?
 }
 
 /// Returns whether the new and the restarted tasks have run for the monitor period.

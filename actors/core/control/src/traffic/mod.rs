@@ -8,6 +8,7 @@ mod comparison;
 mod evidence;
 mod fault;
 mod health;
+mod route_cache;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ mod verdict;
 pub use self::comparison::Verdict;
 pub use self::fault::TrafficFault;
 pub use self::health::{RouteHealth, page_fault, route_health};
+pub(crate) use self::route_cache::RouteCache;
 pub(crate) use self::rules::ErrorLimit;
 pub(crate) use self::verdict::describe_check;
-pub use self::verdict::{is_routed, verdict};
+pub use self::verdict::verdict;

@@ -137,7 +137,8 @@ impl Site {
 
     fn verdict(&self) -> Verdict {
         let state = &self.cluster.state;
-        verdict(state, &self.cache, state.service(WEB).unwrap(), self.released_at, self.cluster.now)
+        let routes = RouteCache::default().routes_to(state, state.service(WEB).unwrap());
+        verdict(state, &self.cache, &routes, self.released_at, self.cluster.now)
     }
 
     fn has_failed(&self) -> bool {

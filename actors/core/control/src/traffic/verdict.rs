@@ -6,8 +6,8 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{Responses, RouteResponses};
 use shoal_model::units::format_duration;
-use shoal_model::{Node, ObjectId, Role, Service, Task, Timestamp};
-use shoal_state::ingress::{self, HttpRoute, Upstream};
+use shoal_model::{Node, Role, Service, Task, Timestamp};
+use shoal_state::ingress::{HttpRoute, Upstream};
 use shoal_state::store::State;
 
 use super::comparison::{Sample, Trust, Verdict, compare};
@@ -23,30 +23,13 @@ const WRONG_PORT_GRACE: Duration = Duration::from_secs(45);
 /// Maximum time for which errors delay the verdict.
 const OBSERVATION_MAX: Duration = Duration::from_secs(60);
 
-/// Returns whether the ingress sends the requests of one of the service's routes to its tasks.
-#[must_use]
-pub fn is_routed(state: &State, service: &Service) -> bool {
-    !routes_to(state, service).is_empty()
-}
-
-fn routes_to(state: &State, service: &Service) -> Vec<HttpRoute> {
-    if state.ingress().enabled().is_none() || service.spec.mode.is_job() {
-        return Vec::new();
-    }
-
-    let owner = state.tenants().owner(ObjectId::Service(service.id));
-    let mut routes = ingress::routes_of(state, owner, service);
-    routes.retain(|route| route.target() == Some(service.id));
-    routes
-}
-
 /// Describes the check of a service's routes, for the progress of a release.
-pub(crate) fn describe_check(state: &State, service: &Service) -> Option<String> {
+pub(crate) fn describe_check(service: &Service, routes: &[HttpRoute]) -> Option<String> {
     let port = |route: &HttpRoute| {
         let Upstream::Service(_, backend) = &route.action.as_ref().ok()?.upstream else { return None };
         Some(backend.port)
     };
-    let ports = BTreeSet::from_iter(routes_to(state, service).iter().filter_map(port));
+    let ports = BTreeSet::from_iter(routes.iter().filter_map(port));
 
     let list = Vec::from_iter(ports.iter().map(|port| format!("port {port}"))).join(", ");
     let limit = format_duration(time_to_listen(service, START_GRACE));
@@ -54,13 +37,13 @@ pub(crate) fn describe_check(state: &State, service: &Service) -> Option<String>
         .then(|| format!("checking that the tasks listen on {list} within {limit} and serve requests"))
 }
 
-/// Judges a service that a release has written at `since`. It passes if it has no routes, or if no
-/// node reports on routes.
+/// Judges the routes to a service that a release has written at `since`. It passes if there are none,
+/// or if no node reports on routes.
 #[must_use]
 pub fn verdict(
     state: &State,
     cache: &MetricsCache,
-    service: &Service,
+    routes: &[HttpRoute],
     since: Timestamp,
     now: Timestamp,
 ) -> Verdict {
@@ -68,7 +51,7 @@ pub fn verdict(
         return Verdict::Passed;
     }
 
-    routes_to(state, service)
+    routes
         .iter()
         .filter_map(|route| Evidence::of(state, cache, route, now))
         .map(|evidence| RouteCheck { state, evidence, since, now }.verdict())

@@ -45,6 +45,13 @@ pub fn count_routes(labels: &Labels) -> usize {
     native + names.max(traefik::count_expressions(labels))
 }
 
+/// Returns the size of Traefik's labels, on which the time to resolve a service's routes depends.
+#[must_use]
+pub fn traefik_bytes(labels: &Labels) -> usize {
+    let own = labels.iter().filter(|(key, _)| strip_prefix(key, "traefik.").is_some());
+    own.map(|(key, value)| key.len() + value.len()).sum()
+}
+
 impl Declaration {
     /// Reads a service's labels. Those of Traefik count only if `traefik` selects the service.
     #[must_use]

@@ -30,7 +30,7 @@ mod traefik_router;
 mod traefik_tcp;
 mod work;
 
-pub use declaration::{Declaration, count_routes};
+pub use declaration::{Declaration, count_routes, traefik_bytes};
 pub use error::{InvalidRange, InvalidRegex, RuleError};
 pub use imported::{EntryPoint, Imported, LabelConstraint, default_rule};
 pub use middleware::{

@@ -19,7 +19,7 @@ pub use certificates::{
 pub(crate) use checks::declare_checked;
 pub use checks::{check_service, check_settings, warnings};
 pub use error::SecretError;
-pub use routes::{Action, DASHBOARD_ROUTE, HttpRoute, Upstream, routes, routes_of};
+pub use routes::{Action, DASHBOARD_ROUTE, HttpRoute, Upstream, routes, routes_of, routes_of_owner};
 use shoal_model::labels::{ROUTE, has_routes};
 use shoal_model::{PortMode, ServiceSpec};
 

@@ -206,6 +206,12 @@ pub fn routes_of(state: &State, owner: Option<&Tenant>, service: &Service) -> Ve
     Scope::new(state, owner, services).routes(|id| id == service.id)
 }
 
+/// Returns [`routes_of`] each stored service of `owner`, and reads their labels only once.
+#[must_use]
+pub fn routes_of_owner(state: &State, owner: Option<&Tenant>) -> Vec<HttpRoute> {
+    Scope::new(state, owner, siblings(state, owner, ServiceId::default()).collect()).routes(|_| true)
+}
+
 fn dashboard(state: &State) -> Option<HttpRoute> {
     let settings = state.ingress.settings.as_ref()?;
     let host = settings.dashboard_host.clone()?;

@@ -296,6 +296,22 @@ fn unused_certificates_count_toward_the_quota_of_their_tenant() {
 }
 
 #[test]
+fn traefik_labels_without_a_router_count_toward_the_quota_of_routes() {
+    let labels: Vec<_> = (0..7_000).map(|it| format!(".middlewares.m{it}.chain.middlewares=a")).collect();
+    let labels: Vec<_> = labels.iter().map(String::as_str).collect();
+
+    for (minor, count, is_accepted) in [(5, 100, true), (5, 7_000, false), (4, 7_000, true)] {
+        let mut cluster = cluster();
+        cluster.state.needs = shoal_model::version::ShoalVersion::new(0, minor);
+
+        let result = deploy(&mut cluster, "shop_web", &labels[..count]).map_err(|error| error.to_string());
+
+        assert_eq!(result.is_ok(), is_accepted, "{minor} {count}: {result:?}");
+        assert!(result.err().is_none_or(|error| error.contains("quota") && error.contains("routes")));
+    }
+}
+
+#[test]
 fn wildcard_of_another_ca_does_not_prevent_orders() {
     let mut cluster = cluster();
     deploy(&mut cluster, "blog", &["shoal.route=a.example.org:80"]).unwrap();

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_model::ingress::count_routes;
+use shoal_model::ingress::{count_routes, traefik_bytes};
 use shoal_model::labels::ProtectionPolicy;
 use shoal_model::units::{format_size_floor, parse_size};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
     ObjectId, Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, Timestamp, has_latest_spec,
 };
@@ -25,6 +26,8 @@ const NANOS_PER_CPU: f64 = 1e9;
 const CORES_MAX: f64 = 1e6;
 /// The engine rejects a lower memory limit.
 const TASK_MEMORY_BYTES_MIN: u64 = 6 << 20;
+/// The size of Traefik's labels that counts as one route. Managers parse them after every change.
+const TRAEFIK_BYTES_PER_ROUTE: usize = 1 << 10;
 
 impl Quota {
     pub(super) const fn is_per_task(self) -> bool {
@@ -156,6 +159,10 @@ fn add_service(amounts: &mut Amounts, state: &State, service: &Service) {
 
     amounts.add(Quota::Ports, spec.endpoint.ports.len() as u64);
     amounts.add(Quota::Routes, count_routes(&spec.labels) as u64);
+    // All managers must accept the same writes, and those of 0.4 count only the routes.
+    if state.needs() >= ShoalVersion::new(0, 5) {
+        amounts.raise_to(Quota::Routes, (traefik_bytes(&spec.labels) / TRAEFIK_BYTES_PER_ROUTE) as u64);
+    }
     amounts.add(Quota::State, slots.saturating_mul(TASK_BYTES + weigh(&spec.task.networks)));
     amounts.add(Quota::State, weigh(spec));
 }

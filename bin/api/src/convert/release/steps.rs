@@ -2,7 +2,7 @@
 
 use shoal_api_types::v1;
 use shoal_control::orchestrator::task_counts;
-use shoal_control::releases::{order, replaces_tasks, service_of, waiting_reason};
+use shoal_control::releases::{Outlook, replaces_tasks, service_of};
 use shoal_model::release::{
     Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
@@ -21,15 +21,20 @@ pub(super) fn key_of<'a>(release: &'a Release, name: &'a str) -> &'a str {
 
 /// Returns the steps in dependency order, followed by the removals.
 pub(super) fn of(state: &State, release: &Release) -> Vec<v1::ReleaseStep> {
-    let services = &release.services;
-    let order = order(state, services).unwrap_or_else(|_| (0..services.len()).collect());
-    let deployments = order.into_iter().flat_map(|at| of_service(state, release, &services[at]));
+    let outlook = Outlook::new(state, release);
+    let deployments =
+        outlook.services().flat_map(|it| of_service(state, release, it, outlook.waiting_reason(it)));
 
     let removals = release.status.steps.iter().filter(|step| step.kind == StepKind::Remove);
     deployments.chain(removals.map(|step| step_json(state, release, &step.service, step.kind))).collect()
 }
 
-fn of_service(state: &State, release: &Release, service: &ReleaseService) -> Vec<v1::ReleaseStep> {
+fn of_service(
+    state: &State,
+    release: &Release,
+    service: &ReleaseService,
+    waiting_reason: Option<String>,
+) -> Vec<v1::ReleaseStep> {
     let name = &service.spec.name;
     let commands = (0..).zip(&service.pre_start).filter(|_| !release.origin.is_rollback());
     let mut steps: Vec<_> =
@@ -41,7 +46,7 @@ fn of_service(state: &State, release: &Release, service: &ReleaseService) -> Vec
         ..step_json(state, release, name, StepKind::Deploy)
     });
 
-    if let Some(reason) = waiting_reason(state, release, service) {
+    if let Some(reason) = waiting_reason {
         let running = steps.iter().position(|step| step.started_at.is_some() && step.finished_at.is_none());
         let at = running.unwrap_or(steps.len() - 1);
         let progress = &mut steps[at].progress;

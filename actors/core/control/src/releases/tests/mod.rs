@@ -31,7 +31,7 @@ use shoal_model::{
 use shoal_state::releases::ReleaseWrite;
 use shoal_state::testkit::{Cluster, deref_to_cluster, service};
 
-use super::{decide, is_unchanged};
+use super::{LabelCache, Outlook, decide, decide_with, is_unchanged};
 use crate::orchestrator::Orchestrator;
 use crate::scheduler::Scheduler;
 
@@ -111,6 +111,7 @@ struct World {
     cluster: Cluster<Orchestrator>,
     rng: ChaCha8Rng,
     term_start: Timestamp,
+    labels: LabelCache,
     /// The image of every container that was started, in order.
     started: Vec<String>,
     /// Returns the nodes' metrics. Without it, traffic is not checked.
@@ -132,6 +133,7 @@ impl World {
             cluster,
             rng: ChaCha8Rng::seed_from_u64(7),
             term_start,
+            labels: LabelCache::default(),
             started: Vec::new(),
             reports: None,
             orchestrator_lag: 0,
@@ -193,7 +195,9 @@ impl World {
     /// Returns when the releases need their next pass.
     fn advance_releases(&mut self) -> Option<Timestamp> {
         let cache = self.reports.map(|reports| reports(self));
-        let releases = decide(&self.state, cache.as_ref(), self.term_start, self.now);
+        let (state, now) = (&self.cluster.state, self.cluster.now);
+        let releases = decide_with(&mut self.labels, state, cache.as_ref(), self.term_start, now);
+        assert_eq!(releases.steps, decide(state, cache.as_ref(), self.term_start, now).steps);
         self.commit_steps(releases.steps);
         releases.wake_at
     }

@@ -7,7 +7,7 @@ use shoal_state::store::Write;
 use super::*;
 use crate::dry_run::{ObjectChange, prediction};
 use crate::orchestrator::promote;
-use crate::releases::{order, waiting_reason};
+use crate::releases::order;
 
 #[test]
 fn dependencies_start_first_and_share_one_monitor_period() {
@@ -73,9 +73,39 @@ fn port_moves_after_its_owner_has_released_it() {
 
     let cyclic =
         world.release(&[app("a", "a").port(8080), app("b", "b").after("a"), app("c", "c").after("a")]);
-    assert_eq!(order(&world.state, &cyclic.services).unwrap_err(), ["a", "b"]);
+    assert_eq!(order(&world.state, &cyclic).unwrap_err(), ["a", "b"]);
 
     assert_eq!(world.deploy(&[app("a", "a").port(8080), app("b", "b")]), ReleasePhase::Succeeded);
+}
+
+#[test]
+fn cycle_is_found_behind_a_long_chain_of_dependents() {
+    let mut world = World::new();
+    let link = |number: usize| {
+        let previous = number.checked_sub(1).unwrap_or(1);
+        app(&format!("s{number}"), "app").after(&format!("s{previous}"))
+    };
+
+    let chain = world.release(&Vec::from_iter((0..3_000).map(link)));
+
+    assert_eq!(order(&world.state, &chain).unwrap_err(), ["s0", "s1"]);
+}
+
+#[test]
+fn waiting_release_parses_each_spec_once() {
+    let mut world = World::running(&[app("a", "a"), app("b", "b").port(8080)]);
+    let entries = [app("a", "a").port(8080), app("b", "b").after("stuck"), app("stuck", "slow")];
+
+    world.submit(&entries);
+    world.run_for(SECOND);
+    let parses = world.labels.endpoints.parses;
+    world.run_for(5 * SECOND);
+    world.tick(Duration::ZERO);
+
+    let outlook = Outlook::new(&world.state, world.latest());
+    let reasons: Vec<_> = outlook.services().skip(1).filter_map(|it| outlook.waiting_reason(it)).collect();
+    assert_eq!(reasons, ["waiting for stuck to be healthy", "waiting for b to release a port or route"]);
+    assert_eq!(world.labels.endpoints.parses, parses);
 }
 
 #[test]
@@ -100,7 +130,7 @@ fn canary_holds_its_release_until_it_is_promoted_or_replaced() {
 
     assert_eq!(world.deploy(&with_canary(2)), ReleasePhase::AwaitingPromotion);
     world.run_for(3600 * SECOND);
-    let reason = waiting_reason(&world.state, world.latest(), &world.latest().services[1]);
+    let reason = Outlook::new(&world.state, world.latest()).waiting_reason(&world.latest().services[1]);
     assert_eq!(reason.unwrap(), "waiting for web to be healthy");
 
     assert_eq!(world.deploy(&with_canary(3)), ReleasePhase::AwaitingPromotion);

@@ -6,7 +6,6 @@ use shoal_model::UpdateOrder;
 use shoal_state::ingress::{IngressSettings, IngressWrite};
 
 use super::*;
-use crate::releases::waiting_reason;
 
 /// Reports that the tasks whose image contains `wrong` listen on another port.
 fn reports(world: &World) -> MetricsCache {
@@ -76,7 +75,25 @@ fn only_a_step_with_a_route_polls_the_metrics_and_names_its_port() {
         let plan = decide(&world.state, Some(&reports(&world)), world.term_start, world.now);
         assert_eq!(plan.wake_at.unwrap() < world.now.plus(SECOND), has_route);
 
-        let reason = waiting_reason(&world.state, world.latest(), &world.latest().services[0]);
+        let reason = Outlook::new(&world.state, world.latest()).waiting_reason(&world.latest().services[0]);
         assert_eq!(reason.is_some_and(|it| it.contains("listen on port 80 within 3 min")), has_route);
     }
+}
+
+#[test]
+fn running_steps_resolve_their_routes_only_after_a_change() {
+    let web = |key: &str| app(key, "slow").label("shoal.route", &format!("{key}.test:80/http"));
+    let mut world = World::new();
+    world.write(
+        IngressWrite::Settings(IngressSettings { is_enabled: true, ..IngressSettings::default() }).into(),
+    );
+    world.reports = Some(reports);
+
+    world.submit(&[web("a"), web("b"), web("c")]);
+    for _ in 0..20 {
+        world.tick(SECOND);
+    }
+
+    assert_eq!(world.latest().status.phase, ReleasePhase::Running);
+    assert_eq!(world.labels.routes.resolutions.get(), 1);
 }
