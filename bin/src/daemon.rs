@@ -110,6 +110,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
     let options = ServeOptions {
         extensions,
         checks_swarm: true,
+        isolates_users: true,
         remote_ip: Some(config.listen.ip()),
         ..ServeOptions::default()
     };

@@ -4,23 +4,16 @@ use shoal_control::scheduler::Scheduler;
 use shoal_state::store::State;
 use tokio::sync::Semaphore;
 
+use crate::context::Context;
 use crate::http::error::HttpError;
 
-/// Limits the number of schedulers that are built concurrently.
+/// Limits the number of schedulers that are built concurrently for administrators.
 static PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Builds a scheduler for `state`. This visits every task and container, so it runs on a blocking
 /// thread, where it does not delay other requests.
-pub(crate) async fn build(state: &State) -> Result<Scheduler, HttpError> {
-    let failed = |error: &dyn std::fmt::Display| {
-        HttpError::internal(format!("failed to evaluate the placement: {error}"))
-    };
-    let permit = PERMITS.acquire().await.map_err(|error| failed(&error))?;
+pub(crate) async fn build(context: &Context, state: &State) -> Result<Scheduler, HttpError> {
     let state = state.clone();
-    let work = move || {
-        // The work continues if the client disconnects, so it owns the permit.
-        let _permit = permit;
-        Scheduler::new(&state)
-    };
-    tokio::task::spawn_blocking(work).await.map_err(|error| failed(&error))
+    let built = context.run_blocking(&PERMITS, move || Scheduler::new(&state)).await;
+    built.map_err(|error| HttpError::internal(format!("failed to evaluate the placement: {error}")))
 }

@@ -1,5 +1,6 @@
 //! Live dashboard updates: server-sent events that carry the changed elements of an open page.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,23 +13,23 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::routes;
 use crate::sse::{KEEP_ALIVE, event, produce};
 use crate::ui::Shown;
 use crate::visit::{LastLines, Visit};
+use crate::{owner, routes};
 
 /// Delay for batching a burst of commits into one update.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Rate limit for rendering. A render that takes time `t` adds `t * COOLDOWN_FACTOR` to a cooldown
-/// that all open pages share, which leaves CPU time for other requests.
+/// that all open pages of a user share, which leaves CPU time for other requests.
 const COOLDOWN_FACTOR: u32 = 8;
 /// Maximum cooldown that a single render can add.
 const COOLDOWN_MAX: Duration = Duration::from_secs(1);
 /// Renders are delayed only once the remaining cooldown exceeds this value, so that occasional
 /// changes appear immediately on all pages.
 const COOLDOWN_BURST: Duration = Duration::from_millis(500);
-/// End of the shared render cooldown.
-static COOLDOWN_END: Mutex<Option<Instant>> = Mutex::new(None);
+/// The end of each [`owner`]'s render cooldown.
+static COOLDOWN_ENDS: Mutex<BTreeMap<Option<String>, Instant>> = Mutex::new(BTreeMap::new());
 
 /// `GET /ui/live?of&index`: streams updates for an open page. `of` is the page's URL, and `index` is
 /// the Raft index of the state that the browser already shows.
@@ -61,11 +62,11 @@ struct LivePage {
 impl LivePage {
     async fn follow(mut self, mut events: EventStream, messages: mpsc::Sender<Bytes>) {
         loop {
-            await_cooldown().await;
+            await_cooldown(&self.context).await;
             events.skip_waiting();
             let started = Instant::now();
             let rendered = self.render().await;
-            extend_cooldown(started);
+            extend_cooldown(&self.context, started);
             let (message, refresh_interval) = match rendered {
                 Ok(update) => update,
                 // The browser closes the stream and reports that the object was removed.
@@ -99,25 +100,27 @@ impl LivePage {
     }
 }
 
-async fn await_cooldown() {
+async fn await_cooldown(context: &Context) {
     // Other pages may extend the cooldown during the sleep.
     while let Some(excess) =
-        remaining_cooldown().checked_sub(COOLDOWN_BURST).filter(|excess| !excess.is_zero())
+        remaining_cooldown(context).checked_sub(COOLDOWN_BURST).filter(|excess| !excess.is_zero())
     {
         sleep(excess).await;
     }
 }
 
-/// Adds the cost of a render that began at `started` to the shared cooldown.
-fn extend_cooldown(started: Instant) {
-    let mut cooldown_end = COOLDOWN_END.lock();
-    let from = cooldown_end.map_or(started, |until| until.max(started));
-    *cooldown_end = Some(from + (started.elapsed() * COOLDOWN_FACTOR).min(COOLDOWN_MAX));
+/// Adds the cost of a render that began at `started` to the user's cooldown.
+fn extend_cooldown(context: &Context, started: Instant) {
+    let mut ends = COOLDOWN_ENDS.lock();
+    ends.retain(|_, end| *end > started);
+
+    let end = ends.entry(owner(context)).or_insert(started);
+    *end += (started.elapsed() * COOLDOWN_FACTOR).min(COOLDOWN_MAX);
 }
 
-/// Returns the remaining shared cooldown.
-fn remaining_cooldown() -> Duration {
-    COOLDOWN_END.lock().map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+fn remaining_cooldown(context: &Context) -> Duration {
+    let end = COOLDOWN_ENDS.lock().get(&owner(context)).copied();
+    end.map_or(Duration::ZERO, |end| end.saturating_duration_since(Instant::now()))
 }
 
 /// Waits for the next commit. Returns `false` if the event stream has closed.

@@ -25,7 +25,7 @@ pub(crate) fn produce<F: Future<Output = ()> + Send + 'static>(
 ) -> mpsc::Receiver<Bytes> {
     let (messages, queue) = mpsc::channel(QUEUE);
     let producer = producer(messages.clone());
-    tokio::spawn(async move {
+    Arc::clone(&context).spawn(async move {
         tokio::select! {
             biased;
             () = context.stopped() => {}

@@ -51,7 +51,7 @@ async fn choose_node(context: &Context, expressions: Vec<Expression>) -> Result<
     }
     let spec =
         Arc::new(ClusterContainerSpec { expressions, restrictions, ..ClusterContainerSpec::default() });
-    let chosen = crate::scheduler::build(&state)
+    let chosen = crate::scheduler::build(context, &state)
         .await?
         .choose_node(&state, &ClusterContainer { spec, ..Default::default() });
     chosen.map_err(|reason| HttpError::internal(format!("failed to place the build: {reason}")))

@@ -27,7 +27,7 @@ async fn dispatch(context: Ctx, path: RequestPath, request: Request) -> Result<H
         (_, ["exec", _, ..]) => containers::exec(&context, &path, request).await,
         ("POST", ["commit"]) => containers::commit(&context, &path, request).await,
         ("POST", ["networks", name @ .., action @ ("connect" | "disconnect")]) => {
-            containers::connection(&context, &path, request, &name.join("/"), action).await
+            Box::pin(containers::connection(&context, &path, request, &name.join("/"), action)).await
         }
         (_, [first, ..]) if OTHER_ROOTS.split(' ').any(|root| root == *first) => {
             objects::dispatch(context, path.clone(), request).await

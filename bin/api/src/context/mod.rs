@@ -15,6 +15,7 @@ mod sessions;
 mod tenant_api;
 mod unread;
 mod user_queues;
+mod user_threads;
 
 use std::borrow::BorrowMut;
 use std::collections::BTreeMap;
@@ -192,8 +193,13 @@ impl Context {
 
     /// Calls `f` with the random number generator.
     pub fn with_rng<T>(&self, f: impl FnOnce(&mut dyn RngCore) -> T) -> T {
-        let rng = self.dry_run.as_ref().map_or(&self.server.rng, |dry_run| &dry_run.rng);
-        f(&mut *rng.lock())
+        if let Some(dry_run) = &self.dry_run {
+            return f(&mut *dry_run.rng.lock());
+        }
+
+        // `f` can take long, and must not hold a lock that other clients need.
+        let mut rng = StdRng::from_rng(&mut *self.server.rng.lock());
+        f(&mut rng)
     }
 
     /// Returns a random ID in the engine's format: 64 hexadecimal digits.

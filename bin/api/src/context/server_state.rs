@@ -20,6 +20,7 @@ use super::logged_tasks::LoggedTasks;
 use super::lookups::LookupCache;
 use super::unread::UnreadResponses;
 use super::user_queues::{LogSearches, PlanQueue, UploadTurns};
+use super::user_threads::UserThreads;
 use crate::http::body::HttpResponse;
 use crate::http::client::Engine;
 use crate::http::rejections::Rejections;
@@ -50,6 +51,8 @@ pub(crate) struct ServerState {
     pub(crate) unread: UnreadResponses,
     pub(crate) plan_queue: PlanQueue,
     pub(crate) upload_turns: UploadTurns,
+    /// `None` if all requests run on the server's thread.
+    pub(crate) user_threads: Option<UserThreads>,
     /// Random number generator for IDs and generated names.
     pub(crate) rng: Mutex<StdRng>,
 }

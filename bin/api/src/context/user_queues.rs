@@ -32,22 +32,45 @@ impl LogSearches {
     }
 }
 
-/// Runs one request per key at a time. The number of waiting requests is bounded by the limit on
-/// each user's connections.
-#[derive(Debug, Default)]
-struct Queues<K>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
+/// Those who have one share of a limit together.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Owner {
+    Tenant(String),
+    /// A user without a tenant, such as a viewer.
+    User(String),
+}
 
-impl<K: Ord> Queues<K> {
+impl Owner {
+    pub(super) fn of(user: &User) -> Self {
+        match user.role.tenants().next() {
+            Some(tenant) => Self::Tenant(tenant.to_owned()),
+            None => Self::User(user.name.clone()),
+        }
+    }
+}
+
+/// Runs `TURNS` requests per key at a time. The number of waiting requests is bounded by the limit
+/// on each user's connections.
+#[derive(Debug)]
+pub(super) struct Queues<K, const TURNS: usize = 1>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
+
+impl<K, const TURNS: usize> Default for Queues<K, TURNS> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Ord, const TURNS: usize> Queues<K, TURNS> {
     /// Waits for a turn, which lasts until the permit is dropped.
     async fn enter(&self, key: K) -> Option<OwnedSemaphorePermit> {
         self.queue_of(key).acquire_owned().await.ok()
     }
 
-    fn queue_of(&self, key: K) -> Arc<Semaphore> {
+    pub(super) fn queue_of(&self, key: K) -> Arc<Semaphore> {
         let mut queues = self.0.lock();
         queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             queues.retain(|_, queue| queue.strong_count() > 0);
-            let queue = Arc::new(Semaphore::new(1));
+            let queue = Arc::new(Semaphore::new(TURNS));
             queues.insert(key, Arc::downgrade(&queue));
             queue
         })
@@ -68,19 +91,19 @@ impl UploadTurns {
 /// A few permits that all tenants share, and of which each can hold one.
 #[derive(Debug)]
 struct SharedPermits {
-    tenants: Queues<Option<String>>,
+    owners: Queues<Owner>,
     all: Arc<Semaphore>,
 }
 
 impl Default for SharedPermits {
     fn default() -> Self {
-        Self { tenants: Queues::default(), all: Arc::new(Semaphore::new(SHARED_PERMITS)) }
+        Self { owners: Queues::default(), all: Arc::new(Semaphore::new(SHARED_PERMITS)) }
     }
 }
 
 impl SharedPermits {
     async fn enter(&self, user: &User) -> Option<[OwnedSemaphorePermit; 2]> {
-        let own = self.tenants.enter(user.role.tenants().next().map(str::to_owned)).await?;
+        let own = self.owners.enter(Owner::of(user)).await?;
         Some([own, Arc::clone(&self.all).acquire_owned().await.ok()?])
     }
 }

@@ -71,7 +71,7 @@ pub(crate) async fn stream(
     past.retain(|entry| until.is_none_or(|until| entry.at <= until));
     let (lines, queue) = mpsc::channel(QUEUE_LINES);
     let merge = Merge { context: Arc::clone(context), filters, lines, until, started_at: now };
-    tokio::spawn(merge.run(past, events, engine));
+    context.spawn(merge.run(past, events, engine));
     let mut response = Response::new(body::queued(queue));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)

@@ -24,7 +24,7 @@ pub(crate) async fn service(context: &Context, name: Option<&str>) -> Handled<v1
     let snapshot = context.read().await?;
     let state = &snapshot.state;
     let service = services::resolve(state, name)?;
-    let (mut scheduler, now) = (scheduler::build(state).await?, clock::now());
+    let (mut scheduler, now) = (scheduler::build(context, state).await?, clock::now());
     let mut explained = scheduler.explain_waiting(state, &service, now);
     if explained.is_empty() {
         explained.push(Explanation { tasks: Vec::new(), nodes: scheduler.explain(state, &service, now) });

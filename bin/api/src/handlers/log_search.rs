@@ -143,7 +143,7 @@ pub(crate) async fn list(context: &Context, parameters: SearchLogs) -> Handled<L
         let _ = serde_json::to_writer(&mut *out, record);
         out.push(b'\n');
     };
-    tokio::spawn(async move {
+    context.clone().spawn(async move {
         while left > 0 {
             let records = tokio::select! {
                 biased;

@@ -184,7 +184,7 @@ fn response(
     let (parts, queue) = mpsc::channel(QUEUE);
     let collector =
         LogCollector { context: Arc::clone(context), wanted: Arc::new(wanted), of, is_terminal, parts };
-    tokio::spawn(collector.run(state));
+    context.spawn(collector.run(state));
     let mut response = Response::new(body::queued(queue));
     let kind = if is_typed && !is_terminal { "multiplexed" } else { "raw" };
     let kind = HeaderValue::from_str(&format!("application/vnd.docker.{kind}-stream"));

@@ -26,7 +26,7 @@ const SECONDS_MAX: u64 = 24 * 3600;
 pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacuation) -> Handled<Evacuation> {
     let state = context.read_fresh().await?;
     let node = resolve(context, &state, &name)?;
-    let mut scheduler = scheduler::build(&state).await?;
+    let mut scheduler = scheduler::build(context, &state).await?;
 
     let mut response = Evacuation::default();
     for Evacuee { task, departure, interrupts } in evacuation(&state, &mut scheduler, node.id, clock::now()) {
@@ -116,7 +116,7 @@ pub(crate) async fn spread_status(context: &Context, _: GetSpread) -> Handled<Sp
 
     // Clients poll until nothing moves, which needs no scheduler.
     let moving: Vec<_> = state.services().filter(|service| service.is_spreading).cloned().collect();
-    let mut uneven = if moving.is_empty() { uneven_services(&state).await? } else { Vec::new() };
+    let mut uneven = if moving.is_empty() { uneven_services(context, &state).await? } else { Vec::new() };
 
     // Any other task changes the best node for a single replica, so being uneven proves no failure.
     uneven.retain(|service| service.spec.mode.slots() > Some(1) || has_failed_move(&state, service));
@@ -125,7 +125,7 @@ pub(crate) async fn spread_status(context: &Context, _: GetSpread) -> Handled<Sp
 
 pub(crate) async fn spread(context: &Context, _: StartSpread) -> Handled<SpreadStatus> {
     let state = context.read_fresh().await?;
-    let services = uneven_services(&state).await?;
+    let services = uneven_services(context, &state).await?;
 
     if !services.is_empty() {
         let writes = services.iter().map(|service| Write::ServiceSpreading(service.id, true)).collect();
@@ -136,8 +136,8 @@ pub(crate) async fn spread(context: &Context, _: StartSpread) -> Handled<SpreadS
 }
 
 /// Returns the services that are being spread, or could be.
-async fn uneven_services(state: &State) -> Result<Vec<Arc<Service>>, HttpError> {
-    let mut scheduler = scheduler::build(state).await?;
+async fn uneven_services(context: &Context, state: &State) -> Result<Vec<Arc<Service>>, HttpError> {
+    let mut scheduler = scheduler::build(context, state).await?;
 
     let now = clock::now();
     let uneven = state.services().filter(|it| it.is_spreading || is_uneven(state, &mut scheduler, it, now));

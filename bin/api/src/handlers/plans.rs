@@ -125,7 +125,7 @@ async fn run(context: &Context, call: Deferred<CreatePlan>) -> Handled<v1::PlanR
         let lost = resolved.collect::<Result<BTreeSet<_>, HttpError>>()?;
         changes.writes.extend(lose_nodes(state, &lost, now));
         let lost_volumes = losses(state, &lost, now);
-        let prediction = predict(state, changes.writes.clone(), now, seed).await?;
+        let prediction = predict(context, state, changes.writes.clone(), now, seed).await?;
         let autoscaling = loads(context, state, &prediction, now).await;
         response.forecast =
             Some(v1::Forecast { autoscaling, lost_volumes, ..dry_run_json(state, &prediction) });
@@ -221,23 +221,18 @@ async fn loads(
 }
 
 async fn predict(
+    context: &Context,
     state: &State,
     writes: Vec<Write>,
     now: Timestamp,
     seed: u64,
 ) -> Result<Prediction, HttpError> {
-    let failed = |error: &dyn std::fmt::Display| {
-        HttpError::internal(format!("failed to simulate the change: {error}"))
-    };
-    let permit = DRY_RUN_PERMITS.acquire().await.map_err(|error| failed(&error))?;
     let state = state.clone();
-    // Run on a blocking thread so that other requests are not delayed.
-    let work = move || {
-        // The thread keeps running if the client disconnects.
-        let _permit = permit;
-        prediction(&state, writes, now, &mut StdRng::seed_from_u64(seed))
-    };
-    Ok(tokio::task::spawn_blocking(work).await.map_err(|error| failed(&error))??)
+    let work = move || prediction(&state, writes, now, &mut StdRng::seed_from_u64(seed));
+
+    let predicted = context.run_blocking(&DRY_RUN_PERMITS, work).await;
+    Ok(predicted
+        .map_err(|error| HttpError::internal(format!("failed to simulate the change: {error}")))??)
 }
 
 /// Serializes and seals the plan so that it can be applied later.

@@ -93,7 +93,7 @@ async fn import_on_chosen_node(
     let state = context.read_fresh().await?;
     check_owner(context, &import.volume)?;
 
-    let node = choose_node(&state, &import).await?;
+    let node = choose_node(context, &state, &import).await?;
     // Without it, the node would not let a tenant's task mount the volume.
     let labels = Labels::from([(STACK_LABEL.to_owned(), import.name)]);
     Ok(context.server.node.import_volume(node, import.volume, labels, upload).await?)
@@ -135,7 +135,11 @@ fn check_owner(context: &Context, volume: &str) -> Result<Option<String>, HttpEr
     Ok(Some(owner.name.clone()))
 }
 
-async fn choose_node(state: &State, import: &ImportStackVolume) -> Result<NodeId, HttpError> {
+async fn choose_node(
+    context: &Context,
+    state: &State,
+    import: &ImportStackVolume,
+) -> Result<NodeId, HttpError> {
     let ImportStackVolume { volume, beside, constraints, .. } = import;
     if state.volume(volume).is_some() {
         return Err(HttpError::conflict(format!("volume {volume} already exists, and keeps its data")));
@@ -146,7 +150,7 @@ async fn choose_node(state: &State, import: &ImportStackVolume) -> Result<NodeId
         constraints.iter().flat_map(|text| text.lines()).map(str::parse::<Constraint>).collect();
     let constraints = constraints.map_err(|error| HttpError::field("constraints", error.to_string()))?;
 
-    let mut scheduler = scheduler::build(state).await?;
+    let mut scheduler = scheduler::build(context, state).await?;
     scheduler.node_for_data(state, &beside, constraints, clock::now()).ok_or_else(|| {
         HttpError::conflict(format!(
             "no active node suits the constraints and other volumes of the services that use volume {volume}"

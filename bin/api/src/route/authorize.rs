@@ -67,7 +67,8 @@ pub(crate) async fn authorize(
     let context = Arc::new(connected.for_request(caller.clone().unwrap_or(Caller::Unverified(None)), line));
     request.extensions_mut().insert(Arc::clone(&context));
     let is_audited_change = is_audited(&context) && may_change(&context, &method, &segments);
-    let response = respond(Arc::clone(&context), caller, (path, uri), request, next);
+    let response =
+        context.respond_in_share(respond(Arc::clone(&context), caller, (path, uri), request, next));
     if is_audited_change { outlive_disconnect(context, response).await } else { response.await }
 }
 

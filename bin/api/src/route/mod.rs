@@ -5,6 +5,7 @@
 //! 1. [`middleware::count_rejections`] records the outcome.
 //! 2. [`middleware::decode_path`] decodes the path, and checks and removes the API version.
 //! 3. [`authorize::authorize`] identifies the client and decides whether it may send the request.
+//!    For a user, the remaining steps and the response's body run in that user's share of threads.
 //! 4. The router selects a route in [`table`], in [`v1`] or in an extension. On a cluster endpoint,
 //!    the routes in [`cluster::routes`] take precedence.
 //! 5. [`middleware::restore_request`] restores the URI that the client sent.

@@ -75,6 +75,9 @@ pub struct ServeOptions {
     /// The address on which a manager serves the TLS API once it is enabled. `None` never serves
     /// it.
     pub remote_ip: Option<IpAddr>,
+    /// Whether the requests of users run on other threads, where they cannot delay other clients.
+    /// Without it, the order of all work is deterministic.
+    pub isolates_users: bool,
 }
 
 impl Default for ServeOptions {
@@ -86,6 +89,7 @@ impl Default for ServeOptions {
             extensions: Router::new(),
             checks_swarm: false,
             remote_ip: None,
+            isolates_users: false,
         }
     }
 }
@@ -125,6 +129,7 @@ pub async fn serve(
         forwards: Default::default(),
         log_searches: Default::default(),
         upload_turns: Default::default(),
+        user_threads: options.isolates_users.then(Default::default),
         node: api,
         engine: Engine::new(engine),
         routers: route::routers(options.extensions),

@@ -105,7 +105,7 @@ pub(super) async fn update(
     spec.resources = settings::resources(&state, &mut update, &spec.resources);
     let resized = Some(spec.resources.clone()).filter(|resources| *resources != record.spec.resources);
     let check_capacity = async |state: &State| match &resized {
-        Some(resources) => crate::scheduler::build(state)
+        Some(resources) => crate::scheduler::build(&context, state)
             .await?
             .check_resize(state, record, resources)
             .map_err(HttpError::internal),

@@ -110,7 +110,7 @@ async fn place(call: &Call, draft: &mut Draft) -> Result<CreatedContainer, HttpE
         }
         if matches!(error, CreateError::Unplaceable(_))
             && !is_pulled
-            && lacks_only_image(&state, &container).await?
+            && lacks_only_image(&call.context, &state, &container).await?
         {
             *draft = Box::pin(pull(call, &state, draft)).await?;
             failures.iter().for_each(|(node, _)| draft.avoid(&state, *node));
@@ -135,10 +135,15 @@ async fn place(call: &Call, draft: &mut Draft) -> Result<CreatedContainer, HttpE
 }
 
 /// Returns whether a container that fits nowhere would fit if a manager had its image.
-async fn lacks_only_image(state: &State, container: &ClusterContainer) -> Result<bool, HttpError> {
+async fn lacks_only_image(
+    context: &Context,
+    state: &State,
+    container: &ClusterContainer,
+) -> Result<bool, HttpError> {
     let mut pulled = container.clone();
     Arc::make_mut(&mut pulled.spec).restrictions.retain(|it| it.cause != RestrictionCause::Image);
-    Ok(pulled.spec != container.spec && scheduler::build(state).await?.choose_node(state, &pulled).is_ok())
+    Ok(pulled.spec != container.spec
+        && scheduler::build(context, state).await?.choose_node(state, &pulled).is_ok())
 }
 
 /// Pulls an image that only unsuitable nodes have. Returns the draft that uses the pulled image.
@@ -216,7 +221,8 @@ pub(crate) async fn explain_request(
         .apply(state.applied() + 1, 0, Command { writes, ..Command::default() })
         .map_err(rejection)?;
 
-    let (mut scheduler, mut warnings) = (scheduler::build(state).await?, std::mem::take(&mut draft.warnings));
+    let (mut scheduler, mut warnings) =
+        (scheduler::build(context, state).await?, std::mem::take(&mut draft.warnings));
     if let Some(holders) = draft.image_holders()
         && scheduler.choose_node(state, &container).is_err()
     {
@@ -263,7 +269,7 @@ async fn explain_existing(context: &Context, wanted: &str) -> Handled<v1::Contai
     let record = find(context, wanted).await?.record.ok_or_else(|| {
         HttpError::invalid(format!("container {wanted} was not created through the cluster endpoint"))
     })?;
-    let mut scheduler = scheduler::build(&snapshot.state).await?;
+    let mut scheduler = scheduler::build(context, &snapshot.state).await?;
     let explained = explanation(&snapshot.state, &mut scheduler, &record);
     Ok(snapshot.mark(Reply::json(&explained)))
 }

@@ -1,6 +1,7 @@
 //! Tests of users, roles and the audit log.
 
 mod credentials;
+mod fairness;
 mod non_interference;
 mod port_forward;
 mod routes;

@@ -63,7 +63,7 @@ pub(crate) async fn perform(visit: &Visit, stack: Option<&str>) -> Result<Outcom
 
 async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     let (client, text) = (Client::new(&visit.context), visit.text("text"));
-    let mut project = source::load(stack, &text).await?;
+    let mut project = source::load(visit, stack, &text).await?;
     if project.services.is_empty() {
         return Err(HttpError::invalid("the file has no services: add one, or remove the stack on its page"));
     }

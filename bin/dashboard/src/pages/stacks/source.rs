@@ -21,7 +21,7 @@ use crate::pages::contents::config_data;
 use crate::ui::hash;
 use crate::visit::Visit;
 
-/// Limits the number of files that are processed at once, each of which can take seconds.
+/// Limits the number of files that administrators process at once, each of which can take seconds.
 static PERMITS: Semaphore = Semaphore::const_new(2);
 
 pub(super) struct SavedFile {
@@ -102,9 +102,9 @@ pub(super) fn last_author<'a>(state: &'a State, stack: &str) -> Option<&'a Autho
 }
 
 /// Converts the text of a file. This is the only way in which the dashboard loads one.
-pub(super) async fn load(stack: &str, text: &str) -> Result<Project, HttpError> {
+pub(super) async fn load(visit: &Visit, stack: &str, text: &str) -> Result<Project, HttpError> {
     let (stack, text) = (stack.to_owned(), text.to_owned());
-    in_background(move || {
+    in_background(visit, move || {
         let mut loaded = compose::load_untrusted(&text)?;
         let mut project = compose::project(&mut loaded, &stack, &BTreeSet::new())?;
         project.warnings.extend(loaded.warnings());
@@ -121,15 +121,14 @@ pub(super) async fn generate(visit: &Visit, stack: &str) -> Result<Export, HttpE
     let specs: Vec<_> = services.iter().map(|service| service.spec_json().clone()).collect();
     let networks: Vec<Network> = get_list(&client, "/networks").await.map_err(http_error)?;
     let stack = stack.to_owned();
-    in_background(move || compose::export(&stack, &specs, &networks)).await
+    in_background(visit, move || compose::export(&stack, &specs, &networks)).await
 }
 
 async fn in_background<T: Send + 'static>(
+    visit: &Visit,
     work: impl FnOnce() -> Result<T, compose::ComposeErrors> + Send + 'static,
 ) -> Result<T, HttpError> {
-    let permit = PERMITS.acquire().await;
-    // The thread keeps the permit, because it continues if the client disconnects.
-    let done = tokio::task::spawn_blocking(move || (work(), permit).0).await;
+    let done = visit.context.run_blocking(&PERMITS, work).await;
     done.map_err(|error| HttpError::internal(format!("failed to process the stack file: {error}")))?
         .map_err(http_error)
 }

@@ -72,6 +72,7 @@ impl Api {
             forwards: Default::default(),
             log_searches: Default::default(),
             upload_turns: Default::default(),
+            user_threads: None,
             node: node.clone(),
             engine: Engine::new(EngineProxy::default()),
             routers: Routers { api: api.clone(), node: routes.clone(), dry_run: dry_run.clone() },

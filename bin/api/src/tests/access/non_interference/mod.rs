@@ -74,7 +74,7 @@ impl Runs {
     async fn explain(&self, api: &Api, mut trace: Vec<Operation>, mut problem: String) -> String {
         for at in (0..trace.len()).rev() {
             let shorter = [&trace[..at], &trace[at + 1..]].concat();
-            if let Err(remaining) = self.clone().run(api, &shorter).await {
+            if let Err(remaining) = Box::pin(self.clone().run(api, &shorter)).await {
                 (trace, problem) = (shorter, remaining);
             }
         }
@@ -171,7 +171,7 @@ fn tenant_does_not_interfere_in_random_traces() {
 fn tenant_does_not_interfere_with_hostname_of_removed_service() {
     check_all(0..=0, async |api, start, _| {
         let trace = operations::removal_of_slow_service();
-        start.clone().run(api, &trace).await.map_err(|problem| (trace.clone(), problem))
+        Box::pin(start.clone().run(api, &trace)).await.map_err(|problem| (trace.clone(), problem))
     });
 }
 
