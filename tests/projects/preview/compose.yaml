@@ -7,7 +7,8 @@ services:
     volumes: ["data:/data", "/anonymous", "./compose.yaml:/compose.yaml:ro"]
     secrets: [key]
     x-shoal: {route: ["app.localhost:80"]}
-    deploy: {placement: {constraints: [node.role == worker]}}
+    # Only production is constrained. Previews must avoid the manager by themselves.
+    deploy: {placement: {constraints: ["node.role != ${SHOAL_PREVIEW:-manager}"]}}
 volumes:
   data: {name: app_data}
 networks:

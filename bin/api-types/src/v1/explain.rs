@@ -103,13 +103,16 @@ responses! {
         pub tasks: u32,
     }
 
-    /// An eligible node's rank. Nodes are compared by `Spread`, `KeepsFailing`, `ServiceTasks` and
-    /// `Tasks`, in that order. A `Strategy` replaces the last two with its own order.
+    /// An eligible node's rank. Nodes are compared by `Spread`, `AvoidedAs`, `KeepsFailing`,
+    /// `ServiceTasks` and `Tasks`, in that order. A `Strategy` replaces the last two with its own order.
     pub struct Score {
         /// 1 for the node that gets the next task, 2 for the next best, and so on.
         pub rank: u32,
         /// The node's group for each spread preference.
         pub spread: Vec<SpreadGroup>,
+        /// Why a preview avoids the node: `preview build node`, `build node` or `manager`, from the
+        /// least to the most avoided. Null for other nodes and services.
+        pub avoided_as: Option<String>,
         /// Whether the service's tasks have recently failed repeatedly on the node.
         pub keeps_failing: bool,
         /// Number of the service's tasks on the node.

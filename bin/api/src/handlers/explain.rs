@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use shoal_api_types::v1;
 use shoal_control::orchestrator::hold_reason;
-use shoal_control::scheduler::{BranchTasks, Explanation, Filter, NodeVerdict, Score};
+use shoal_control::scheduler::{BranchTasks, Explanation, Exposure, Filter, NodeVerdict, Score};
 use shoal_model::{Service, TaskId};
 use shoal_state::storage::pinned_volumes;
 use shoal_state::store::State;
@@ -87,13 +87,13 @@ fn node(verdict: &NodeVerdict) -> v1::NodeEvaluation {
         fits: verdict.fits(),
         reasons: verdict.rejections.iter().map(|rejection| rejection.why.clone()).collect(),
         preempted_tasks: verdict.preempts.clone(),
-        score: verdict.score.as_ref().map(score),
+        score: verdict.score.as_ref().map(|it| score(it, verdict.exposure)),
         service_tasks: verdict.service_tasks,
         tasks: verdict.tasks,
     }
 }
 
-fn score(score: &Score) -> v1::Score {
+fn score(score: &Score, exposure: Option<Exposure>) -> v1::Score {
     let group = |branch: &BranchTasks| v1::SpreadGroup {
         attribute: branch.attribute.clone(),
         value: branch.value.clone(),
@@ -103,6 +103,7 @@ fn score(score: &Score) -> v1::Score {
     v1::Score {
         rank: score.rank,
         spread: score.branches.iter().map(group).collect(),
+        avoided_as: exposure.map(|exposure| exposure.to_string()),
         keeps_failing: score.is_failing,
         service_tasks: score.service_tasks,
         tasks: score.tasks,

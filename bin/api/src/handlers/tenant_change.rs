@@ -112,6 +112,14 @@ fn edited(base: &Tenant, request: v1::TenantRequest) -> Result<Tenant, HttpError
     };
     grants.apply(&mut tenant.grants, parse_grants)?;
 
+    // A node would need all of the labels, which is not what a list of grants suggests.
+    if tenant.node_labels().count() > 1 {
+        return Err(HttpError::field(
+            "Grants",
+            "too many node grants: expected one label for all of its nodes",
+        ));
+    }
+
     if tenant.stacks.is_empty() {
         return Err(HttpError::field("Stacks", "missing value: a tenant needs at least one stack"));
     }
@@ -245,6 +253,14 @@ fn new_grant_warning(state: &State, grant: &TenantGrant) -> Option<String> {
     match grant {
         TenantGrant::Network(name) if state.network_named(name).is_none() => {
             Some(format!("network {name} does not exist yet"))
+        }
+        TenantGrant::Node(label) => {
+            let mut values = state.nodes().filter_map(|node| node.spec.labels.get(&label.key));
+            Some(if values.any(|value| value.eq_ignore_ascii_case(&label.value)) {
+                format!("{grant} applies to new tasks, so running replicas stay where they are")
+            } else {
+                format!("no node has the label {}={} yet, so new tasks wait", label.key, label.value)
+            })
         }
         TenantGrant::Label(key) if key.starts_with("traefik") && state.ingress().traefik().is_none() => {
             Some(format!("with {grant}, the tenant can intercept the other services behind Traefik"))

@@ -203,8 +203,8 @@ pub enum TenantCommand {
 /// Flags of `tenant create` and `tenant update`.
 #[derive(Debug, Args)]
 pub struct TenantSettings {
-    /// Add a grant: port, host, network, secret, config, volume, label, resource or outbound, such
-    /// as port:8080 (repeatable).
+    /// Add a grant: port, host, network, secret, config, volume, label, resource, outbound or node,
+    /// such as port:8080 (repeatable).
     #[arg(long, value_name = "KIND:VALUE")]
     pub allow: Vec<String>,
     /// Set a limit: tasks, cpu, memory, state, networks, ports, routes, volumes, changes,

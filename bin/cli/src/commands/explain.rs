@@ -98,6 +98,7 @@ fn why(service: Option<&str>, node: &NodeEvaluation) -> String {
             let value = group.value.as_deref().unwrap_or("none");
             parts.push(format!("{service} tasks with {}={value}: {}", group.attribute, group.service_tasks));
         }
+        parts.extend(score.avoided_as.as_ref().map(|role| format!("previews avoid a {role}")));
         if score.keeps_failing {
             parts.push(format!("{service} recently kept failing on this node"));
         }

@@ -178,6 +178,14 @@ pub(crate) fn tenants() -> Vec<u8> {
     bytes(&(Expect::Tenant("shop".into()), write, records(&state), owner, errors, confinement))
 }
 
+pub(crate) fn node_grant() -> Vec<u8> {
+    use shoal_model::version::ShoalVersion;
+    let grant: shoal_state::tenancy::TenantGrant = "node:pool=a".parse().unwrap();
+
+    assert!(codec::encode(&grant, ShoalVersion::new(0, 4)).is_err());
+    codec::encode(&grant, ShoalVersion::new(0, 5)).unwrap()
+}
+
 /// Encodes the writes, snapshot records and messages of the key-value store. Also checks that the
 /// records restore the store.
 pub(crate) fn key_value_store() -> Vec<u8> {

@@ -251,6 +251,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("maintenance", maintenance()),
         ("sources", sources::sources()),
         ("uploads", uploads::uploads()),
+        ("node grant", node_grant()),
         ("kept address", kept_address()),
         ("gateway subnets", gateway_subnets()),
         ("feed", feed()),

@@ -29,6 +29,10 @@ pub(super) fn isolate_and_expire(lab: &mut Lab, peer: Peer) -> Result<()> {
         let output = project.run(&format!("KEY=test shoal deploy --preview {name} 2>&1"))?;
         ensure!(!output.contains("--backup"), "a preview cannot have backups: {output}");
         ensure_page(&cluster, &format!("web-{name}.preview.localhost"), name)?;
+
+        let service = format!("app-preview-{name}_web");
+        let nodes = cluster.docker(1, &["service", "ps", "--format", "{{.Node}}", &service])?;
+        ensure!(nodes.lines().all(|node| node == "h2"), "expected {service} on the worker: {nodes}");
     }
     ensure_isolation(project, &cluster.virtual_address("app_web")?)?;
 

@@ -36,7 +36,7 @@ impl<'a> Convergence<'a> {
         let mut slots = slots_of(state, service.id);
         let wanted = service.spec.mode.slots().unwrap_or_else(|| {
             let nodes = state.nodes().filter(|node| node.accepts_tied_tasks());
-            let eligible = nodes.filter(|node| exclusion_reason(service, node).is_none());
+            let eligible = nodes.filter(|node| exclusion_reason(state, service, node).is_none());
             let eligible: BTreeSet<Slot> = eligible.map(|node| Slot::Node(node.id)).collect();
 
             slots.retain(|slot, _| eligible.contains(slot));

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use shoal_model::{Availability, Node, NodeState, Service, Slot};
 use shoal_state::store::State;
+use shoal_state::tenancy::implied_constraints;
 
 use super::placement::unmet_placement;
-use super::reason::{NodeReason, StopReason};
+use super::reason::{NodeReason, StopReason, Unmet};
 use super::slot::{DesiredSlot, SlotTasks};
 
 /// Returns the desired state of each existing slot, and the slots that need a new task.
@@ -24,7 +25,7 @@ pub(super) fn partition_slots(
             Slot::Replica(_) => DesiredSlot::Remove,
             Slot::Node(id) => match state.node(*id) {
                 None => DesiredSlot::Remove,
-                Some(node) => match exclusion_reason(service, node) {
+                Some(node) => match exclusion_reason(state, service, node) {
                     Some(why) => DesiredSlot::Stop(why),
                     None if node.status.state == NodeState::Down => DesiredSlot::Suspend,
                     None => DesiredSlot::Keep,
@@ -35,7 +36,9 @@ pub(super) fn partition_slots(
     }
     for node in state.nodes().filter(|node| node.accepts_tied_tasks()) {
         let slot = Slot::Node(node.id);
-        if !slots.get(&slot).is_some_and(SlotTasks::is_held) && exclusion_reason(service, node).is_none() {
+        if !slots.get(&slot).is_some_and(SlotTasks::is_held)
+            && exclusion_reason(state, service, node).is_none()
+        {
             fill.push(slot);
         }
     }
@@ -44,10 +47,14 @@ pub(super) fn partition_slots(
 
 /// Returns the reason, if any, why `node` must not run a task of the service. A paused or
 /// unreachable node keeps its task.
-pub(super) fn exclusion_reason(service: &Service, node: &Node) -> Option<StopReason> {
+pub(super) fn exclusion_reason(state: &State, service: &Service, node: &Node) -> Option<StopReason> {
     let node_reason = |reason| StopReason::Node(node.name().to_owned(), reason);
     if node.spec.availability == Availability::Drain {
         return Some(node_reason(NodeReason::Drained));
     }
-    unmet_placement(node, &service.spec.task.placement).map(|unmet| node_reason(NodeReason::Unmet(unmet)))
+
+    let implied = || implied_constraints(state, service).into_iter().find(|it| !it.matches(node));
+    let unmet =
+        unmet_placement(node, &service.spec.task.placement).or_else(|| implied().map(Unmet::Constraint));
+    unmet.map(|unmet| node_reason(NodeReason::Unmet(unmet)))
 }

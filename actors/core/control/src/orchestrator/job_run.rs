@@ -145,7 +145,7 @@ pub(super) fn wanted(state: &State, service: &Service) -> (BTreeSet<Slot>, u64) 
         _ => {
             let fits = state
                 .nodes()
-                .filter(|node| node.accepts_tied_tasks() && exclusion_reason(service, node).is_none());
+                .filter(|node| node.accepts_tied_tasks() && exclusion_reason(state, service, node).is_none());
             (fits.map(|node| Slot::Node(node.id)).collect(), u64::MAX)
         }
     }
@@ -158,7 +158,9 @@ fn leave(pass: &mut ReconcilePass<'_>, service: &Service, slot: &SlotTasks<'_>) 
         Slot::Replica(_) => DesiredSlot::Stop(StopReason::SlotNotDesired),
         Slot::Node(id) => match pass.state.node(id) {
             None => DesiredSlot::Stop(StopReason::NodeRemoved),
-            Some(node) => exclusion_reason(service, node).map_or(DesiredSlot::Keep, DesiredSlot::Stop),
+            Some(node) => {
+                exclusion_reason(pass.state, service, node).map_or(DesiredSlot::Keep, DesiredSlot::Stop)
+            }
         },
     };
     retain_slot(pass, slot, &desired);

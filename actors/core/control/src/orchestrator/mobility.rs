@@ -100,15 +100,12 @@ pub(super) fn may_overlap(service: &Service) -> bool {
 pub(super) fn destination<'a>(verdicts: &'a [NodeVerdict], task: &Task) -> Result<&'a NodeVerdict, Obstacle> {
     let others = || verdicts.iter().filter(|verdict| Some(verdict.node) != task.node_id);
     let eligible = others().filter(|verdict| verdict.fits());
+    let rank = |it: &&NodeVerdict| (it.exposure, is_failing(it), it.service_tasks, it.tasks);
 
-    eligible.min_by_key(|verdict| (is_failing(verdict), verdict.service_tasks, verdict.tasks)).ok_or_else(
-        || {
-            let closest = others().min_by_key(|verdict| verdict.rejections.len());
-            Obstacle::NoNode(
-                closest.and_then(|it| Some(format!("{}: {}", it.name, it.rejections.first()?.why))),
-            )
-        },
-    )
+    eligible.min_by_key(rank).ok_or_else(|| {
+        let closest = others().min_by_key(|verdict| verdict.rejections.len());
+        Obstacle::NoNode(closest.and_then(|it| Some(format!("{}: {}", it.name, it.rejections.first()?.why))))
+    })
 }
 
 fn is_failing(verdict: &NodeVerdict) -> bool {
@@ -163,7 +160,10 @@ pub(super) fn surplus_task<'a>(
 
     let verdicts = verdicts();
     let target = destination(&verdicts, task).ok()?;
-    (!is_failing(target) && fullest >= load.get(&target.node).copied().unwrap_or(0) + 2).then_some(task)
+    let source = verdicts.iter().find(|verdict| Some(verdict.node) == task.node_id)?;
+
+    let is_worse = is_failing(target) || target.exposure > source.exposure;
+    (!is_worse && fullest >= load.get(&target.node).copied().unwrap_or(0) + 2).then_some(task)
 }
 
 /// Returns whether moving a stateless replica would spread the service more evenly.

@@ -129,6 +129,9 @@ impl Orchestrator {
     pub fn observe(&mut self, state: &State, event: &Event) {
         match event.object {
             ObjectId::Cluster => {
+                // A tenant's grant may have changed their nodes.
+                self.services.extend(&self.globals);
+
                 if self.history_limit != history_limit(state) {
                     self.history_limit = history_limit(state);
                     self.services.extend(state.services_with_tasks());

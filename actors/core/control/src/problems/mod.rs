@@ -12,6 +12,7 @@ mod jobs;
 mod maintenance;
 mod memory;
 mod nodes;
+mod previews;
 mod releases;
 mod services;
 mod sources;
@@ -51,6 +52,7 @@ pub fn problems(
     let mut found = cluster::problems(state, leader, now);
     found.extend(cluster::reported_by_all_managers(state, cache));
     found.extend(nodes::problems(state, cache, now));
+    found.extend(previews::problems(state));
     found.extend(services::problems(state, cache, now));
     found.extend(images::problems(state));
     found.extend(memory::problems(state, cache, now));

@@ -9,6 +9,7 @@ use shoal_model::{
 };
 use shoal_state::storage::node_names;
 use shoal_state::store::State;
+use shoal_state::tenancy::owner_constraints;
 
 use super::Scheduler;
 use super::attributes::platform_fits;
@@ -46,6 +47,7 @@ impl Scheduler {
         let spec = &container.spec;
         let mut demand = capacity_demand(state, container, spec.resources.clone());
         demand.platforms.extend(image_platform(state, container).cloned());
+        demand.constraints = owner_constraints(state, None);
         demand.ignores_availability = spec.is_cluster_client();
         let is_replaced = |id| replaced.iter().any(|old| old.container.id.as_task() == id);
         let expressions = spec.expressions.iter().filter(|expression| !expression.is_image_affinity());

@@ -12,6 +12,7 @@ use shoal_state::storage::{Requirement, VolumeConflict};
 use shoal_state::store::State;
 
 use super::bits::Bits;
+use super::exposure::Exposure;
 use super::filter::Filter;
 
 /// A port published in host mode.
@@ -110,6 +111,8 @@ pub struct Demand {
     /// not toward spreading.
     pub(super) replaced: BTreeMap<u32, u32>,
     pub(super) rules: Vec<Rule>,
+    /// The nodes that rank behind all others.
+    pub(super) avoided: BTreeMap<NodeId, Exposure>,
     /// How nodes are ranked. With `None`, the node with the fewest tasks is preferred.
     pub(super) strategy: Option<Strategy>,
     /// The fraction by which reservations may exceed a node's CPU and memory.
@@ -149,6 +152,7 @@ impl Demand {
             volume: None,
             replaced: BTreeMap::new(),
             rules: Vec::new(),
+            avoided: BTreeMap::new(),
             strategy: None,
             overcommit: 0.0,
             seed: 0,

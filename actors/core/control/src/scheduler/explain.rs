@@ -1,6 +1,7 @@
 //! Explains why each filter rejects a node for a task or a cluster container.
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 use shoal_model::limits::TASKS_PER_NODE_MAX;
 use shoal_model::units::format_size_floor;
 use shoal_model::{Availability, Node, NodeId, NodeState, TaskId, Timestamp};
@@ -8,6 +9,7 @@ use shoal_state::store::State;
 
 use super::attributes::{platform_fits, platform_of};
 use super::demand::Demand;
+use super::exposure::Exposure;
 use super::filter::Filter;
 use super::node_info::NodeTable;
 use super::score::Score;
@@ -30,6 +32,9 @@ pub struct NodeVerdict {
     pub preempts: Vec<String>,
     /// Ranking among the eligible nodes, or `None` if the node is not eligible.
     pub score: Option<Score>,
+    /// Why the task avoids the node, if it belongs to a preview.
+    #[serde(default, with = "InfoSince::<5>")]
+    pub exposure: Option<Exposure>,
     /// Number of the service's live tasks on the node.
     pub service_tasks: u32,
     /// Total number of live tasks and cluster containers on the node.
@@ -88,6 +93,7 @@ impl NodeTable {
                 rejections: rejections(slot, node),
                 preempts: Vec::new(),
                 score: scores.remove(&slot),
+                exposure: demand.avoided.get(&node.id).copied(),
                 service_tasks: self.tasks_of(demand.service, slot),
                 tasks: self.tasks_on(slot),
             })

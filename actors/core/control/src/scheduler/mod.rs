@@ -17,6 +17,7 @@ mod containers;
 mod decide;
 mod demand;
 mod explain;
+mod exposure;
 mod expressions;
 mod failures;
 mod filter;
@@ -43,6 +44,7 @@ use std::sync::Arc;
 
 pub use demand::Demand;
 pub use explain::{Explanation, FilterRejection, NodeVerdict};
+pub use exposure::Exposure;
 pub(crate) use expressions::constraint_filter;
 pub use filter::{Filter, Rejections};
 pub use node_info::NodeTable;
@@ -54,6 +56,7 @@ use shoal_model::{NodeId, ObjectId, Service, Slot, Task, TaskId, Timestamp};
 use shoal_state::plan::Step;
 use shoal_state::storage::requirement;
 use shoal_state::store::{Event, State, Write};
+use shoal_state::tenancy::{implied_constraints, service_owner};
 
 use self::containers::Containers;
 use self::demand::{VolumeNodes, taken_ports};
@@ -194,7 +197,8 @@ impl Scheduler {
         demand
     }
 
-    /// Adds a service's strategy, overcommit and expressions to the demand of its tasks.
+    /// Adds a service's strategy, overcommit and expressions, and the rules for its owner, to the
+    /// demand of its tasks.
     fn apply_settings(
         &self,
         state: &State,
@@ -204,7 +208,13 @@ impl Scheduler {
     ) {
         let settings = service.spec.settings();
         (demand.strategy, demand.overcommit) = (settings.strategy(), settings.overcommit());
-        let owner = state.tenants().owner(ObjectId::Service(service.id));
+
+        let owner = service_owner(state, state.service(service.id).map(Arc::as_ref), &service.spec);
+        demand.constraints.extend(implied_constraints(state, service));
+        if owner.is_some_and(|tenant| tenant.previews.is_some()) {
+            demand.avoided = Exposure::of_nodes(state);
+        }
+
         demand.rules = settings
             .affinities()
             .iter()

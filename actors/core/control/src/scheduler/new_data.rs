@@ -28,8 +28,8 @@ impl Scheduler {
         task.placement.constraints = constraints;
 
         let spec = ServiceSpec {
-            // No real service has this name, or pins under it.
-            name: "(import)".to_owned(),
+            // No real service has this name, or pins under it. The prefix selects the owner.
+            name: format!("{}(import)", volumes.first().unwrap_or(&"")),
             labels: Labels::new(),
             mode: ServiceMode::Replicated { replicas: 1 },
             task: Arc::new(task),

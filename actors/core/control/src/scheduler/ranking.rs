@@ -7,7 +7,7 @@ use shoal_state::store::State;
 use super::column::FULL_SHARE;
 use super::demand::Demand;
 use super::node_info::NodeTable;
-use super::strategy::{FAILING, Key};
+use super::strategy::{COUNT, Key};
 
 /// The weight of a node whose CPU and memory are fully reserved.
 const WEIGHT_MAX: u32 = 2 * FULL_SHARE;
@@ -36,7 +36,7 @@ impl NodeTable {
             let weight = || self.shares(at, demand).iter().map(|it| it.unwrap_or(FULL_SHARE)).sum::<u32>();
             let order = self.order[at];
             let (first, second, order) = match strategy {
-                Strategy::Spread => (weight(), of_service & !FAILING, order),
+                Strategy::Spread => (weight(), of_service & COUNT, order),
                 // Inverting the task count puts the fullest node first.
                 Strategy::Binpack => (WEIGHT_MAX - weight(), 0, order ^ u64::from(u32::MAX) << 32),
                 Strategy::Random => {
@@ -44,7 +44,7 @@ impl NodeTable {
                     (0, shuffle(demand.seed, node), order)
                 }
             };
-            u128::from(of_service & FAILING | first) << 96 | u128::from(second) << 64 | u128::from(order)
+            u128::from(of_service & !COUNT | first) << 96 | u128::from(second) << 64 | u128::from(order)
         };
         of_service.iter().enumerate().map(key).collect()
     }

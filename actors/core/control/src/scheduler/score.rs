@@ -9,7 +9,7 @@ use shoal_model::strategy::Strategy;
 use super::attributes::value_of;
 use super::demand::Demand;
 use super::node_info::NodeTable;
-use super::strategy::{FAILING, Key};
+use super::strategy::{COUNT, FAILING, Key};
 
 /// Number of a service's tasks on all nodes that share one value of a spread attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,8 +21,8 @@ pub struct BranchTasks {
     pub tasks: u32,
 }
 
-/// The ranking of an eligible node. Nodes are compared by `branches` in order, then by
-/// `is_failing`, `service_tasks` and `tasks`. Lower values rank first. A
+/// The ranking of an eligible node. Nodes are compared by `branches` in order, then by the
+/// verdict's `exposure`, `is_failing`, `service_tasks` and `tasks`. Lower values rank first. A
 /// [`Strategy`] replaces `service_tasks` and `tasks` with its own order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Score {
@@ -73,7 +73,7 @@ impl NodeTable {
                 rank,
                 branches: branches.collect(),
                 is_failing: of_service & FAILING != 0,
-                service_tasks: of_service & !FAILING,
+                service_tasks: of_service & COUNT,
                 tasks: (self.order[slot as usize] >> 32) as u32,
                 strategy: demand.strategy,
                 cpu_share,

@@ -1,8 +1,9 @@
 //! Chooses among the eligible nodes. For each spread preference, it groups the nodes into branches
 //! by attribute value (such as zone) and picks the branch with the fewest of the service's tasks.
-//! Within that branch it prefers nodes without repeated failures, then the fewest tasks of the
-//! service, then the fewest tasks overall, then the lowest ID. A [`Strategy`](super::Strategy)
-//! replaces the two task counts with its own order.
+//! Within that branch it prefers the lowest [`Exposure`](super::Exposure) for a preview, then nodes
+//! without repeated failures, then the fewest tasks of the service, then the fewest tasks overall,
+//! then the lowest ID. A [`Strategy`](super::Strategy) replaces the two task counts with its own
+//! order.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +17,18 @@ use super::heaps::Heaps;
 use super::node_info::NodeTable;
 use super::spread::Tree;
 
-/// Node sort key: failing (1 bit) | service tasks (31) | total tasks (32) | rank by ID (32). Keys
-/// computed by a strategy have other fields, but also end with the rank.
+/// Node sort key: exposure (2 bits) | failing (1) | service tasks (29) | total tasks (32) | rank by
+/// ID (32). Keys computed by a strategy have other fields, but also end with the rank.
 pub(super) type Key = u128;
 /// Branch sort key: the service's task count, the best node's key, and the branch index.
 type SpreadBranch = (u32, Key, u32);
 
 /// Flag set in a node's service task count while the service keeps failing there.
-pub(super) const FAILING: u32 = 1 << 31;
+pub(super) const FAILING: u32 = 1 << 29;
+/// The bits below the flags, which hold the count.
+pub(super) const COUNT: u32 = FAILING - 1;
+/// The exposure precedes [`FAILING`], or every preview that keeps crashing would reach a manager.
+const EXPOSURE_SHIFT: u32 = 30;
 
 fn key(of_service: u32, order: u64) -> Key {
     u128::from(of_service) << 64 | u128::from(order)
@@ -168,7 +173,7 @@ impl NodeTable {
                 break;
             }
         }
-        self.settle(demand, &slots, |slot| of_service[slot as usize] & !FAILING);
+        self.settle(demand, &slots, |slot| of_service[slot as usize] & COUNT);
         let rejections = if slots.len() < count { self.pipeline(demand).1 } else { Rejections::default() };
         Placed { slots, rejections }
     }
@@ -183,7 +188,7 @@ impl NodeTable {
         Some(self.by_rank[key as u32 as usize])
     }
 
-    /// Returns the service's task count per node index, with `FAILING` set where it keeps failing.
+    /// Returns the service's task count per node index, with the flags that lower a node's rank.
     pub(super) fn tasks_by_slot(&self, demand: &Demand, now: Timestamp) -> Vec<u32> {
         let mut of_service = vec![0u32; self.nodes.len()];
         for (slot, tasks) in self.services.get(&demand.service).into_iter().flatten() {
@@ -191,6 +196,11 @@ impl NodeTable {
         }
         for slot in self.failures.failing(demand.service, demand.version, now) {
             of_service[slot as usize] |= FAILING;
+        }
+        for (node, exposure) in &demand.avoided {
+            if let Some(slot) = self.slot(*node) {
+                of_service[slot as usize] |= (*exposure as u32) << EXPOSURE_SHIFT;
+            }
         }
         of_service
     }
@@ -239,7 +249,7 @@ impl NodeTable {
         *of_service += 1;
         let mut fits = self.tasks_on(slot) < TASKS_PER_NODE_MAX
             && demand.ports.is_empty()
-            && !demand.is_at_max_replicas(slot, *of_service & !FAILING);
+            && !demand.is_at_max_replicas(slot, *of_service & COUNT);
         if demand.nano_cpus > 0 {
             self.cpus.reserve(slot, demand.nano_cpus);
             fits &= self.cpus.available(at, demand.overcommit) >= demand.nano_cpus;

@@ -172,6 +172,16 @@ kinds! {
         remedy: "Run `shoal node ps NODE` for the tasks and their errors",
         delay: Duration::from_secs(300),
     }
+    PreviewsOnManager = "previews-on-manager" {
+        check: "nodes",
+        severity: Warning,
+        condition: "A manager runs tasks of previews. A notice if the cluster has no worker",
+        remedy: "Label a worker with `shoal node update --label-add pool=previews NODE`, and dedicate it with \
+                 `shoal preview enable STACK --allow node:pool=previews`. Then remove these previews with \
+                 `shoal preview rm STACK NAME`, and deploy them again",
+        form: Form::Predicate,
+        delay: Duration::from_secs(300),
+    }
     NodePaused = "node-paused" {
         check: "nodes",
         severity: Warning,

@@ -12,6 +12,7 @@ use super::group::Group;
 use crate::storage::{follows, mounts};
 use crate::store::{State, Write};
 use crate::tables::protection::{DrillRequest, Drills, ProtectionChange};
+use crate::tenancy::meets_constraints;
 
 /// Added to twice the interval, to get the time after which a drill is overdue.
 const SLACK: Duration = Duration::from_secs(600);
@@ -119,10 +120,9 @@ pub fn drill_node(state: &State, group: &Group<'_>, request: Option<&DrillReques
 
     let holders = group.holders();
     let suits = |node: &&Node| {
-        let mut constraints = group.services.iter().flat_map(|it| &it.spec.task.placement.constraints);
         (node.id == group.source || holders.contains(&node.id) || node.manager.is_some())
             && node.spec.availability != Availability::Drain
-            && constraints.all(|constraint| constraint.matches(node))
+            && group.services.iter().all(|service| meets_constraints(state, service, node))
     };
     ready.filter(suits).map(|node| node.id).max_by_key(|id| (*id == group.source, holders.contains(id)))
 }

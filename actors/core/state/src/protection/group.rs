@@ -12,6 +12,7 @@ use super::commands::commands_of;
 use crate::storage::{Round, RoundVolume, VolumeError, group, mounts, scope_on, services_of};
 use crate::store::State;
 use crate::tables::protection::RecoveryPoint;
+use crate::tenancy::meets_constraints;
 
 /// The volumes on one node that tasks mount together.
 #[derive(Debug, Clone)]
@@ -142,11 +143,10 @@ impl<'a> Group<'a> {
     /// that has its own volume with one of the names is not suitable.
     #[must_use]
     pub fn suits(&self, node: &Node) -> bool {
-        let mut constraints = self.services.iter().flat_map(|it| &it.spec.task.placement.constraints);
         node.id != self.source
             && node.spec.availability != Availability::Drain
             && !node.runs_processes()
-            && constraints.all(|constraint| constraint.matches(node))
+            && self.services.iter().all(|service| meets_constraints(self.state, service, node))
             && self.volumes.iter().all(|volume| scope_on(self.state, volume, node.id).is_none())
     }
 

@@ -15,6 +15,7 @@ use crate::plan::Step;
 use crate::storage::{dated_name, mounts, node_names, stop_tasks, takeover, users};
 use crate::store::{State, Write};
 use crate::tables::protection::{ProtectionChange, Takeover, TakeoverData, Work, WorkChange};
+use crate::tenancy::meets_constraints;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TakeoverError {
@@ -155,11 +156,11 @@ pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(),
         });
     }
 
-    let mut services = group.services.iter().map(|service| &service.spec);
-    match services.find(|spec| !spec.task.placement.constraints.iter().all(|it| it.matches(node))) {
-        Some(spec) => {
-            Err(TakeoverError::Constrained { node: node.name().to_owned(), service: spec.name.clone() })
-        }
+    match group.services.iter().find(|service| !meets_constraints(state, service, node)) {
+        Some(service) => Err(TakeoverError::Constrained {
+            node: node.name().to_owned(),
+            service: service.spec.name.clone(),
+        }),
         None => Ok(()),
     }
 }

@@ -7,7 +7,7 @@ use std::{fmt, str};
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::Since;
+use shoal_model::fields::{Since, VariantSince};
 use shoal_model::{ObjectId, Outbound, ParseOutboundError, Quoted, Timestamp, preview};
 
 use crate::difference::Difference;
@@ -72,6 +72,24 @@ pub enum TenantGrant {
     /// A kind of generic resource, such as `gpu`.
     Resource(String),
     Outbound(Outbound),
+    /// The nodes with a label. The tenant's tasks run only there, and those of other owners do not.
+    Node(#[serde(with = "VariantSince::<5>")] NodeLabel),
+}
+
+/// A label that administrators give to nodes. A node cannot claim it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NodeLabel {
+    pub key: String,
+    /// In lowercase, because constraints ignore the case of values.
+    pub value: String,
+}
+
+impl NodeLabel {
+    fn parse(text: &str) -> Option<Self> {
+        let (key, value) = text.split_once('=')?;
+        (is_plain_name(key) && is_plain_name(value))
+            .then(|| Self { key: key.to_owned(), value: value.to_ascii_lowercase() })
+    }
 }
 
 /// The reason why a text is not a [`TenantGrant`].
@@ -79,7 +97,7 @@ pub enum TenantGrant {
 pub enum ParseTenantGrantError {
     #[error(
         "invalid grant {}: expected KIND:VALUE with the kind port, host, network, secret, config, \
-         volume, label, resource or outbound",
+         volume, label, resource, outbound or node",
         Quoted(.text)
     )]
     Kind { text: String },
@@ -87,6 +105,8 @@ pub enum ParseTenantGrantError {
     Port { text: String },
     #[error("invalid grant {}: expected a name of letters, digits, _, . and -", Quoted(.text))]
     Name { text: String },
+    #[error("invalid grant {}: expected node:KEY=VALUE with a label of nodes", Quoted(.text))]
+    Node { text: String },
     #[error(transparent)]
     Outbound(#[from] ParseOutboundError),
 }
@@ -221,6 +241,14 @@ impl Tenant {
         })
     }
 
+    /// Returns the labels that a node needs in order to run the tenant's tasks.
+    pub fn node_labels(&self) -> impl Iterator<Item = &NodeLabel> {
+        self.grants.iter().filter_map(|grant| match grant {
+            TenantGrant::Node(label) => Some(label),
+            _ => None,
+        })
+    }
+
     pub(crate) fn has_label(&self, key: &str) -> bool {
         self.grants.iter().any(|grant| matches!(grant, TenantGrant::Label(pattern) if matches(pattern, key)))
     }
@@ -248,6 +276,7 @@ impl fmt::Display for TenantGrant {
             Self::Label(key) => write!(f, "label:{key}"),
             Self::Resource(kind) => write!(f, "resource:{kind}"),
             Self::Outbound(destination) => write!(f, "outbound:{destination}"),
+            Self::Node(NodeLabel { key, value }) => write!(f, "node:{key}={value}"),
         }
     }
 }
@@ -279,6 +308,10 @@ impl str::FromStr for TenantGrant {
             "label" => Self::Label(name(value.strip_suffix('*').unwrap_or(value))?),
             "resource" => Self::Resource(name(value)?),
             "outbound" => Self::Outbound(value.parse()?),
+            "node" => match NodeLabel::parse(value) {
+                Some(label) => Self::Node(label),
+                None => return Err(ParseTenantGrantError::Node { text: text.to_owned() }),
+            },
             _ => return Err(ParseTenantGrantError::Kind { text: text.to_owned() }),
         })
     }
@@ -322,6 +355,8 @@ pub struct Tenants {
     // The remaining fields are indexes.
     owned: OrdSet<(String, ObjectId)>,
     claims: OrdMap<Claim, String>,
+    /// The granted labels of nodes, each with a tenant that has it.
+    pub(crate) dedicated: OrdSet<(NodeLabel, String)>,
 }
 
 impl Tenants {
@@ -388,6 +423,9 @@ impl Tenants {
         for claim in tenant.claims() {
             self.claims.insert(claim, tenant.name.clone());
         }
+        for label in tenant.node_labels() {
+            self.dedicated.insert((label.clone(), tenant.name.clone()));
+        }
         self.all.insert(tenant.name.clone(), tenant);
     }
 
@@ -397,6 +435,9 @@ impl Tenants {
 
         for claim in removed.claims() {
             self.claims.remove(&claim);
+        }
+        for label in removed.node_labels() {
+            self.dedicated.remove(&(label.clone(), removed.name.clone()));
         }
     }
 
@@ -413,7 +454,7 @@ impl Tenants {
 
     /// Returns the records that are missing or different in `other`.
     pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, TenantRecord> {
-        let Self { all, owners, owned: _, claims: _ } = self;
+        let Self { all, owners, owned: _, claims: _, dedicated: _ } = self;
 
         let mut list = Difference::new();
         list.map(all, &other.all, |_, it| TenantRecord::Tenant(it.clone()));

@@ -8,6 +8,7 @@ mod adoption;
 mod check;
 mod error;
 mod leftovers;
+mod nodes;
 mod objects;
 mod preview;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use error::Denial;
 pub(crate) use error::{ConflictCause, TenantConflict};
 pub(crate) use leftovers::check_revival;
 pub use leftovers::{Leftover, leftovers};
+pub use nodes::{implied_constraints, meets_constraints, owner_constraints};
 pub(crate) use preview::check_preview_change;
 pub use preview::{Preview, previews};
 pub(crate) use quota::check_growth;

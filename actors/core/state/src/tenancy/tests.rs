@@ -50,14 +50,23 @@ fn grant_has_one_text_form() {
         "volume:data.{{.Task.Slot}}",
         "label:traefik.*",
         "resource:gpu",
+        "node:pool=previews",
         "outbound:10.0.0.5@5432",
         "outbound:169.254.0.0/16",
     ] {
         assert_eq!(text.parse::<TenantGrant>().unwrap().to_string(), text);
     }
-    for text in
-        ["", "port:0", "host:*", "host:a*", "label:*", "secret:*", "volume:{{.Node.ID}}", "outbound:a"]
-    {
+    for text in [
+        "",
+        "port:0",
+        "host:*",
+        "host:a*",
+        "label:*",
+        "secret:*",
+        "volume:{{.Node.ID}}",
+        "outbound:a",
+        "node:a",
+    ] {
         assert!(text.parse::<TenantGrant>().is_err(), "{text}");
     }
 }

@@ -38,6 +38,9 @@ impl State {
             ..Self::default()
         };
 
+        // These decide how many tasks a global service has.
+        view.tenants.dedicated = self.tenants.dedicated.clone();
+
         let mut tenants = Vec::new();
         for name in names {
             view.show_users(self, name);

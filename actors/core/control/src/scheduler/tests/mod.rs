@@ -3,6 +3,7 @@
 mod cluster;
 mod containers;
 mod incremental;
+mod owners;
 mod permissions;
 mod placement;
 mod priority;

@@ -287,3 +287,15 @@ async fn host_access_that_the_cluster_forbids_names_the_permission() {
     let spec = service_with("shop", "web", [container(label("shoal.privileged", "true"))]);
     assert_denied(&team.try_create(&team.deployer, "services", &spec).await, &["administer"]);
 }
+
+#[tokio::test]
+async fn tenant_has_at_most_one_node_grant() {
+    let team = Team::new().await;
+    let allow = async |grant: &str| {
+        team.call(ROOT, "POST", "/shoal/v1/tenants/shop/update", &json!({"GrantsAdd": [grant]})).await
+    };
+
+    let first = allow("node:pool=a").await;
+    assert!(first.json().to_string().contains("no node has the label pool=a yet"), "{}", first.json());
+    assert!(allow("node:pool=b").await.message().contains("too many node grants"));
+}
