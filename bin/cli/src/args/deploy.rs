@@ -76,6 +76,9 @@ pub struct ConfinedArgs {
     /// A JSON object with the project's variables.
     #[arg(long, hide = true, value_name = "FILE", requires = "confine")]
     pub variables: Option<PathBuf>,
+    /// A copy of the checkout without decrypted files, from which builds take their contexts.
+    #[arg(long, hide = true, value_name = "DIR", requires = "confine")]
+    pub build_from: Option<PathBuf>,
     /// The commit to record.
     #[arg(long, hide = true, value_name = "HASH")]
     pub commit: Option<String>,

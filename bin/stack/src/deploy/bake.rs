@@ -6,9 +6,16 @@ use std::path::Path;
 use serde_json::{Value, json};
 use shoal_api_types::Node;
 use shoal_model::constraint::{Attribute, Constraint, normalize_arch};
+use shoal_model::labels::{BUILD_REPOSITORY, BUILD_STACK_LABEL};
 
 use crate::compose::{Build, ComposeError, ComposeErrors, ContentSource, Project, Service};
 use crate::json::{items, object, put};
+
+/// The arguments that separate BuildKit's caches. The first is the prefix of every cache mount's ID.
+/// The second is part of the cache key of every `RUN` step, which secrets and cache mounts are not.
+const CACHE_SCOPE_ARGUMENTS: [&str; 2] = ["BUILDKIT_CACHE_MOUNT_NS", "BUILDKIT_SANDBOX_HOSTNAME"];
+/// The length of a [`Run::nonce`] in a tag.
+const NONCE_DIGITS: usize = 32;
 
 /// Where the built images go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,6 +23,14 @@ pub enum Destination {
     /// The builder's engine, with one image for each platform.
     Engine,
     Registry,
+}
+
+/// Identifies the builds of one deployment.
+#[derive(Debug, Clone, Default)]
+pub struct Run {
+    pub stack: String,
+    /// A random end for the tags. Any build can read an image of its engine whose name it knows.
+    pub nonce: u128,
 }
 
 /// The input of one run of Bake.
@@ -27,15 +42,21 @@ pub struct Bake {
     pub environment: BTreeMap<String, String>,
     /// Privileges that the builds ask for, such as `network.host`.
     pub entitlements: BTreeSet<String>,
-    /// The tags that the builds get in the builder's engine.
-    pub local_tags: BTreeSet<String>,
+    /// The names that the builds get in the builder's engine, which also keeps pushed images.
+    pub tags: BTreeSet<String>,
+    run: Run,
     targets: BTreeMap<String, Value>,
 }
 
 impl Bake {
     /// Plans each distinct build once for every platform on which its services can run.
-    pub fn plan(project: &Project, nodes: &[Node], destination: Destination) -> Result<Self, ComposeErrors> {
-        let mut bake = Self::default();
+    pub fn plan(
+        project: &Project,
+        nodes: &[Node],
+        destination: Destination,
+        run: Run,
+    ) -> Result<Self, ComposeErrors> {
+        let mut bake = Self { run, ..Self::default() };
         let mut errors = Vec::new();
 
         for service in &project.services {
@@ -49,9 +70,24 @@ impl Bake {
         if errors.is_empty() { Ok(bake) } else { Err(ComposeErrors(errors)) }
     }
 
-    /// Returns the text of the file.
-    pub fn file(&self) -> String {
-        let file = json!({"group": {"default": {"targets": Vec::from_iter(self.users.keys())}}, "target": self.targets});
+    /// Returns whether `tag` names an earlier build of one of the images.
+    pub fn replaces(&self, tag: &str) -> bool {
+        let stem = without_nonce(tag).unwrap_or(tag);
+        !self.tags.contains(tag) && self.tags.iter().any(|own| without_nonce(own) == Some(stem))
+    }
+
+    /// Returns the text of the file. Builds with different values of `cache_scope` share neither cache
+    /// mounts nor the results of commands. The value must be a valid host name.
+    pub fn file(&self, cache_scope: Option<&str>) -> String {
+        let mut targets = self.targets.clone();
+        if let Some(scope) = cache_scope {
+            for target in targets.values_mut() {
+                object(target, "args")
+                    .extend(CACHE_SCOPE_ARGUMENTS.map(|name| (name.to_owned(), scope.into())));
+            }
+        }
+        let file =
+            json!({"group": {"default": {"targets": Vec::from_iter(self.users.keys())}}, "target": targets});
 
         // Bake reads every string as a template.
         file.to_string().replace("${", "$${").replace("%{", "%%{")
@@ -67,10 +103,14 @@ impl Bake {
         for platform in platforms(service, build, nodes)? {
             // A tag of its own leaves Compose's image alone, which can be for another architecture.
             let platforms = BTreeSet::from([platform]);
-            let tag = format!("shoal-build:{}-{}", service.name, suffix(&platforms));
+            let tag = format!(
+                "{BUILD_REPOSITORY}:{}-{}.{:0NONCE_DIGITS$x}",
+                service.name,
+                suffix(&platforms),
+                self.run.nonce
+            );
 
             let name = self.target(project, build, &platforms)?;
-            self.local_tags.insert(tag.clone());
             self.export(name, service, "type=docker", vec![tag]);
         }
         Ok(())
@@ -95,6 +135,8 @@ impl Bake {
     }
 
     fn export(&mut self, name: String, service: &Service, output: &str, tags: Vec<String>) {
+        self.tags.extend(tags.iter().cloned());
+
         let target = self.targets.entry(name.clone()).or_default();
         put(target, "output", vec![output]);
         put(target, "tags", tags);
@@ -143,6 +185,9 @@ impl Bake {
             self.entitlements.insert("network.host".to_owned());
         }
 
+        let mut labels = build.labels.clone();
+        labels.insert(BUILD_STACK_LABEL.to_owned(), self.run.stack.clone());
+
         let secrets: Vec<_> = build.secrets.iter().filter_map(|it| self.secret(&it.id, &it.source)).collect();
         let mut target = json!({
             "context": build.context,
@@ -151,7 +196,7 @@ impl Bake {
             "target": build.target,
             "network": build.network,
             "args": build.args,
-            "labels": build.labels,
+            "labels": labels,
             "extra-hosts": build.extra_hosts,
             "secret": secrets,
             "ssh": build.ssh,
@@ -184,6 +229,16 @@ impl Bake {
             [format!("id={id}"), source].map(|field| format!("\"{}\"", field.replace('"', "\"\""))).join(","),
         )
     }
+}
+
+/// Returns whether a tag in [`BUILD_REPOSITORY`] lacks the random end, as those of Shoal 0.4 do.
+pub fn is_guessable(tag: &str) -> bool {
+    without_nonce(tag).is_none()
+}
+
+fn without_nonce(tag: &str) -> Option<&str> {
+    let (stem, nonce) = tag.rsplit_once('.')?;
+    (nonce.len() == NONCE_DIGITS && nonce.bytes().all(|it| it.is_ascii_hexdigit())).then_some(stem)
 }
 
 /// Rejects the builds whose local contexts or Dockerfiles are missing.
@@ -282,7 +337,37 @@ mod tests {
         });
         let files = [("compose.yaml", text), ("Dockerfile", ""), (".env", "TOKEN=hunter2")];
 
-        Bake::plan(&compose_project("shop", &files).0, &nodes, destination).map_err(|it| it.to_string())
+        let run = Run { stack: "shop".into(), nonce: 7 };
+        Bake::plan(&compose_project("shop", &files).0, &nodes, destination, run).map_err(|it| it.to_string())
+    }
+
+    #[test]
+    fn project_overrides_neither_the_owner_nor_the_cache_scope() {
+        let file = "services:
+  web:
+    image: registry.test/web
+    build:
+      labels: {shoal.build.stack: other, own: kept}
+      args: {BUILDKIT_CACHE_MOUNT_NS: other, BUILDKIT_SANDBOX_HOSTNAME: other}";
+
+        for destination in [Destination::Engine, Destination::Registry] {
+            let file: Value =
+                serde_json::from_str(&plan(file, destination).unwrap().file(Some("scope"))).unwrap();
+            let target = file["target"].as_object().unwrap().values().next().unwrap();
+
+            assert_eq!(target["labels"], json!({BUILD_STACK_LABEL: "shop", "own": "kept"}));
+            assert_eq!(CACHE_SCOPE_ARGUMENTS.map(|name| target["args"][name].as_str()), [Some("scope"); 2]);
+        }
+    }
+
+    #[test]
+    fn tags_cannot_be_guessed_and_replace_only_those_of_the_same_image() {
+        let bake = plan("services: {web: {build: .}}", Destination::Engine).unwrap();
+        assert!(bake.tags.len() == 2 && bake.tags.iter().all(|it| !is_guessable(it) && !bake.replaces(it)));
+
+        let earlier = |name: &str| format!("shoal-build:{name}-amd64.{}", "a".repeat(NONCE_DIGITS));
+        assert!(bake.replaces(&earlier("shop_web")) && !bake.replaces(&earlier("blog_web")));
+        assert!(bake.replaces("shoal-build:shop_web-amd64") && is_guessable("shoal-build:shop_a.b-amd64"));
     }
 
     #[test]
@@ -312,7 +397,7 @@ mod tests {
 secrets: {token: {environment: TOKEN}}";
 
         let bake = plan(file, Destination::Engine).unwrap();
-        assert!(bake.file().contains("\"$${B} %%{c}\"") && !bake.file().contains("hunter2"));
+        assert!(bake.file(None).contains("\"$${B} %%{c}\"") && !bake.file(None).contains("hunter2"));
         assert_eq!(bake.environment["BUILD_SECRET_0"], "hunter2");
     }
 

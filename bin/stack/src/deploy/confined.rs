@@ -37,6 +37,36 @@ pub fn check(project: &Project, may_build: bool) -> Result<(), ComposeErrors> {
     if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
 }
 
+/// Moves the contexts and Dockerfiles of all builds to `original`, a copy of the checkout in which
+/// nothing is decrypted. Only build secrets still come from the checkout.
+///
+/// # Errors
+/// Returns the builds that leave the copy, for example through a link back to the checkout.
+pub fn build_from(project: &mut Project, original: &Path) -> Result<(), ComposeErrors> {
+    let mut errors = Vec::new();
+
+    for build in project.services.iter_mut().filter_map(|it| it.build.as_mut()) {
+        errors.extend(move_build(build, &project.host, original).err().map(|it| build.location.error(it)));
+    }
+
+    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
+}
+
+fn move_build(build: &mut Build, checkout: &Host, original: &Path) -> Result<(), String> {
+    if let Host::Confined(root) = checkout {
+        let contexts = [&mut build.context].into_iter().chain(build.additional_contexts.values_mut());
+        for path in contexts.chain(&mut build.dockerfile) {
+            if let Ok(rest) = Path::new(path).strip_prefix(root) {
+                *path = PathBuf::from_iter(original.iter().chain(rest)).to_string_lossy().into_owned();
+            }
+        }
+    }
+
+    let host = Host::confined(original)
+        .map_err(|error| format!("failed to open {}: {error}", original.display()))?;
+    context_paths(build).iter().try_for_each(|path| check_path(&host, path))
+}
+
 /// Makes jobs run only when they change. Otherwise, every unrelated commit would be a release.
 pub fn rerun_jobs_on_change(project: &mut Project) {
     for spec in project.services.iter_mut().map(|it| &mut it.spec) {
@@ -70,16 +100,23 @@ fn check_build(host: &Host, build: &Build) -> Result<(), String> {
         return Err("invalid dockerfile: expected a path in the checkout, without a colon".to_owned());
     }
 
-    let is_local = |context: &&String| !REMOTE_CONTEXTS.iter().any(|it| context.starts_with(it));
-    let mut paths = vec![PathBuf::from(&build.context)];
-    paths.extend(build.additional_contexts.values().filter(is_local).map(PathBuf::from));
-    paths.extend(build.dockerfile_paths());
+    let mut paths = context_paths(build);
     for secret in &build.secrets {
         if let ContentSource::File(path) = &secret.source {
             paths.push(path.clone());
         }
     }
     paths.iter().try_for_each(|path| check_path(host, path))
+}
+
+/// Returns the paths that Buildx sends to the builder, apart from secrets.
+fn context_paths(build: &Build) -> Vec<PathBuf> {
+    let is_local = |context: &&String| !REMOTE_CONTEXTS.iter().any(|it| context.starts_with(it));
+
+    let mut paths = vec![PathBuf::from(&build.context)];
+    paths.extend(build.additional_contexts.values().filter(is_local).map(PathBuf::from));
+    paths.extend(build.dockerfile_paths());
+    paths
 }
 
 /// Accepts an image's name, or a list of known fields.
@@ -115,13 +152,58 @@ mod tests {
     }
 
     fn deploy_checkout(root: &Path) -> Result<(), String> {
+        load_checkout(root).map(drop)
+    }
+
+    fn load_checkout(root: &Path) -> Result<Project, String> {
         let files = vec![root.join("compose.yaml")];
         let host = Host::confined(root).unwrap();
         let sources = Sources { files, host, dialect: Dialect::Compose, ..Sources::default() };
         let mut loaded = load(&sources).map_err(|it| it.to_string())?;
         project(&mut loaded, "shop", &BTreeSet::new())
-            .and_then(|it| check(&it, true))
+            .and_then(|it| check(&it, true).map(|()| it))
             .map_err(|it| it.to_string())
+    }
+
+    /// Returns the build with these keys, and the directory of `checkout` and `original`, for which
+    /// `TOP` stands.
+    fn build_from_original(keys: &str) -> Result<(Build, PathBuf), String> {
+        let dir = directory(&[("checkout/app/key", "plain"), ("original/app/key", "encrypted")]);
+        let top = dir.path().canonicalize().unwrap();
+        let text = format!("services: {{b: {{build: {{{keys}}}}}}}\nsecrets: {{s: {{file: app/key}}}}");
+
+        for tree in ["checkout", "original"].map(|it| top.join(it)) {
+            std::fs::write(tree.join("compose.yaml"), text.replace("TOP", top.to_str().unwrap())).unwrap();
+            std::os::unix::fs::symlink("../checkout/app", tree.join("relative")).unwrap();
+            std::os::unix::fs::symlink(top.join("checkout/app"), tree.join("absolute")).unwrap();
+        }
+
+        let mut project = load_checkout(&top.join("checkout")).unwrap();
+        build_from(&mut project, &top.join("original")).map_err(|it| it.to_string())?;
+        Ok((project.services.remove(0).build.unwrap(), top))
+    }
+
+    #[test]
+    fn only_the_secrets_of_a_build_come_from_the_decrypted_checkout() {
+        let keys =
+            "context: ., dockerfile: TOP/checkout/app/key, additional_contexts: {a: ./app}, secrets: [s]";
+        let (build, top) = build_from_original(keys).unwrap();
+
+        assert_eq!(
+            context_paths(&build),
+            ["original", "original/app", "original/app/key"].map(|it| top.join(it))
+        );
+        assert_eq!(build.secrets[0].source, ContentSource::File(top.join("checkout/app/key")));
+    }
+
+    #[test]
+    fn build_cannot_return_to_the_decrypted_checkout() {
+        for place in ["./relative", "./absolute", "TOP/checkout/../checkout/app"] {
+            for keys in ["context: DIR", "additional_contexts: {a: DIR}", "dockerfile: DIR/key"] {
+                let result = build_from_original(&keys.replace("DIR", place));
+                assert!(result.is_err_and(|it| it.contains("outside the checkout")), "{keys} in {place}");
+            }
+        }
     }
 
     #[test]

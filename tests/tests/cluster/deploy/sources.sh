@@ -150,9 +150,11 @@ build_with_encrypted_variables() {
   echo PASSWORD=swordfish42 >.env
   sops --encrypt --in-place --age "$(age-keygen -y ~/age-key)" .env
   printf 'FROM busybox\nARG PASSWORD\nRUN echo "built with $PASSWORD" | tee /www/built\n' >Dockerfile
+  echo 'COPY .env /www/copied' >>Dockerfile
   echo 'services: {web: {image: app, build: {args: [PASSWORD]}}}' >compose.override.yaml
   publish built
   await 'built with swordfish42' get app.test/built
+  prints '^PASSWORD=ENC' get app.test/copied
 
   shoal service logs source-app_runner >~/log 2>&1
   prints 'built with' cat ~/log

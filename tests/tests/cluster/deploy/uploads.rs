@@ -47,7 +47,7 @@ fn missing_layers(lab: &mut Lab, peer: Peer, image_store: ImageStore) -> Result<
         hosts[..3].iter().try_for_each(|host| await_site(host, laptop))?;
 
         let left = project
-            .run("docker images -q --filter dangling=true; docker images -q 'shoal-build:*-previous'")?;
+            .run("docker images -q --filter dangling=true; docker images -q shoal-build | tail -n +2")?;
         ensure!(left.is_empty(), "h{laptop} keeps previous builds: {left}");
     }
     rollback_after_prune(&cluster)

@@ -60,7 +60,7 @@ pub use rollout::{RolloutSettings, StepSize, StrategyKind, rollout_label_warning
 pub use scale::{ExternalMetric, ScaleOptions};
 pub use scale::{has_routes, is_published};
 pub use service::ServiceSettings;
-pub use stack::{STACK_LABEL, stack_of};
+pub use stack::{BUILD_REPOSITORY, BUILD_STACK_LABEL, STACK_LABEL, stack_of};
 pub use validate::{
     allows_domain_aliases, container_label_warning, validate_cluster, validate_cluster_container,
     validate_network, validate_node,

@@ -1,14 +1,19 @@
 //! Builds a project's images with Buildx, and gets them to the cluster.
+//!
+//! All builds in one engine share its images and caches. A node's engine can build for several
+//! stacks, so a build there leaves no named image, and uses caches of its own.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use shoal_api_types::{Node, UploadRef};
 use shoal_model::constraint::normalize_arch;
-use shoal_stack::deploy::bake::{Bake, Destination, check_paths};
-use shoal_stack::deploy::bases;
+use shoal_model::labels::BUILD_REPOSITORY;
+use shoal_stack::deploy::bake::{Bake, Destination, Run, check_paths, is_guessable};
+use shoal_stack::deploy::{bases, confined};
 use shoal_stack::json::object;
 
 use super::engine::LocalEngine;
@@ -16,16 +21,19 @@ use crate::args::{BuildArgs, DeployArgs};
 use crate::client::Client;
 use crate::compose::{ImageFacts, Project, Service};
 use crate::error::{CliError, Outcome};
-use crate::output::text;
+use crate::output::{hex, text};
 use crate::platform::create_private;
 use crate::upload;
 
 /// Keys of a target's result in Bake's metadata file.
 const CONFIG_DIGEST: &str = "containerimage.config.digest";
 const MANIFEST_DIGEST: &str = "containerimage.digest";
+/// In hexadecimal, this fits into a host name.
+const CACHE_SCOPE_BYTES: usize = 16;
 
 /// The builds of one deployment.
 pub(super) struct Builds<'a> {
+    stack: String,
     bake: Bake,
     flags: &'a BuildArgs,
     is_confined: bool,
@@ -33,7 +41,12 @@ pub(super) struct Builds<'a> {
 
 impl<'a> Builds<'a> {
     /// Returns `None` if the project builds nothing.
-    pub(super) fn plan(project: &mut Project, nodes: &[Node], all: &'a DeployArgs) -> Outcome<Option<Self>> {
+    pub(super) fn plan(
+        stack: &str,
+        project: &mut Project,
+        nodes: &[Node],
+        all: &'a DeployArgs,
+    ) -> Outcome<Option<Self>> {
         let flags = &all.builds;
         let argument = |text: &String| match text.split_once('=') {
             Some((name, value)) => Some((name.to_owned(), value.to_owned())),
@@ -45,13 +58,18 @@ impl<'a> Builds<'a> {
             build.pull |= flags.pull;
         }
 
+        if let Some(original) = &all.source.build_from {
+            confined::build_from(project, original).map_err(shoal_stack::Error::from)?;
+        }
         check_paths(project, Path::exists).map_err(shoal_stack::Error::from)?;
         // Buildx reports a Dockerfile that cannot be read.
         bases::link(project, |path| std::fs::read_to_string(path).ok());
 
         let destination = if flags.push { Destination::Registry } else { Destination::Engine };
-        let bake = Bake::plan(project, nodes, destination).map_err(shoal_stack::Error::from)?;
+        let run = Run { stack: stack.to_owned(), nonce: rand::random() };
+        let bake = Bake::plan(project, nodes, destination, run).map_err(shoal_stack::Error::from)?;
         Ok((!bake.users.is_empty()).then_some(Self {
+            stack: stack.to_owned(),
             bake,
             flags,
             is_confined: all.source.confine.is_some(),
@@ -59,13 +77,7 @@ impl<'a> Builds<'a> {
     }
 
     /// Builds all images before it sends the first, and puts them into the specs.
-    pub(super) async fn run(
-        &self,
-        client: &Client,
-        stack: &str,
-        project: &mut Project,
-        is_quiet: bool,
-    ) -> Outcome {
+    pub(super) async fn run(&self, client: &Client, project: &mut Project, is_quiet: bool) -> Outcome {
         let engine = match &self.flags.build_node {
             Some(_) if self.is_confined => LocalEngine::confined(),
             Some(node) => LocalEngine::of_node(client, node).await?,
@@ -73,15 +85,51 @@ impl<'a> Builds<'a> {
                 CliError::Failed(format!("{error}\nStart Docker, or pass --build-node as an administrator."))
             })?,
         };
-        let results = match self.replace_images(&engine, is_quiet).await {
-            Ok(results) => results,
-            Err(cause) => return Err(failure(&engine, &cause).await),
+        let is_on_node = self.flags.build_node.is_some();
+        let earlier = self.prepare(&engine, is_on_node).await.map_err(|cause| {
+            CliError::Failed(format!("failed to prepare the engine for the build: {cause}"))
+        })?;
+
+        let outcome = match self.run_bake(&engine, is_on_node, is_quiet).await {
+            Ok(results) => self.send(client, &engine, project, &results).await,
+            Err(cause) => Err(failure(&engine, &cause).await),
         };
 
+        // The earlier images stay until now. If containerd collects their layers during the build, it
+        // fails with "parent snapshot does not exist".
+        let mut obsolete = if is_on_node || outcome.is_ok() { earlier } else { Vec::new() };
+        obsolete.extend(self.bake.tags.iter().filter(|_| is_on_node).cloned());
+        if let Err(cause) = remove_tags(&engine, &obsolete).await {
+            print_status!("warning: failed to remove the builds from the engine: {cause}");
+        }
+        outcome
+    }
+
+    /// Removes the names from a node's engine that this build could guess. Returns the tags of the
+    /// project's earlier builds.
+    async fn prepare(&self, engine: &LocalEngine, is_on_node: bool) -> Result<Vec<String>, String> {
+        let listed = engine.query(&["image", "ls", "--format", "{{.Tag}}", BUILD_REPOSITORY]).await?;
+        let tags =
+            listed.lines().filter(|tag| *tag != "<none>").map(|tag| format!("{BUILD_REPOSITORY}:{tag}"));
+        let (exposed, mut others): (Vec<_>, Vec<_>) = tags.partition(|tag| is_on_node && is_guessable(tag));
+
+        remove_tags(engine, &exposed).await?;
+        others.retain(|tag| self.bake.replaces(tag));
+        Ok(others)
+    }
+
+    /// Uploads or pins the images in Bake's `results`.
+    async fn send(
+        &self,
+        client: &Client,
+        engine: &LocalEngine,
+        project: &mut Project,
+        results: &Value,
+    ) -> Outcome {
         let mut facts = BTreeMap::new();
         for (target, keys) in &self.bake.users {
             let result = &results[target];
-            let image = inspect(&engine, result).await;
+            let image = inspect(engine, result).await;
             if let Ok(image) = &image {
                 facts.extend(keys.iter().map(|key| (key.clone(), facts_of(image))));
             }
@@ -97,7 +145,8 @@ impl<'a> Builds<'a> {
                 .map_err(|cause| CliError::Failed(format!("failed to find the image of {name}: {cause}")))?;
             let config = result[CONFIG_DIGEST].as_str().and_then(|digest| digest.parse().ok());
             let upload =
-                upload::built(client, stack, &name, &|| engine.docker(), text(&image, "/Id"), config).await?;
+                upload::built(client, &self.stack, &name, &|| engine.docker(), text(&image, "/Id"), config)
+                    .await?;
             users.for_each(|service| set_upload(service, text(&image, "/Architecture"), &upload));
         }
 
@@ -105,33 +154,18 @@ impl<'a> Builds<'a> {
         Ok(())
     }
 
-    /// Runs Bake while a second tag keeps each previous image. BuildKit moves a tag before it unpacks
-    /// the new image. If containerd collects the shared layers then, the build fails with "parent
-    /// snapshot does not exist".
-    async fn replace_images(&self, engine: &LocalEngine, is_quiet: bool) -> io::Result<Value> {
-        let mut kept = Vec::new();
-        for tag in &self.bake.local_tags {
-            let previous = format!("{tag}-previous");
-            if engine.query(&["image", "tag", tag, &previous]).await.is_ok() {
-                kept.push(previous);
-            }
-        }
-
-        let results = self.run_bake(engine, is_quiet).await;
-
-        for previous in &kept {
-            // After a failure, the next deployment reuses and removes the tag.
-            let _ = engine.query(&["image", "rm", "--no-prune", previous]).await;
-        }
-        results
-    }
-
     /// Returns the results by target. Buildx writes its progress to the terminal.
-    async fn run_bake(&self, engine: &LocalEngine, is_quiet: bool) -> io::Result<Value> {
+    async fn run_bake(&self, engine: &LocalEngine, is_on_node: bool, is_quiet: bool) -> io::Result<Value> {
+        let mut scope = None;
+        if is_on_node {
+            let engine_id = engine.query(&["info", "--format", "{{.ID}}"]).await.map_err(io::Error::other)?;
+            scope = Some(cache_scope(&engine_id, &self.stack));
+        }
+
         let directory = tempfile::tempdir()?;
         // Without this extension, Buildx first reads the file as Compose, and warns of unset variables.
         let input = directory.path().join("bake.json");
-        create_private(&input)?.write_all(self.bake.file().as_bytes())?;
+        create_private(&input)?.write_all(self.bake.file(scope.as_deref()).as_bytes())?;
         let results = directory.path().join("metadata.json");
 
         let builder =
@@ -162,6 +196,22 @@ pub(super) fn with_pending_images(project: &Project, nodes: &[Node]) -> Project 
         }
     }
     project
+}
+
+/// Returns the name of a stack's caches. A Dockerfile can select its own frontend, which can use any
+/// name that it knows. This one therefore depends on the engine's ID, which a build cannot read.
+fn cache_scope(engine_id: &str, stack: &str) -> String {
+    let hash = digest(&SHA256, format!("{engine_id}\n{stack}").as_bytes());
+    format!("build-{}", hex(&hash.as_ref()[..CACHE_SCOPE_BYTES]))
+}
+
+/// Removes those of the tags that exist. The build cache keeps the layers, and a running container
+/// keeps its image.
+async fn remove_tags(engine: &LocalEngine, tags: &[String]) -> Result<(), String> {
+    for tag in tags {
+        engine.query(&["image", "rm", "--force", "--no-prune", "--", tag]).await?;
+    }
+    Ok(())
 }
 
 async fn failure(engine: &LocalEngine, cause: &io::Error) -> CliError {
@@ -208,5 +258,19 @@ fn set_upload(service: &mut Service, architecture: &str, upload: &UploadRef) {
 fn pin(service: &mut Service, result: &Value) {
     if let Some(digest) = result[MANIFEST_DIGEST].as_str().filter(|digest| result[CONFIG_DIGEST] != *digest) {
         service.set_image(&format!("{}@{digest}", service.image()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cache_scope_is_stable_and_depends_on_the_engine_and_the_stack() {
+        let scope = cache_scope("engine", "shop");
+
+        assert_eq!(scope, cache_scope("engine", "shop"));
+        assert_ne!(scope, cache_scope("engine", "shop-preview-a"));
+        assert_ne!(scope, cache_scope("other", "shop"));
     }
 }

@@ -47,7 +47,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     let options = deployment.options();
     let Deployment { stack, mut project, preview, .. } = deployment;
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
-    let builds = Builds::plan(&mut project, &nodes, flags)?;
+    let builds = Builds::plan(&stack, &mut project, &nodes, flags)?;
     for service in &mut project.services {
         if flags.with_registry_auth || flags.builds.push && service.build.is_some() {
             add_credentials(service)?;
@@ -67,7 +67,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     if let Some(builds) = builds {
         plan(&WithoutWarnings(client), &stack, with_pending_images(&project, &nodes), options.clone())
             .await?;
-        builds.run(client, &stack, &mut project, flags.converge.quiet).await?;
+        Box::pin(builds.run(client, &mut project, flags.converge.quiet)).await?;
     }
 
     let (submission, forecast) = plan(client, &stack, project.clone(), options).await?;

@@ -13,7 +13,7 @@ use shoal_model::preview::stack_name;
 use shoal_stack::deploy::preview;
 use tokio::process::Command;
 
-use super::checkout::Checkout;
+use super::checkout::{Checkout, Decrypted};
 use super::deploy;
 use super::failure::Failure;
 use super::git::Repository;
@@ -188,9 +188,10 @@ impl<'a> Poller<'a> {
         self.repository.check_out(&target.commit, &checkout.root).await?;
 
         let mut mask = self.mask.clone();
-        let skipped = checkout.decrypt(self.config.age_key.as_deref(), &mut mask).await?;
+        let Decrypted { original, skipped } =
+            checkout.decrypt(self.config.age_key.as_deref(), &mut mask).await?;
 
-        let command = self.command(&checkout.root, target)?;
+        let command = self.command(&checkout.root, original.as_deref(), target)?;
         let result = tokio::select! {
             biased;
             result = deploy::run(command, &mask) => result,
@@ -205,7 +206,7 @@ impl<'a> Poller<'a> {
         }
     }
 
-    fn command(&self, root: &Path, target: &Target) -> Result<Command, Failure> {
+    fn command(&self, root: &Path, original: Option<&Path>, target: &Target) -> Result<Command, Failure> {
         let Config { stack, directory, is_previews, deploy_args, .. } = self.config;
         let project = root.join(directory);
         if project.read_dir().ok().and_then(|mut entries| entries.next()).is_none() {
@@ -218,6 +219,9 @@ impl<'a> Poller<'a> {
         let mut command = Command::new(&self.program);
         command.current_dir(project).args(["deploy", "--detach", "-p"]).arg(stack);
         command.arg("--confine").arg(root).arg("--variables").arg(self.directory.join(VARIABLES_FILE));
+        if let Some(original) = original {
+            command.arg("--build-from").arg(original);
+        }
         command.arg(format!("--commit={}", target.commit));
         command.arg(format!("--expect-release={}", target.expected_release));
         command.args(is_previews.then(|| format!("--preview={}", target.branch))).args(deploy_args);

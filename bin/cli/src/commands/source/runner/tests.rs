@@ -115,7 +115,7 @@ impl Fixture {
         let is_done = Box::pin(poller.poll()).await;
 
         assert_eq!(is_done, self.poll_error().is_empty());
-        assert!(!self.path("work/checkout").exists());
+        assert!(!self.path("work/checkout").exists() && !self.path("work/original").exists());
         self.shell("cat ../calls && : >../calls").lines().map(str::to_owned).collect()
     }
 
@@ -253,14 +253,27 @@ async fn sops_files_are_decrypted_and_their_values_are_masked() {
         ln -s "$PWD/../outside.env" link.env
         cat ../own"#,
     ));
-    fixture
-        .commit("echo shoal: $(cat .env; grep -L hunter2 a.* link.env; readlink staging/.env) >&2; exit 1");
+    fixture.commit(
+        "echo shoal: $(cat .env; grep -L 'hunter[2]' a.* link.env; readlink staging/.env
+        grep -rlE 'hunter[2]|swordfis[h]' ../original 2>&1) >&2; exit 1",
+    );
 
     fixture.poll().await;
     assert_eq!(
         fixture.commit_error(),
         "KEY=*** link.env ../../not-decrypted (the source failed to decrypt staging/.env)"
     );
+}
+
+#[tokio::test]
+async fn builds_get_the_files_as_they_were_committed() {
+    let fixture = Fixture::new().await;
+    fixture.shell("mkdir app && echo 'sops_mac=ENC[AES256_GCM,data:x]' >app/.env && ln -s app link");
+    fixture.commit("cd ../original && test -L link && grep -q sops_mac app/.env && git diff --quiet HEAD");
+
+    let flag = format!(" --build-from {} ", fixture.path("work/original").display());
+    assert!(fixture.poll().await[0].contains(&flag));
+    assert_eq!(fixture.commit_error(), "");
 }
 
 #[tokio::test]
