@@ -96,8 +96,9 @@ pub struct RememberedArgs {
     /// Back up volumes: hourly, daily, weekly, a duration, or off (repeatable).
     #[arg(long, value_name = "[SERVICE=]INTERVAL")]
     pub backup: Vec<String>,
-    /// Make a mounted path project files, an empty volume or an imported one (repeatable).
-    #[arg(long, value_name = "PATH=files|empty|import")]
+    /// Make a mounted path project files, an empty volume or an imported one, or stop sending an
+    /// ignored path (repeatable).
+    #[arg(long, value_name = "PATH=files|empty|import|ignore")]
     pub path: Vec<PathFlag>,
     /// Use none of the volumes, networks, ports, host names and backups that the files name [default:
     /// true for a new stack whose name is not the project's].

@@ -43,7 +43,7 @@ pub struct Project {
     pub extension: Option<Extension>,
     /// Warnings about valid settings that are ignored or behave differently than in Docker.
     pub warnings: Vec<String>,
-    pub(crate) host: Host,
+    pub host: Host,
     /// The key `services`.
     pub(crate) location: Location,
 }

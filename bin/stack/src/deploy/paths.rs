@@ -2,6 +2,9 @@
 //! mounts to the services.
 //!
 //! A path is relative to the project and has slashes, as in `data/db`, `.` or `../shared`.
+//!
+//! Every deployer of a stack can change what it remembers. That therefore never sends more than a
+//! first deployment would, unless the user has agreed on this machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -22,6 +25,8 @@ pub enum Choice {
     Files,
     Empty,
     Import,
+    /// Withdraws `Files` from a path within a mounted directory, so that the ignore rules apply again.
+    Ignore,
 }
 
 impl Choice {
@@ -30,6 +35,7 @@ impl Choice {
             "files" => Some(Self::Files),
             "empty" => Some(Self::Empty),
             "import" => Some(Self::Import),
+            "ignore" => Some(Self::Ignore),
             _ => None,
         }
     }
@@ -46,7 +52,8 @@ impl FromStr for PathFlag {
     type Err = String;
 
     fn from_str(flag: &str) -> Result<Self, String> {
-        let invalid = || "expected a path as in the Compose file, and =files, =empty or =import".to_owned();
+        let invalid =
+            || "expected a path as in the Compose file, and =files, =empty, =import or =ignore".to_owned();
         let (path, choice) = flag.rsplit_once('=').ok_or_else(invalid)?;
         let choice = Choice::named(choice).ok_or_else(invalid)?;
         if path.is_empty() || path.starts_with('/') {
@@ -87,6 +94,8 @@ pub struct Known {
     pub stack: String,
     pub remembered: BTreeMap<String, PathKind>,
     pub choices: BTreeMap<String, Choice>,
+    /// The paths for which the user has chosen `Files` in an earlier deployment from this machine.
+    pub consented: BTreeSet<String>,
     /// The names of the cluster's volumes.
     pub volumes: BTreeSet<String>,
     /// The paths that are in neither the project nor its repository.
@@ -182,6 +191,19 @@ pub fn used_paths(project: &Project, known: &Known) -> Vec<UsedPath> {
 }
 
 impl Known {
+    /// Returns whether the stack remembers `path` as project files.
+    pub fn was_files(&self, path: &str) -> bool {
+        self.remembered.get(path) == Some(&PathKind::Files)
+    }
+
+    /// Returns whether the user of this machine has chosen to send `path`, and the stack still has it.
+    pub fn has_consent(&self, path: &str) -> bool {
+        match self.choices.get(path) {
+            Some(choice) => *choice == Choice::Files,
+            None => self.was_files(path) && self.consented.contains(path),
+        }
+    }
+
     fn has_volume(&self, path: &str) -> bool {
         self.volumes.contains(&volume_name(&self.stack, path))
     }
@@ -220,9 +242,11 @@ impl Known {
 
     fn role(&self, used: &UsedPath, found: Found, roles: &Roles) -> Result<Role, String> {
         let (path, choice) = (used.path.as_str(), self.choices.get(&used.path).copied());
-        let was_files = self.remembered.get(path) == Some(&PathKind::Files);
 
         match (choice, found) {
+            (Some(Choice::Ignore), _) => {
+                return Err("is mounted or has data: =ignore is for a path within project files".into());
+            }
             (None | Some(Choice::Files), Found::File) => return Ok(Role::Files),
             (_, Found::File) => return Err("is a file, and only a directory can become a volume".into()),
             (Some(Choice::Files), _) if self.has_volume(path) => {
@@ -231,7 +255,7 @@ impl Known {
             }
             (Some(Choice::Files), _) => return Ok(Role::Files),
             _ if self.has_volume(path) => return Ok(Role::Volume(Start::Existing)),
-            (None, _) if was_files => return Ok(Role::Files),
+            (None, _) if self.was_files(path) => return Ok(Role::Files),
             _ => {}
         }
 
@@ -253,18 +277,22 @@ impl Known {
         })
     }
 
-    /// An untrusted Compose file must not be able to upload `~/.ssh`.
-    fn lacks_consent(&self, path: &str, found: Found) -> bool {
-        self.outside.contains(path)
+    /// Returns whether a mounted path needs an answer before it is sent. An untrusted Compose file must
+    /// not be able to upload `~/.ssh`, nor another deployer the local database in `./data`.
+    fn lacks_consent(&self, used: &UsedPath, found: Found, roles: &Roles) -> bool {
+        let path = used.path.as_str();
+        let may_be_data =
+            found == Found::Untracked && (used.is_written || self.volume_above(path, roles).is_some());
+
+        (self.outside.contains(path) || may_be_data)
             && !matches!(found, Found::Missing | Found::Empty)
-            && !self.choices.contains_key(path)
-            && self.remembered.get(path) != Some(&PathKind::Files)
+            && !self.has_consent(path)
     }
 
     /// Returns whether a checkout lacks project files that are deployed, such as a build's output.
     fn has_vanished(&self, project: &Project, path: &str, found: Found) -> bool {
         found == Found::Missing
-            && self.remembered.get(path) == Some(&PathKind::Files)
+            && self.was_files(path)
             && !self.choices.contains_key(path)
             && all_mounts(project).all(|it| below(path, &it.path).is_none())
     }
@@ -286,17 +314,23 @@ pub fn classify(
             continue;
         }
 
+        let is_mounted = is_mounted(project, path);
+        if known.choices.get(path) == Some(&Choice::Ignore) && !is_mounted && !known.was_volume(path) {
+            continue;
+        }
+
         let volume = volume_name(&known.stack, path);
         let problem = match known.role(used, *found, &roles) {
             Ok(Role::Volume(_)) if project.volumes.iter().any(|it| it.name == volume) => {
                 format!("needs the name of volume {volume}: rename one of them")
             }
             Ok(Role::Files) if known.has_vanished(project, path, *found) => format!(
-                "is deployed, but does not exist here: create it, or pass --path {}=files to deploy without it",
-                shown(path)
+                "is deployed, but does not exist here: create it, or pass --path {}={} to deploy without it",
+                shown(path),
+                if is_mounted { "files" } else { "ignore" }
             ),
             Ok(role) => {
-                let must_ask = role == Role::Files && known.lacks_consent(path, *found);
+                let must_ask = role == Role::Files && is_mounted && known.lacks_consent(used, *found, &roles);
                 roles.insert(path.clone(), if must_ask { Role::Undecided } else { role });
                 continue;
             }

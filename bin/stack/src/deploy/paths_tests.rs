@@ -76,7 +76,8 @@ fn answer_is_remembered_and_deployed_files_cannot_vanish() {
         let (project, first) = (project(&["./data:/a"]), known(&[flag]));
         let paths = examined(&project, &first, &[Found::Untracked]);
         let roles = classify(&project, &first, &paths).unwrap();
-        Known { remembered: remember(&first, &paths, &roles), ..known(&[]) }
+        let consented = first.choices.keys().filter(|path| first.has_consent(path)).cloned().collect();
+        Known { remembered: remember(&first, &paths, &roles), consented, ..known(&[]) }
     };
 
     let next = |flag, found| role(&["./data:/a"], &after(flag), found);
@@ -122,6 +123,38 @@ fn path_outside_the_project_travels_only_with_consent() {
         let known = Known { outside: ["../key".to_owned()].into(), ..known(flags) };
         assert_eq!(role(&["../key:/key:ro"], &known, Found::File), Ok(expected));
     }
+}
+
+#[test]
+fn remembered_answer_counts_only_together_with_the_local_one() {
+    for (path, mount, found) in
+        [("../key", "../key:/a:ro", Found::File), ("data", "./data:/a", Found::Untracked)]
+    {
+        let role = |is_remembered: bool, is_consented: bool| {
+            let mut known = Known { outside: ["../key".to_owned()].into(), ..known(&[]) };
+            known.remembered.extend(is_remembered.then(|| (path.to_owned(), PathKind::Files)));
+            known.consented.extend(is_consented.then(|| path.to_owned()));
+            role(&[mount], &known, found).unwrap()
+        };
+
+        assert_eq!([role(true, false), role(false, true)], [Role::Undecided, Role::Undecided], "{path}");
+        assert_eq!(role(true, true), Role::Files, "{path}");
+    }
+}
+
+#[test]
+fn remembered_answer_does_not_send_a_part_of_the_data() {
+    let remembered = [("data".to_owned(), PathKind::Volume), ("data/db".to_owned(), PathKind::Files)];
+    let known = Known { remembered: remembered.into(), ..known(&[]) };
+
+    assert_eq!(role(&["./data/db:/a:ro"], &known, Found::Untracked), Ok(Role::Undecided));
+}
+
+#[test]
+fn ignore_is_rejected_for_a_mounted_path() {
+    assert!(
+        role(&["./data:/a"], &known(&["data=ignore"]), Found::Untracked).unwrap_err().contains("is mounted")
+    );
 }
 
 #[test]

@@ -67,6 +67,7 @@ pub(super) fn confinement(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     let project = check_out(&cluster, 2, SITE)?;
     release(project, 1)?;
+    local_consent(project)?;
 
     ensure_tasks_stay(&cluster, &["app_web"], || {
         project.fails("ln -s /etc/passwd static/leak; git add static; shoal deploy", "leak")?;
@@ -79,6 +80,16 @@ pub(super) fn confinement(lab: &mut Lab, peer: Peer) -> Result<()> {
     let stranger = Checkout::create(cluster.lab.host(3), SITE)?;
     stranger.log_in(&cluster, "--stack other")?;
     foreign_image(&cluster, stranger)
+}
+
+/// A second configuration directory stands for a colleague's machine.
+fn local_consent(project: Checkout<'_>) -> Result<()> {
+    project.run("echo key >.gitignore; echo secret >static/key; shoal deploy --path ./static/key=files")?;
+    ensure_contains(&project.run("shoal deploy; shoal exec web cat /www/static/key")?, "secret")?;
+
+    project.fails("DOCKER_CONFIG=$(mktemp -d) shoal deploy", "--path ./static/key=files")?;
+    project.run("shoal deploy --path ./static/key=ignore; shoal deploy")?;
+    project.fails("shoal exec web cat /www/static/key", "No such file")
 }
 
 /// Another tenant knows the ID of the only running image.

@@ -38,7 +38,9 @@ impl Checkout {
             local.metadata().and_then(|it| if it.is_dir() { content(local) } else { Ok(Found::File) });
         match content {
             Ok(Found::Untracked) if self.has_source(local)? => Ok(Found::Tracked),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Found::Missing),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                Ok(Found::Missing)
+            }
             // A local database makes its directory private.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(Found::Untracked),
             found => found,

@@ -1,5 +1,6 @@
 //! Turns the mounted paths of a project into uploads and volumes.
 
+mod consent;
 mod git;
 mod inspect;
 mod pack;
@@ -7,7 +8,7 @@ mod question;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
@@ -15,11 +16,12 @@ use shoal_api_types::v1::operations::ListVolumes;
 use shoal_api_types::{Node, UploadRef};
 use shoal_image_archive::SavedImage;
 use shoal_model::release::PathKind;
-use shoal_stack::compose::{ComposeErrors, Project};
+use shoal_stack::compose::{ComposeErrors, Host, Project};
 use shoal_stack::deploy::paths::{
     self, Found, Known, Packed, PathFlag, Role, Roles, Start, UsedPath, below, shown,
 };
 
+use self::consent::Consents;
 use self::git::Git;
 use self::inspect::Checkout;
 use self::pack::Selection;
@@ -41,11 +43,16 @@ pub(super) struct Paths {
     pub(super) remembered: BTreeMap<String, String>,
     pub(super) imports: Vec<Import>,
     images: Vec<(String, SavedImage)>,
+    consents: Consents,
 }
 
 impl Paths {
-    /// Sends the project files that the cluster lacks.
+    /// Sends the project files that the cluster lacks, and stores the user's consent to that.
     pub(super) async fn upload(&mut self, client: &Client, stack: &str) -> Outcome {
+        if let Err(error) = self.consents.save() {
+            print_status!("warning: failed to store which paths may be sent: {error}");
+        }
+
         for (path, image) in std::mem::take(&mut self.images) {
             upload::packed(client, stack, &shown(&path), image).await?;
         }
@@ -80,10 +87,18 @@ pub(super) async fn resolve(
     if used.is_empty() {
         return Ok(Paths { remembered: remembered.clone(), ..Paths::default() });
     }
+
+    let mut consents = Consents::default();
     if let Some(client) = client {
         known.volumes = client.call(ListVolumes {}).await?.into_iter().map(|volume| volume.name).collect();
         known.lacks_subpaths = get_list::<Node>(client, "/nodes").await?.iter().any(lacks_subpaths);
+
+        // A Git source has no state, and repeats its flags instead.
+        if project.host == Host::Local {
+            consents = Box::pin(Consents::open(client, stack, &project.directory)).await;
+        }
     }
+    known.consented = consents.among(&used);
 
     let checkout = Checkout::open(project).map_err(CliError::failed)?;
     known.outside = used.iter().filter(|it| checkout.is_outside(it)).map(|it| it.path.clone()).collect();
@@ -92,12 +107,18 @@ pub(super) async fn resolve(
         Err(error) => Err(unreadable(&used, &error)),
     };
     let examined = used.into_iter().map(examine).collect::<Outcome<Vec<_>>>()?;
-    let roles = decide(project, &mut known, &examined, client.is_some())?;
+    let asking = match client {
+        None => Asking::Assume,
+        Some(_) if io::stdin().is_terminal() && io::stderr().is_terminal() => Asking::Terminal,
+        Some(_) => Asking::Fail,
+    };
+    let roles = decide(project, &checkout, &mut known, &examined, asking)?;
+    consents.replace(examined.iter().map(|(used, _)| used).filter(|used| known.has_consent(&used.path)));
 
     let plan = Plan { project, checkout: &checkout, known: &known, examined: &examined, roles: &roles };
     let (prepared, packed) = plan.prepare()?;
     paths::add_mounts(project, stack, &roles, &packed);
-    Ok(prepared)
+    Ok(Paths { consents, ..prepared })
 }
 
 /// Returns whether Git is known to track the file `name` in `directory`.
@@ -114,27 +135,42 @@ fn unreadable(used: &UsedPath, error: &io::Error) -> CliError {
     CliError::failed(used.location.error(format!("failed to read {}: {error}", shown(&used.path))))
 }
 
-/// Asks until every path has a role.
+/// The handling of a question.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asking {
+    Terminal,
+    /// Returns an error that names the flags.
+    Fail,
+    Assume,
+}
+
+/// Asks until every path has a role, and none lacks the user's consent.
 fn decide(
     project: &Project,
+    checkout: &Checkout,
     known: &mut Known,
     examined: &[(UsedPath, Found)],
-    asks: bool,
+    asking: Asking,
 ) -> Outcome<Roles> {
     let invalid = |errors| CliError::Usage(ComposeErrors(errors).to_string());
     loop {
         let roles = paths::classify(project, known, examined).map_err(invalid)?;
         let open = examined.iter().filter(|(used, _)| roles.get(&used.path) == Some(&Role::Undecided));
-        let open: Vec<_> = open.map(|(used, found)| Question::new(known, used, *found)).collect();
+        let mut open: Vec<_> = open.map(|(used, found)| Question::new(known, used, *found)).collect();
+        if open.is_empty() {
+            let withheld = Plan { project, checkout, known, examined, roles: &roles }.withheld()?;
+            let withheld = examined.iter().filter(|(used, _)| withheld.contains(&used.path));
+            open.extend(withheld.map(|(used, _)| Question::about_ignored(used)));
+        }
 
         if open.is_empty() {
             return Ok(roles);
         }
-        if asks && !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
+        if asking == Asking::Fail {
             return Err(invalid(open.iter().map(Question::unanswered).collect()));
         }
         for question in open {
-            let choice = if asks { question.ask()? } else { question.assumed() };
+            let choice = if asking == Asking::Terminal { question.ask()? } else { question.assumed() };
             known.choices.insert(question.used.path.clone(), choice);
         }
     }
@@ -207,7 +243,39 @@ impl Plan<'_> {
         Ok(is_needed.then(|| Import { path: used.path.clone(), local: used.local.clone(), volume, is_empty }))
     }
 
-    fn pack(&self, used: &UsedPath, found: Found) -> io::Result<SavedImage> {
+    /// Returns the paths that the stack remembers within mounted directories, and whose ignored files
+    /// stay on this machine for lack of consent. Deploying without them could break the services.
+    fn withheld(&self) -> Outcome<BTreeSet<String>> {
+        let files = self
+            .examined
+            .iter()
+            .map(|(used, _)| used)
+            .filter(|it| self.roles.get(&it.path) == Some(&Role::Files));
+        let (mounted, mut inner): (Vec<_>, Vec<_>) =
+            files.partition(|it| paths::is_mounted(self.project, &it.path));
+        inner.retain(|it| !self.known.has_consent(&it.path));
+
+        let mut withheld = BTreeSet::new();
+        for outer in mounted {
+            let within: Vec<_> =
+                inner.iter().filter_map(|it| Some((&it.path, below(&outer.path, &it.path)?))).collect();
+            if within.is_empty() {
+                continue;
+            }
+
+            let omitted = pack::omitted(self.checkout, outer, &self.selection(outer))
+                .map_err(|error| unreadable(outer, &error))?;
+            for (path, rest) in within {
+                if omitted.iter().any(|it| Path::new(it).starts_with(rest) || Path::new(rest).starts_with(it))
+                {
+                    withheld.insert(path.clone());
+                }
+            }
+        }
+        Ok(withheld)
+    }
+
+    fn selection(&self, used: &UsedPath) -> Selection {
         let mount_points = paths::mount_points(self.project, &used.path, self.examined);
         let mut selection = Selection { mount_points, ..Selection::default() };
 
@@ -215,11 +283,15 @@ impl Plan<'_> {
             let Some(rest) = below(&used.path, inner) else { continue };
             if *role != Role::Files {
                 selection.data.insert(rest.to_owned());
-            } else if !paths::is_mounted(self.project, inner) {
+            } else if !paths::is_mounted(self.project, inner) && self.known.has_consent(inner) {
                 selection.included.insert(rest.to_owned());
             }
         }
+        selection
+    }
 
+    fn pack(&self, used: &UsedPath, found: Found) -> io::Result<SavedImage> {
+        let selection = self.selection(used);
         let path = shown(&used.path);
         if matches!(found, Found::Missing | Found::Empty) && selection.data.is_empty() {
             print_status!("warning: {path} is missing or empty, so the services get an empty directory");

@@ -77,17 +77,17 @@ fn at(path: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{path}: {error}"))
 }
 
-pub(super) fn pack(checkout: &Checkout, used: &UsedPath, selection: &Selection) -> io::Result<Layer> {
-    let mut walk = Walk { checkout, selection, used, entries: BTreeMap::new(), omitted: Vec::new() };
-    match used.local.metadata() {
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        status => {
-            checkout.require_inside(used)?;
-            walk.add_root(status?)?;
-        }
-    }
+/// Returns the ignored paths that [`pack`] would leave out.
+pub(super) fn omitted(
+    checkout: &Checkout,
+    used: &UsedPath,
+    selection: &Selection,
+) -> io::Result<Vec<String>> {
+    Ok(Walk::run(checkout, used, selection)?.omitted)
+}
 
-    let Walk { mut entries, mut omitted, .. } = walk;
+pub(super) fn pack(checkout: &Checkout, used: &UsedPath, selection: &Selection) -> io::Result<Layer> {
+    let Walk { mut entries, mut omitted, .. } = Walk::run(checkout, used, selection)?;
     let data = selection.data.iter().map(|path| (path.as_str(), false));
     let points = selection.mount_points.iter().map(|(path, is_file)| (path.as_str(), *is_file));
     for (path, is_file) in data.chain(points).chain([("", false)]) {
@@ -116,7 +116,19 @@ struct Walk<'a> {
     omitted: Vec<String>,
 }
 
-impl Walk<'_> {
+impl<'a> Walk<'a> {
+    fn run(checkout: &'a Checkout, used: &'a UsedPath, selection: &'a Selection) -> io::Result<Self> {
+        let mut walk = Self { checkout, selection, used, entries: BTreeMap::new(), omitted: Vec::new() };
+        match used.local.metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            status => {
+                checkout.require_inside(used)?;
+                walk.add_root(status?)?;
+            }
+        }
+        Ok(walk)
+    }
+
     fn add(&mut self, name: &str, local: &Path, status: Metadata, is_executable: bool) {
         let entry = Entry::Local { path: local.to_owned(), status: Box::new(status), is_executable };
         self.entries.insert(name.to_owned(), entry);

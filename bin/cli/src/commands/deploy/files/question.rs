@@ -7,33 +7,38 @@ use shoal_stack::deploy::paths::{Choice, Found, Known, UsedPath, shown};
 
 use crate::error::{CliError, Outcome};
 
-/// The name and the effect of each choice. A single file has only the last one.
-static ANSWERS: [(&str, &str); 3] = [
-    ("empty", "start with an empty volume"),
-    ("import", "copy it into a volume once"),
-    ("files", "send it with every release"),
-];
+/// The name and the effect of a choice.
+type Answer = (&'static str, &'static str);
+
+const FILES: Answer = ("files", "send it with every release");
+const FOR_DIRECTORY: &[Answer] =
+    &[("empty", "start with an empty volume"), ("import", "copy it into a volume once"), FILES];
+const FOR_IGNORED: &[Answer] = &[("ignore", "deploy without the ignored files"), FILES];
 
 pub(super) struct Question<'a> {
     pub(super) used: &'a UsedPath,
-    reason: &'static str,
-    is_file: bool,
+    reason: String,
+    answers: &'static [Answer],
 }
 
 impl<'a> Question<'a> {
+    /// Asks about a mounted path.
     pub(super) fn new(known: &Known, used: &'a UsedPath, found: Found) -> Self {
         let is_outside = known.outside.contains(&used.path);
         let reason = if is_outside { "is outside the project" } else { "has files that Git does not track" };
-        Self { used, reason, is_file: found == Found::File }
+        let reason = if known.was_files(&used.path) { unconfirmed(reason) } else { reason.to_owned() };
+
+        Self { used, reason, answers: if found == Found::File { &[FILES] } else { FOR_DIRECTORY } }
     }
 
-    fn answers(&self) -> &'static [(&'static str, &'static str)] {
-        if self.is_file { &ANSWERS[2..] } else { &ANSWERS }
+    /// Asks about a path within a mounted directory, which only the stack's settings name.
+    pub(super) fn about_ignored(used: &'a UsedPath) -> Self {
+        Self { used, reason: unconfirmed("is ignored or has ignored files"), answers: FOR_IGNORED }
     }
 
     /// Returns the choice for a command that only prints the project.
     pub(super) fn assumed(&self) -> Choice {
-        if self.is_file { Choice::Files } else { Choice::Empty }
+        self.answers.first().and_then(|(name, _)| Choice::named(name)).unwrap_or(Choice::Empty)
     }
 
     /// Returns the error for a command without a terminal.
@@ -41,7 +46,7 @@ impl<'a> Question<'a> {
         let path = shown(&self.used.path);
         // A shell would expand a tilde at the start of a word.
         let flag = if path.starts_with('~') { "--path=" } else { "--path " };
-        let flags = self.answers().iter().map(|(name, effect)| format!("{flag}{path}={name} to {effect}"));
+        let flags = self.answers.iter().map(|(name, effect)| format!("{flag}{path}={name} to {effect}"));
         self.used.location.error(format!(
             "{path} {}: pass {}",
             self.reason,
@@ -51,7 +56,7 @@ impl<'a> Question<'a> {
 
     pub(super) fn ask(&self) -> Outcome<Choice> {
         print_status!("{} {}. Type one of these, or press Ctrl-C:", shown(&self.used.path), self.reason);
-        for (name, effect) in self.answers() {
+        for (name, effect) in self.answers {
             print_status!("  {name:<8}{effect}");
         }
 
@@ -61,9 +66,17 @@ impl<'a> Question<'a> {
             if read.map_err(CliError::failed)? == 0 {
                 return Err(CliError::failed("cancelled: nothing was changed"));
             }
-            if let Some(choice) = Choice::named(&reply.trim().to_lowercase()) {
+
+            let answer = self.answers.iter().find(|(name, _)| name.eq_ignore_ascii_case(reply.trim()));
+            if let Some(choice) = answer.and_then(|(name, _)| Choice::named(name)) {
                 return Ok(choice);
             }
         }
     }
+}
+
+fn unconfirmed(reason: &str) -> String {
+    format!(
+        "{reason}. The stack's settings ask for it, but you have not agreed to send it from this checkout"
+    )
 }
