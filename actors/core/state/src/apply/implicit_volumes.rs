@@ -12,7 +12,7 @@ use shoal_model::{
 };
 
 use super::Applying;
-use crate::storage::{Named, implicit_volume_at, is_nested, name_mount};
+use crate::storage::{Named, enclosing_directory, implicit_volume_at, name_mount, nesting_depth};
 use crate::tenancy::{self, Quota};
 
 const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
@@ -43,7 +43,7 @@ impl Applying<'_> {
 
             // A directory precedes those in it.
             let mut mounts: Vec<&WritableMount> = task.status.mounts().iter().collect();
-            mounts.sort_by_key(|mount| mount.source.len());
+            mounts.sort_by_key(|mount| nesting_depth(self.state, task, mount));
             for mount in mounts {
                 self.name_mount(&service, task, node, mount);
             }
@@ -62,7 +62,7 @@ impl Applying<'_> {
         }
 
         let Ok(Named { volume, mount }) = name_mount(self.state, service, task, reported) else { return };
-        if is_nested(self.state, service, task, reported)
+        if enclosing_directory(self.state, service, task, reported).is_some()
             || self.has_rival(service, task)
             || self.lacks_volume_quota(service)
         {

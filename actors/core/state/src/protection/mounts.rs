@@ -13,7 +13,8 @@ use shoal_model::{
 };
 
 use crate::storage::{
-    Named, Uncovered, implicit_volume_at, is_nested, name_mount, pinned_volumes, scope_on, storage_of,
+    Named, Uncovered, enclosing_directory, implicit_volume_at, is_reported_within, name_mount,
+    pinned_volumes, scope_on, storage_of,
 };
 use crate::store::State;
 
@@ -237,8 +238,12 @@ fn check(state: &State, service: &Service, task: &Task, mount: &WritableMount) -
         return if is_other && !mount.source.is_empty() { Err(Uncovered::NameTaken(volume)) } else { Ok(()) };
     }
 
-    if is_nested(state, service, task, mount) {
-        return Ok(());
+    if let Some(target) = enclosing_directory(state, service, task, mount) {
+        // The report only adds a warning here. It does not decide what is copied.
+        let outer = task.status.mounts().iter().find(|it| is_same_path(&it.target, target));
+        let leads_out =
+            outer.is_some_and(|outer| outer.source != mount.source && !is_reported_within(mount, outer));
+        return if leads_out { Err(Uncovered::Linked) } else { Ok(()) };
     }
     name_mount(state, service, task, mount)?;
     if task.node_id.is_some() { Err(Uncovered::Waiting) } else { Ok(()) }

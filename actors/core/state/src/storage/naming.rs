@@ -3,10 +3,13 @@
 //! The report is untrusted. It only selects among the bind mounts of the task's spec, or adds a
 //! bounded number of new names that belong to the task's service.
 
+use std::path::{Component, Path};
+
 use shoal_model::labels::{ProtectionPolicy, exclusive_directory, stack_of};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    Backing, ImplicitMount, ImplicitSource, Service, ServiceSpec, Task, WritableKind, WritableMount,
-    is_anonymous_volume, is_same_path, path_checksum, path_slug,
+    Backing, ImplicitMount, ImplicitSource, MountKind, Service, ServiceSpec, Task, WritableKind,
+    WritableMount, is_anonymous_volume, is_same_path, path_checksum, path_slug,
 };
 
 use super::implicit::{anonymous_prefix, directory_prefix, find, may_keep, pins, starting_with};
@@ -15,6 +18,9 @@ use crate::store::State;
 
 /// Maximum number of anonymous volumes that one slot keeps.
 const KEPT_MAX: usize = 16;
+/// Earlier managers decide from a node's report whether directories are nested, and all managers
+/// must compute the same state.
+const NESTED_BY_SPEC_SINCE: ShoalVersion = ShoalVersion::new(0, 5);
 
 /// Why a mount is not copied. Each message follows "is not protected: ", and has a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +33,10 @@ pub enum Uncovered {
     PerNode,
     #[error("it is on shared storage, or has a driver or driver options. Back it up where it is stored")]
     Shared,
+    #[error(
+        "its source is a symbolic link that leads out of another mounted directory. Mount the link's target instead"
+    )]
+    Linked,
     #[error("it is a single file. Mount its directory instead")]
     File,
     #[error("it belongs to the host's system or engine. Mount a directory that only has the service's data")]
@@ -73,14 +83,45 @@ pub(crate) fn implicit_volume_at(
     Some(Named { volume: found.name, mount: found.mount })
 }
 
-/// Returns whether the source of a bind mount is in another of the task's directories, whose copies
-/// include it. As a volume of its own, it would be overwritten twice by a restore.
-pub(crate) fn is_nested(state: &State, service: &Service, task: &Task, mount: &WritableMount) -> bool {
-    task.status.mounts().iter().any(|outer| {
-        outer.kind == WritableKind::Bind
-            && mount.source.strip_prefix(outer.source.as_str()).is_some_and(|rest| rest.starts_with('/'))
-            && implicit_volume_at(state, service, task, &outer.target).is_some()
-    })
+/// Returns the target of the bind mount whose directory is a volume and has that of `mount` in it,
+/// so that its copies include the latter. As a volume of its own, `mount` would be overwritten
+/// twice by a restore.
+pub(crate) fn enclosing_directory<'a>(
+    state: &State,
+    service: &Service,
+    task: &'a Task,
+    mount: &WritableMount,
+) -> Option<&'a str> {
+    let is_volume = |target: &&str| implicit_volume_at(state, service, task, target).is_some();
+    if state.needs() < NESTED_BY_SPEC_SINCE {
+        let outers = task.status.mounts().iter().filter(|outer| outer.kind == WritableKind::Bind);
+        let outers = outers.filter(|outer| is_reported_within(mount, outer));
+        return outers.map(|outer| outer.target.as_str()).find(is_volume);
+    }
+
+    let inner = bind_source(task, &mount.target)?;
+    let contains = |outer: &Path| outer != inner && inner.starts_with(outer);
+    let targets = task.spec.container.mounts.iter().map(|outer| outer.target.as_str());
+    targets.filter(|target| bind_source(task, target).is_some_and(contains)).find(is_volume)
+}
+
+/// Returns a number that is lower for a directory than for those in it.
+pub(crate) fn nesting_depth(state: &State, task: &Task, mount: &WritableMount) -> usize {
+    if state.needs() < NESTED_BY_SPEC_SINCE {
+        return mount.source.len();
+    }
+    bind_source(task, &mount.target).map_or(0, |source| source.components().count())
+}
+
+/// Returns whether the node has found the source of `inner` in that of `outer`.
+pub(crate) fn is_reported_within(inner: &WritableMount, outer: &WritableMount) -> bool {
+    inner.source.strip_prefix(outer.source.as_str()).is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns the source of the bind mount at `target` in the task's spec, unless it contains `..`.
+fn bind_source<'a>(task: &'a Task, target: &str) -> Option<&'a Path> {
+    let bind = task.spec.container.mount_at(target).filter(|it| it.kind == MountKind::Bind)?;
+    Some(Path::new(&bind.source)).filter(|path| path.components().all(|it| it != Component::ParentDir))
 }
 
 /// Returns the implicit volume that a mount of a task would become.

@@ -165,17 +165,41 @@ fn directory_is_not_replaced_while_an_unpinned_task_writes_into_it() {
     }
 }
 
-#[test]
-fn directory_in_another_one_is_part_of_its_volume() {
-    for (resolved, volumes) in [("/srv/db/wal", 1), ("/srv/db-wal", 2)] {
-        let mut task = with_mount(MountKind::Bind, "/srv/db/wal");
-        task.container.mounts[0].target = "/wal".into();
-        task.container.mounts.extend(with_bind().container.mounts);
-        let mut world = running(1, task);
+/// Returns the number of volumes and the warnings for `/srv/db`, and for `source` as its node
+/// reports it, in a cluster with this minimum version.
+fn with_second_directory(version: &str, source: &str, reported: &str) -> (usize, Vec<Uncovered>) {
+    let mut task = with_mount(MountKind::Bind, source);
+    task.container.mounts[0].target = "/wal".into();
+    task.container.mounts.extend(with_bind().container.mounts);
+    let mut world = running(1, task);
+    world.write(Write::Cluster(shoal_state::testkit::cluster_record(&[(MIN_VERSION.key, version)])));
 
-        let inner = WritableMount { source: resolved.into(), target: "/wal".into(), ..bind(Backing::Local) };
-        report(&mut world, &[inner, bind(Backing::Local)]);
-        assert_eq!((implicit(&world).len(), reasons(&world)), (volumes, Vec::new()));
+    let inner = WritableMount { source: reported.into(), target: "/wal".into(), ..bind(Backing::Local) };
+    report(&mut world, &[inner, bind(Backing::Local)]);
+    (implicit(&world).len(), reasons(&world))
+}
+
+#[test]
+fn only_the_spec_decides_whether_a_directory_is_part_of_another_ones_volume() {
+    for (source, reported, volumes, warnings) in [
+        ("/srv/db/wal", "/srv/db/wal", 1, Vec::new()),
+        ("/srv/db/wal", "/etc/cron.d", 1, vec![Uncovered::Linked]),
+        ("/srv/db/wal", "/a", 1, vec![Uncovered::Linked]),
+        ("/srv/db-wal", "/srv/db/wal", 2, Vec::new()),
+        ("/srv/db/../wal", "/srv/wal", 2, Vec::new()),
+    ] {
+        assert_eq!(
+            with_second_directory("0.5", source, reported),
+            (volumes, warnings),
+            "{source} {reported}"
+        );
+    }
+}
+
+#[test]
+fn report_decides_about_nested_directories_while_managers_of_0_4_can_apply_it() {
+    for (reported, volumes) in [("/srv/db/wal", 1), ("/srv/db-wal", 2)] {
+        assert_eq!(with_second_directory("0.4", "/srv/db/wal", reported), (volumes, Vec::new()));
     }
 }
 
