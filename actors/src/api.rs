@@ -17,8 +17,8 @@ use shoal_model::labels::Labels;
 use shoal_model::problems::Problem;
 use shoal_model::{
     Attachment, AttachmentId, Availability, BoxFuture, ClusterContainer, ClusterId, ClusterSpec,
-    ClusterVolume, CreateRequest, EngineImage, FoundCopy, Network, NetworkId, NodeDescription, NodeId,
-    ServiceId, Timestamp, UnlockKey,
+    ClusterVolume, CreateRequest, EngineImage, FoundCopy, ImageUser, Network, NetworkId, NodeDescription,
+    NodeId, ServiceId, Timestamp, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -326,11 +326,12 @@ pub trait EngineApi: Send + Sync {
         Err(ApiError::NotManager)
     }
     /// Looks up an image name in the engine of `node`, or in the managers' engines if `node` is
-    /// `None`.
+    /// `None`. An image that `user` may not run counts as absent.
     fn find_image<'a>(
         &'a self,
         name: &'a str,
         node: Option<NodeId>,
+        user: &'a ImageUser,
     ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>>;
 }
 

@@ -18,8 +18,8 @@ use shoal_agent::task::{
 };
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    AttachmentId, BoxFuture, ContainerSpec, ContainerStatus, GATEWAY_BRIDGE, ListedVolume, NetworkId,
-    NodeDescription, NodeId, ServiceId, Task, TaskId, TaskNetwork,
+    AttachmentId, BoxFuture, ContainerStatus, GATEWAY_BRIDGE, ListedVolume, NetworkId, NodeDescription,
+    NodeId, ServiceId, Task, TaskId, TaskNetwork,
 };
 use shoal_net::dns::DnsStats;
 use shoal_net::gossip::Membership;
@@ -29,6 +29,7 @@ use shoal_net::proxy::{self, Daemon, Launcher, ProxyClient};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::runtime::timer_slots;
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Kind, Namespace, Peer, handover};
+use shoal_state::storage::TaskImage;
 use shoal_wire::v1::{WakeRequest, WakeResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -476,12 +477,8 @@ impl Controller for ClusterController {
         self.runtime.use_images(source);
     }
 
-    fn prefetch_image<'a>(
-        &'a self,
-        task: TaskId,
-        container: &'a ContainerSpec,
-    ) -> BoxFuture<'a, Result<(), ControllerError>> {
-        self.runtime.prefetch_image(task, container)
+    fn prefetch_image<'a>(&'a self, image: &'a TaskImage) -> BoxFuture<'a, Result<(), ControllerError>> {
+        self.runtime.prefetch_image(image)
     }
 
     fn remove_files(&self, task: TaskId) {

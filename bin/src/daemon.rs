@@ -60,6 +60,8 @@ const PROCESSES: &str = "processes";
 const PROCESS_MARKER: &str = "containers-visible";
 /// File in the data directory that lists the images that this node has added to its engine.
 const FETCHED_IMAGES: &str = "fetched-images.json";
+/// The file in the data directory that records which tenants may use each image.
+const IMAGE_OWNERS: &str = "image-owners.json";
 /// Subdirectory of the data directory for the uploads that a manager holds.
 const UPLOADS: &str = "uploads";
 /// File in the data directory that lists the cgroups of the containers that are paused.
@@ -348,13 +350,14 @@ async fn controller(
             let path = path.to_str().context("--engine: the path is not UTF-8")?.to_owned();
             let marker = config.data_dir.join(PROCESS_MARKER);
             let (fetched, threshold) = (config.data_dir.join(FETCHED_IMAGES), config.image_cleanup);
-            let uploads = config.data_dir.join(UPLOADS);
+            let (uploads, owners) = (config.data_dir.join(UPLOADS), config.data_dir.join(IMAGE_OWNERS));
             let freezer =
                 Arc::new(Freezer::new(config.data_dir.join(PAUSED_CONTAINERS), "/proc/self/exe".into()));
             Ok(Arc::new(move |node| -> Arc<dyn Controller> {
                 let runtime = DockerController::connect(&path, node).with_process_marker(marker.clone());
                 let runtime = runtime
                     .with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space)
+                    .with_image_owners(owners.clone())
                     .with_upload_store(uploads.clone());
                 let runtime = match &logs {
                     Some((store, thread)) => runtime.with_logs(store.clone(), thread.runtime().clone()),

@@ -22,10 +22,10 @@ use shoal_agent::task::{
 use shoal_model::host::CleanupThreshold;
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    BoxFuture, ContainerSpec, ContainerStatus, DrillId, ListedVolume, NetworkId, NodeDescription, NodeId,
+    BoxFuture, ContainerStatus, DrillId, ListedVolume, NetworkId, NodeDescription, NodeId,
     PortMode, Task, TaskId, WritableMount,
 };
-use shoal_state::storage::{DrillRunner, ReplicaStore, VolumeError, VolumeStore};
+use shoal_state::storage::{DrillRunner, ReplicaStore, TaskImage, VolumeError, VolumeStore};
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
@@ -33,7 +33,7 @@ use crate::files::Files;
 use crate::freezer::Freezer;
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
-use crate::images::{self, Cleanup, Images, MeasureDisk, UploadStore};
+use crate::images::{self, Cleanup, Images, MeasureDisk, Owners, UploadStore};
 use crate::log_limit::EngineDefaults;
 use crate::logs::Collector;
 use crate::mounts::{self, EngineDirectory};
@@ -179,6 +179,13 @@ impl DockerController {
         measure: MeasureDisk,
     ) -> Self {
         self.images.cleanup = Some(Cleanup::open(file, threshold, measure));
+        self
+    }
+
+    /// Records in `file` which tenants may use each image that this node adds to its engine.
+    #[must_use]
+    pub fn with_image_owners(mut self, file: PathBuf) -> Self {
+        self.images.owners = Owners::open(file);
         self
     }
 
@@ -739,6 +746,10 @@ impl Controller for DockerController {
                 tracing::info!(%error, "postponed the removal of unused project files");
             }
 
+            if let Err(error) = self.images.owners.prune(self.docker()?).await {
+                tracing::info!(%error, "postponed the removal of the records of removed images");
+            }
+
             match self.images.cleanup.as_ref().zip(self.images.source.get()) {
                 Some((cleanup, cluster)) => {
                     cleanup.run(self.docker()?, &**cluster, self.images.store.as_ref()).await
@@ -818,19 +829,16 @@ impl Controller for DockerController {
         })
     }
 
-    fn prefetch_image<'a>(
-        &'a self,
-        task: TaskId,
-        container: &'a ContainerSpec,
-    ) -> BoxFuture<'a, Result<(), ControllerError>> {
+    fn prefetch_image<'a>(&'a self, image: &'a TaskImage) -> BoxFuture<'a, Result<(), ControllerError>> {
         Box::pin(async move {
+            let (TaskImage { task, container, user }, docker) = (image, self.docker()?);
             let progress: Progress = Arc::new(drop);
             for mount in &container.mounts {
                 if let Some(files) = &mount.files {
-                    self.images.get_upload(self.docker()?, task, files.upload, &progress).await?;
+                    self.images.get_upload(docker, *task, files.upload, &progress).await?;
                 }
             }
-            Box::pin(self.images.get_for(self.docker()?, task, container, &progress)).await.map(drop)
+            Box::pin(self.images.get_for(docker, *task, container, user, &progress)).await.map(drop)
         })
     }
 

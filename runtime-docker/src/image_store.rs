@@ -1,13 +1,13 @@
 //! The node's images, as transfers, uploads and backups see them.
 
 use shoal_agent::image::{
-    ExportedImage, ImageExport, ImageOffers, ImageStore, ImportError, UploadContent, UploadImport,
+    ExportedImage, ImageExport, ImageOffers, ImageStore, ImageUse, ImportError, UploadContent, UploadImport,
 };
 use shoal_model::{BoxFuture, Digest, UploadRef};
 use shoal_state::storage::DataReader;
 
 use crate::controller::DockerController;
-use crate::images::Verified;
+use crate::images::{Verified, inspect};
 
 fn text(error: impl ToString) -> String {
     error.to_string()
@@ -16,6 +16,14 @@ fn text(error: impl ToString) -> String {
 impl ImageStore for DockerController {
     fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>> {
         Box::pin(async move { self.images.find_stored(images).await.map_err(text) })
+    }
+
+    fn permits(&self, ImageUse { id, user }: ImageUse) -> BoxFuture<'_, Result<bool, String>> {
+        Box::pin(async move {
+            let docker = self.docker().map_err(text)?;
+            let Some(image) = inspect(docker, &id.to_string()).await.map_err(text)? else { return Ok(false) };
+            self.images.permits(docker, &image, &user).await.map_err(text)
+        })
     }
 
     fn fetch_upload<'a>(

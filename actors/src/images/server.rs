@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use shoal_agent::image::{
-    self, ExportedImage, HOLDERS_MAX, ImageCall, ImageExport, ImageOffer, ImageRequest, ImportError,
-    KnownLayer, TransferLimits, UploadContent, UploadImport,
+    self, ExportedImage, HOLDERS_MAX, ImageCall, ImageExport, ImageOffer, ImageRequest, ImageUse,
+    ImportError, KnownLayer, TransferLimits, UploadContent, UploadImport,
 };
 use shoal_agent::task::Controller;
 use shoal_control::volume_protection::images::built_image;
 use shoal_model::{
-    ContainerId, ContainerSpec, EngineImage, NodeId, NodeState, Reference, ResolvedImage, TaskId, UploadRef,
-    resolved_image,
+    ContainerId, ContainerSpec, Digest, EngineImage, ImageUser, NodeId, NodeState, Reference, ResolvedImage,
+    TaskId, UploadRef, resolved_image,
 };
 use shoal_net::transport::{Tx, Window};
 use shoal_net::{FrameReceiver, FrameSender};
@@ -135,6 +135,10 @@ impl Images {
                     let found = self.has_uploads(self.node, images).await;
                     tx.send_message(Kind::ImageCall, &found).await
                 }
+                ImageCall::Permits(image) => {
+                    let permits = self.permits_here(image).await;
+                    tx.send_message(Kind::ImageCall, &permits).await
+                }
                 ImageCall::Fetch(image) => {
                     let copied = self.copy_upload(self.node, image).await;
                     tx.send_message(Kind::ImageCall, &copied).await
@@ -148,11 +152,7 @@ impl Images {
     }
 
     /// Looks up an image name in the engine of `node`.
-    pub(crate) async fn inspect_image(
-        &self,
-        node: NodeId,
-        name: &str,
-    ) -> Result<Option<InspectedImage>, ApiError> {
+    async fn inspect_image(&self, node: NodeId, name: &str) -> Result<Option<InspectedImage>, ApiError> {
         let Some(connector) = &self.engines.connector else { return Ok(None) };
         let engine = self.engines.open(node, Window::Large).await?;
         let name = Reference::parse(name).exact();
@@ -162,16 +162,56 @@ impl Images {
         }
     }
 
-    /// Returns the image with this name in this manager's engine. If there is none, returns the
-    /// newest image with this name among the other managers.
-    pub(crate) async fn find_on_managers(&self, name: &str) -> Option<EngineImage> {
-        if let Ok(Some(own)) = self.inspect_image(self.node, name).await {
+    /// A node without an engine has no images.
+    async fn permits_here(&self, image: ImageUse) -> Result<bool, String> {
+        let Ok(store) = self.exporter.store() else { return Ok(false) };
+        store.permits(image).await
+    }
+
+    /// Returns whether `node` has the image `id`, and lets `user` run it.
+    async fn permits(&self, node: NodeId, id: Digest, user: &ImageUser) -> Result<bool, String> {
+        if *user == ImageUser::Administrator {
+            return Ok(true);
+        }
+
+        let image = ImageUse { id, user: user.clone() };
+        if node == self.node {
+            return self.permits_here(image).await;
+        }
+
+        let call = ImageCall::Permits(image);
+        let asking = timeout(INSPECT_TIMEOUT, Box::pin(self.call(node, call))).await;
+        match asking.map_err(|error| error.to_string()).flatten() {
+            // Such a node has no records, and its tenants must keep their images during an upgrade.
+            Err(_) if self.engines.endpoint.node_version(node).is_some_and(|it| it < ImageUse::SINCE) => {
+                Ok(true)
+            }
+            result => result,
+        }
+    }
+
+    /// Looks up an image name in the engine of `node`. One that `user` may not run counts as absent.
+    pub(crate) async fn find_on(
+        &self,
+        node: NodeId,
+        name: &str,
+        user: &ImageUser,
+    ) -> Result<Option<InspectedImage>, ApiError> {
+        let Some(found) = self.inspect_image(node, name).await? else { return Ok(None) };
+        let is_permitted = self.permits(node, found.image.id, user).await.map_err(ApiError::NotReady)?;
+        Ok(is_permitted.then_some(found))
+    }
+
+    /// Like [`Self::find_on`], for this manager's engine. If it has no such image, returns the
+    /// newest one among the other managers.
+    pub(crate) async fn find_on_managers(&self, name: &str, user: &ImageUser) -> Option<EngineImage> {
+        if let Ok(Some(own)) = self.find_on(self.node, name, user).await {
             return Some(own.image);
         }
         let state = self.raft.get()?.state();
         let others = state.nodes().filter(|node| node.manager.is_some() && node.id != self.node);
         let ready = others.filter(|node| node.status.state == NodeState::Ready);
-        let lookups: Vec<_> = ready.map(|node| self.inspect_image(node.id, name)).collect();
+        let lookups: Vec<_> = ready.map(|node| self.find_on(node.id, name, user)).collect();
         let found = futures_util::future::join_all(lookups).await.into_iter().flatten().flatten();
         found.max_by_key(|found| found.created).map(|found| found.image)
     }
@@ -188,7 +228,7 @@ impl Images {
             .ok()
             .filter(|it| it.skip.len() <= HOLDERS_MAX)?;
         let _permit = self.image_permits.acquire(from).await?;
-        let container = &self.container_on(from, request.task).await?;
+        let (container, user) = &self.container_on(from, request.task).await?;
         let mut offer = match request.upload {
             Some(upload) if !container.uploads().any(|it| it == upload) => return None,
             Some(upload) => {
@@ -196,7 +236,7 @@ impl Images {
             }
             // An uploaded image is unrelated to other images with the same name.
             None if !container.uploaded_image.is_empty() => return None,
-            None => Box::pin(self.offer_named(container, from, &request.skip)).await,
+            None => Box::pin(self.offer_named(container, user, from, &request.skip)).await.ok()?,
         };
         if offer.is_none() {
             offer = Box::pin(self.offer_backup(container, &request)).await.ok()?;
@@ -232,37 +272,56 @@ impl Images {
         }
     }
 
-    /// Chooses the next node to supply the image that `container` names.
+    /// Chooses the next node to supply the image that `container` names, among those that let `user`
+    /// run it. Fails if there is none, but a node has not responded.
     async fn offer_named(
         &self,
         container: &ContainerSpec,
+        user: &ImageUser,
         receiver: NodeId,
         skip: &[NodeId],
-    ) -> Option<ImageOffer> {
-        let reference = Reference::parse(&container.image);
-        let on_manager = match resolved_image(container) {
+    ) -> Result<Option<ImageOffer>, String> {
+        let name = match resolved_image(container) {
             Some(ResolvedImage::Engine(_)) => None,
-            Some(ResolvedImage::Registry(digest)) => self.find_on_managers(&reference.pinned(digest)).await,
-            Some(ResolvedImage::Unresolved) | None => self.find_on_managers(&container.image).await,
+            Some(ResolvedImage::Registry(digest)) => Some(Reference::parse(&container.image).pinned(digest)),
+            Some(ResolvedImage::Unresolved) | None => Some(container.image.clone()),
         };
-        let mut offer = image::offer(&self.raft.get()?.state(), container, on_manager, receiver, skip)?;
+        let on_manager = match name {
+            Some(name) => self.find_on_managers(&name, user).await,
+            None => None,
+        };
 
-        // The receiver compares this list with the verified configuration.
-        if let Ok(Some(found)) = self.inspect_image(offer.holder, &offer.id.to_string()).await {
-            offer.layers = found.layers.into_iter().map(|digest| KnownLayer { digest, size: None }).collect();
+        let state = self.raft.get().ok_or("this node is not a manager")?.state();
+        let (mut skip, mut failure) = (skip.to_vec(), None);
+        while skip.len() <= HOLDERS_MAX
+            && let Some(mut offer) = image::offer(&state, container, on_manager, receiver, &skip)
+        {
+            let permits = self.permits(offer.holder, offer.id, user).await;
+            if permits != Ok(true) {
+                skip.push(offer.holder);
+                failure = failure.or_else(|| permits.err());
+                continue;
+            }
+
+            // The receiver compares this list with the verified configuration.
+            if let Ok(Some(found)) = self.inspect_image(offer.holder, &offer.id.to_string()).await {
+                offer.layers =
+                    found.layers.into_iter().map(|digest| KnownLayer { digest, size: None }).collect();
+            }
+            return Ok(Some(offer));
         }
-        Some(offer)
+        failure.map_or(Ok(None), Err)
     }
 
-    /// Returns the container spec of an active task on `node`, of a task whose volumes are moving
-    /// or replicated to `node`, or of a cluster container that `node` is creating.
-    async fn container_on(&self, node: NodeId, id: TaskId) -> Option<ContainerSpec> {
+    /// Returns the container spec and the image's user of an active task on `node`, of a task whose
+    /// volumes are moving or replicated to `node`, or of a cluster container that `node` is creating.
+    async fn container_on(&self, node: NodeId, id: TaskId) -> Option<(ContainerSpec, ImageUser)> {
         let raft = self.raft.get()?;
         let find = |state: State| {
             if let Some(container) = state.container(ContainerId::from_u128(id.as_u128())) {
                 let is_creating = container.node == Some(node) && !container.state.exists();
                 return (is_creating && container.spec.resolved_image.is_some())
-                    .then(|| container.spec.image_spec());
+                    .then(|| (container.spec.image_spec(), ImageUser::Administrator));
             }
             let task = state.task(id)?;
             let is_own = task.node_id == Some(node) && task.occupies_node();
@@ -271,7 +330,7 @@ impl Images {
             let mut is_standby =
                 || task.is_live() && replicated.any(|(volume, _)| mounts(&state, task, volume));
             (is_own || is_standby() || is_drilled_on(&state, task, node) || is_moving_to(&state, task, node))
-                .then(|| task.spec.container.clone())
+                .then(|| (task.spec.container.clone(), ImageUser::of(&task.spec)))
         };
         if let Some(found) = find(raft.state()) {
             return Some(found);

@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use shoal_control::volume_moves::{MoveAction, MoveJob, finish_job, next_action};
 use shoal_control::volume_protection::PreflightPlan;
-use shoal_model::{Backoff, ContainerSpec, MoveId, MoveWrite, NodeId, VolumeMove};
+use shoal_model::{Backoff, ContainerSpec, ImageUser, MoveId, MoveWrite, NodeId, VolumeMove};
 use shoal_raft::RaftHandle;
 use shoal_state::storage::{CopyPass, Preflight, VolumeError, images_of_move, tasks_on};
 use shoal_state::store::{Command, Write};
@@ -262,14 +262,14 @@ impl Driver<'_> {
     async fn fetch_images(
         &self,
         moving: &VolumeMove,
-        fetched: &mut Vec<ContainerSpec>,
+        fetched: &mut Vec<(ContainerSpec, ImageUser)>,
     ) -> Result<(), VolumeError> {
         let images = images_of_move(&self.raft.state(), moving);
-        for (task, image) in images {
-            if !fetched.contains(&image) {
-                let container = Box::new(image.clone());
-                self.call(moving.target, VolumeCall::FetchImage { task, container }).await?;
-                fetched.push(image);
+        for image in images {
+            let key = (image.container.clone(), image.user.clone());
+            if !fetched.contains(&key) {
+                self.call(moving.target, image.into()).await?;
+                fetched.push(key);
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use shoal_model::grants::Grants;
 use shoal_model::labels::Labels;
 use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ClusterVolume, CreateRequest, EngineImage,
-    FoundCopy, Network, NetworkId, NodeId, ServiceId, UnlockKey,
+    FoundCopy, ImageUser, Network, NetworkId, NodeId, ServiceId, UnlockKey,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
@@ -244,14 +244,15 @@ impl EngineApi for Node {
         &'a self,
         name: &'a str,
         node: Option<NodeId>,
+        user: &'a ImageUser,
     ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
         Box::pin(async move {
             let member = self.require_member()?;
             match node {
                 Some(node) => {
-                    Ok(member.components.images.inspect_image(node, name).await?.map(|found| found.image))
+                    Ok(member.components.images.find_on(node, name, user).await?.map(|found| found.image))
                 }
-                None => Ok(member.components.images.find_on_managers(name).await),
+                None => Ok(member.components.images.find_on_managers(name, user).await),
             }
         })
     }

@@ -95,9 +95,8 @@ impl VolumeCaller {
             if checks != Preflight::default() {
                 self.call_with_retries(node, VolumeCall::Preflight(checks)).await?;
             }
-            for (task, image) in images {
-                self.call_with_retries(node, VolumeCall::FetchImage { task, container: Box::new(image) })
-                    .await?;
+            for image in images {
+                self.call_with_retries(node, image.into()).await?;
             }
             Ok(())
         };

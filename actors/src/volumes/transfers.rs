@@ -9,11 +9,12 @@ use futures_util::future::try_join;
 use parking_lot::Mutex;
 use shoal_agent::task::{Controller, ControllerError};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{ContainerSpec, FoundCopy, MoveId, NodeId, StampChange, TaskId, VolumeStamp};
+use shoal_model::{FoundCopy, MoveId, NodeId, StampChange, VolumeStamp};
 use shoal_net::{Endpoint, FrameReceiver, FrameSender, Peer};
 use shoal_state::protection::{RecoveryPoint, without_output};
 use shoal_state::storage::{
-    CopyPass, DataReader as _, RemovalError, ReplicaStore, Round, VolumeError, VolumeStore, copy_identity,
+    CopyPass, DataReader as _, RemovalError, ReplicaStore, Round, TaskImage, VolumeError, VolumeStore,
+    copy_identity,
 };
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeReply, VolumeTicket};
 use shoal_wire::{Kind, codec};
@@ -216,7 +217,9 @@ impl VolumeTransfers {
             VolumeCall::Owner { volume, stack } => {
                 return self.volumes()?.owner(&volume, &stack).await.map(VolumeOutcome::Owner);
             }
-            VolumeCall::FetchImage { task, container } => self.fetch_image(task, &container).await?,
+            VolumeCall::FetchImage { task, container, user } => {
+                self.fetch_image(&TaskImage { task, container: *container, user }).await?
+            }
             VolumeCall::Preflight(checks) => self.replicas()?.preflight(&checks).await?,
             VolumeCall::Seed { id, volume } => self.replicas()?.seed(id, &volume).await?,
             VolumeCall::TakeOver { volume, takeover, labels } => {
@@ -359,9 +362,9 @@ impl VolumeTransfers {
         }
     }
 
-    async fn fetch_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), VolumeError> {
-        self.controller.prefetch_image(task, container).await.map_err(|error| {
-            let message = format!("failed to fetch image {}: {error}", container.image);
+    async fn fetch_image(&self, image: &TaskImage) -> Result<(), VolumeError> {
+        self.controller.prefetch_image(image).await.map_err(|error| {
+            let message = format!("failed to fetch image {}: {error}", image.container.image);
             match error {
                 ControllerError::Unavailable(_) | ControllerError::Blocked(_) => {
                     VolumeError::Unavailable(message)

@@ -13,7 +13,7 @@ use bollard::query_parameters::{
 };
 use serde_json::{Map, Value, json};
 use shoal_agent::task::{ControllerError, CreateFailure, EngineCreated, NewContainer, Progress};
-use shoal_model::{ClusterContainer, ClusterVolume};
+use shoal_model::{ClusterContainer, ClusterVolume, ImageUser};
 
 use self::http::{escape, post};
 use self::request::{EngineRequest, Host};
@@ -43,7 +43,15 @@ impl DockerController {
                 .ok_or_else(|| rejected(404, format!("No such image: {}", spec.image)));
         }
         let progress: Progress = Arc::new(drop);
-        match Box::pin(self.images.get_for(docker, container.id.as_task(), &spec, &progress)).await {
+        match Box::pin(self.images.get_for(
+            docker,
+            container.id.as_task(),
+            &spec,
+            &ImageUser::Administrator,
+            &progress,
+        ))
+        .await
+        {
             Ok(image) => Ok(image.reference),
             Err(ControllerError::Task(message)) => Err(rejected(404, message.trim_end_matches([':', ' ']))),
             Err(error) => Err(unavailable(&error)),

@@ -2,8 +2,7 @@
 //! engine's disk is nearly full, other unused images. [`shoal_agent::image::cleanup`] has the rules.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
@@ -25,6 +24,7 @@ use tokio::sync::RwLock;
 use super::id_of;
 use super::upload_store::UploadStore;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+use crate::durable::replace_file;
 
 /// How often a node with uploads asks a manager which of them have expired.
 const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -47,24 +47,8 @@ pub(crate) struct Cleanup {
     saving: tokio::sync::Mutex<()>,
 }
 
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     Timestamp::default().plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
-}
-
-/// Replaces `file` atomically. The draft always has the same name, so that the next write replaces
-/// one that a crash has left.
-fn replace_file(file: &Path, content: &[u8]) -> io::Result<()> {
-    let name = file.file_name().unwrap_or_default();
-    let dir = file.parent().unwrap_or(file);
-    let mut draft = tempfile::Builder::new()
-        .prefix(name)
-        .suffix(".new")
-        .rand_bytes(0)
-        .make_in(dir, |path| File::create(path))?;
-
-    draft.write_all(content)?;
-    draft.persist(file)?;
-    Ok(())
 }
 
 impl Cleanup {
@@ -89,6 +73,10 @@ impl Cleanup {
             removing: RwLock::default(),
             saving: tokio::sync::Mutex::default(),
         }
+    }
+
+    pub(super) fn has_fetched(&self, id: &str) -> bool {
+        self.fetched.lock().contains(id)
     }
 
     /// Protects the image of `container` from a cleanup that is in progress.
@@ -307,7 +295,7 @@ async fn unused_by_cluster(
 }
 
 /// Lists all images, including intermediate ones. Only child images count as dependents.
-async fn list_images(docker: &Docker) -> Result<StoredImages, Failure> {
+pub(super) async fn list_images(docker: &Docker) -> Result<StoredImages, Failure> {
     let options = ListImagesOptionsBuilder::default().all(true).build();
     let images = within(INSPECT_TIMEOUT, docker.list_images(Some(options))).await?;
     let parents: BTreeSet<_> = images.iter().map(|image| image.parent_id.clone()).collect();

@@ -6,6 +6,7 @@ mod cleanup;
 mod compression;
 mod export;
 mod layer;
+mod owners;
 mod progress;
 mod pull;
 #[cfg(test)]
@@ -15,18 +16,22 @@ mod upload_store;
 mod uploads;
 mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, OnceLock};
 
 use bollard::Docker;
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use shoal_agent::image::{
     self, ExportedImage, HOLDERS_MAX, ImageExport, ImageOffer, ImageOffers, ImageRequest, ImageSource,
     KnownLayer, PendingArchive, Step, TaskOffers,
 };
 use shoal_agent::task::{ControllerError, Progress};
-use shoal_model::{ContainerSpec, Digest, Reference, ResolvedImage, Task, TaskId, UploadRef, resolved_image};
+use shoal_model::labels::BUILD_STACK_LABEL;
+use shoal_model::{
+    ContainerSpec, Digest, ImageUser, Reference, ResolvedImage, Task, TaskId, UploadRef, resolved_image,
+};
 use shoal_state::storage::DataReader;
 use tokio::sync::Semaphore;
 
@@ -36,6 +41,7 @@ use self::archive::{ArchiveError, Wanted};
 pub(crate) use self::cleanup::Cleanup;
 pub use self::cleanup::MeasureDisk;
 use self::export::Exports;
+pub(crate) use self::owners::Owners;
 use self::progress::ReceivedBytes;
 use self::pull::PullError;
 use self::transfer::{Reception, TransferError, limits_for};
@@ -48,6 +54,8 @@ use crate::call::{Failure, INSPECT_TIMEOUT, within};
 const TRANSFERS_MAX: usize = 3;
 /// Maximum number of entries in `Images::aliases`. The map is cleared when full.
 const ALIASES_MAX: usize = 1024;
+
+const OWN_IMAGES_ONLY: &str = "a tenant cannot use the builds, uploads and private images of others";
 
 /// An image in the local engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +71,7 @@ pub(crate) struct LocalImage {
 #[derive(Clone, Copy)]
 enum Purpose<'a> {
     /// The image that this container names.
-    Container(&'a ContainerSpec),
+    Container(&'a ContainerSpec, &'a ImageUser),
     /// An upload for the engine.
     Upload(UploadRef),
     /// An upload for the [`UploadStore`].
@@ -73,10 +81,10 @@ enum Purpose<'a> {
 impl Purpose<'_> {
     fn expected_id(self) -> Option<Digest> {
         match self {
-            Self::Container(ContainerSpec { resolved_image: Some(ResolvedImage::Engine(image)), .. }) => {
+            Self::Container(ContainerSpec { resolved_image: Some(ResolvedImage::Engine(image)), .. }, _) => {
                 Some(image.id)
             }
-            Self::Container(_) => None,
+            Self::Container(..) => None,
             Self::Upload(image) | Self::Copy(image) => Some(image.id),
         }
     }
@@ -85,7 +93,9 @@ impl Purpose<'_> {
     fn unanswered(self, reason: String) -> TransferError {
         match self {
             // Without a resolved image, no other node is known to have it, so do not retry.
-            Self::Container(container) if container.resolved_image.is_none() => TransferError::Peer(reason),
+            Self::Container(container, _) if container.resolved_image.is_none() => {
+                TransferError::Peer(reason)
+            }
             _ => ControllerError::Unavailable(format!("failed to request the image: {reason}")).into(),
         }
     }
@@ -95,6 +105,7 @@ pub(crate) struct Images {
     pub(crate) source: OnceLock<Arc<dyn ImageSource>>,
     /// `None` if fetched images are neither recorded nor removed.
     pub(crate) cleanup: Option<Cleanup>,
+    pub(crate) owners: Owners,
     /// `None` if this node cannot be a holder of uploads.
     pub(crate) store: Option<UploadStore>,
     /// Local IDs of received images, keyed by the requested immutable reference. IDs differ between
@@ -112,6 +123,7 @@ impl Default for Images {
         Self {
             source: OnceLock::new(),
             cleanup: None,
+            owners: Owners::default(),
             store: None,
             aliases: Mutex::default(),
             receiving: Mutex::default(),
@@ -135,7 +147,8 @@ impl Images {
         progress: &Progress,
     ) -> Result<LocalImage, ControllerError> {
         let container = &task.spec.container;
-        match (self.get_for(docker, task.id, container, progress).await, container.resolved_image) {
+        let user = ImageUser::of(&task.spec);
+        match (self.get_for(docker, task.id, container, &user, progress).await, container.resolved_image) {
             (Err(ControllerError::Task(why)), Some(ResolvedImage::Engine(image))) => {
                 let separator = if why.ends_with(' ') { "" } else { "; " };
                 Err(ControllerError::Task(format!(
@@ -153,6 +166,7 @@ impl Images {
         docker: &Docker,
         task: TaskId,
         container: &ContainerSpec,
+        user: &ImageUser,
         progress: &Progress,
     ) -> Result<LocalImage, ControllerError> {
         if !container.uploaded_image.is_empty() {
@@ -169,7 +183,7 @@ impl Images {
         if let Some(cleanup) = &self.cleanup {
             cleanup.touch(container).await;
         }
-        let reference = self.fetch(docker, task, container, progress).await?;
+        let reference = self.fetch(docker, task, container, user, progress).await?;
         // `docker ps` shows the reference, so prefer the name while it still points to this image.
         let name = Reference::parse(&container.image).exact();
         if Reference::parse(&reference).is_id() && id_of(docker, &name).await?.as_ref() == Some(&reference) {
@@ -183,20 +197,21 @@ impl Images {
         docker: &Docker,
         task: TaskId,
         container: &ContainerSpec,
+        user: &ImageUser,
         progress: &Progress,
     ) -> Result<String, ControllerError> {
         let (mut reasons, mut transient) = (Vec::new(), None);
         for step in image::steps(container) {
             match step {
                 Step::Cached(reference) => {
-                    if let Some(found) = self.cached(docker, reference).await? {
+                    if let Some(found) = self.cached(docker, reference, user).await? {
                         return Ok(found);
                     }
                 }
                 Step::Pull(name) => {
                     let pull = async {
                         let auth = container.registry_auth.as_ref();
-                        pull::pull(docker, &name, auth, progress).await.map(|()| name.clone())
+                        self.pull_for(docker, &name, auth, user, progress).await.map(|()| name.clone())
                     };
                     match self.recorded(docker, container, Some(&name), Box::pin(pull)).await {
                         Ok(name) => return Ok(name),
@@ -205,7 +220,7 @@ impl Images {
                     }
                 }
                 Step::Transfer => {
-                    let transfer = Box::pin(self.receive(docker, task, container, progress));
+                    let transfer = Box::pin(self.receive(docker, task, container, user, progress));
                     match self.received.report_during(progress, transfer).await {
                         Ok(Some(id)) => return Ok(id),
                         Ok(None) => {}
@@ -216,6 +231,11 @@ impl Images {
                     }
                 }
             }
+        }
+
+        if matches!(user, ImageUser::Tenant(_)) {
+            // The text is the same whether or not another owner has such an image.
+            reasons.push(OWN_IMAGES_ONLY.to_owned());
         }
         let message = format!("No such image: {}: {}", container.image, reasons.join("; "));
         Err(transient.unwrap_or(ControllerError::Task(message)))
@@ -239,11 +259,18 @@ impl Images {
         Ok(reference)
     }
 
-    /// Returns the reference under which the engine has this image, if any.
-    async fn cached(&self, docker: &Docker, reference: String) -> Result<Option<String>, ControllerError> {
+    /// Returns the reference under which the engine has this image, if `user` may run it.
+    async fn cached(
+        &self,
+        docker: &Docker,
+        reference: String,
+        user: &ImageUser,
+    ) -> Result<Option<String>, ControllerError> {
         let alias = self.aliases.lock().get(&reference).cloned();
         for candidate in alias.into_iter().chain([reference]) {
-            if id_of(docker, &candidate).await?.is_some() {
+            if let Some(image) = inspect(docker, &candidate).await?
+                && Box::pin(self.permits(docker, &image, user)).await?
+            {
                 return Ok(Some(candidate));
             }
         }
@@ -256,6 +283,7 @@ impl Images {
         docker: &Docker,
         task: TaskId,
         container: &ContainerSpec,
+        user: &ImageUser,
         progress: &Progress,
     ) -> Result<Option<String>, TransferError> {
         let Some(source) = self.source.get() else { return Ok(None) };
@@ -267,14 +295,15 @@ impl Images {
         };
         let _lock = self.lock_of(wanted.as_ref().unwrap_or(&container.image)).lock_owned().await;
         if let Some(wanted) = wanted.clone()
-            && let Some(found) = self.cached(docker, wanted).await?
+            && let Some(found) = self.cached(docker, wanted, user).await?
         {
             return Ok(Some(found));
         }
 
         let request = ImageRequest { task, skip: Vec::new(), upload: None };
         let offers = TaskOffers { source: &**source, request };
-        let id = Box::pin(self.receive_from_any(docker, Purpose::Container(container), &offers)).await?;
+        let id =
+            Box::pin(self.receive_from_any(docker, Purpose::Container(container, user), &offers)).await?;
         Ok(id.inspect(|id| self.remember(wanted.into_iter(), id)))
     }
 
@@ -350,13 +379,17 @@ impl Images {
         docker: &Docker,
         purpose: Purpose<'_>,
         offer: &ImageOffer,
-        omit: usize,
+        mut omit: usize,
         archive: Box<dyn PendingArchive>,
     ) -> Result<String, TransferError> {
-        if matches!(purpose, Purpose::Container(_))
-            && let Some(id) = self.cached(docker, offer.id.to_string()).await?
-        {
-            return Ok(id);
+        if let Purpose::Container(_, user) = purpose {
+            if let Some(id) = self.cached(docker, offer.id.to_string(), user).await? {
+                return Ok(id);
+            }
+            // A worker can offer any ID. To get another owner's image, it must send all of it.
+            if self.cached(docker, offer.id.to_string(), &ImageUser::Administrator).await?.is_some() {
+                omit = 0;
+            }
         }
 
         let present = &offer.layers[..omit];
@@ -367,9 +400,15 @@ impl Images {
                 self.store_copy(image, offer.size, present, archive).await?;
                 Ok(image.id.to_string())
             }
-            Purpose::Container(container) => {
+            Purpose::Container(container, user) => {
+                // The image must have a record as soon as the engine has it.
+                let (offered, anyone) = (offer.id.to_string(), ImageUser::Administrator);
+                self.owners.change(|it| it.record_transfer(&offered, &anyone, cleanup::now())).await?;
+
                 let import = Box::pin(self.import(docker, offer.id, offer.size, present, archive));
                 let id = self.recorded(docker, container, None, import).await?;
+                self.owners.change(|it| it.record_transfer(&id, user, cleanup::now())).await?;
+
                 if let Some(cleanup) = &self.cleanup {
                     cleanup.record_layers(&id, &offer.layers).await;
                 }
@@ -437,37 +476,47 @@ pub(crate) async fn id_of(docker: &Docker, reference: &str) -> Result<Option<Str
     Ok(inspect(docker, reference).await?.map(|image| image.id))
 }
 
-/// The settings that a container inherits from its image.
+/// The identity of an image, and the settings that a container inherits from it.
+#[derive(Default)]
 pub(crate) struct Inspected {
     pub(crate) id: String,
+    /// Its tags and registry digests.
+    pub(crate) references: BTreeSet<String>,
+    /// The stack for which it was built.
+    pub(crate) build_stack: Option<String>,
     /// The keys of the labels.
     pub(crate) labels: Vec<String>,
     /// The paths of the declared volumes.
     pub(crate) volumes: Vec<String>,
 }
 
+impl Inspected {
+    fn from_json(image: &Value) -> Option<Self> {
+        let config = &image["Config"];
+        let keys = |all: &Value| all.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect();
+        let names = ["RepoTags", "RepoDigests"].into_iter().filter_map(|field| image[field].as_array());
+
+        Some(Self {
+            id: image["Id"].as_str()?.to_owned(),
+            references: names.flatten().filter_map(|name| name.as_str().map(str::to_owned)).collect(),
+            build_stack: config["Labels"][BUILD_STACK_LABEL].as_str().map(str::to_owned),
+            labels: keys(&config["Labels"]),
+            volumes: keys(&config["Volumes"]),
+        })
+    }
+}
+
 /// Like [`id_of`], with further details.
 pub(crate) async fn inspect(docker: &Docker, reference: &str) -> Result<Option<Inspected>, ControllerError> {
-    match within(INSPECT_TIMEOUT, docker.inspect_image(reference)).await {
-        Ok(image) => {
-            let config = image.config.unwrap_or_default();
-            let labels = config.labels.unwrap_or_default().into_keys().collect();
-            Ok(image.id.map(|id| Inspected { id, labels, volumes: config.volumes.unwrap_or_default() }))
-        }
+    let image = match within(INSPECT_TIMEOUT, docker.inspect_image(reference)).await {
+        Ok(image) => json!(image),
         // The containerd image store omits required fields if it lacks a compressed layer.
         Err(Failure::Engine(bollard::errors::Error::JsonDataError { contents, .. })) => {
-            let image: serde_json::Value = serde_json::from_str(&contents).unwrap_or_default();
-            let keys = |field: &str| {
-                image["Config"][field].as_object().into_iter().flat_map(|all| all.keys().cloned()).collect()
-            };
-            Ok(image["Id"].as_str().map(|id| Inspected {
-                id: id.to_owned(),
-                labels: keys("Labels"),
-                volumes: keys("Volumes"),
-            }))
+            serde_json::from_str(&contents).unwrap_or_default()
         }
         // 400 means that the engine cannot parse the name. The pull reports that error.
-        Err(failure) if matches!(failure.status(), Some(400 | 404)) => Ok(None),
-        Err(failure) => Err(failure.unavailable()),
-    }
+        Err(failure) if matches!(failure.status(), Some(400 | 404)) => return Ok(None),
+        Err(failure) => return Err(failure.unavailable()),
+    };
+    Ok(Inspected::from_json(&image))
 }

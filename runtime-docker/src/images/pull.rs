@@ -12,7 +12,7 @@ use shoal_model::{Reference, RegistryAuth};
 use tokio::time::Instant;
 
 use super::progress::{REPORT_INTERVAL, amount};
-use crate::call::Failure;
+use crate::call::{Failure, within};
 
 /// Maximum time without progress output during a pull.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -26,6 +26,26 @@ pub(crate) enum PullError {
     Unavailable(ControllerError),
 }
 
+impl From<ControllerError> for PullError {
+    fn from(error: ControllerError) -> Self {
+        Self::Unavailable(error)
+    }
+}
+
+/// Requires that the registry shows the image's manifest to a client with these credentials.
+pub(crate) async fn require_access(
+    docker: &Docker,
+    image: &str,
+    auth: Option<&RegistryAuth>,
+) -> Result<(), PullError> {
+    let docker = with_auth(docker, auth)?;
+    match within(PROGRESS_TIMEOUT, docker.inspect_registry_image(image, None)).await {
+        // The engine has reported success. For an image without a platform, it omits a field.
+        Ok(_) | Err(Failure::Engine(bollard::errors::Error::JsonDataError { .. })) => Ok(()),
+        Err(failure) => Err(sort(failure)),
+    }
+}
+
 /// Pulls an image and reports its layers and bytes through `progress`.
 pub(crate) async fn pull(
     docker: &Docker,
@@ -34,10 +54,7 @@ pub(crate) async fn pull(
     progress: &Progress,
 ) -> Result<(), PullError> {
     progress(format!("pulling {image}"));
-    let docker = match auth {
-        Some(auth) => with_auth(docker.clone(), auth)?,
-        None => docker.clone(),
-    };
+    let docker = with_auth(docker, auth)?;
     // Always pass a tag or digest, or the engine would pull every tag.
     let reference = Reference::parse(image);
     let options = CreateImageOptionsBuilder::default()
@@ -73,12 +90,13 @@ fn sort(failure: Failure) -> PullError {
 
 /// Sends the registry credentials exactly as the client provided them. The engine expects URL-safe
 /// base64, which bollard would not produce.
-fn with_auth(docker: Docker, auth: &RegistryAuth) -> Result<Docker, PullError> {
+fn with_auth(docker: &Docker, auth: Option<&RegistryAuth>) -> Result<Docker, PullError> {
+    let Some(auth) = auth else { return Ok(docker.clone()) };
     let mut value = bollard_header(auth.header()).ok_or_else(|| {
         PullError::Rejected("invalid registry credentials: not a valid HTTP header value".into())
     })?;
     value.set_sensitive(true);
-    Ok(docker.with_request_modifier(move |mut request: BollardRequest| {
+    Ok(docker.clone().with_request_modifier(move |mut request: BollardRequest| {
         request.headers_mut().insert("x-registry-auth", value.clone());
         request
     }))

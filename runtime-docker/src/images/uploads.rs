@@ -12,10 +12,11 @@ use shoal_model::{TaskId, UploadRef};
 use shoal_state::storage::DataReader;
 
 use super::archive::{ArchiveError, Wanted};
+use super::cleanup::now;
 use super::export::from_stream;
 use super::transfer::{Reception, TransferError, limits_for};
 use super::upload_store::UploadStore;
-use super::{Images, Purpose, id_of};
+use super::{Images, Purpose, id_of, inspect};
 
 /// Returns the ID that an upload has in this engine, if it is there.
 pub(super) async fn find_upload(
@@ -42,6 +43,10 @@ impl Images {
         progress: &Progress,
     ) -> Result<String, ControllerError> {
         if let Some(id) = self.select_upload(docker, image).await? {
+            // A build of version 0.4 is recognized only by its tag, which the next build takes.
+            if inspect(docker, &id).await?.is_some_and(|found| self.facts(&found).is_build()) {
+                self.owners.change(|it| it.record_upload(&id, now())).await?;
+            }
             return Ok(id);
         }
 
@@ -127,6 +132,10 @@ impl Images {
 
         // An image that the engine has without a record belongs to the user.
         let is_new = self.select_upload(docker, image).await?.is_none();
+        if is_new {
+            let ids = [image.id, image.manifest].map(|id| id.to_string());
+            self.owners.change(|it| ids.iter().for_each(|id| it.record_upload(id, now()))).await?;
+        }
         let id = reception.load(present).await?;
 
         if let Some(cleanup) = self.cleanup.as_ref().filter(|_| is_new) {

@@ -16,6 +16,7 @@ use super::{ensure_contains, eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("image_identity_is_the_same_on_all_nodes_with_or_without_registry", registry),
     ours("image_identity_follows_manager_builds_not_worker_builds", local_builds),
+    ours("tenants_run_only_their_own_and_loaded_images", owners).light().core(),
     ours("images_are_copied_between_image_stores", image_stores).long(),
     ours("image_cleanup_keeps_rollback_and_user_images", cleanup),
     ours("image_updates_share_a_lookup_and_skip_a_broken_digest", updates).long(),
@@ -161,6 +162,72 @@ fn registry(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.start(3)?;
     cluster.join(3, shoal_tests::cluster::Role::Worker, 1)?;
     await_version(&cluster, "app", 3, "one")
+}
+
+/// Creates the service `name` in the stack that its name starts with, and returns the state in which
+/// its task on `host` runs or has failed.
+fn try_image(
+    cluster: &Cluster<'_>,
+    registry: &Registry,
+    name: &str,
+    host: usize,
+    image: &str,
+) -> Result<String> {
+    let stack = name.split('_').next().unwrap_or_default();
+    let line = format!(
+        "service create --detach --init --no-resolve-image --network none --restart-condition none \
+         --label com.docker.stack.namespace={stack} --constraint node.hostname==h{host} --name {name} \
+         {image} sleep 1d"
+    );
+    registry.docker(cluster, &line.split_whitespace().collect::<Vec<_>>())?;
+
+    eventually(&format!("the task of {name}"), || {
+        let state = cluster.why(name);
+        ensure!(state.contains("Running") || state.contains("Rejected"), "{state}");
+        Ok(state)
+    })
+}
+
+fn owners(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let registry = Registry::start(lab, 2)?;
+    let mut cluster = Cluster::form(lab, peer, 1, 1)?;
+    let private = &format!("{REGISTRY}/app:latest");
+    eventually("the registry login to succeed", || {
+        registry.docker(&cluster, &["login", "-u", "ci", "-p", "example", REGISTRY])
+    })?;
+    registry.push(&cluster, private, "private")?;
+    build(&cluster, 1, "loaded", "loaded")?;
+    build(&cluster, 1, "shoal-build:shop_web-amd64", "built")?;
+    for stack in ["shop", "blog"] {
+        cluster.shoal(1, &["tenant", "create", stack, "--stack", stack])?;
+    }
+
+    let with_credentials = &format!("--with-registry-auth {private}");
+    ensure_contains(&try_image(&cluster, &registry, "shop_web", 1, with_credentials)?, "Running")?;
+    let container = cluster.docker(1, &["ps", "--quiet", "--filter", "name=shop_web"])?;
+    let id = cluster.docker(1, &["inspect", "--format", "{{.Image}}", &container])?;
+    let pinned = cluster.docker(1, &["image", "inspect", "--format", "{{index .RepoDigests 0}}", &id])?;
+    cluster.restart(1)?;
+    eventually("the manager", || cluster.shoal(1, &["tenant", "ls"]))?;
+
+    // h1 has these images, and h2 would have to get them from there.
+    let foreign = [private, &pinned, &id, &id[7..19], "shoal-build:shop_web-amd64"];
+    for (number, image) in foreign.into_iter().enumerate() {
+        for host in [1, 2] {
+            let state = try_image(&cluster, &registry, &format!("blog_{number}-{host}"), host, image)?;
+            ensure!(state.contains("Rejected") && state.contains("No such image"), "{image}: {state}");
+        }
+    }
+    ensure!(!tags(&cluster, 2)?.iter().any(|tag| tag.contains("app")), "h2 has pulled the private image");
+
+    for (name, host, image) in [
+        ("blog_loaded", 2, "loaded"),
+        ("blog_own", 1, with_credentials.as_str()),
+        ("shop_built", 2, "shoal-build:shop_web-amd64"),
+    ] {
+        ensure_contains(&try_image(&cluster, &registry, name, host, image)?, "Running")?;
+    }
+    Ok(())
 }
 
 fn local_builds(lab: &mut Lab, peer: Peer) -> Result<()> {

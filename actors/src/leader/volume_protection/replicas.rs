@@ -77,8 +77,8 @@ impl Attempt<'_> {
         let group = group_of(&state, volumes)?;
         let images: Vec<_> =
             group.tasks_on(group.source).filter(|it| it.is_live()).map(|it| image_of(it)).collect();
-        for (task, image) in images {
-            self.call(node, VolumeCall::FetchImage { task, container: Box::new(image) }).await?;
+        for image in images {
+            self.call(node, image.into()).await?;
         }
 
         // The job is repeated, so only the end of a failure is recorded.

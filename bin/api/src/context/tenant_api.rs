@@ -15,7 +15,7 @@ use shoal_agent::logs::{LogQuery, TenantLogs};
 use shoal_agent::metrics::{Plot, Point, Subject};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::problems::Problem;
-use shoal_model::{Attachment, BoxFuture, EngineImage, NodeId, ServiceId, Timestamp, UnlockKey};
+use shoal_model::{Attachment, BoxFuture, EngineImage, ImageUser, NodeId, ServiceId, Timestamp, UnlockKey};
 use shoal_net::mesh::MeshStats;
 use shoal_state::store::{Command, State};
 
@@ -119,8 +119,9 @@ impl EngineApi for TenantApi {
         &'a self,
         name: &'a str,
         node: Option<NodeId>,
+        user: &'a ImageUser,
     ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
-        Box::pin(self.node.find_image(name, node))
+        Box::pin(self.node.find_image(name, node, user))
     }
 }
 

@@ -13,7 +13,7 @@ use shoal_actors::leader::image_updates::LookUpImage;
 use shoal_agent::image::{self, LookupError, Refresh, Source};
 use shoal_control::admission::{ImageFact, ImageLookup};
 use shoal_model::labels::IMAGE_SOURCE;
-use shoal_model::{ContainerSpec, EngineImage, NodeState, Reference, ResolvedImage};
+use shoal_model::{ContainerSpec, EngineImage, ImageUser, NodeState, Reference, ResolvedImage};
 use shoal_state::store::State;
 
 use crate::context::Context;
@@ -52,7 +52,7 @@ pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<I
         return Ok(ImageFact::Skipped);
     }
     let (state, old, spec) = (context.api.state()?, lookup.base.as_ref(), &lookup.spec);
-    let container = &spec.task.container;
+    let (container, user) = (&spec.task.container, &ImageUser::of(&spec.task));
     Ok(ImageFact::Resolved(match Source::from_labels(&spec.labels) {
         Source::EachNode => ResolvedImage::Unresolved.into(),
         Source::Node(node) => {
@@ -60,7 +60,7 @@ pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<I
             // name has changed.
             let old = old.filter(|old| Source::from_labels(&old.labels) == Source::Node(node));
             let current = old.and_then(|old| old.task.container.resolved_image);
-            on_node(context, &state, node, &container.image, current).await?.into()
+            on_node(context, &state, node, &container.image, user, current).await?.into()
         }
         Source::Default if context.dry_run.as_ref().is_some_and(|it| it.is_validating) => {
             return Ok(ImageFact::Skipped);
@@ -68,14 +68,14 @@ pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<I
         Source::Default => match look_up(context, container).await {
             Ok(digest) => ResolvedImage::Registry(digest).into(),
             Err(error) => {
-                let cached = context.api.find_image(&container.image, None).await?;
+                let cached = context.api.find_image(&container.image, None, user).await?;
                 let mut resolution = image::resolve_without_registry(&state, spec, &error, cached);
                 let is_unchanged = container.resolved_image.is_some_and(|it| it.is_same(resolution.image));
                 let is_forced = old.is_some_and(|old| old.task.force_update != spec.task.force_update);
                 if let Some(own) =
                     cached.filter(|_| is_forced && is_unchanged && resolution.warning.is_none())
                 {
-                    resolution.warning = other_build(context, &state, &container.image, own).await;
+                    resolution.warning = other_build(context, &state, &container.image, user, own).await;
                 }
                 resolution
             }
@@ -85,10 +85,16 @@ pub(crate) async fn resolve(context: &Context, lookup: &ImageLookup) -> Result<I
 
 /// Returns a warning if another manager has a different image with this name, since the user may
 /// have built the image on that manager.
-async fn other_build(context: &Context, state: &State, name: &str, used: EngineImage) -> Option<String> {
+async fn other_build(
+    context: &Context,
+    state: &State,
+    name: &str,
+    user: &ImageUser,
+    used: EngineImage,
+) -> Option<String> {
     let others = state.nodes().filter(|node| node.manager.is_some() && node.id != used.node);
     let lookups = others.filter(|node| node.status.state == NodeState::Ready).map(|node| async move {
-        let found = context.api.find_image(name, Some(node.id)).await.ok()??;
+        let found = context.api.find_image(name, Some(node.id), user).await.ok()??;
         (found.id != used.id).then(|| node.name().to_owned())
     });
     let other = join_all(lookups.collect::<Vec<_>>()).await.into_iter().flatten().next()?;
@@ -103,11 +109,12 @@ async fn on_node(
     state: &State,
     node: &str,
     name: &str,
+    user: &ImageUser,
     current: Option<ResolvedImage>,
 ) -> Result<ResolvedImage, HttpError> {
     let invalid = |problem: String| HttpError::field(&format!("Spec.Labels.{IMAGE_SOURCE}"), problem);
     let id = image::source_node(state, node, current).map_err(|error| invalid(error.to_string()))?;
-    match context.api.find_image(name, Some(id)).await {
+    match context.api.find_image(name, Some(id), user).await {
         // Drop the digest, which the node could have forged. Otherwise this image could be mistaken
         // for the registry's once the image source label is removed.
         Ok(Some(image)) => Ok(ResolvedImage::Engine(EngineImage { digest: None, ..image })),

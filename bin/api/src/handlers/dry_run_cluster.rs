@@ -16,7 +16,7 @@ use shoal_agent::attach::AttachRequest;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::dry_run::object_of;
-use shoal_model::{Attachment, BoxFuture, EngineImage, NodeId, ObjectId, ServiceId, UnlockKey};
+use shoal_model::{Attachment, BoxFuture, EngineImage, ImageUser, NodeId, ObjectId, ServiceId, UnlockKey};
 use shoal_net::mesh::MeshStats;
 use shoal_state::store::{Command, Expect, State, Write};
 
@@ -132,8 +132,9 @@ impl EngineApi for PlannedCluster {
         &'a self,
         name: &'a str,
         node: Option<NodeId>,
+        user: &'a ImageUser,
     ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
-        Box::pin(self.real.find_image(name, node))
+        Box::pin(self.real.find_image(name, node, user))
     }
 }
 

@@ -25,7 +25,7 @@ use shoal_control::problems::problems;
 use shoal_control::scheduler::Scheduler;
 use shoal_model::problems::Problem;
 use shoal_model::*;
-use shoal_model::{EngineImage, Metric, ServiceId};
+use shoal_model::{EngineImage, ImageUser, Metric, ServiceId};
 use shoal_net::mesh::{MeshStats, PortStats};
 use shoal_net::pki::ca::{CertificateAuthority, ROOT_VALIDITY};
 use shoal_state::root_rotation::next_step;
@@ -571,6 +571,7 @@ impl EngineApi for Fake {
         &'a self,
         name: &'a str,
         node: Option<NodeId>,
+        _: &'a ImageUser,
     ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
         Box::pin(
             async move { Ok(self.inner.lock().images.get(&(node.unwrap_or(OWN), name.to_owned())).copied()) },

@@ -1,14 +1,14 @@
 //! Messages for the moves, replicas and backups of volumes.
 
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::Since;
+use shoal_model::fields::{InfoSince, Since};
 use shoal_model::labels::Labels;
-use shoal_model::{ContainerSpec, DrillId, MoveId, NodeId, TaskId, VolumeStamp};
+use shoal_model::{ContainerSpec, DrillId, ImageUser, MoveId, NodeId, TaskId, VolumeStamp};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
 use shoal_state::storage::{
     CopyOwner, CopyPass, DrillCheck, PathMove, PathOutcome, PointDigest, Preflight, Round, ScratchVolume,
-    VolumeError,
+    TaskImage, VolumeError,
 };
 
 /// A random value that the leader gives to the source and the target for one pass or round. The
@@ -57,6 +57,8 @@ pub enum VolumeCall {
     FetchImage {
         task: TaskId,
         container: Box<ContainerSpec>,
+        #[serde(with = "InfoSince::<5>")]
+        user: ImageUser,
     },
     Seal {
         volume: String,
@@ -158,6 +160,12 @@ pub enum VolumeCall {
         volume: String,
         stack: String,
     },
+}
+
+impl From<TaskImage> for VolumeCall {
+    fn from(TaskImage { task, container, user }: TaskImage) -> Self {
+        Self::FetchImage { task, container: Box::new(container), user }
+    }
 }
 
 /// The result of a [`VolumeCall`].

@@ -144,7 +144,11 @@ pub(crate) fn volume_moves() -> Vec<u8> {
         VolumeCall::Discard { id, volume: volume(), pinned: claim().stamp },
         VolumeCall::Seal { volume: volume() },
         VolumeCall::Retire { volume: volume(), new_name: "old".into() },
-        VolumeCall::FetchImage { task: TaskId::from_u128(5), container: Box::default() },
+        VolumeCall::FetchImage {
+            task: TaskId::from_u128(5),
+            container: Box::default(),
+            user: Default::default(),
+        },
     ];
     let reply =
         [VolumeReply::Progress(9), VolumeReply::Finished(Err(VolumeError::Unavailable("down".into())))];

@@ -184,6 +184,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
             })),
         ),
         ("transfer of layers", layer_transfer()),
+        ("users of images", image_users()),
         ("registry credentials request", bytes(&InputRequest::RegistryAuth(TaskId::from_u128(5)))),
         ("registry credentials", bytes(&Input::RegistryAuth(Some(RegistryAuth::Header(Secret(vec![1])))))),
         ("propose volumes and a stop", bytes(&ProposeRequest { id: 17, command: volumes() })),
@@ -286,7 +287,18 @@ fn layer_transfer() -> Vec<u8> {
         compress: true,
     });
     let calls = (exports.map(ImageCall::Export), ImageCall::Find(vec![upload]), ImageCall::Fetch(upload));
-    codec::encode(&(request, offer, calls), ImageExport::SINCE).unwrap()
+    codec::encode(&(request, offer, calls), ShoalVersion::new(0, 4)).unwrap()
+}
+
+fn image_users() -> Vec<u8> {
+    use shoal_agent::image::{ImageCall, ImageUse};
+    use shoal_model::ImageUser;
+    use shoal_wire::v1::VolumeCall;
+
+    let user = ImageUser::Tenant(["shop".to_owned()].into());
+    let permits = ImageCall::Permits(ImageUse { id: Digest([1; 32]), user: user.clone() });
+    let fetch = VolumeCall::FetchImage { task: TaskId::from_u128(5), container: Box::default(), user };
+    codec::encode(&(permits, fetch), ImageUse::SINCE).unwrap()
 }
 
 fn kept_address() -> Vec<u8> {

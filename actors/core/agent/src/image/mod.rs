@@ -6,6 +6,7 @@
 //! unless the user selects it as the source.
 
 pub mod cleanup;
+pub mod owners;
 mod resolve;
 mod store;
 #[cfg(test)]
@@ -17,7 +18,7 @@ pub use resolve::{
     resolve_without_registry, source_node,
 };
 pub use store::{
-    ExportedImage, ImageCall, ImageExport, ImageStore, ImportError, UploadContent, UploadImport,
+    ExportedImage, ImageCall, ImageExport, ImageStore, ImageUse, ImportError, UploadContent, UploadImport,
 };
 pub use transfer::{
     HOLDERS_MAX, ImageOffer, ImageOffers, ImageRequest, ImageSource, KnownLayer, PendingArchive, Step,

@@ -1,8 +1,9 @@
 //! The operations on a node's own images that transfers, uploads and backups need.
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::VariantSince;
 use shoal_model::version::ShoalVersion;
-use shoal_model::{BoxFuture, Digest, UploadLayer, UploadRef};
+use shoal_model::{BoxFuture, Digest, ImageUser, UploadLayer, UploadRef};
 use shoal_state::storage::DataReader;
 
 use super::transfer::ImageOffers;
@@ -23,6 +24,21 @@ pub enum ImageCall {
     Find(Vec<UploadRef>),
     /// Makes a manager fetch a recorded upload, and returns `()`.
     Fetch(UploadRef),
+    /// Returns whether the node has the image, and lets the user run it.
+    Permits(#[serde(with = "VariantSince::<5>")] ImageUse),
+}
+
+/// An image in a node's engine, and the party that would run it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageUse {
+    /// The image's ID in either image store.
+    pub id: Digest,
+    pub user: ImageUser,
+}
+
+impl ImageUse {
+    /// The first version whose nodes record the owners of their images.
+    pub const SINCE: ShoalVersion = ShoalVersion::new(0, 5);
 }
 
 /// A manager's request for an image of a node.
@@ -33,11 +49,6 @@ pub struct ImageExport {
     pub omit: u32,
     /// Whether to compress the archive with zstd.
     pub compress: bool,
-}
-
-impl ImageExport {
-    /// The first version that omits layers and compresses archives.
-    pub const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
 }
 
 /// The conditions for an untrusted upload.
@@ -78,6 +89,9 @@ pub enum ImportError {
 pub trait ImageStore: Send + Sync {
     /// Returns those of the `images` that the node holds.
     fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>>;
+
+    /// Returns whether the engine has the image, and its [owners](super::owners) include the user.
+    fn permits(&self, image: ImageUse) -> BoxFuture<'_, Result<bool, String>>;
 
     /// Receives an upload from one of the nodes that `offers` names, unless this one holds it.
     fn fetch_upload<'a>(

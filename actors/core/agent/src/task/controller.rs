@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    BoxFuture, ContainerFault, ContainerSpec, ContainerStatus, ListedVolume, NetworkId, NodeDescription,
-    Task, TaskId,
+    BoxFuture, ContainerFault, ContainerStatus, ListedVolume, NetworkId, NodeDescription, Task, TaskId,
 };
-use shoal_state::storage::{DrillRunner, ReplicaStore, VolumeStore};
+use shoal_state::storage::{DrillRunner, ReplicaStore, TaskImage, VolumeStore};
 
 use super::EngineProbe;
 use super::standalone::StandaloneContainers;
@@ -109,11 +108,7 @@ pub trait Controller: Send + Sync + 'static {
     }
 
     /// Fetches the image of a task that is about to move to this node. Does nothing by default.
-    fn prefetch_image<'a>(
-        &'a self,
-        _task: TaskId,
-        _container: &'a ContainerSpec,
-    ) -> BoxFuture<'a, Result<(), ControllerError>> {
+    fn prefetch_image<'a>(&'a self, _image: &'a TaskImage) -> BoxFuture<'a, Result<(), ControllerError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use shoal_model::{ContainerSpec, Node, NodeId, Task, TaskId, Timestamp};
+use shoal_model::{Node, NodeId, Task, Timestamp};
 use shoal_state::protection::{Group, TakeoverError, unprotected_mounts};
-use shoal_state::storage::{Preflight, Replacement, described, image_of};
+use shoal_state::storage::{Preflight, Replacement, TaskImage, described, image_of};
 use shoal_state::store::State;
 
 use super::job::Volumes;
@@ -15,8 +15,8 @@ use crate::scheduler::{Filter, Scheduler};
 pub struct PreflightPlan {
     pub node: NodeId,
     pub checks: Preflight,
-    /// The images to fetch, each with a task that runs it.
-    pub images: Vec<(TaskId, ContainerSpec)>,
+    /// The images to fetch.
+    pub images: Vec<TaskImage>,
 }
 
 /// Plans the checks for replacing the volumes of a group with data on `node`.

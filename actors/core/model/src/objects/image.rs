@@ -1,11 +1,12 @@
 //! The image that a service revision runs, identified by its content.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ContainerSpec, NodeId, Reference};
+use super::{ContainerSpec, NodeId, Reference, TaskSpec};
 
 const SHA256_PREFIX: &str = "sha256:";
 
@@ -90,6 +91,24 @@ impl ResolvedImage {
             (Self::Engine(a), Self::Engine(b)) if a.id == b.id || a.node == b.node => a.id == b.id,
             _ => self.digest().is_some() && self.digest() == other.digest(),
         }
+    }
+}
+
+/// The party for which a node gets or runs an image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ImageUser {
+    /// May use every image.
+    #[default]
+    Administrator,
+    /// A tenant with these stacks. A preview has only its own.
+    Tenant(BTreeSet<String>),
+}
+
+impl ImageUser {
+    /// Returns the user of a task's images.
+    #[must_use]
+    pub fn of(spec: &TaskSpec) -> Self {
+        spec.confinement.as_ref().map_or(Self::Administrator, |it| Self::Tenant(it.stacks.clone()))
     }
 }
 

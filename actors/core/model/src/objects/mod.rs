@@ -83,7 +83,9 @@ pub use ids::{
     AttachmentId, ClusterId, ContainerId, ContentId, DrillId, ID_LEN, MoveId, NetworkId, NodeId,
     ParseIdError, ReleaseId, ServiceId, TaskId, VolumeId,
 };
-pub use image::{Digest, EngineImage, ParseDigestError, ResolvedImage, is_same_image, resolved_image};
+pub use image::{
+    Digest, EngineImage, ImageUser, ParseDigestError, ResolvedImage, is_same_image, resolved_image,
+};
 pub use image_check::{ImageCheck, ImageCheckResult, ImageUpdate, ImageUpdatePhase};
 pub use implicit_mount::{ImplicitMount, ImplicitSource};
 pub use local_address::{is_local, is_local_host};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shoal_model::{ContainerSpec, MovePhase, Node, NodeId, NodeState, Task, TaskId, VolumeMove};
+use shoal_model::{ContainerSpec, ImageUser, MovePhase, Node, NodeId, NodeState, Task, TaskId, VolumeMove};
 
 use super::claims::mounts;
 use super::location::pinned_volumes;
@@ -10,6 +10,16 @@ use crate::store::State;
 
 /// Maximum number of unfinished moves. The same number of finished moves is kept.
 pub const MOVES_MAX: usize = 128;
+
+/// An image that a node fetches before it has the task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TaskImage {
+    /// A task that runs the image.
+    pub task: TaskId,
+    /// Has only the fields that identify the image.
+    pub container: ContainerSpec,
+    pub user: ImageUser,
+}
 
 /// Returns whether a move waits for an earlier one. A node takes part in one copy at a time, which
 /// bounds its load and keeps the replicas of a service from stopping together.
@@ -35,21 +45,21 @@ pub fn awaited_node<'a>(state: &'a State, moving: &VolumeMove) -> Option<&'a Arc
 
 /// Returns a task's ID, and a spec with only the fields for fetching its image.
 #[must_use]
-pub fn image_of(task: &Task) -> (TaskId, ContainerSpec) {
-    let container = &task.spec.container;
-    let spec = ContainerSpec {
-        image: container.image.clone(),
-        resolved_image: container.resolved_image,
-        uploaded_image: container.uploaded_image.clone(),
-        registry_auth: container.registry_auth.clone(),
+pub fn image_of(task: &Task) -> TaskImage {
+    let own = &task.spec.container;
+    let container = ContainerSpec {
+        image: own.image.clone(),
+        resolved_image: own.resolved_image,
+        uploaded_image: own.uploaded_image.clone(),
+        registry_auth: own.registry_auth.clone(),
         ..ContainerSpec::default()
     };
-    (task.id, spec)
+    TaskImage { task: task.id, container, user: ImageUser::of(&task.spec) }
 }
 
-/// Returns the images that the target needs, each with a task that runs it.
+/// Returns the images that the target needs.
 #[must_use]
-pub fn images_of_move(state: &State, moving: &VolumeMove) -> Vec<(TaskId, ContainerSpec)> {
+pub fn images_of_move(state: &State, moving: &VolumeMove) -> Vec<TaskImage> {
     let tasks = tasks_on(state, moving, moving.source).filter(|task| moves_with(state, moving, task));
     tasks.map(|task| image_of(task)).collect()
 }

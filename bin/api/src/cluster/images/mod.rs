@@ -17,7 +17,7 @@ use std::time::Duration;
 use axum::extract::Request;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
-use shoal_model::{Digest, Expression, Node, NodeId, Reference};
+use shoal_model::{Digest, Expression, ImageUser, Node, NodeId, Reference};
 use shoal_state::store::State;
 
 use self::catalog::Catalog;
@@ -83,7 +83,7 @@ async fn source(fleet: &Fleet<'_>, name: &str) -> Option<(Arc<Node>, Digest)> {
 
 /// Returns the ID that an image name has in the cluster.
 pub(super) async fn resolve(context: &Context, name: &str) -> Result<Option<Digest>, HttpError> {
-    if let Some(image) = context.api.find_image(name, None).await? {
+    if let Some(image) = context.api.find_image(name, None, &ImageUser::Administrator).await? {
         return Ok(Some(image.id));
     }
     Ok(source(&Fleet::current(context).await?, name).await.map(|(_, id)| id))

@@ -3,7 +3,7 @@
 
 use hyper::Method;
 use serde_json::Value;
-use shoal_model::{EngineImage, Node, Reference, ResolvedImage, Timestamp};
+use shoal_model::{EngineImage, ImageUser, Node, Reference, ResolvedImage, Timestamp};
 use shoal_state::store::State;
 
 use super::inspect_path;
@@ -25,7 +25,7 @@ pub(in crate::cluster) async fn find(
     let others = state.nodes().filter(|node| is_tag && is_manager(node) && Some(node.id) != own);
     let target = inspect_path(&reference.exact());
     let (image, replies) = tokio::join!(
-        context.api.find_image(name, None),
+        context.api.find_image(name, None, &ImageUser::Administrator),
         engines::gather_from(context, state, others.cloned().collect(), Method::GET, &target, LIST_TIMEOUT)
     );
     let Some(image) = image? else { return Ok(None) };
@@ -47,8 +47,11 @@ pub(in crate::cluster) async fn find(
         return Ok(Some((image, warning)));
     };
     let found = fleet::parse(call(context, image.node, Method::GET, &target, super::tags::TIMEOUT).await)?;
-    let newer =
-        if time > named_at(&found) { context.api.find_image(name, Some(node.id)).await? } else { None };
+    let newer = if time > named_at(&found) {
+        context.api.find_image(name, Some(node.id), &ImageUser::Administrator).await?
+    } else {
+        None
+    };
     let newest = newer.unwrap_or(image);
     let warning = format!(
         "the managers have different images named {name}: using the newest, from {}; build or pull it \

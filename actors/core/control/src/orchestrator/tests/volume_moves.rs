@@ -319,7 +319,7 @@ fn only_target_may_fetch_image_and_gets_no_other_settings() {
     let (task, id) = (world.live_in(1).id, world.start_moves(Some("data"), Some(1)).unwrap()[0]);
     let images = images_of_move(&world.state, &world.moving(id));
     assert_eq!(
-        Vec::from_iter(images.iter().map(|(id, it)| (*id, &*it.image, it.env.len()))),
+        Vec::from_iter(images.iter().map(|it| (it.task, &*it.container.image, it.container.env.len()))),
         [(task, "a", 0)]
     );
     let may_fetch =

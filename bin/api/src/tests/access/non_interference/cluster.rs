@@ -28,8 +28,8 @@ use shoal_control::releases;
 use shoal_control::scheduler::Scheduler;
 use shoal_model::labels::{ALLOW, CONSUL_API, STATE_BUDGET};
 use shoal_model::{
-    Attachment, BoxFuture, ContainerStatus, ContentKind, EngineImage, MountKind, NodeId, ObjectId, ServiceId,
-    Task, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateStatus, VolumeCopy, VolumeScope,
+    Attachment, BoxFuture, ContainerStatus, ContentKind, EngineImage, ImageUser, MountKind, NodeId, ObjectId,
+    ServiceId, Task, TaskState, TaskStatus, Timestamp, UnlockKey, UpdateStatus, VolumeCopy, VolumeScope,
 };
 use shoal_net::mesh::MeshStats;
 use shoal_state::plan::Step;
@@ -403,6 +403,7 @@ impl EngineApi for Node {
         &'a self,
         _: &'a str,
         _: Option<NodeId>,
+        _: &'a ImageUser,
     ) -> BoxFuture<'a, Result<Option<EngineImage>, ApiError>> {
         Box::pin(async move { Ok(None) })
     }
