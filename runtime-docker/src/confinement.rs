@@ -1,15 +1,16 @@
-//! Restricts the containers of tenants' tasks. The network driver restricts their traffic.
+//! Restricts the containers of tenants' tasks. The [gate](crate::gate) checks the result, and the
+//! network driver restricts their traffic.
 
 use bollard::Docker;
-use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, Volume};
+use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType};
 use shoal_agent::task::ControllerError;
 use shoal_model::labels::STACK_LABEL;
 use shoal_model::{Confinement, Slot, Task, capability_name, tool_label_prefix};
-use shoal_state::storage::VolumeError;
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
+use crate::gate::is_granted;
 use crate::images::{self, LocalImage};
-use crate::{labels, log_limit, volume_data};
+use crate::{labels, log_limit};
 
 /// With `NET_RAW`, a task could forge packets. With `MKNOD`, it could keep its volume from moving.
 const DROPPED: [&str; 2] = ["NET_RAW", "MKNOD"];
@@ -17,21 +18,7 @@ const DROPPED: [&str; 2] = ["NET_RAW", "MKNOD"];
 /// Makes the kernel end a process before any that has the default score.
 const OOM_SCORE_MAX: i64 = 1000;
 
-/// Why a volume is not the tenant's. Each message follows the volume as its subject.
-#[derive(Debug, thiserror::Error)]
-enum ForeignVolume {
-    #[error("stands for a path on the host")]
-    HostPath,
-    #[error("exists without the label {label} of one of the tenant's stacks", label = STACK_LABEL)]
-    Unlabeled,
-    #[error("does not start with the name of one of the tenant's stacks")]
-    OtherPrefix,
-}
-
 /// Applies the task's confinement, if it has one, to the request that creates its container.
-///
-/// # Errors
-/// Returns [`ControllerError::Task`] if the task mounts a volume that is not its tenant's.
 pub(crate) async fn apply(
     docker: &Docker,
     task: &Task,
@@ -49,20 +36,7 @@ pub(crate) async fn apply(
     log_limit::apply(host, engine_driver);
 
     for mount in host.mounts.iter_mut().flatten().filter(|mount| mount.typ == Some(MountType::VOLUME)) {
-        let Some(name) = mount.source.clone().filter(|name| !is_granted(confinement, task.slot, name)) else {
-            continue;
-        };
-        let found = volume_data::find(docker, &name).await.map_err(|error| match error {
-            VolumeError::Unavailable(cause) => ControllerError::Unavailable(cause),
-            error => ControllerError::Task(error.to_string()),
-        })?;
-        claim(confinement, &name, found.as_ref(), mount).map_err(|problem| {
-            ControllerError::Task(format!(
-                "failed to mount volume {name}: it {problem}; an administrator can allow it with \
-                 `shoal tenant update {} --allow volume:{name}`",
-                confinement.tenant
-            ))
-        })?;
+        label_volume(confinement, task.slot, mount);
     }
 
     let Some(inspected) = images::inspect(docker, &image.reference).await? else {
@@ -94,41 +68,20 @@ fn restrict(host: &mut HostConfig, task: &Task, confinement: &Confinement) {
     }
 }
 
-/// `name` is the result of expanding the mount's templates.
-fn is_granted(confinement: &Confinement, slot: Slot, name: &str) -> bool {
-    let slot = match slot {
-        Slot::Replica(number) => number.to_string(),
-        Slot::Node(node) => node.to_string(),
+/// Makes the engine label a volume as the tenant's, if it has to create it.
+fn label_volume(confinement: &Confinement, slot: Slot, mount: &mut Mount) {
+    let Some(name) = mount.source.as_ref().filter(|name| !is_granted(confinement, slot, name)) else {
+        return;
     };
-    confinement.volumes.iter().any(|granted| granted.replace("{{.Task.Slot}}", &slot) == name)
-}
-
-/// Checks that an existing volume is the tenant's, or makes the engine label a new one as such.
-fn claim(
-    confinement: &Confinement,
-    name: &str,
-    found: Option<&Volume>,
-    mount: &mut Mount,
-) -> Result<(), ForeignVolume> {
-    let is_own = |stack: Option<&String>| stack.is_some_and(|stack| confinement.stacks.contains(stack));
-    if let Some(volume) = found {
-        let mut flags = volume.options.get("o").into_iter().flat_map(|flags| flags.split(','));
-        if flags.any(|flag| matches!(flag.trim(), "bind" | "rbind")) {
-            return Err(ForeignVolume::HostPath);
-        }
-        if !is_own(volume.labels.get(STACK_LABEL)) {
-            return Err(ForeignVolume::Unlabeled);
-        }
+    let labels = mount.volume_options.get_or_insert_default().labels.get_or_insert_default();
+    if labels.get(STACK_LABEL).is_some_and(|stack| confinement.stacks.contains(stack)) {
+        return;
     }
 
-    let labels = mount.volume_options.get_or_insert_default().labels.get_or_insert_default();
-    if found.is_none() && !is_own(labels.get(STACK_LABEL)) {
-        // Of nested stacks, the innermost one is the last.
-        let stack = confinement.stacks.iter().rfind(|stack| name.starts_with(&format!("{stack}_")));
-        let stack = stack.ok_or(ForeignVolume::OtherPrefix)?;
+    // Of nested stacks, the innermost one is the last.
+    if let Some(stack) = confinement.stacks.iter().rfind(|stack| name.starts_with(&format!("{stack}_"))) {
         labels.insert(STACK_LABEL.to_owned(), stack.clone());
     }
-    Ok(())
 }
 
 /// Overrides the image's labels on which privileged tools act. The engine cannot remove them.
@@ -194,25 +147,10 @@ mod tests {
     }
 
     #[test]
-    fn existing_volume_needs_a_stack_of_the_tenant_and_no_host_path() {
-        for (stack, flags, is_allowed) in [
-            (Some("shop"), "", true),
-            (Some("blog"), "", false),
-            (None, "", false),
-            (Some("shop"), "ro, rbind", false),
-        ] {
-            let labels = stack.map(|stack| (STACK_LABEL.to_owned(), stack.to_owned())).into_iter().collect();
-            let volume = Volume { labels, options: [("o".into(), flags.into())].into(), ..Volume::default() };
-            let result = claim(&confinement(), "shop_data", Some(&volume), &mut Mount::default());
-            assert_eq!(result.is_ok(), is_allowed, "{stack:?} {flags}");
-        }
-    }
-
-    #[test]
     fn new_volume_gets_a_stack_of_the_tenant() {
-        let stack = |name, labels: Value| {
-            let mut mount = from_value(json!({"VolumeOptions": {"Labels": labels}})).unwrap();
-            claim(&confinement(), name, None, &mut mount).ok()?;
+        let stack = |name: &str, labels: Value| {
+            let mut mount = from_value(json!({"Source": name, "VolumeOptions": {"Labels": labels}})).unwrap();
+            label_volume(&confinement(), task().slot, &mut mount);
             mount.volume_options?.labels?.remove(STACK_LABEL)
         };
         assert_eq!(stack("shop_admin_data", Value::Null).unwrap(), "shop_admin");

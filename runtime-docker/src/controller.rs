@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 use bollard::Docker;
 use bollard::models::{ContainerCreateBody, ContainerCreateResponse, ContainerInspectResponse};
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, InspectContainerOptions, ListContainersOptionsBuilder,
-    RemoveContainerOptionsBuilder, StartContainerOptions, StopContainerOptionsBuilder,
+    InspectContainerOptions, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
+    StartContainerOptions, StopContainerOptionsBuilder,
 };
 use shoal_agent::image::{ImageSource, ImageStore};
 use shoal_agent::logs::LogSink;
@@ -22,7 +22,7 @@ use shoal_agent::task::{
 use shoal_model::host::CleanupThreshold;
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    BoxFuture, ContainerStatus, DrillId, ListedVolume, NetworkId, NodeDescription, NodeId,
+    BoxFuture, ContainerStatus, DrillId, ListedVolume, MountKind, NetworkId, NodeDescription, NodeId,
     PortMode, Task, TaskId, WritableMount,
 };
 use shoal_state::storage::{DrillRunner, ReplicaStore, TaskImage, VolumeError, VolumeStore};
@@ -31,6 +31,7 @@ use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::files::Files;
 use crate::freezer::Freezer;
+use crate::gate::{Approved, FilesImage, Gate};
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
 use crate::images::{self, Cleanup, Images, MeasureDisk, Owners, UploadStore};
@@ -312,6 +313,11 @@ impl DockerController {
         let mut image = Box::pin(self.images.get(docker, task, progress)).await?;
         config::set_image(&mut body, task, &image.reference);
         Box::pin(confinement::apply(docker, task, &mut image, &mut body)).await?;
+
+        // The gate also checks the draft, so that nothing is created for a request that it rejects.
+        let gate = self.gate(task, task.id)?;
+        Box::pin(gate.check(&body, &networks::Names::new())).await?;
+
         Box::pin(self.provide_volumes(task, &image.reference, &mut body)).await?;
         let _promise = self.promised.assign(docker, task, &mut body).await?;
         let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
@@ -324,7 +330,10 @@ impl DockerController {
         let name = task.name();
         let status = loop {
             let unknown = self.log_defaults.apply(body.host_config.get_or_insert_default());
-            let result = self.create_uncancellable(docker, task.id, &name, &body).await;
+            let request = Box::pin(gate.check(&body, &bridges.names)).await?;
+            image.expected_id = request.image_id().map(str::to_owned).or(image.expected_id);
+
+            let result = self.create_uncancellable(docker, task.id, &name, request).await;
             let unknown = unknown.filter(|_| result.is_ok());
             let status = self.created(task, result, &bridges.names).await?;
             let Some(unknown) = unknown else { break status };
@@ -345,6 +354,13 @@ impl DockerController {
             ));
         }
         Ok(status)
+    }
+
+    /// Returns the gate for the container of `task`, whose secrets are stored under `key`.
+    pub(crate) fn gate<'a>(&'a self, task: &'a Task, key: TaskId) -> Result<Gate<'a>, ControllerError> {
+        let numbers = 0..task.spec.container.grants.len();
+        let secrets = numbers.filter_map(|number| self.files.path(key, number).ok()).collect();
+        Ok(Gate { docker: self.docker()?, images: &self.images, task, secrets })
     }
 
     /// Prepares the implicit volumes of a task, and adds their mounts to `body`.
@@ -368,6 +384,8 @@ impl DockerController {
 
         let Some((data, _)) = self.volume_stores() else { return Ok(()) };
         data.fill_directories(task).await?;
+        let binds = task.spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
+        data.check_binds(binds.map(|mount| mount.source.clone()).collect()).await.map_err(mount_error)?;
         data.provide(task).await.map_err(volume_error)
     }
 
@@ -385,13 +403,7 @@ impl DockerController {
         for mount in &task.spec.container.mounts {
             let Some(files) = &mount.files else { continue };
             let image = Box::pin(self.images.get_upload(docker, task.id, files.upload, progress)).await?;
-
-            // The container that fills the volume would inherit them.
-            if images::inspect(docker, &image).await?.is_some_and(|it| it.labels.len() + it.volumes.len() > 0)
-            {
-                let problem = "invalid upload of project files: expected no labels and no volumes";
-                return Err(ControllerError::Task(problem.into()));
-            }
+            let image = Box::new(FilesImage::check(docker, &image).await?);
 
             let request = FilesRequest { mount: mount.clone(), files: files.clone(), image, drill };
             data.mount_files(task, request, body).await.map_err(mount_error)?;
@@ -452,13 +464,12 @@ impl DockerController {
         docker: &Docker,
         task: TaskId,
         name: &str,
-        body: &ContainerCreateBody,
+        request: Approved,
     ) -> Result<ContainerCreateResponse, Failure> {
-        let options = CreateContainerOptionsBuilder::default().name(name).build();
-        let (docker, body) = (docker.clone(), body.clone());
+        let (docker, name) = (docker.clone(), name.to_owned());
         let creating = self.creating(task).lock_owned().await;
         let call = tokio::spawn(async move {
-            let made = within(CHANGE_TIMEOUT, docker.create_container(Some(options), body)).await;
+            let made = request.create(&docker, &name, CHANGE_TIMEOUT).await;
             drop(creating);
             made
         });
@@ -507,6 +518,10 @@ impl DockerController {
         if state::from_inspect(&container).0 == RunState::Created {
             if let Some(carrying) = self.carry_files(&container) {
                 carrying.await.map_err(mount_error)?;
+            }
+            if let Some((data, _)) = self.volume_stores() {
+                // The engine resolves these paths at the start, and data can have arrived since.
+                data.check_binds(mounts::bind_sources(&container)).await.map_err(mount_error)?;
             }
             let docker = self.docker()?;
             let start = || within(CHANGE_TIMEOUT, docker.start_container(&id, None::<StartContainerOptions>));

@@ -20,8 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
 use crate::controller::DockerController;
 use crate::exec::{CommandError, execute, output_tail};
+use crate::gate::Approved;
 use crate::volume_data::{VolumeData, engine_error};
-use crate::{config, confinement, images, labels, log_limit, mounts, state};
+use crate::{config, confinement, images, labels, log_limit, mounts, networks, state};
 
 /// Time between two runs of a command, and between two looks at the free disk space.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,7 +83,7 @@ impl<'a> DrillContainer<'a> {
     }
 
     /// Fetches the image and stores the secrets. Returns the request that creates the container.
-    async fn prepare(&self, task: &Task, check: &DrillCheck) -> Result<ContainerCreateBody, ControllerError> {
+    async fn prepare(&self, task: &Task, check: &DrillCheck) -> Result<Approved, ControllerError> {
         let controller = self.controller;
         let docker = controller.docker()?;
         let progress: Progress = Arc::new(drop);
@@ -113,23 +114,32 @@ impl<'a> DrillContainer<'a> {
         log_limit::apply(host, None);
 
         Box::pin(confinement::apply(docker, task, &mut image, &mut body)).await?;
-        Box::pin(controller.provide_project_paths(task, Some(self.id), &progress, &mut body)).await?;
         body.image = Some(image.expected_id.unwrap_or(image.reference));
-        Ok(body)
+
+        // The gate also checks the draft, so that nothing is created for a request that it rejects.
+        let (gate, networks) = (controller.gate(task, key_of(self.id))?, networks::Names::new());
+        Box::pin(gate.check(&body, &networks)).await?;
+
+        Box::pin(controller.provide_project_paths(task, Some(self.id), &progress, &mut body)).await?;
+        Box::pin(gate.check(&body, &networks)).await
     }
 
     /// Returns the ID of the started container.
     async fn start(&self, check: &DrillCheck) -> Result<String, VolumeError> {
-        let task = check.task.clone();
-        let engine = self.controller.scratch()?.engine_directory().await?.map(Path::to_owned);
+        let (task, data) = (check.task.clone(), self.controller.scratch()?);
+        let binds = task.spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
+        data.check_binds(binds.map(|mount| mount.source.clone()).collect()).await?;
+
+        let engine = data.engine_directory().await?.map(Path::to_owned);
         let isolating = move || without_unsafe_binds(task, engine.as_deref());
         let task = tokio::task::spawn_blocking(isolating).await.map_err(unavailable)?;
-        let body = Box::pin(self.prepare(&task, check)).await.map_err(unavailable)?;
+        let request = Box::pin(self.prepare(&task, check)).await.map_err(unavailable)?;
 
         // The engine would create a missing volume.
         self.check_volumes(check).await?;
         let docker = self.controller.docker().map_err(unavailable)?;
-        let created = self.controller.create_uncancellable(docker, key_of(self.id), &self.name, &body).await;
+        let created =
+            self.controller.create_uncancellable(docker, key_of(self.id), &self.name, request).await;
         let id = created.map_err(|failure| engine_error(&failure))?.id;
 
         let started =

@@ -14,7 +14,8 @@
 //! 1. `call`, `id_map` and `labels` are shared by all engine requests. `freezer` needs no engine.
 //! 2. Most other modules handle one concern, such as `images`, `networks` or `volumes`. They take
 //!    an engine client, and do not know the controller.
-//! 3. `controller` combines them, and `image_store` exposes its images.
+//! 3. `controller` combines them, and passes each request for a container through `gate`.
+//!    `image_store` exposes its images.
 //! 4. `standalone`, `cluster` and `drills` extend the controller to containers that are not tasks.
 //!
 //! # Example
@@ -37,6 +38,7 @@
 
 // Only `volume_data::ioctl` is exempt.
 #![deny(unsafe_code)]
+#![allow(clippy::disallowed_methods, reason = "the list in clippy.toml is for `volume_data`")]
 
 mod bridges;
 mod call;
@@ -50,6 +52,7 @@ mod durable;
 mod exec;
 mod files;
 mod freezer;
+mod gate;
 mod generic;
 mod id_map;
 mod image_store;
@@ -58,6 +61,7 @@ pub mod json;
 mod labels;
 mod log_limit;
 mod logs;
+mod metadata;
 mod mounts;
 mod networks;
 mod other_writers;

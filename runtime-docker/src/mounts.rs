@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::Docker;
-use bollard::models::{ContainerCreateBody, Mount, MountBindOptions, MountPoint, MountType};
+use bollard::models::{
+    ContainerCreateBody, ContainerInspectResponse, Mount, MountBindOptions, MountPoint, MountType,
+};
 use shoal_agent::task::ControllerError;
 use shoal_model::labels::VOLUME_DISPOSABLE;
 use shoal_model::{Backing, Task, WritableKind, WritableMount, is_anonymous_volume, is_same_path};
@@ -134,13 +136,19 @@ fn without_part_binds(points: &[MountPoint]) -> Vec<MountPoint> {
 
     for point in &mut others {
         let source = Path::new(point.source.as_deref().unwrap_or_default());
-        if let Some(whole) =
-            wholes.iter().find(|it| it.source.as_ref().is_some_and(|it| source.starts_with(it)))
-        {
+        // A single file is next to the volume's data.
+        let has_source = |data: &str| Path::new(data).parent().is_some_and(|it| source.starts_with(it));
+        if let Some(whole) = wholes.iter().find(|it| it.source.as_deref().is_some_and(has_source)) {
             point.name.clone_from(&whole.name);
         }
     }
     others
+}
+
+/// Returns the host paths that a container mounts.
+pub(crate) fn bind_sources(container: &ContainerInspectResponse) -> Vec<String> {
+    let binds = container.mounts.iter().flatten().filter(|it| it.name.as_ref().is_none_or(String::is_empty));
+    binds.filter_map(|it| it.source.clone()).filter(|source| !source.is_empty()).collect()
 }
 
 /// Returns the targets of the mounts below `outer`, relative to it.

@@ -1,5 +1,6 @@
 //! Tests the controller against the local Docker engine.
 #![allow(clippy::unwrap_used, reason = "tests and their helpers may panic")]
+#![allow(clippy::disallowed_methods, reason = "the list in clippy.toml is for the library")]
 
 mod common;
 

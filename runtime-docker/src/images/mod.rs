@@ -49,6 +49,7 @@ pub(crate) use self::upload_store::UploadStore;
 use self::uploads::find_upload;
 pub(crate) use self::verify::Verified;
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
+use crate::metadata::Size;
 
 /// Maximum number of images that are received at once.
 const TRANSFERS_MAX: usize = 3;
@@ -56,6 +57,11 @@ const TRANSFERS_MAX: usize = 3;
 const ALIASES_MAX: usize = 1024;
 
 const OWN_IMAGES_ONLY: &str = "a tenant cannot use the builds, uploads and private images of others";
+
+/// Describes why a tenant may not run an image of the engine.
+pub(crate) fn foreign_image(name: &str) -> String {
+    format!("invalid image {name}: {OWN_IMAGES_ONLY}; deploy your own build, or pass --with-registry-auth")
+}
 
 /// An image in the local engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -488,6 +494,8 @@ pub(crate) struct Inspected {
     pub(crate) labels: Vec<String>,
     /// The paths of the declared volumes.
     pub(crate) volumes: Vec<String>,
+    /// The size of all inherited settings.
+    pub(crate) config_size: Size,
 }
 
 impl Inspected {
@@ -502,6 +510,7 @@ impl Inspected {
             build_stack: config["Labels"][BUILD_STACK_LABEL].as_str().map(str::to_owned),
             labels: keys(&config["Labels"]),
             volumes: keys(&config["Volumes"]),
+            config_size: Size::of(config),
         })
     }
 }

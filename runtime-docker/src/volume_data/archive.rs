@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::Path;
 
 use percent_encoding::percent_decode;
 use tar::{EntryType, Header};
@@ -18,6 +17,7 @@ use super::owners;
 use super::pipe::Pipe;
 use super::record::{SEGMENT_BYTES, take};
 use super::reserve::Reserve;
+use super::root::Root;
 use super::tree::Tree;
 use super::walk::{Devices, Found, next_extent, read_at, walk_with};
 use crate::id_map::IdMap;
@@ -56,7 +56,7 @@ pub(super) fn padding(size: u64) -> usize {
     (size.wrapping_neg() % BLOCK as u64) as usize
 }
 
-pub(super) fn export(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
+pub(super) fn export(root: &Root, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
     walk_with(root, ids, Devices::Reject, |found| export_entry(found, pipe))?;
     pipe.send(&END_OF_ARCHIVE)
 }
@@ -225,13 +225,13 @@ fn parse_records(mut bytes: &[u8], records: &mut Extended) -> Option<()> {
 }
 
 /// Unpacks an archive into the empty directory `root`.
-pub(super) fn import(root: &Path, ids: &IdMap, input: &mut impl Read) -> io::Result<()> {
+pub(super) fn import(root: &Root, ids: &IdMap, input: &mut impl Read) -> io::Result<()> {
     import_within(root, ids, Reserve::IMPORT, input)
 }
 
 /// Like [`import`], and leaves `reserve` free.
 pub(super) fn import_within(
-    root: &Path,
+    root: &Root,
     ids: &IdMap,
     reserve: Reserve,
     input: &mut impl Read,

@@ -6,23 +6,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs::{File, Metadata};
-use std::io::{self, BufReader, ErrorKind, Read as _, Write as _};
+use std::fs::Metadata;
+use std::io::{self, BufReader, ErrorKind, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
-use rustix::fs::{AtFlags, CWD, Mode};
+use rustix::fs::{AtFlags, Mode};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use shoal_model::ProjectFiles;
 
 use super::entry::{Handle, NAMES_MAX, invalid};
-use super::tree::split;
+use super::root::Root;
+use super::tree::{split, split_last};
 use super::walk::{Found, walk};
-use crate::durable::sync_path;
+use crate::durable::replace_file;
 use crate::id_map::IdMap;
 
 /// It is next to the volume's data, where no container can reach it.
@@ -52,10 +53,10 @@ impl Content {
         Ok(if status.is_dir() {
             Self::Directory
         } else if status.is_symlink() {
-            Self::Link(rustix::fs::readlinkat(&handle.0, "", Vec::new())?.into_bytes())
+            Self::Link(handle.link_target()?)
         } else if status.is_file() {
             let mut hasher = blake3::Hasher::new();
-            let size = io::copy(&mut File::open(handle.path())?.take(status.len()), &mut hasher)?;
+            let size = io::copy(&mut handle.read()?.take(status.len()), &mut hasher)?;
             Self::File { size, hash: hasher.finalize().to_string() }
         } else {
             Self::Special
@@ -99,7 +100,7 @@ pub(super) enum Changes {
 
 /// The directory of a volume with project files.
 pub(super) struct CopyDirectory {
-    root: PathBuf,
+    root: Root,
     record: Record,
 }
 
@@ -112,7 +113,7 @@ impl CopyDirectory {
     ///
     /// Uploads have no times. The files get the current one, so that browsers and compilers do not
     /// take a changed file for the one that they have cached.
-    pub(super) fn record(root: &Path, now: SystemTime) -> io::Result<()> {
+    pub(super) fn record(root: &Root, now: SystemTime) -> io::Result<()> {
         let mut original = BTreeMap::new();
         walk(root, &IdMap::default(), |found| {
             if original.len() == NAMES_MAX {
@@ -131,25 +132,21 @@ impl CopyDirectory {
         })?;
 
         if original.len() > FLUSHED_MAX {
-            Handle::root(root)?.sync_file_system()?;
+            root.open()?.sync_file_system()?;
         }
         let record = Record { original, filled_at: now, carried: BTreeMap::new() };
-        Self { root: root.to_owned(), record }.save()
+        Self { root: root.clone(), record }.save()
     }
 
-    pub(super) fn open(root: &Path) -> io::Result<Self> {
-        let record = serde_json::from_reader(BufReader::new(File::open(root.with_file_name(RECORD_FILE))?))?;
-        Ok(Self { root: root.to_owned(), record })
+    pub(super) fn open(root: &Root) -> io::Result<Self> {
+        let file =
+            Root::private(root.home()).open()?.child(RECORD_FILE.as_bytes())?.ok_or(ErrorKind::NotFound)?;
+        let record = serde_json::from_reader(BufReader::new(file.read()?))?;
+        Ok(Self { root: root.clone(), record })
     }
 
     fn save(&self) -> io::Result<()> {
-        let parent = self.root.parent().ok_or(ErrorKind::NotFound)?;
-        let mut draft = tempfile::NamedTempFile::new_in(parent)?;
-        draft.write_all(&serde_json::to_vec(&self.record)?)?;
-        draft.as_file().sync_all()?;
-
-        draft.persist(parent.join(RECORD_FILE))?;
-        sync_path(parent)
+        replace_file(&self.root.home().join(RECORD_FILE), &serde_json::to_vec(&self.record)?)
     }
 
     fn is_original(&self, key: &str, handle: &Handle) -> io::Result<bool> {
@@ -164,10 +161,14 @@ impl CopyDirectory {
     }
 
     /// Returns whether a database has changes that are only in its write-ahead log so far.
-    fn has_written_log(&self, path: &[u8]) -> bool {
-        let log = self.root.join(OsStr::from_bytes(&[path, b"-wal"].concat()));
-        log.symlink_metadata()
-            .is_ok_and(|it| it.len() > 0 && it.modified().ok() != Some(self.record.filled_at))
+    fn has_written_log(&self, found: &Found<'_>) -> bool {
+        let Some(parent) = found.parent.filter(|_| found.status.is_file()) else { return false };
+        let name = [split_last(&found.entry.path).1, b"-wal"].concat();
+
+        let log = parent.child(&name).ok().flatten().and_then(|log| log.0.metadata().ok());
+        log.is_some_and(|it| {
+            it.is_file() && it.len() > 0 && it.modified().ok() != Some(self.record.filled_at)
+        })
     }
 
     /// Removes the logs that came with the project's version of a database.
@@ -196,7 +197,7 @@ impl CopyDirectory {
             let key = key(path);
             if !self.record.carried.contains_key(&key)
                 && self.is_original(&key, found.handle)?
-                && !self.has_written_log(path)
+                && !self.has_written_log(found)
             {
                 return Ok(());
             }
@@ -251,7 +252,7 @@ impl CopyDirectory {
             return Ok(());
         }
         // The record allows the removal of this copy.
-        Handle::root(&later.root)?.sync_file_system()?;
+        later.root.open()?.sync_file_system()?;
         self.record.carried = carried;
         self.save()
     }
@@ -297,11 +298,11 @@ impl CopyDirectory {
     /// Opens a directory of `later`, and creates the missing ones like those of this copy. Returns
     /// `None` if something else is in the way.
     fn mirror_directories(&self, names: &[&[u8]], later: &Self) -> io::Result<Option<Handle>> {
-        let (mut own, mut theirs) = (Handle::root(&self.root)?, Handle::root(&later.root)?);
+        let (mut own, mut theirs) = (self.root.open()?, later.root.open()?);
         for name in names {
-            let Some(model) = subdirectory(&own, name)? else { return Ok(None) };
-            let is_new = create_directory(&theirs, name)?;
-            let Some(mirror) = subdirectory(&theirs, name)? else { return Ok(None) };
+            let Some(model) = own.subdirectory(name)? else { return Ok(None) };
+            let is_new = theirs.create_directory(name, Mode::RWXU)?;
+            let Some(mirror) = theirs.subdirectory(name)? else { return Ok(None) };
 
             if is_new {
                 mirror.set_attributes(&model.attributes(&model.0.metadata()?)?)?;
@@ -317,11 +318,10 @@ impl CopyDirectory {
         let names = split(&path)?;
         let Some((name, parents)) = names.split_last() else { return Ok(()) };
 
-        let mut parent = Handle::root(&self.root)?;
-        for name in parents {
-            let Some(next) = subdirectory(&parent, name)? else { return Ok(()) };
-            parent = next;
-        }
+        let parent = self.root.open()?.descendant(parents)?;
+        let Some(parent) = parent.filter(|it| it.0.metadata().is_ok_and(|it| it.is_dir())) else {
+            return Ok(());
+        };
 
         let flags = match parent.child(name)?.map(|it| it.0.metadata()).transpose()? {
             Some(status) if status.is_dir() && !self.record.original.contains_key(key) => AtFlags::REMOVEDIR,
@@ -342,25 +342,11 @@ fn is_database(found: &Found<'_>) -> bool {
         && header == SQLITE_HEADER
 }
 
-/// Opens an entry if it is a directory, and not a link to one.
-pub(super) fn subdirectory(parent: &Handle, name: &[u8]) -> io::Result<Option<Handle>> {
-    Ok(parent.child(name)?.filter(|it| it.0.metadata().is_ok_and(|it| it.is_dir())))
-}
-
-/// Creates a private directory. Returns `false` if the name is taken.
-pub(super) fn create_directory(parent: &Handle, name: &[u8]) -> io::Result<bool> {
-    match rustix::fs::mkdirat(&parent.0, name, Mode::RWXU) {
-        Err(Errno::EXIST) => Ok(false),
-        result => Ok(result.map(|()| true)?),
-    }
-}
-
 /// Returns `false` if the entry has just been deleted, or the name taken.
 fn link(entry: &Handle, parent: &Handle, name: &[u8]) -> io::Result<bool> {
-    // This follows only the handle's own path, even if the entry is a symbolic link.
-    match rustix::fs::linkat(CWD, entry.path(), &parent.0, name, AtFlags::SYMLINK_FOLLOW) {
-        Err(Errno::NOENT | Errno::EXIST) => Ok(false),
-        result => Ok(result.map(|()| true)?),
+    match entry.link_into(parent, name) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists) => Ok(false),
+        result => result.map(|()| true),
     }
 }
 
@@ -381,7 +367,7 @@ mod tests {
             fs::create_dir(copy.root()).unwrap();
             files.iter().for_each(|(path, text)| copy.write(path, text));
 
-            CopyDirectory::record(&copy.root(), SystemTime::UNIX_EPOCH).unwrap();
+            CopyDirectory::record(&Root::private(copy.root()), SystemTime::UNIX_EPOCH).unwrap();
             copy
         }
 
@@ -405,7 +391,7 @@ mod tests {
         }
 
         fn carry_into(&self, later: &Self) -> Changes {
-            let open = |copy: &Self| CopyDirectory::open(&copy.root()).unwrap();
+            let open = |copy: &Self| CopyDirectory::open(&Root::private(copy.root())).unwrap();
             open(self).carry_into(&open(later)).unwrap();
             open(self).changes(&[]).unwrap()
         }
@@ -491,7 +477,9 @@ mod tests {
         let copy = Fixture::new(&[]);
         copy.write("uploads/photo", "1");
 
-        let changes = |covered: &str| CopyDirectory::open(&copy.root()).unwrap().changes(&[covered.into()]);
+        let changes = |covered: &str| {
+            CopyDirectory::open(&Root::private(copy.root())).unwrap().changes(&[covered.into()])
+        };
         assert_eq!(["uploads", "up"].map(|it| changes(it).unwrap()), [Changes::None, Changes::OnlyHere]);
     }
 

@@ -1,7 +1,7 @@
 //! Tests that rounds read and send only the changes, and still miss none.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -24,6 +24,7 @@ use super::snapshot::Subvolume;
 use super::tests::{mutate, populate};
 use super::walk::{Found, walk};
 use crate::id_map::IdMap;
+use crate::volume_data::Root;
 
 const MIB: usize = 1 << 20;
 const PAGE: usize = 8 << 10;
@@ -80,14 +81,16 @@ pub(super) fn digest_of(root: &Path) -> Digest {
         digest.add_entry(&found.entry);
         if matches!(found.entry.kind, Kind::File { .. }) {
             let mut content = ContentHasher::default();
-            for (number, block) in fs::read(found.handle.path())?.chunks(BLOCK_BYTES).enumerate() {
+            let mut bytes = Vec::new();
+            found.open()?.read_to_end(&mut bytes)?;
+            for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
                 content.add_block(block_fingerprint((number * BLOCK_BYTES) as u64, block));
             }
             digest.add_content(content.finish());
         }
         Ok(())
     };
-    walk(root, &IdMap::default(), visit).unwrap();
+    walk(&Root::private(root), &IdMap::default(), visit).unwrap();
     digest.finish()
 }
 
@@ -99,7 +102,7 @@ fn stored_digest(nodes: &Nodes) -> Digest {
 fn copy_with(nodes: &mut Nodes, application: Application) {
     nodes.round_with(application, usize::MAX).unwrap();
     assert_eq!(nodes.promotable(), nodes.sources());
-    assert_eq!(stored_digest(nodes), digest_of(&nodes.replica("data").data()));
+    assert_eq!(stored_digest(nodes), digest_of(&nodes.replica("data").data_path()));
 }
 
 fn copy(nodes: &mut Nodes) {
@@ -229,11 +232,11 @@ fn damaged_content_differs_from_the_digest_and_is_repaired() {
     copy(&mut nodes);
 
     let replica = nodes.replica("data");
-    let file = open(&replica.data().join("table"));
+    let file = open(&replica.data_path().join("table"));
     let modified = file.metadata().unwrap().modified().unwrap();
     file.write_all_at(b"x", 70_000).unwrap();
     file.set_modified(modified).unwrap();
-    assert_ne!(digest_of(&replica.data()), stored_digest(&nodes));
+    assert_ne!(digest_of(&replica.data_path()), stored_digest(&nodes));
 
     replica.discard_point().unwrap();
     copy(&mut nodes);
@@ -315,14 +318,14 @@ fn repeated_write_to_a_mapped_page_is_copied() {
 fn snapshot_has_all_volumes_as_of_the_pause_and_leaves_nothing_behind() {
     let disk = Disk::with_snapshots();
     let mut nodes = disk.nodes();
-    let subvolume = Subvolume::of(&nodes.source("data")).unwrap();
+    let subvolume = Subvolume::of(&Root::private(nodes.source("data"))).unwrap();
     std::mem::forget(subvolume.snapshot(None).unwrap());
     subvolume.delete_leftovers();
 
     let files = ["data", "wal"].map(|name| nodes.source(name).join("row")).to_vec();
     nodes.round_with(Application { files, ..Application::default() }, usize::MAX).unwrap();
     for name in ["data", "wal"] {
-        assert_eq!(fs::read_to_string(nodes.replica(name).data().join("row")).unwrap(), "paused");
+        assert_eq!(fs::read_to_string(nodes.replica(name).data_path().join("row")).unwrap(), "paused");
     }
 
     let late = Application { exceeds_limit: true, ..Application::default() };
@@ -372,7 +375,7 @@ fn space_is_released_when_the_disk_fills_or_the_volume_is_removed() {
         cache.lock().insert(
             "data".into(),
             NodeId::from_u128(1),
-            nodes.source("data"),
+            Root::private(nodes.source("data")),
             nodes.indexes[0].clone(),
         );
         let holds_space = || {

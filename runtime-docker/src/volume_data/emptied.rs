@@ -1,7 +1,6 @@
 //! Saves the files of a replica as a volume, before a round deletes all of them.
 
 use std::io;
-use std::path::Path;
 
 use shoal_model::{FoundCopy, MoveId};
 use shoal_state::storage::{VolumeError, VolumeStore as _};
@@ -9,13 +8,13 @@ use tokio::runtime::Handle;
 
 use super::receive::copy_tree;
 use super::record::Header;
-use super::stamp::has_entries;
-use super::{Labels, VolumeData, blocking, directory, staging_name};
+use super::root::Root;
+use super::{Labels, VolumeData, blocking, staging_name};
 
 /// Stores the last files of emptied volumes. Its methods block, and must run outside the runtime.
 pub(super) trait Keeper {
     /// Copies the directory `data` to the volume `name`, unless that has files.
-    fn keep(&self, data: &Path, name: &str) -> io::Result<()>;
+    fn keep(&self, data: &Root, name: &str) -> io::Result<()>;
     /// Deletes an earlier copy, unless a task has used it or a container mounts it.
     fn release(&self, name: &str);
 }
@@ -27,23 +26,23 @@ pub(super) struct KeptVolumes {
 }
 
 impl KeptVolumes {
-    async fn copy(&self, from: &Path, staging: &str, name: &str) -> Result<(), VolumeError> {
+    async fn copy(&self, from: &Root, staging: &str, name: &str) -> Result<(), VolumeError> {
         // An interrupted attempt leaves the volume either complete or empty.
         if let Some(found) = self.data.find(name).await?
-            && has_entries(&directory(&found)?).unwrap_or(false)
+            && found.root()?.has_entries().unwrap_or(false)
         {
             return Ok(());
         }
 
         let root = self.data.create(staging, Labels::new()).await?;
-        let (from, to) = (from.to_owned(), root.clone());
+        let (from, to) = (from.clone(), root.clone());
         blocking("create", name, move || copy_tree(&from, &to, || Ok(()))).await?;
         self.data.rename(Some(staging), root, name, Header::default(), ()).await
     }
 }
 
 impl Keeper for KeptVolumes {
-    fn keep(&self, data: &Path, name: &str) -> io::Result<()> {
+    fn keep(&self, data: &Root, name: &str) -> io::Result<()> {
         let staging = staging_name(MoveId::default(), name);
         let result = self.runtime.block_on(self.copy(data, &staging, name));
         if result.is_err() {

@@ -3,15 +3,18 @@
 //! An entry is opened with `O_PATH | O_NOFOLLOW` relative to its directory, and is then accessed
 //! only through that handle. Replacing it with a symbolic link or a device has no effect afterwards.
 
+#![allow(clippy::disallowed_methods, reason = "the paths in /proc stand for open handles")]
+
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 
 pub(super) const PATH_BYTES_MAX: usize = 4096;
@@ -23,15 +26,12 @@ pub(super) const XATTR_BYTES_MAX: usize = 256 << 10;
 pub(super) const NANOS_PER_SECOND: i128 = 1_000_000_000;
 /// The kernel's limit for one attribute value, and for the list of names.
 const XATTR_BUFFER_BYTES: usize = 64 << 10;
+/// The attribute with a volume's stamp. Only processes with `CAP_SYS_ADMIN` can see its namespace.
+pub(super) const STAMP_XATTR: &str = "trusted.shoal";
 /// Extended attributes that belong to the host's security modules or file system. They are not
 /// copied.
-const HOST_XATTRS: [&[u8]; 5] = [
-    b"security.selinux",
-    b"security.ima",
-    b"security.evm",
-    b"btrfs.compression",
-    super::stamp::XATTR.as_bytes(),
-];
+const HOST_XATTRS: [&[u8]; 5] =
+    [b"security.selinux", b"security.ima", b"security.evm", b"btrfs.compression", STAMP_XATTR.as_bytes()];
 /// The earliest time that ext4 stores, in 1901.
 const TIME_SECONDS_MIN: i64 = -2_147_483_648;
 /// The latest time that ext4 stores, in 2446.
@@ -97,15 +97,20 @@ fn portable_time(seconds: i64, fraction: i64) -> i128 {
 pub(super) struct Handle(pub(super) File);
 
 impl Handle {
-    pub(super) fn root(path: &Path) -> io::Result<Self> {
+    /// Opens a directory, and follows any link on its path. Use a [`Root`](super::Root) instead.
+    pub(super) fn open_trusted(path: &Path) -> io::Result<Self> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let opened = rustix::fs::open(path, flags, Mode::empty()).map_err(io::Error::from);
         Ok(Self(opened.map_err(|error| at(path.as_os_str().as_encoded_bytes(), &error))?.into()))
     }
 
-    /// Opens an entry of this directory. `name` must be a single path component.
+    pub(super) fn try_clone(&self) -> io::Result<Self> {
+        self.0.try_clone().map(Self)
+    }
+
+    /// Opens an entry of this directory. Fails unless `name` is a single name.
     pub(super) fn child(&self, name: &[u8]) -> io::Result<Option<Self>> {
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let (name, flags) = (single(name)?, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC);
         match rustix::fs::openat(&self.0, name, flags, Mode::empty()) {
             Ok(fd) => Ok(Some(Self(fd.into()))),
             Err(Errno::NOENT) => Ok(None),
@@ -113,8 +118,79 @@ impl Handle {
         }
     }
 
+    /// Opens an entry if it is a directory, and not a link to one.
+    pub(super) fn subdirectory(&self, name: &[u8]) -> io::Result<Option<Self>> {
+        Ok(self.child(name)?.filter(|it| it.0.metadata().is_ok_and(|it| it.is_dir())))
+    }
+
+    /// Opens the entry that `names` lead to through directories.
+    pub(super) fn descendant(&self, names: &[&[u8]]) -> io::Result<Option<Self>> {
+        let Some((name, parents)) = names.split_last() else { return self.try_clone().map(Some) };
+
+        let mut parent = self.try_clone()?;
+        for name in parents {
+            let Some(next) = parent.subdirectory(name)? else { return Ok(None) };
+            parent = next;
+        }
+        parent.child(name)
+    }
+
+    /// Returns `false` if the name is taken.
+    pub(super) fn create_directory(&self, name: &[u8], mode: Mode) -> io::Result<bool> {
+        match rustix::fs::mkdirat(&self.0, single(name)?, mode) {
+            Err(Errno::EXIST) => Ok(false),
+            result => Ok(result.map(|()| true)?),
+        }
+    }
+
+    /// Creates a private file. Fails if the name is taken, even by a link.
+    pub(super) fn create_file(&self, name: &[u8]) -> io::Result<File> {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        Ok(rustix::fs::openat(&self.0, single(name)?, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Removes an entry of this directory with everything in it, if it exists.
+    pub(super) fn remove(&self, name: &[u8]) -> io::Result<()> {
+        match rustix::fs::unlinkat(&self.0, single(name)?, AtFlags::empty()) {
+            Ok(()) | Err(Errno::NOENT) => Ok(()),
+            // This function follows no link, not even in the last name.
+            Err(Errno::ISDIR) => std::fs::remove_dir_all(self.path().join(OsStr::from_bytes(name))),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Gives this entry another name.
+    pub(super) fn link_into(&self, parent: &Self, name: &[u8]) -> io::Result<()> {
+        // This follows only the handle's own path, even if the entry is a symbolic link.
+        Ok(rustix::fs::linkat(CWD, self.path(), &parent.0, single(name)?, AtFlags::SYMLINK_FOLLOW)?)
+    }
+
+    pub(super) fn link_target(&self) -> io::Result<Vec<u8>> {
+        Ok(rustix::fs::readlinkat(&self.0, "", Vec::new())?.into_bytes())
+    }
+
+    /// Opens the content of this regular file or directory.
+    pub(super) fn reopen(&self, flags: OFlags) -> io::Result<File> {
+        Ok(rustix::fs::open(self.path(), flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Like [`Self::reopen`], for reading without a change of the access time if that is permitted.
+    pub(super) fn read(&self) -> io::Result<File> {
+        self.reopen(OFlags::NOATIME).or_else(|_| self.reopen(OFlags::RDONLY))
+    }
+
+    pub(super) fn require_writable(&self) -> io::Result<()> {
+        Ok(rustix::fs::access(self.path(), Access::WRITE_OK)?)
+    }
+
+    /// Returns whether this directory has an entry whose name is not one of `ignored`.
+    pub(super) fn has_entry_except(&self, ignored: &[&str]) -> io::Result<bool> {
+        let is_ignored = |name: &OsStr| ignored.iter().any(|it| name == *it);
+        Ok(std::fs::read_dir(self.path())?.any(|entry| !entry.is_ok_and(|it| is_ignored(&it.file_name()))))
+    }
+
     /// Returns a path that resolves to exactly this entry, even if it is a symbolic link.
-    pub(super) fn path(&self) -> PathBuf {
+    fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
 
@@ -181,6 +257,14 @@ impl Handle {
         };
         Ok(rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty())?)
     }
+}
+
+/// The kernel would follow the links in a longer path.
+fn single(name: &[u8]) -> io::Result<&[u8]> {
+    if name.contains(&b'/') || matches!(name, b"" | b"." | b"..") {
+        return Err(at(name, &invalid("expected a single name")));
+    }
+    Ok(name)
 }
 
 /// ext4 reports a full disk if the extended attributes of an entry exceed one block.

@@ -3,7 +3,6 @@
 //! The data arrives as a volume or a replica. It is copied instead of renamed, because the directory
 //! can be a mount point, or on another file system. Its path always comes from a spec.
 
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -12,11 +11,13 @@ use shoal_model::{Backing, FoundCopy, MoveId, Timestamp, VolumeClaim, VolumeStam
 use shoal_state::protection::Takeover;
 use shoal_state::storage::{VolumeError, VolumeFuture, dated_name};
 
+use super::host_path::{DataDirectories, Resolved, UntrustedLink, resolve, resolve_real};
 use super::link::Link;
 use super::receive::{copy_tree, copy_tree_except};
 use super::record::Header;
-use super::{Labels, VolumeData, blocking, directory, find, in_use, staging_name, stamp};
-use crate::mounts::backing;
+use super::root::Root;
+use super::{Labels, VolumeData, blocking, directory, find, in_use, received, staging_name, stamp};
+use crate::mounts::{backing, is_system};
 
 /// The replacement of a host directory's content.
 pub(super) struct Refill {
@@ -33,24 +34,38 @@ pub(super) struct Refill {
     replaced_name: String,
 }
 
-pub(super) fn is_empty(path: &Path) -> io::Result<bool> {
-    match fs::read_dir(path) {
+pub(super) fn is_empty(directory: &Root) -> io::Result<bool> {
+    match directory.open() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
-        entries => Ok(entries?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))),
+        opened => Ok(!opened?.has_entry_except(&["lost+found"])?),
     }
 }
 
 /// Requires that a directory is empty, or has had the volume's data before. The data of another
-/// node must not replace the files of this host.
-fn check_path(link: &Link, path: &Path, engine: &Path) -> io::Result<()> {
-    let problem = if backing(path, engine).is_ok_and(|backing| backing != Backing::Local) {
+/// node must not replace the files of this host. Returns where the path leads.
+fn check_path(link: &Link, path: &Path, engine: &Path, data: &DataDirectories) -> io::Result<PathBuf> {
+    let Resolved { real, .. } = link.resolve(path, data)?;
+
+    let problem = if backing(&real, engine).is_ok_and(|backing| backing != Backing::Local) {
         "is not a data directory on a local file system: choose another node"
-    } else if link.last_directory().as_deref() != Some(path) && !is_empty(path)? {
+    } else if link.recognize(path).is_none() && !is_empty(&link.root(real.clone()))? {
         "has other files: move them away, or choose another node"
     } else {
-        return Ok(());
+        return Ok(real);
     };
     Err(io::Error::other(VolumeError::Conflict(format!("{} {problem}", path.display()))))
+}
+
+/// Requires that the engine follows no link out of received data to reach the source of a bind mount.
+fn check_bind(source: &Path, received: &DataDirectories, links: &[Link]) -> io::Result<()> {
+    match resolve(source, received) {
+        // The engine reports a missing source, and can have access where the daemon has none.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(()),
+        Err(error) if UntrustedLink::is_cause_of(&error) => {
+            links.iter().find_map(|link| link.recognize(source)).map(drop).ok_or(error)
+        }
+        result => result.map(drop),
+    }
 }
 
 /// Data that has arrived as a volume of the engine stays there until a task starts. A directory from
@@ -60,12 +75,52 @@ fn directory_to_replace(link: &Link, has_arrived: bool) -> Option<PathBuf> {
 }
 
 impl VolumeData {
-    /// Requires that the host directory `path` may receive the data of a volume.
-    pub(super) async fn check_directory(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
+    /// Requires that no source of a bind mount is reached through a link that another node or a
+    /// backup can have supplied.
+    pub(crate) async fn check_binds(&self, sources: Vec<String>) -> Result<(), VolumeError> {
+        if sources.is_empty() {
+            return Ok(());
+        }
+        let Some(engine) = self.engine_directory().await?.map(Path::to_owned) else { return Ok(()) };
+        let links: Vec<_> = self.links().await?.into_values().collect();
+
+        let checking = tokio::task::spawn_blocking(move || {
+            let received = match received::directories(&engine) {
+                // A daemon without access to the engine's files has never written any data.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
+                received => {
+                    received.map_err(|error| format!("failed to list received directories: {error}"))?
+                }
+            };
+            sources.iter().try_for_each(|source| {
+                let checked = check_bind(Path::new(source), &received, &links);
+                checked.map_err(|error| format!("failed to mount {source}: {error}"))
+            })
+        });
+        checking
+            .await
+            .map_err(|error| VolumeError::Unavailable(error.to_string()))?
+            .map_err(VolumeError::Invalid)
+    }
+
+    /// Requires that the host directory `path` may receive the data of a volume. Returns where the
+    /// path leads.
+    pub(super) async fn check_directory(&self, volume: &str, path: &Path) -> Result<PathBuf, VolumeError> {
         let link = self.require_link(volume).await?;
         let engine = self.engine_directory().await?.map(Path::to_owned).unwrap_or_default();
+        let (links, mounted) = (self.links().await?, self.writable_sources().await?);
+
         let path = path.to_owned();
-        blocking("check the directory of", volume, move || check_path(&link, &path, &engine)).await
+        let checking = move || {
+            // A container that mounts a system directory controls the host anyway.
+            let mounted = mounted.iter().filter_map(|it| resolve(it, &DataDirectories::default()).ok());
+            let mounted = mounted.map(|found| found.real).filter(|real| !is_system(real, &engine));
+
+            let mut data = received::directories(&engine)?;
+            data.directories.extend(links.values().filter_map(Link::real_directory).chain(mounted));
+            check_path(&link, &path, &engine, &data)
+        };
+        blocking("check the directory of", volume, checking).await
     }
 
     /// Records that `path` may receive the data of a volume.
@@ -76,9 +131,9 @@ impl VolumeData {
             return Ok(());
         }
 
-        self.check_directory(volume, path).await?;
+        let real = self.check_directory(volume, path).await?;
         let path = path.to_owned();
-        blocking("link", volume, move || link.set_retired(&path)).await
+        blocking("link", volume, move || link.set_retired(&path, &real)).await
     }
 
     /// Moves the claimed data to `path`, if it has arrived as a volume of the engine.
@@ -89,7 +144,7 @@ impl VolumeData {
         path: &Path,
         claim: VolumeClaim,
     ) -> Result<(), VolumeError> {
-        let arrived = find(&self.docker, volume).await?.filter(|_| !link.data().is_dir());
+        let arrived = find(&self.docker, volume).await?.filter(|_| link.data().is_none());
         let Some(arrived) = arrived else { return Ok(()) };
         let stamp = stamp::read(&directory(&arrived)?);
         claim
@@ -125,8 +180,15 @@ impl VolumeData {
         let has_arrived = find(&self.docker, volume).await?.is_some();
         let Some(path) = directory_to_replace(&link, has_arrived) else { return Ok(None) };
 
-        let inside = takeover.directories.values().filter_map(|it| Path::new(it).strip_prefix(&path).ok());
-        let nested = inside.filter(|it| !it.as_os_str().is_empty()).map(Path::to_owned).collect();
+        // The paths can also lead into each other through an administrator's link.
+        let mut nested = Vec::new();
+        for (name, other) in takeover.directories.iter().filter(|(name, _)| *name != volume) {
+            let real = self.require_link(name).await?.real_directory().zip(link.real_directory());
+            let inside = real.as_ref().and_then(|(inner, outer)| inner.strip_prefix(outer).ok());
+            nested.extend(inside.or_else(|| Path::new(other).strip_prefix(&path).ok()).map(Path::to_owned));
+        }
+        nested.retain(|it| !it.as_os_str().is_empty());
+
         Ok(Some(Refill {
             volume: volume.to_owned(),
             link,
@@ -162,7 +224,7 @@ impl Refill {
     async fn consume(&self, data: &VolumeData, from: &str) -> Result<(), VolumeError> {
         let Some(source) = find(&data.docker, from).await? else {
             // An attempt whose caller was cancelled may have finished in the meantime.
-            let is_done = self.link.directory().is_some() && stamp::read(&self.link.data()) == self.stamp;
+            let is_done = self.link.data().is_some_and(|data| stamp::read(&data) == self.stamp);
             return is_done
                 .then_some(())
                 .ok_or_else(|| VolumeError::NotFound(format!("volume {from} not found")));
@@ -177,17 +239,17 @@ impl Refill {
     }
 
     /// Gives the directory the content of `source`. After a failure, it has its earlier content.
-    pub(super) async fn copy(&self, data: &VolumeData, source: PathBuf) -> Result<(), VolumeError> {
+    pub(super) async fn copy(&self, data: &VolumeData, source: Root) -> Result<(), VolumeError> {
         let Self { volume, link, path, replaced_name, .. } = self;
-        data.check_directory(volume, path).await?;
+        let real = data.check_directory(volume, path).await?;
         if let Some(writer) = data.directory_writers(volume, path, false).await?.first() {
             return Err(in_use(volume, writer));
         }
 
-        let saved = self.save(data).await?;
+        let saved = self.save(data, &real).await?;
         let was_active = link.directory().is_some();
-        if let Err(error) = self.write(source, self.stamp, true).await {
-            self.write(saved, None, was_active).await?;
+        if let Err(error) = self.write(source, &real, self.stamp, true).await {
+            self.write(saved, &real, None, was_active).await?;
             data.remove_from_engine(replaced_name).await?;
             return Err(error);
         }
@@ -202,10 +264,10 @@ impl Refill {
     }
 
     /// Copies the present content to its new volume, and returns that volume's directory.
-    async fn save(&self, data: &VolumeData) -> Result<PathBuf, VolumeError> {
+    async fn save(&self, data: &VolumeData, real: &Path) -> Result<Root, VolumeError> {
         // After an interrupted attempt, only that volume has the content.
         if let Some(found) = data.find(&self.replaced_name).await? {
-            let saved = directory(&found)?;
+            let saved = found.root()?;
             if self.link.directory().is_none() && !is_empty(&saved).is_ok_and(|is_empty| is_empty) {
                 return Ok(saved);
             }
@@ -213,31 +275,33 @@ impl Refill {
 
         let staging = self.staging();
         let copy = data.create(&staging, Labels::new()).await?;
-        let (from, to) = (self.path.clone(), copy.clone());
-        let saving = move || fs::create_dir_all(&from).and_then(|()| copy_tree(&from, &to, || Ok(())));
+        let (real, from, to) = (real.to_owned(), self.link.root(real.to_owned()), copy.clone());
+        let saving = move || resolve_real(&real)?.create().and_then(|()| copy_tree(&from, &to, || Ok(())));
         if let Err(error) = blocking("keep the present data of", &self.volume, saving).await {
             data.remove_staging(&staging).await;
             return Err(error);
         }
 
         data.rename(Some(&staging), copy, &self.replaced_name, Header::default(), ()).await?;
-        directory(&data.require(&self.replaced_name).await?)
+        data.require(&self.replaced_name).await?.root()
     }
 
-    /// Copies `from` into the directory. The link is retired meanwhile, so that no task starts on
+    /// Copies `from` into the directory, whose path leads to `real`. The link is retired meanwhile, so that no task starts on
     /// a part of the data, even after a crash. Without `stamp`, the directory keeps its own.
     async fn write(
         &self,
-        from: PathBuf,
+        from: Root,
+        real: &Path,
         stamp: Option<VolumeStamp>,
         activates: bool,
     ) -> Result<(), VolumeError> {
         let (link, path, nested) = (self.link.clone(), self.path.clone(), self.nested.clone());
+        let (real, to) = (real.to_owned(), link.root(real.to_owned()));
         let writing = move || {
-            link.set_retired(&path)?;
-            copy_tree_except(&from, &path, &nested, || Ok(()))?;
+            link.set_retired(&path, &real)?;
+            copy_tree_except(&from, &to, &nested, || Ok(()))?;
             if let Some(stamp) = stamp {
-                stamp::write(&link.retired_data(), stamp)?;
+                stamp::write(&to, stamp)?;
             }
             if activates { link.activate() } else { Ok(()) }
         };
@@ -247,6 +311,8 @@ impl Refill {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -255,7 +321,7 @@ mod tests {
         let link = Link::new(engine.path(), "bind-data");
         let path = Path::new("/srv/data");
 
-        link.set_retired(path).unwrap();
+        link.set_retired(path, path).unwrap();
         assert_eq!(directory_to_replace(&link, true), None);
         assert_eq!(directory_to_replace(&link, false).as_deref(), Some(path));
 
@@ -267,8 +333,9 @@ mod tests {
     fn data_replaces_only_an_empty_directory_or_its_own_earlier_copy() {
         let (engine, host) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let link = Link::new(engine.path(), "bind-data");
-        let is_accepted = |path: &Path| check_path(&link, path, engine.path()).is_ok();
-        let path = host.path().join("data");
+        let is_accepted =
+            |path: &Path| check_path(&link, path, engine.path(), &DataDirectories::default()).is_ok();
+        let path = host.path().canonicalize().unwrap().join("data");
         assert!(is_accepted(&path));
 
         fs::create_dir_all(path.join("lost+found")).unwrap();
@@ -277,10 +344,10 @@ mod tests {
         fs::write(path.join("rows"), "1").unwrap();
         assert!(!is_accepted(&path));
 
-        link.set_retired(&path).unwrap();
+        link.set_retired(&path, &path).unwrap();
         assert!(is_accepted(&path));
 
-        link.set_retired(Path::new("/etc")).unwrap();
+        link.set_retired(Path::new("/etc"), Path::new("/etc")).unwrap();
         assert!(!is_accepted(Path::new("/etc")));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use serde_json::{Value, json};
 use shoal_agent::task::ControllerError;
 use shoal_model::{
     ImplicitMount, ImplicitSource, Mount, MountKind, ServiceId, Slot, TaskId, VolumeClaim, VolumeId,
@@ -10,47 +9,8 @@ use shoal_model::{
 };
 use shoal_state::protection::{Takeover, TakeoverData};
 use shoal_state::storage::ReplicaStore as _;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::UnixListener;
 
 use super::*;
-
-fn respond(engine: &Path, method: &str, resource: &str, body: &Value) -> (u16, Value) {
-    let name = body["Name"].as_str().unwrap_or(resource);
-    let volume = engine.join("volumes").join(name);
-    match (method, resource) {
-        (_, "info") => return (200, json!({"DockerRootDir": engine})),
-        (_, "json") => return (200, json!([])),
-        ("GET", "volumes") => return (200, json!({"Volumes": []})),
-        ("POST", _) => fs::create_dir_all(volume.join("_data")).unwrap(),
-        _ if !volume.exists() => return (404, json!({"message": "no such volume"})),
-        ("DELETE", _) => fs::remove_dir_all(&volume).unwrap(),
-        _ => {}
-    }
-
-    let found = json!({
-        "Name": name, "Driver": "local", "Mountpoint": volume.join("_data"),
-        "Labels": {}, "Options": {}, "Scope": "local",
-    });
-    (200, found)
-}
-
-async fn serve(listener: UnixListener, engine: PathBuf) {
-    while let Ok((stream, _)) = listener.accept().await {
-        let (mut stream, mut head) = (BufReader::new(stream), String::new());
-        while stream.read_line(&mut head).await.unwrap() > "\r\n".len() {}
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-        let mut body = vec![0; length.unwrap_or_default()];
-        stream.read_exact(&mut body).await.unwrap();
-
-        let words: Vec<_> = head.split([' ', '?']).collect();
-        let resource = words[1].rsplit('/').next().unwrap();
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let (status, body) = respond(&engine, words[0], resource, &body);
-        let response = format!("HTTP/1.1 {status} Status\r\nConnection: close\r\n\r\n{body}");
-        stream.write_all(response.as_bytes()).await.unwrap();
-    }
-}
 
 /// A node for the volumes `outer` at `db`, and `inner` at `db/wal`.
 struct Host {
@@ -61,12 +21,7 @@ struct Host {
 impl Host {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let socket = dir.path().join("socket").display().to_string();
-        fs::create_dir_all(dir.path().join("engine/volumes")).unwrap();
-        tokio::spawn(serve(UnixListener::bind(&socket).unwrap(), dir.path().join("engine")));
-
-        let docker = Arc::new(EngineClient::new(&socket, 60).unwrap());
-        Self { data: VolumeData::new(docker, NodeId::default(), Arc::default(), None), dir }
+        Self { data: fake_engine::start(dir.path()), dir }
     }
 
     fn path(&self, path: &str) -> String {
@@ -81,7 +36,8 @@ impl Host {
     async fn download(&self, text: &str) {
         let outer = self.data.create(&format!("outer.{text}"), Labels::new()).await.unwrap();
         let inner = self.data.create(&format!("inner.{text}"), Labels::new()).await.unwrap();
-        for directory in [&outer, &outer.join("wal"), &inner] {
+        let [outer, inner] = [&outer, &inner].map(|root| root.private_path().unwrap());
+        for directory in [outer, &outer.join("wal"), inner] {
             fs::create_dir_all(directory).unwrap();
             fs::write(directory.join("rows"), text).unwrap();
         }

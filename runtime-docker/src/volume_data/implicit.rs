@@ -4,9 +4,10 @@
 //! It is then *settled*: its directory becomes that of an ordinary volume.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
-use bollard::models::{ContainerSummary, MountPoint, Volume};
+use bollard::models::{ContainerSummary, MountPoint};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use shoal_agent::task::ControllerError;
 use shoal_model::{
@@ -16,7 +17,10 @@ use shoal_state::storage::VolumeError;
 
 use super::link::Link;
 use super::record::Header;
-use super::{VolumeData, blocking, check_name, directory, engine_error, find, io_error, stamp};
+use super::{
+    Labels, StoredVolume, VolumeData, blocking, check_name, directory, engine_error, find, io_error,
+    received, stamp,
+};
 use crate::call::{INSPECT_TIMEOUT, within};
 use crate::labels;
 use crate::mounts::is_system;
@@ -37,7 +41,7 @@ impl VolumeData {
         self.link_of(name).await?.ok_or_else(inaccessible)
     }
 
-    async fn links(&self) -> Result<BTreeMap<String, Link>, VolumeError> {
+    pub(super) async fn links(&self) -> Result<BTreeMap<String, Link>, VolumeError> {
         let Some(engine) = self.engine_directory().await? else { return Ok(BTreeMap::new()) };
         let names = Link::names(engine).map_err(|error| io_error("list", "links", error))?;
         let valid = names.into_iter().filter(|name| check_name(name).is_ok());
@@ -45,19 +49,16 @@ impl VolumeData {
     }
 
     /// Describes the data that a link points to as a volume. Returns `None` if there is none.
-    pub(super) async fn find_linked(&self, name: &str) -> Result<Option<Volume>, VolumeError> {
+    pub(super) async fn find_linked(&self, name: &str) -> Result<Option<StoredVolume>, VolumeError> {
         let Some(link) = self.link_of(name).await? else { return Ok(None) };
-        let data = match link.anonymous() {
-            Some(anonymous) => find(&self.docker, &anonymous).await?.and_then(|it| directory(&it).ok()),
-            None => Some(link.data()),
+        let root = match link.anonymous() {
+            Some(anonymous) => {
+                let root = find(&self.docker, &anonymous).await?.and_then(|it| directory(&it).ok());
+                root.filter(|root| root.open().is_ok())
+            }
+            None => link.data(),
         };
-
-        Ok(data.filter(|data| data.is_dir()).map(|data| Volume {
-            name: name.to_owned(),
-            driver: "local".to_owned(),
-            mountpoint: data.to_string_lossy().into_owned(),
-            ..Volume::default()
-        }))
+        Ok(root.map(|root| StoredVolume { labels: Labels::new(), root: Ok(root) }))
     }
 
     /// Lists the volumes that the engine does not know by their names.
@@ -65,7 +66,8 @@ impl VolumeData {
         let mut listed = BTreeMap::new();
         for name in self.links().await?.into_keys() {
             let Some(found) = self.find_linked(&name).await? else { continue };
-            let stamp = blocking("list", &name, move || Ok(stamp::read(found.mountpoint.as_ref()))).await?;
+            let root = found.root()?;
+            let stamp = blocking("list", &name, move || Ok(stamp::read(&root))).await?;
             listed.insert(name, ListedVolume { scope: VolumeScope::Local, stamp });
         }
         Ok(listed)
@@ -130,15 +132,27 @@ impl VolumeData {
         all: bool,
         selects: impl Fn(&Path, &Path) -> bool + Send,
     ) -> Result<Vec<ContainerSummary>, VolumeError> {
-        let options = ListContainersOptionsBuilder::default().all(all).build();
-        let listed = within(INSPECT_TIMEOUT, self.docker.list_containers(Some(options))).await;
-
-        let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let link = self.link_of(volume).await?.filter(|link| link.last_directory().as_deref() == Some(path));
+        let resolved = link.and_then(|link| link.real_directory()).unwrap_or_else(|| path.to_owned());
         let writes = |mount: &MountPoint| {
             let source = Path::new(mount.source.as_deref().unwrap_or_default());
             mount.rw != Some(false) && (selects(source, path) || selects(source, &resolved))
         };
-        Ok(with_name(listed.map_err(|failure| engine_error(&failure))?, volume, writes))
+        Ok(with_name(self.all_containers(all).await?, volume, writes))
+    }
+
+    /// Returns the host paths to which any container can write, running or not.
+    pub(super) async fn writable_sources(&self) -> Result<Vec<PathBuf>, VolumeError> {
+        let mounts =
+            self.all_containers(true).await?.into_iter().flat_map(|it| it.mounts.unwrap_or_default());
+        let sources = mounts.filter(|mount| mount.rw != Some(false)).filter_map(|mount| mount.source);
+        Ok(sources.map(PathBuf::from).filter(|source| source.is_absolute()).collect())
+    }
+
+    async fn all_containers(&self, with_stopped: bool) -> Result<Vec<ContainerSummary>, VolumeError> {
+        let options = ListContainersOptionsBuilder::default().all(with_stopped).build();
+        let listed = within(INSPECT_TIMEOUT, self.docker.list_containers(Some(options))).await;
+        listed.map_err(|failure| engine_error(&failure))
     }
 
     /// Links the implicit volumes of a task that has a container.
@@ -270,16 +284,33 @@ impl VolumeData {
         let _lock = self.linking.lock().await;
         let (link, path) = (self.require_link(name).await?, path.to_owned());
         let is_new = claim.origin == Some(FoundCopy::Missing);
-        if link.directory().map_or(!is_new, |linked| linked == path) {
-            return Ok(());
-        }
+        let engine = self.engine_directory().await?.map(Path::to_owned).unwrap_or_default();
 
         let linking = move || {
+            let is_linked = link.directory().is_some_and(|linked| linked == path);
+            let is_current = is_linked && link.recognize(&path).is_some();
+            if is_current || link.directory().is_none() && !is_new {
+                return Ok(());
+            }
+
+            let real = match link.resolve(&path, &received::directories(&engine)?) {
+                // The target of a link is missing, so the task does not find its data.
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+                found => found?.real,
+            };
+            let root = link.root(real.clone());
+            let has_data = || claim.check(FoundCopy::existing(stamp::read(&root))).is_ok();
+
+            // The path leads elsewhere now. Only the stamp shows that an administrator has moved the data.
+            if is_linked && !is_new {
+                return if has_data() { link.set_real(&real) } else { Ok(()) };
+            }
+
             link.remove()?;
-            link.set_retired(&path)?;
+            link.set_retired(&path, &real)?;
             // A user has chosen this directory, and may have copied an older stamp with its files.
-            if is_new && claim.check(FoundCopy::existing(stamp::read(&link.retired_data()))).is_err() {
-                stamp::remove(&link.retired_data());
+            if is_new && !has_data() {
+                stamp::remove(&root);
             }
             link.activate()
         };
@@ -295,7 +326,7 @@ impl VolumeData {
 
         let lock = self.linking.clone().lock_owned().await;
         let Some(found) = self.find_linked(name).await? else { return Ok(()) };
-        let data = directory(&found)?;
+        let data = found.root()?;
         let header = Header { stamp: stamp::read(&data), ..Header::default() };
         self.rename(None, data, name, header, lock).await
     }

@@ -8,7 +8,6 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -17,6 +16,7 @@ use super::entry::{Entry, Kind, nanos};
 use super::extents::ExtentMap;
 use super::pipe::Pipe;
 use super::record::{SEGMENT_BYTES, Summary, put_entry, take};
+use super::root::Root;
 use super::walk::{Found, next_extent, read_at, walk};
 use crate::id_map::IdMap;
 
@@ -205,7 +205,7 @@ impl Index {
 }
 
 /// Returns the size and the fingerprint of all entries, without reading any file.
-pub(super) fn summarize(root: &Path, ids: &IdMap) -> io::Result<Summary> {
+pub(super) fn summarize(root: &Root, ids: &IdMap) -> io::Result<Summary> {
     let mut listing = Fingerprint::default();
     let mut bytes = 0u64;
     walk(root, ids, |found| {
@@ -221,7 +221,7 @@ pub(super) fn summarize(root: &Path, ids: &IdMap) -> io::Result<Summary> {
 type Listed = [[u8; 16]; 2];
 
 /// Sends the listing of the segments in `root`.
-pub(super) fn send_listing(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
+pub(super) fn send_listing(root: &Root, ids: &IdMap, pipe: &mut Pipe) -> io::Result<()> {
     let mut data = Vec::new();
     walk(root, ids, |found| {
         let Kind::File { size } = found.entry.kind else { return pipe.check() };

@@ -2,16 +2,15 @@
 //! listing from the target.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use shoal_model::NodeId;
 
-use super::entry::Handle;
 use super::index::{INDEX_BYTES_MAX, Index};
 use super::reserve::Reserve;
+use super::root::Root;
 
 /// Time after which the indexes of a replica that has had no round are freed.
 const LIFETIME: Duration = Duration::from_secs(8 * 24 * 3600);
@@ -36,7 +35,7 @@ struct ReplicaId {
 #[derive(Clone)]
 struct Cached {
     /// The volume's directory.
-    root: PathBuf,
+    root: Root,
     indexes: Vec<Arc<Index>>,
     used_at: Instant,
 }
@@ -49,7 +48,7 @@ impl Cached {
     /// Returns whether the volume is still copied, still exists, and has enough free space.
     fn may_hold_space(&self) -> bool {
         self.used_at.elapsed() < SPACE_LIFETIME
-            && Handle::root(&self.root).and_then(|root| Reserve::REPLICA.require(&root.0, 0)).is_ok()
+            && self.root.open().and_then(|root| Reserve::REPLICA.require(&root.0, 0)).is_ok()
     }
 }
 
@@ -60,7 +59,7 @@ impl IndexCache {
         self.entries.remove(&id).map(|cached| cached.indexes).unwrap_or_default()
     }
 
-    pub(super) fn insert(&mut self, volume: String, target: NodeId, root: PathBuf, indexes: Vec<Arc<Index>>) {
+    pub(super) fn insert(&mut self, volume: String, target: NodeId, root: Root, indexes: Vec<Arc<Index>>) {
         self.entries.insert(ReplicaId { volume, target }, Cached { root, indexes, used_at: Instant::now() });
     }
 

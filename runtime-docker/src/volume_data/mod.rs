@@ -2,6 +2,12 @@
 //!
 //! The daemon accesses the volumes' directories on the host. Incoming data is written to a staging
 //! volume, whose directory is renamed into the real volume once it is complete.
+//!
+//! The daemon is root, and others decide what is in a volume. No code here may therefore resolve a
+//! path below a [`Root`]. Clippy rejects the calls that take a path, except in the modules that keep
+//! the daemon's own files.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod archive;
 pub mod backup;
@@ -14,9 +20,12 @@ mod digest;
 mod emptied;
 mod entry;
 mod extents;
+#[cfg(test)]
+mod fake_engine;
 mod host_directory;
 #[cfg(test)]
 mod host_directory_tests;
+mod host_path;
 mod implicit;
 mod index;
 mod index_cache;
@@ -30,6 +39,7 @@ mod pipe;
 mod preflight;
 mod project_files;
 mod receive;
+mod received;
 mod record;
 mod reflink;
 #[cfg(test)]
@@ -37,6 +47,7 @@ mod release_tests;
 mod replica;
 mod replicas;
 pub(crate) mod reserve;
+mod root;
 mod round;
 #[cfg(test)]
 mod round_tests;
@@ -44,6 +55,7 @@ mod scratch;
 mod send;
 mod sender;
 mod sent_points;
+pub(crate) mod single_file;
 mod snapshot;
 mod spool;
 pub(crate) mod stamp;
@@ -56,7 +68,6 @@ mod writers;
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,13 +83,13 @@ use tokio::sync::{Mutex, Notify, RwLock};
 
 use self::index::{Index, fingerprint};
 use self::project_files::SeriesLocks;
-pub(crate) use self::project_files::{FilesRequest, reported_name, series_of};
+pub(crate) use self::project_files::{FilesRequest, FilesSource, is_copy_of_owner, reported_name, series_of};
 use self::receive::{Received, receive_for_move};
 use self::record::{Header, Record};
 pub(crate) use self::replicas::Replicas;
+pub(crate) use self::root::Root;
 use self::send::Source;
 use crate::call::{CHANGE_TIMEOUT, Failure, within};
-use crate::durable::sync_path;
 use crate::freezer::Freezer;
 use crate::id_map::IdMap;
 use crate::labels;
@@ -104,6 +115,25 @@ struct Sending {
 
 /// The target's last complete pass of each volume of its current move, and whether it was final.
 type Staged = BTreeMap<(MoveId, String), (Received, bool)>;
+
+/// A volume of the engine, or an implicit one.
+struct StoredVolume {
+    labels: Labels,
+    root: Result<Root, VolumeError>,
+}
+
+impl StoredVolume {
+    /// Returns its directory. Fails if a driver stores the data.
+    fn root(&self) -> Result<Root, VolumeError> {
+        self.root.clone()
+    }
+}
+
+impl From<Volume> for StoredVolume {
+    fn from(volume: Volume) -> Self {
+        Self { root: directory(&volume), labels: volume.labels.into_iter().collect() }
+    }
+}
 
 /// The local volumes of an engine.
 #[derive(Clone)]
@@ -156,9 +186,9 @@ fn staging_name(id: MoveId, volume: &str) -> String {
 }
 
 /// Returns the directory of a volume whose data the engine stores itself.
-pub(crate) fn directory(volume: &Volume) -> Result<PathBuf, VolumeError> {
+pub(crate) fn directory(volume: &Volume) -> Result<Root, VolumeError> {
     if volume.driver == "local" && volume.options.is_empty() {
-        return Ok(PathBuf::from(&volume.mountpoint));
+        return Ok(Root::private(&volume.mountpoint));
     }
     let name = &volume.name;
     Err(VolumeError::Conflict(format!(
@@ -199,10 +229,6 @@ pub(crate) async fn find(docker: &Docker, name: &str) -> Result<Option<Volume>, 
     }
 }
 
-fn labels_of(volume: &Volume) -> Labels {
-    volume.labels.clone().into_iter().collect()
-}
-
 /// Another node must not choose labels that have a meaning for Shoal.
 fn without_own_labels(mut labels: Labels) -> Labels {
     labels.retain(|key, _| !key.starts_with("shoal."));
@@ -235,9 +261,9 @@ impl VolumeData {
         IdMap::of_engine(&self.docker).await.map_err(|failure| engine_error(&failure))
     }
 
-    async fn find(&self, name: &str) -> Result<Option<Volume>, VolumeError> {
+    async fn find(&self, name: &str) -> Result<Option<StoredVolume>, VolumeError> {
         match Box::pin(self.find_linked(name)).await? {
-            None => find(&self.docker, name).await,
+            None => Ok(find(&self.docker, name).await?.map(StoredVolume::from)),
             linked => Ok(linked),
         }
     }
@@ -246,14 +272,14 @@ impl VolumeData {
     async fn with_directory(
         &self,
         name: &str,
-        access: impl FnOnce(&Path) -> io::Result<FoundCopy> + Send + 'static,
+        access: impl FnOnce(&Root) -> io::Result<FoundCopy> + Send + 'static,
     ) -> Result<FoundCopy, VolumeError> {
         let Some(volume) = self.find(name).await? else { return Ok(FoundCopy::Missing) };
-        let Ok(data) = directory(&volume) else { return Ok(FoundCopy::Unstamped) };
+        let Ok(data) = volume.root else { return Ok(FoundCopy::Unstamped) };
         blocking("stamp", name, move || access(&data)).await
     }
 
-    async fn require(&self, name: &str) -> Result<Volume, VolumeError> {
+    async fn require(&self, name: &str) -> Result<StoredVolume, VolumeError> {
         self.find(name).await?.ok_or_else(|| VolumeError::NotFound(format!("volume {name} not found")))
     }
 
@@ -263,7 +289,7 @@ impl VolumeData {
     }
 
     /// Creates a volume unless it exists, and returns its directory.
-    async fn create(&self, name: &str, labels: Labels) -> Result<PathBuf, VolumeError> {
+    async fn create(&self, name: &str, labels: Labels) -> Result<Root, VolumeError> {
         let request = VolumeCreateRequest {
             name: Some(name.to_owned()),
             driver: Some("local".to_owned()),
@@ -346,7 +372,7 @@ impl VolumeData {
     async fn rename(
         &self,
         from: Option<&str>,
-        data: PathBuf,
+        data: Root,
         to: &str,
         header: Header,
         lock: impl Send + 'static,
@@ -358,11 +384,11 @@ impl VolumeData {
             let target = this.create(&to, header.labels).await?;
             let renaming = move || {
                 let Some(new) = header.stamp else {
-                    return rename_directory(&data, &target).map(|()| stamp::remove(&target));
+                    return data.rename_to(&target).map(|()| stamp::remove(&target));
                 };
                 // A crash must not leave the data under its new name without the stamp.
                 stamp::write(&data, new)?;
-                rename_directory(&data, &target).and_then(|()| stamp::write(&target, new))
+                data.rename_to(&target).and_then(|()| stamp::write(&target, new))
             };
             blocking("create", &to, renaming).await?;
             this.restamped.notify_one();
@@ -377,8 +403,7 @@ impl VolumeData {
     /// Frees the name of a volume. It gets `new_name`, unless it is empty and has never been used.
     async fn make_room(&self, volume: &str, new_name: &str) -> Result<(), VolumeError> {
         let Some(found) = self.find(volume).await? else { return Ok(()) };
-        let is_empty =
-            std::fs::read_dir(directory(&found)?).is_ok_and(|mut entries| entries.next().is_none());
+        let is_empty = found.root()?.has_entries().is_ok_and(|has_entries| !has_entries);
         if is_empty && self.inspect(volume).await?.stamp().is_none() && self.remove(volume).await.is_ok() {
             return Ok(());
         }
@@ -393,7 +418,7 @@ impl VolumeData {
     ) -> Result<(), VolumeError> {
         let CopyPass { id, ref volume, is_final } = *pass;
         let found = self.require(volume).await?;
-        let (root, labels, ids) = (directory(&found)?, labels_of(&found), self.ids().await?);
+        let (root, labels, ids) = (found.root()?, found.labels, self.ids().await?);
         self.require_unused(volume, !is_final).await?;
         let (mut sending, key) = (Arc::clone(&self.sending).lock_owned().await, (id, volume.clone()));
         sending.passes += 1;
@@ -437,15 +462,6 @@ impl VolumeData {
 fn in_use(volume: &str, container: &ContainerSummary) -> VolumeError {
     let name = container.names.iter().flatten().next().map_or("", |name| name.trim_start_matches('/'));
     VolumeError::Conflict(format!("volume {volume} is in use by container {name}"))
-}
-
-/// Atomically replaces the directory `to`. Fails unless it is empty, so no data is ever lost.
-fn rename_directory(from: &Path, to: &Path) -> io::Result<()> {
-    std::fs::rename(from, to)?;
-    [to.parent(), to.parent().and_then(Path::parent), from.parent()]
-        .into_iter()
-        .flatten()
-        .try_for_each(sync_path)
 }
 
 impl VolumeStore for VolumeData {
@@ -516,7 +532,7 @@ impl VolumeStore for VolumeData {
             header.labels = without_own_labels(header.labels);
             header.labels.insert(VOLUME_MOVE.key.to_owned(), id.to_string());
             let staging = staging_name(id, volume);
-            let data = directory(&self.require(&staging).await?)?;
+            let data = self.require(&staging).await?.root()?;
             self.require_absent(volume).await?;
             // The lock keeps `discard` from deleting files while they become the volume.
             self.rename(Some(&staging), data, volume, header, staged).await
@@ -528,7 +544,7 @@ impl VolumeStore for VolumeData {
             let mut staged = self.staged.lock().await;
             staged.remove(&(id, volume.to_owned()));
             self.remove(&staging_name(id, volume)).await?;
-            let is_published = |it: &Volume| it.labels.get(VOLUME_MOVE.key) == Some(&id.to_string());
+            let is_published = |it: &StoredVolume| it.labels.get(VOLUME_MOVE.key) == Some(&id.to_string());
             if !self.find(volume).await?.as_ref().is_some_and(is_published) {
                 return Ok(());
             }
@@ -550,9 +566,10 @@ impl VolumeStore for VolumeData {
             self.unlink(volume).await?;
             let Some(found) = self.find(volume).await? else { return Ok(()) };
             self.remove_exited_users(volume).await?;
-            let data = directory(&found)?;
+            let data = found.root()?;
             // An earlier attempt may have been interrupted after it had renamed the directory.
-            if matches!(data.try_exists(), Ok(false)) && self.find(new_name).await?.is_some() {
+            let is_gone = data.open().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+            if is_gone && self.find(new_name).await?.is_some() {
                 return self.remove(volume).await;
             }
             self.rename(Some(volume), data, new_name, Header::default(), ()).await
@@ -576,7 +593,7 @@ impl VolumeStore for VolumeData {
             Box::pin(self.delete_files(volume)).await?;
             let Some(found) = self.find(volume).await? else { return Ok(()) };
             // A plugin could delete data that other hosts use.
-            directory(&found)?;
+            found.root()?;
 
             // The managers recognize a host directory only while it is pinned.
             if self.link_of(volume).await?.is_some_and(|link| link.directory().is_some()) {
@@ -597,7 +614,7 @@ impl VolumeStore for VolumeData {
         writer: &'a mut dyn DataWriter,
     ) -> VolumeFuture<'a> {
         Box::pin(async move {
-            let (root, ids) = (directory(&self.require(volume).await?)?, self.ids().await?);
+            let (root, ids) = (self.require(volume).await?.root()?, self.ids().await?);
             self.require_exportable(volume, is_live).await?;
             let exported =
                 pipe::run(None, Some(writer), move |pipe| archive::export(&root, &ids, pipe)).await;

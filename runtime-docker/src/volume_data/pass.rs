@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,12 +10,13 @@ use shoal_model::Timestamp;
 
 use super::content::{Compared, Comparison};
 use super::digest::{BLOCK_BYTES, VolumeHasher};
-use super::entry::{Handle, Kind, invalid};
+use super::entry::{Kind, invalid};
 use super::extents::FileId;
 use super::index::{Fingerprint, Index, Indexed, Known, fingerprint, stamp};
 use super::output::Output;
 use super::record::{Change, Record, Summary};
 use super::reflink;
+use super::root::Root;
 use super::snapshot::PLACEHOLDER_INODE;
 use super::tree::split_last;
 use super::walk::Found;
@@ -50,7 +50,7 @@ pub(super) enum Access {
 #[derive(Clone, Default)]
 pub(super) struct Options {
     /// The directory for reflinks of large files, if the pass uses them.
-    pub(super) reflinks: Option<PathBuf>,
+    pub(super) reflinks: Option<Root>,
     /// Whether the target gets a [`Record::Run`] in place of unchanged entries.
     pub(super) sends_runs: bool,
 }
@@ -107,7 +107,7 @@ pub(super) struct Pass {
 
 impl Pass {
     pub(super) fn new(
-        root: &Path,
+        root: &Root,
         options: Options,
         previous: Arc<Index>,
         access: Access,
@@ -120,7 +120,7 @@ impl Pass {
         // The first pass reads every file, and flushing each of them would take much longer.
         let is_flushed = access == Access::Live && previous.summary.pass == 0;
         if is_flushed {
-            Handle::root(root)?.sync_file_system()?;
+            root.open()?.sync_file_system()?;
         }
 
         Ok(Self {
@@ -213,7 +213,7 @@ impl Pass {
 
         let id = (size >= MAPPED_FILE_BYTES).then(|| FileId::of(&file, &found.status)).flatten();
         let comparison = Comparison { id, size, known: indexed.known.clone(), map: self.previous.map(key) };
-        let reflinks = self.options.reflinks.as_deref().filter(|_| size >= LARGE_FILE_BYTES);
+        let reflinks = self.options.reflinks.as_ref().filter(|_| size >= LARGE_FILE_BYTES);
         let copy =
             reflinks.filter(|_| is_live && id.is_some()).and_then(|dir| reflink::in_steps(&file, size, dir));
         let map = match self.access {

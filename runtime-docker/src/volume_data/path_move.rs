@@ -4,22 +4,22 @@
 //! cannot redirect it to a place outside the volume.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
 
 use rustix::fs::{Mode, RenameFlags};
 use shoal_state::storage::{PathMove, PathOutcome, VolumeError, VolumeStore as _};
 
-use super::entry::{Handle, at, invalid};
+use super::entry::{at, invalid};
 use super::receive::copy_tree;
+use super::root::Root;
 use super::stamp::random_number;
 use super::tree::split;
-use super::{VolumeData, blocking, directory};
+use super::{VolumeData, blocking};
 
 /// Carries out a move, and removes or renames the volume that had the restored data.
 pub(super) async fn run(data: VolumeData, request: PathMove) -> Result<PathOutcome, VolumeError> {
     let PathMove { from, to, path, replaced_name } = request;
-    let restored = directory(&data.require(&from).await?)?;
-    let live = directory(&data.require(&to).await?)?;
+    let restored = data.require(&from).await?.root()?;
+    let live = data.require(&to).await?.root()?;
     data.require_unused(&from, false).await?;
     if let Some(name) = &replaced_name {
         data.require_absent(name).await?;
@@ -41,20 +41,20 @@ pub(super) async fn run(data: VolumeData, request: PathMove) -> Result<PathOutco
 }
 
 /// Moves `path` from one directory to another. Replaced data takes its place in `from`.
-fn move_path(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::Result<PathOutcome> {
+pub(super) fn move_path(from: &Root, to: &Root, path: &[u8], replaces: bool) -> io::Result<PathOutcome> {
     let outcome = match rename(from, to, path, replaces) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => copy_and_rename(from, to, path, replaces),
         result => result,
     }?;
 
-    [to, from].into_iter().try_for_each(|root| Handle::root(root)?.sync_file_system())?;
+    [to, from].into_iter().try_for_each(|root| root.open()?.sync_file_system())?;
     Ok(outcome)
 }
 
 /// Changes nothing if it fails, so the caller may then delete `from`.
-fn rename(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::Result<PathOutcome> {
-    let mut from = Handle::root(from)?;
-    let mut to = Handle::root(to)?;
+fn rename(from: &Root, to: &Root, path: &[u8], replaces: bool) -> io::Result<PathOutcome> {
+    let mut from = from.open()?;
+    let mut to = to.open_to_fill()?;
     let names = split(path)?;
 
     for (depth, name) in names.iter().enumerate() {
@@ -80,12 +80,16 @@ fn rename(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::Result<Pat
 }
 
 /// Goes through a temporary directory in `to`, which is on another file system.
-fn copy_and_rename(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::Result<PathOutcome> {
-    let root = Handle::root(to)?;
+pub(super) fn copy_and_rename(
+    from: &Root,
+    to: &Root,
+    path: &[u8],
+    replaces: bool,
+) -> io::Result<PathOutcome> {
+    let root = to.open_to_fill()?;
     let name = format!(".shoal-restore-{:032x}", random_number()?);
     rustix::fs::mkdirat(&root.0, &name, Mode::RWXU)?;
-    let handle = root.child(name.as_bytes())?.ok_or(ErrorKind::NotFound)?;
-    let temporary = handle.path();
+    let temporary = Root::of_handle(root.subdirectory(name.as_bytes())?.ok_or(ErrorKind::NotFound)?);
 
     let result = copy_tree(from, &temporary, || Ok(())).and_then(|()| rename(&temporary, to, path, replaces));
     if matches!(result, Ok(PathOutcome::Replaced)) {
@@ -94,7 +98,7 @@ fn copy_and_rename(from: &Path, to: &Path, path: &[u8], replaces: bool) -> io::R
         })?;
     }
 
-    std::fs::remove_dir_all(root.path().join(name))?;
+    root.remove(name.as_bytes())?;
     result
 }
 
@@ -123,7 +127,10 @@ mod tests {
     fn missing_path_is_created_with_its_parents() {
         for run in [rename, copy_and_rename] {
             let (from, to) = (tree(&["a/b/c"], "restored"), tree(&["a/other"], "live"));
-            assert_eq!(run(from.path(), to.path(), b"a/b/c", false).unwrap(), PathOutcome::Created);
+            assert_eq!(
+                run(&Root::private(from.path()), &Root::private(to.path()), b"a/b/c", false).unwrap(),
+                PathOutcome::Created
+            );
             assert_eq!([read(&to, "a/b/c"), read(&to, "a/other")], ["restored", "live"]);
             assert_eq!(fs::read_dir(&to).unwrap().count(), 1);
         }
@@ -133,10 +140,16 @@ mod tests {
     fn existing_path_is_replaced_only_on_request_and_is_kept() {
         for run in [rename, copy_and_rename] {
             let (from, to) = (tree(&["a/b"], "restored"), tree(&["a/b", "a/new"], "live"));
-            assert_eq!(run(from.path(), to.path(), b"a", false).unwrap(), PathOutcome::Exists);
+            assert_eq!(
+                run(&Root::private(from.path()), &Root::private(to.path()), b"a", false).unwrap(),
+                PathOutcome::Exists
+            );
             assert_eq!(read(&to, "a/b"), "live");
 
-            assert_eq!(run(from.path(), to.path(), b"a", true).unwrap(), PathOutcome::Replaced);
+            assert_eq!(
+                run(&Root::private(from.path()), &Root::private(to.path()), b"a", true).unwrap(),
+                PathOutcome::Replaced
+            );
             assert_eq!(
                 [read(&to, "a/b"), read(&from, "a/b"), read(&from, "a/new")],
                 ["restored", "live", "live"]
@@ -149,7 +162,7 @@ mod tests {
         let (from, to, outside) = (tree(&["a/b"], "restored"), tree(&[], ""), tree(&["b"], "host"));
         std::os::unix::fs::symlink(&outside, to.path().join("a")).unwrap();
 
-        assert!(move_path(from.path(), to.path(), b"a/b", true).is_err());
+        assert!(move_path(&Root::private(from.path()), &Root::private(to.path()), b"a/b", true).is_err());
         assert_eq!(read(&outside, "b"), "host");
     }
 }

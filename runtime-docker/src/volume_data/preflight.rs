@@ -1,24 +1,26 @@
 //! Finds the obstacles to a takeover while its tasks still run.
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, access, statx};
+use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 use shoal_state::storage::{TargetDirectory, VolumeError};
 
 use super::host_directory::is_empty;
+use super::host_path::{DataDirectories, resolve, resolve_real};
 use super::index::summarize;
 use super::reflink;
 use super::reserve::Reserve;
-use super::{VolumeData, blocking, directory, in_use};
+use super::root::Root;
+use super::{VolumeData, blocking, in_use};
 use crate::id_map::IdMap;
 
 /// Returns why a volume's directory cannot be renamed. The text follows its name.
-fn obstacle(data: &Path) -> Option<&'static str> {
-    data.ancestors().take(2).find_map(|path| {
-        let attributes = statx(CWD, path, AtFlags::empty(), StatxFlags::empty()).ok()?.stx_attributes;
+fn obstacle(data: &Root) -> Option<&'static str> {
+    [data, &Root::private(data.home())].into_iter().find_map(|directory| {
+        let handle = directory.open().ok()?;
+        let attributes = statx(&handle.0, "", AtFlags::EMPTY_PATH, StatxFlags::empty()).ok()?.stx_attributes;
         if attributes.contains(StatxAttributes::MOUNT_ROOT) {
             return Some("is a mount point");
         }
@@ -27,27 +29,35 @@ fn obstacle(data: &Path) -> Option<&'static str> {
 }
 
 /// Requires that a directory can be created and written to. An empty one also needs room for `bytes`.
-fn require_room(path: &Path, bytes: u64) -> io::Result<()> {
-    let existing = path.ancestors().find(|it| it.is_dir()).ok_or(ErrorKind::NotFound)?;
-    access(existing, Access::WRITE_OK)?;
-    if is_empty(path)? { Reserve::COPY.require(&File::open(existing)?, bytes) } else { Ok(()) }
+fn require_room(real: &Path, bytes: u64) -> io::Result<()> {
+    let found = resolve_real(real)?;
+    found.existing.require_writable()?;
+
+    let is_empty = !found.exists() || is_empty(&Root::of_handle(found.existing.try_clone()?))?;
+    if is_empty { Reserve::COPY.require(&found.existing.0, bytes) } else { Ok(()) }
 }
 
-/// Returns the bytes that a copy of the directory `path` needs in the directory `volumes`.
-fn bytes_to_keep(path: &Path, volumes: &Path) -> io::Result<u64> {
-    if is_empty(path)? {
+/// Returns the bytes that a copy of `directory` needs in the directory `volumes`.
+fn bytes_to_keep(directory: &Root, volumes: &Root) -> io::Result<u64> {
+    if is_empty(directory)? {
         return Ok(0);
     }
 
-    let is_free = path.metadata()?.dev() == volumes.metadata()?.dev() && reflink::directory(path).is_some();
-    if is_free { Ok(0) } else { Ok(summarize(path, &IdMap::default())?.bytes) }
+    let device = |root: &Root| root.open()?.0.metadata().map(|status| status.dev());
+    let is_free = device(directory)? == device(volumes)? && reflink::directory(directory).is_some();
+    if is_free { Ok(0) } else { Ok(summarize(directory, &IdMap::default())?.bytes) }
 }
 
 /// Requires that the source of a bind mount exists.
 pub(super) async fn require_host_path(path: &str) -> Result<(), VolumeError> {
     let owned = path.to_owned();
-    match tokio::task::spawn_blocking(move || std::fs::exists(owned)).await {
-        Ok(Ok(false)) => Err(VolumeError::Conflict(format!("bind source path does not exist: {path}"))),
+    let is_missing = move || match resolve(Path::new(&owned), &DataDirectories::default()) {
+        Ok(found) => !found.exists(),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    };
+
+    match tokio::task::spawn_blocking(is_missing).await {
+        Ok(true) => Err(VolumeError::Conflict(format!("bind source path does not exist: {path}"))),
         _ => Ok(()),
     }
 }
@@ -60,15 +70,16 @@ impl VolumeData {
         target: &TargetDirectory,
     ) -> Result<(), VolumeError> {
         let path = Path::new(&target.path);
-        self.check_directory(volume, path).await?;
+        let real = self.check_directory(volume, path).await?;
+        let directory = self.require_link(volume).await?.root(real.clone());
 
-        let (owned, bytes) = (path.to_owned(), target.bytes);
-        blocking("prepare the directory of", volume, move || require_room(&owned, bytes)).await?;
+        let bytes = target.bytes;
+        blocking("prepare the directory of", volume, move || require_room(&real, bytes)).await?;
 
         if let Some(engine) = self.engine_directory().await? {
-            let (owned, volumes) = (path.to_owned(), engine.join("volumes"));
+            let volumes = Root::private(engine.join("volumes"));
             let checking =
-                move || Reserve::COPY.require(&File::open(&volumes)?, bytes_to_keep(&owned, &volumes)?);
+                move || Reserve::COPY.require(&volumes.open()?.0, bytes_to_keep(&directory, &volumes)?);
             blocking("keep the present data of", volume, checking).await?;
         }
 
@@ -79,7 +90,7 @@ impl VolumeData {
     /// Requires that a volume, if it exists, can give up its name once its tasks have stopped.
     pub(super) async fn require_replaceable(&self, volume: &str) -> Result<(), VolumeError> {
         let Some(found) = self.find(volume).await? else { return Ok(()) };
-        let data = directory(&found)?;
+        let data = found.root()?;
 
         // The engine does not remove a volume that a stopped container mounts.
         if let Some(other) = self.users(volume, true).await?.iter().find(|user| !self.is_task(user)) {
@@ -103,10 +114,13 @@ mod tests {
     fn present_files_need_room_on_another_file_system() {
         let dir = tempfile::tempdir().unwrap();
         let other = Path::new("/proc");
-        assert_eq!(bytes_to_keep(&dir.path().join("absent"), other).unwrap(), 0);
+        assert_eq!(
+            bytes_to_keep(&Root::private(dir.path().join("absent")), &Root::private(other)).unwrap(),
+            0
+        );
 
         std::fs::write(dir.path().join("rows"), "1".repeat(1 << 16)).unwrap();
-        assert!(bytes_to_keep(dir.path(), other).unwrap() > 0);
+        assert!(bytes_to_keep(&Root::private(dir.path()), &Root::private(other)).unwrap() > 0);
     }
 
     #[test]
@@ -124,7 +138,7 @@ mod tests {
         let data = dir.path().join("_data");
         std::fs::create_dir(&data).unwrap();
 
-        assert_eq!(obstacle(&data), None);
-        assert_eq!(obstacle(Path::new("/proc")), Some("is a mount point"));
+        assert_eq!(obstacle(&Root::private(&data)), None);
+        assert_eq!(obstacle(&Root::private(Path::new("/proc"))), Some("is a mount point"));
     }
 }

@@ -8,31 +8,30 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountType, MountVolumeOptions, Volume};
-use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, ListVolumesOptionsBuilder, RemoveContainerOptionsBuilder,
-};
+use bollard::Docker;
+use bollard::models::{ContainerCreateBody, MountVolumeOptions, Volume};
+use bollard::query_parameters::{ListVolumesOptionsBuilder, RemoveContainerOptionsBuilder};
 use shoal_model::labels::{STACK_LABEL, VOLUME_DISPOSABLE, VOLUME_FILES};
-use shoal_model::{Backing, DrillId, NodeId, ProjectFiles, Task};
+use shoal_model::{Backing, BoxFuture, DrillId, NodeId, ProjectFiles, Task};
 use shoal_state::storage::VolumeError;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use super::carry::{Changes, CopyDirectory};
 use super::index::fingerprint;
-use super::{Labels, VolumeData, blocking, engine_error};
-use crate::call::{CHANGE_TIMEOUT, within};
+use super::root::Root;
+use super::{Labels, VolumeData, blocking, engine_error, single_file};
+use crate::call::{CHANGE_TIMEOUT, Failure, within};
 use crate::{labels, mounts};
 
 /// Prefix of the copies' volumes.
 const FILES_PREFIX: &str = "shoal-files-";
 /// Suffix of an empty volume that exists for as long as a copy is incomplete.
 const FILLING_SUFFIX: &str = "-filling";
-const FILL_TIMEOUT: Duration = Duration::from_secs(900);
 /// Time for which an unused copy stays. A container or a confirmed removal may be about to need it.
 const UNUSED_GRACE: Duration = Duration::from_secs(120);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -57,12 +56,20 @@ impl SeriesLocks {
     }
 }
 
+/// An upload of project files that is in the engine.
+pub(crate) trait FilesSource: Send + Sync {
+    /// Returns its ID in the engine.
+    fn id(&self) -> &str;
+
+    /// Has the engine copy the files into a volume, by creating a container with the volume's name.
+    fn copy_into<'a>(&'a self, docker: &'a Docker, volume: &'a str) -> BoxFuture<'a, Result<(), Failure>>;
+}
+
 /// One mount of project files.
 pub(crate) struct FilesRequest {
     pub(crate) mount: shoal_model::Mount,
     pub(crate) files: ProjectFiles,
-    /// The engine's ID of the upload.
-    pub(crate) image: String,
+    pub(crate) image: Box<dyn FilesSource>,
     /// A drill has copies of its own, which are discarded.
     pub(crate) drill: Option<DrillId>,
 }
@@ -85,12 +92,12 @@ impl FilesRequest {
 }
 
 /// A volume named `shoal-files-SERIES-NUMBER-UPLOAD`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 struct FilesCopy {
     name: String,
     number: u64,
     upload: String,
-    root: PathBuf,
+    root: Root,
     is_disposable: bool,
     /// The labels that name its tenant. An administrator's copy has none.
     owner: Labels,
@@ -120,6 +127,11 @@ fn owner_labels(task: &Task) -> Labels {
         (labels::TENANT.to_owned(), confinement.tenant.clone()),
         (labels::TENANT_CREATED.to_owned(), confinement.tenant_created_at.0.to_string()),
     ])
+}
+
+/// Returns whether a volume is a copy of project files that was made for the owner of `task`.
+pub(crate) fn is_copy_of_owner(volume: &Volume, task: &Task) -> bool {
+    FilesCopy::of(volume).is_some_and(|copy| copy.owner == owner_labels(task))
 }
 
 /// Returns a fingerprint of `text` that is different for each owner.
@@ -225,31 +237,18 @@ impl VolumeData {
 
         let all = body.host_config.get_or_insert_default().mounts.get_or_insert_default();
         let Some(at) = all.iter().position(|it| it.target.as_ref() == Some(&target)) else { return Ok(()) };
+        // Without access to the copy, only the engine can open the file safely.
+        let is_bound = is_file && self.has_access().await?;
+        let subpath = (is_file && !is_bound).then(|| ProjectFiles::FILE_NAME.to_owned());
         all[at].source = Some(name);
-        all[at].volume_options = Some(MountVolumeOptions { no_copy: Some(true), ..Default::default() });
+        all[at].volume_options =
+            Some(MountVolumeOptions { no_copy: Some(true), subpath, ..Default::default() });
 
-        if is_file {
-            let file = root.join(ProjectFiles::FILE_NAME);
-            self.check_single_file(task, &file).await?;
-            mounts::bind_part(all, at, &file);
-            // Otherwise the container could replace the file with a link.
+        if is_bound {
+            mounts::bind_part(all, at, &single_file::path(&root));
             all[at].read_only = Some(true);
         }
         Ok(())
-    }
-
-    /// The engine would follow a link to any path of the host.
-    async fn check_single_file(&self, task: &Task, file: &Path) -> Result<(), VolumeError> {
-        let problem = match self.has_access().await? {
-            true if !file.symlink_metadata().is_ok_and(|it| it.is_file()) => {
-                "invalid upload of a project file: expected a regular file"
-            }
-            false if task.spec.confinement.is_some() => {
-                "failed to verify a project file: run the daemon as root, or mount the file's directory"
-            }
-            _ => return Ok(()),
-        };
-        Err(VolumeError::Invalid(problem.to_owned()))
     }
 
     /// Returns the name and the directory of the copy for a new container.
@@ -257,13 +256,13 @@ impl VolumeData {
         &self,
         request: &FilesRequest,
         owner: &Labels,
-    ) -> Result<(String, PathBuf), VolumeError> {
+    ) -> Result<(String, Root), VolumeError> {
         let drill = request.drill.map(|id| id.to_string()).unwrap_or_default();
         let identity = format!("{}/{drill}/{}/{}", self.node, request.files.is_file, request.mount.source);
         let first = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
         let own = format!("{:032x}", owned_fingerprint(&identity, owner));
         // A new owner or setting needs a new copy, because the labels of a volume cannot change.
-        let content = format!("{}/{}", request.image, request.files.is_disposable);
+        let content = format!("{}/{}", request.image.id(), request.files.is_disposable);
         let upload = format!("{:016x}", owned_fingerprint(&content, owner) as u64);
 
         let _first_lock = self.lock_series(&first).await;
@@ -285,6 +284,10 @@ impl VolumeData {
         };
 
         self.series.lock().unused_since.remove(&name);
+        if request.files.is_file && self.has_access().await? {
+            let root = root.clone();
+            blocking("mount", &request.mount.source, move || single_file::expose(&root)).await?;
+        }
         Ok((name, root))
     }
 
@@ -295,7 +298,8 @@ impl VolumeData {
         upload: &str,
     ) -> Result<Option<&'a FilesCopy>, VolumeError> {
         let Some(copy) = copies.iter().rfind(|copy| copy.upload == upload) else { return Ok(None) };
-        let is_current = copies.last() == Some(copy) || !self.users(&copy.name, false).await?.is_empty();
+        let is_current = copies.last().is_some_and(|last| last.name == copy.name)
+            || !self.users(&copy.name, false).await?.is_empty();
         Ok(is_current.then_some(copy))
     }
 
@@ -304,7 +308,7 @@ impl VolumeData {
         name: &str,
         request: &FilesRequest,
         owner: &Labels,
-    ) -> Result<PathBuf, VolumeError> {
+    ) -> Result<Root, VolumeError> {
         let mut own = Labels::from([(labels::NODE_ID.to_owned(), self.node.to_string())]);
         own.extend(owner.clone());
         own.extend(request.labels());
@@ -313,14 +317,24 @@ impl VolumeData {
         self.create(&marker, own.clone()).await?;
         let root = self.create(name, own).await?;
 
-        let options = CreateContainerOptionsBuilder::default().name(name).build();
-        let creating = self.docker.create_container(Some(options), filler(name, &request.image));
-        within(FILL_TIMEOUT, creating).await.map_err(|failure| engine_error(&failure))?;
+        request.image.copy_into(&self.docker, name).await.map_err(|failure| engine_error(&failure))?;
         self.remove_filler(name).await?;
 
         if self.has_access().await? {
-            let root = root.clone();
-            blocking("fill", name, move || CopyDirectory::record(&root, SystemTime::now())).await?;
+            let (root, is_file) = (root.clone(), request.files.is_file);
+            let recording = move || {
+                if is_file {
+                    single_file::expose(&root)?;
+                }
+                CopyDirectory::record(&root, SystemTime::now())
+            };
+
+            // A rejected copy must not become part of the series.
+            if let Err(error) = blocking("fill", &request.mount.source, recording).await {
+                self.remove_from_engine(name).await?;
+                self.remove_from_engine(&marker).await?;
+                return Err(error);
+            }
         }
         self.remove_from_engine(&marker).await?;
         Ok(root)
@@ -341,18 +355,18 @@ impl VolumeData {
         let copies = self.copies(series).await?;
 
         // The engine replaces a volume that was pruned just before its use with an empty one.
-        if copies.iter().all(|copy| copy.name != volume) {
+        let Some(own) = copies.iter().find(|copy| copy.name == volume).map(|copy| copy.root.clone()) else {
             return Err(VolumeError::NotFound(format!("the project files in volume {volume} were removed")));
-        }
+        };
         if !self.has_access().await? {
             return Ok(());
         }
 
         let is_last = copies.last().is_some_and(|last| last.name == volume);
         blocking("update", volume, move || {
+            let _lock = lock;
             carry_along(&copies, is_last);
-            drop(lock);
-            Ok(())
+            single_file::refresh(&own)
         })
         .await
     }
@@ -387,7 +401,7 @@ impl VolumeData {
     }
 
     /// Returns the directory of the latest copy that the cluster knows as the volume `name`.
-    pub(super) async fn latest_files(&self, name: &str) -> Result<Option<PathBuf>, VolumeError> {
+    pub(super) async fn latest_files(&self, name: &str) -> Result<Option<Root>, VolumeError> {
         let volumes = self.reported_as(name).await?;
         Ok(volumes.iter().filter_map(FilesCopy::of).max_by_key(|copy| copy.number).map(|copy| copy.root))
     }
@@ -467,27 +481,8 @@ fn is_redundant(copy: &FilesCopy, series: &[FilesCopy]) -> bool {
     match changes_of(copy, &[]) {
         Changes::None => true,
         // Someone can have removed the later copy.
-        Changes::Carried => series.last() != Some(copy),
+        Changes::Carried => series.last().is_some_and(|last| last.name != copy.name),
         Changes::OnlyHere => false,
-    }
-}
-
-/// Describes a container that is never started. Creating it copies the upload into the volume.
-fn filler(volume: &str, image: &str) -> ContainerCreateBody {
-    let mount = Mount {
-        typ: Some(MountType::VOLUME),
-        source: Some(volume.to_owned()),
-        target: Some(format!("/{}", ProjectFiles::DIRECTORY)),
-        ..Mount::default()
-    };
-    let host =
-        HostConfig { mounts: Some(vec![mount]), network_mode: Some("none".into()), ..Default::default() };
-
-    ContainerCreateBody {
-        image: Some(image.to_owned()),
-        cmd: Some(vec!["none".into()]),
-        host_config: Some(host),
-        ..ContainerCreateBody::default()
     }
 }
 
@@ -502,7 +497,7 @@ mod tests {
             name: String::new(),
             number: 0,
             upload: String::new(),
-            root: PathBuf::new(),
+            root: Root::private(""),
             is_disposable: false,
             owner,
         });

@@ -13,6 +13,7 @@ use super::index::{segment_fingerprint, send_listing, summarize};
 use super::owners;
 use super::pipe::Pipe;
 use super::record::{Change, Header, Record, SEGMENT_BYTES, Summary};
+use super::root::Root;
 use super::tree::{Tree, split, split_last};
 use super::walk::{next_extent, read_at, walk};
 use crate::id_map::IdMap;
@@ -165,7 +166,7 @@ pub(super) fn apply_pass(tree: Tree, ids: &IdMap, input: &mut impl Read) -> io::
 }
 
 /// Requires that the metadata of all entries in `root` is as the source has found it.
-pub(super) fn verify(root: &Path, ids: &IdMap, expected: &Summary) -> io::Result<()> {
+pub(super) fn verify(root: &Root, ids: &IdMap, expected: &Summary) -> io::Result<()> {
     if summarize(root, ids)?.listing == expected.listing {
         return Ok(());
     }
@@ -178,7 +179,7 @@ pub(super) fn verify(root: &Path, ids: &IdMap, expected: &Summary) -> io::Result
 /// Receives one pass of a move into `root`, which has the result of the pass `base`, or anything if
 /// it is 0.
 pub(super) fn receive_for_move(
-    root: &Path,
+    root: &Root,
     ids: &IdMap,
     base: u64,
     is_final: bool,
@@ -194,14 +195,14 @@ pub(super) fn receive_for_move(
 }
 
 /// Makes `to` a copy of `from`, which must not change, on the same node. `check` can cancel it.
-pub(super) fn copy_tree(from: &Path, to: &Path, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
+pub(super) fn copy_tree(from: &Root, to: &Root, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
     copy_tree_except(from, to, &[], check)
 }
 
 /// Like [`copy_tree`], but leaves the directories at the relative paths in `kept` as they are in `to`.
 pub(super) fn copy_tree_except(
-    from: &Path,
-    to: &Path,
+    from: &Root,
+    to: &Root,
     kept: &[PathBuf],
     check: impl Fn() -> io::Result<()>,
 ) -> io::Result<()> {

@@ -4,13 +4,13 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 
 use super::ioctl::clone_range;
+use super::root::Root;
 
 /// The kernel blocks a file's users while it shares a range, for about 30 µs per extent.
 const STEP_BYTES: u64 = 16 << 20;
@@ -19,29 +19,29 @@ const PINS_MAX: u64 = 16_384;
 
 static PINS: AtomicU64 = AtomicU64::new(0);
 
-pub(super) fn unnamed_file(dir: &Path) -> io::Result<File> {
-    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?.into())
+pub(super) fn unnamed_file(dir: &Root) -> io::Result<File> {
+    dir.open()?.reopen(OFlags::TMPFILE | OFlags::RDWR)
 }
 
 /// Returns a directory for reflinks of the files in `root`, if its file system has them.
-pub(super) fn directory(root: &Path) -> Option<PathBuf> {
+pub(super) fn directory(root: &Root) -> Option<Root> {
     // A program that watches its volume would get events for them.
-    let device = |dir: &Path| dir.metadata().ok().map(|status| status.dev());
-    let dir = root.parent().filter(|parent| device(parent) == device(root)).unwrap_or(root);
+    let device = |dir: &Root| Some(dir.open().ok()?.0.metadata().ok()?.dev());
+    let home = Root::private(root.home());
+    let dir = if device(&home) == device(root) { home } else { root.clone() };
 
-    at_once(&unnamed_file(dir).ok()?, dir).map(|_| dir.to_owned())
+    at_once(&unnamed_file(&dir).ok()?, &dir).map(|_| dir)
 }
 
 /// Copies a file as it is at one moment.
-pub(super) fn at_once(file: &File, dir: &Path) -> Option<File> {
+pub(super) fn at_once(file: &File, dir: &Root) -> Option<File> {
     let copy = unnamed_file(dir).ok()?;
     rustix::fs::ioctl_ficlone(&copy, file).ok()?;
     Some(copy)
 }
 
 /// Copies at least `size` bytes of a file without blocking its users for long.
-pub(super) fn in_steps(file: &File, size: u64, dir: &Path) -> Option<File> {
+pub(super) fn in_steps(file: &File, size: u64, dir: &Root) -> Option<File> {
     // A sparse file can be far larger than its disk.
     const STEPS_MAX: u64 = 1 << 16;
     let step = size.div_ceil(STEPS_MAX).max(1).next_multiple_of(STEP_BYTES);

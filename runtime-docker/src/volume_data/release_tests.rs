@@ -14,6 +14,7 @@ use super::record::{Capture, Change, Header, Record, Summary};
 use super::tests::{block_on, stream};
 use crate::id_map::IdMap;
 use crate::released::released;
+use crate::volume_data::Root;
 
 fn records() -> Vec<Record> {
     let xattrs = BTreeMap::from([(b"user.a".to_vec(), vec![1])]);
@@ -70,7 +71,7 @@ fn released_listing_is_unchanged() {
     let root = dir.path().to_owned();
     std::fs::write(root.join("file"), "data").unwrap();
     let (mut writer, mut reader) = stream();
-    let work = move |output: &mut pipe::Pipe| send_listing(&root, &IdMap::default(), output);
+    let work = move |output: &mut pipe::Pipe| send_listing(&Root::private(&root), &IdMap::default(), output);
     block_on(pipe::run(None, Some(&mut writer), work)).unwrap();
     let current = block_on(reader.read()).unwrap().unwrap();
     assert_eq!(current.len(), 64, "expected one segment and the end");

@@ -11,6 +11,8 @@
 //! - `emptying`: describes the last time that the volume has lost all its files.
 //! - `probe`: tests whether the file system accepts an entry, before its journal is committed.
 
+#![allow(clippy::disallowed_methods, reason = "only the daemon writes the files next to a replica's data")]
+
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -23,6 +25,7 @@ use super::entry::{Entry, Handle, Kind, NANOS_PER_SECOND, at, invalid};
 use super::receive::{Received, Sink, apply_pass, read_pass, verify};
 use super::record::{Change, Header, Record, Summary};
 use super::reserve::{ENTRY_BYTES, Reserve};
+use super::root::Root;
 use super::tree::{Tree, split};
 use super::{Labels, owners};
 use crate::durable::sync_path;
@@ -84,19 +87,23 @@ impl Replica {
         Self { dir: store.join("volumes").join(volume), commits: store.join("commits") }
     }
 
-    pub(super) fn data(&self) -> PathBuf {
+    pub(super) fn data(&self) -> Root {
+        Root::private(self.data_path())
+    }
+
+    pub(super) fn data_path(&self) -> PathBuf {
         self.dir.join("data")
     }
 
     /// Creates the directories. Other users cannot enter them, because the data can have set-ID
     /// files.
     pub(super) fn create(&self) -> io::Result<()> {
-        if self.data().try_exists()? {
+        if self.data_path().try_exists()? {
             return Ok(());
         }
         let create = |dir: &Path| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
         create(&self.commits)?;
-        create(&self.data())
+        create(&self.data_path())
     }
 
     /// Returns the numbers of the journals, in order.
@@ -116,7 +123,7 @@ impl Replica {
 
     /// Completes or undoes an interrupted round, and returns the committed point.
     pub(super) fn recover(&self) -> io::Result<Option<StoredPoint>> {
-        if !self.data().try_exists()? {
+        if !self.data_path().try_exists()? {
             // The data has become a volume.
             self.remove()?;
             return Ok(None);
@@ -166,7 +173,7 @@ impl Replica {
 
     /// Fails unless `bytes` fit on the disk.
     pub(super) fn require_space(&self, bytes: u64) -> io::Result<()> {
-        Reserve::REPLICA.require(&Handle::root(&self.dir)?.0, bytes)
+        Reserve::REPLICA.require(&Handle::open_trusted(&self.dir)?.0, bytes)
     }
 
     /// Makes new points and their journals durable, and commits all of them at once.
@@ -266,7 +273,7 @@ impl Journal<'_> {
                 file.set_len(size)?;
                 Handle(file)
             }
-            None => Handle::root(&self.probe)?,
+            None => Handle::open_trusted(&self.probe)?,
         };
 
         handle.set_attributes(&attributes)?;

@@ -4,9 +4,8 @@
 //! know them, so they cannot be pruned or mounted.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use shoal_model::version::ShoalVersion;
@@ -33,8 +32,8 @@ use super::sent_points::SentPoints;
 use super::snapshot::Subvolume;
 use super::writers::Containers;
 use super::{
-    Labels, VolumeData, archive, backup, blocking, check_name, directory, io_error, labels_of, path_move,
-    pipe, staging_name, without_own_labels,
+    Labels, VolumeData, archive, backup, blocking, check_name, io_error, path_move, pipe, staging_name,
+    without_own_labels,
 };
 use crate::id_map::IdMap;
 
@@ -213,7 +212,7 @@ impl Replicas {
             let staging = staging_name(MoveId::default(), &volume);
             let from = replica.data();
             let to = data.create(&staging, Labels::new()).await?;
-            if is_same_mount(&from, &to) {
+            if from.can_rename_to(&to) {
                 data.rename(None, from, &name, header, ()).await?;
                 data.remove(&staging).await?;
             } else {
@@ -270,8 +269,8 @@ impl Replicas {
         let mut volumes = Vec::new();
         for volume in round.volumes.iter().cloned() {
             let found = self.data.require(&volume.name).await?;
-            let root = directory(&found)?;
-            volumes.push(Captured { volume, root, labels: labels_of(&found), indexes: Vec::new() });
+            let root = found.root()?;
+            volumes.push(Captured { volume, root, labels: found.labels, indexes: Vec::new() });
         }
 
         let first = round.volumes.first().map_or("", |volume| volume.name.as_str());
@@ -332,11 +331,7 @@ impl Replicas {
             let staging = staging_name(MoveId::default(), &format!("{volume}/preflight"));
             let to = self.data.create(&staging, Labels::new()).await?;
             let fits = blocking("promote", volume, move || {
-                if is_same_mount(&from, &to) {
-                    Ok(())
-                } else {
-                    Reserve::COPY.require(&File::open(to)?, bytes)
-                }
+                if from.can_rename_to(&to) { Ok(()) } else { Reserve::COPY.require(&to.open()?.0, bytes) }
             });
             fits.await.and(self.data.remove(&staging).await)?;
         }
@@ -390,8 +385,8 @@ impl Replicas {
         // The renaming of a cancelled attempt may still be in progress.
         let lock = self.lock_point(volume).await;
 
-        let restored = directory(&self.data.require(from).await?)?;
-        let own = self.data.find(volume).await?.as_ref().map(labels_of).unwrap_or_default();
+        let restored = self.data.require(from).await?.root()?;
+        let own = self.data.find(volume).await?.map(|found| found.labels).unwrap_or_default();
         let labels = without_own_labels(own).into_iter().chain(labels).collect();
         self.data.require_unused(from, false).await?;
 
@@ -405,13 +400,6 @@ fn name_of(round: &Round) -> String {
     Vec::from_iter(round.volumes.iter().map(|volume| volume.name.as_str())).join(", ")
 }
 
-/// Returns whether the directory `from` can be renamed to `to`. The kernel compares their mounts
-/// before it looks up the name.
-fn is_same_mount(from: &Path, to: &Path) -> bool {
-    let probe = std::fs::rename(from.with_file_name("absent"), to.with_file_name("absent"));
-    probe.is_err_and(|error| error.kind() != ErrorKind::CrossesDevices)
-}
-
 impl ReplicaStore for Replicas {
     fn measure<'a>(&'a self, volume: &'a str) -> ReplicaFuture<'a, u64> {
         Box::pin(async move {
@@ -421,7 +409,7 @@ impl ReplicaStore for Replicas {
                 Err(error @ VolumeError::NotFound(_)) => {
                     self.data.latest_files(volume).await?.ok_or(error)?
                 }
-                found => directory(&found?)?,
+                found => found?.root()?,
             };
             blocking("measure", volume, move || Ok(summarize(&root, &IdMap::default())?.bytes)).await
         })

@@ -70,7 +70,13 @@ mod tests {
         let whole_disk = Reserve { bytes: u64::MAX, percent: 100, unchecked_bytes: 0, ..Reserve::IMPORT };
         let root = tempfile::tempdir().unwrap();
         let mut unread = &archive[..];
-        let error = import_within(root.path(), &IdMap::default(), whole_disk, &mut unread).unwrap_err();
+        let error = import_within(
+            &crate::volume_data::Root::private(root.path()),
+            &IdMap::default(),
+            whole_disk,
+            &mut unread,
+        )
+        .unwrap_err();
 
         assert_eq!(error.kind(), ErrorKind::StorageFull);
         assert!(unread.len() as u64 > CHECK_BYTES);

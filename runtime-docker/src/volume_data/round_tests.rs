@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use proptest::prelude::*;
@@ -71,9 +72,9 @@ impl Writers for Application {
 struct KeptDirectories(PathBuf);
 
 impl Keeper for KeptDirectories {
-    fn keep(&self, data: &Path, name: &str) -> io::Result<()> {
+    fn keep(&self, data: &Root, name: &str) -> io::Result<()> {
         fs::create_dir_all(self.0.join(name))?;
-        receive::copy_tree(data, &self.0.join(name), || Ok(()))
+        receive::copy_tree(data, &Root::private(self.0.join(name)), || Ok(()))
     }
 
     fn release(&self, name: &str) {
@@ -148,7 +149,7 @@ impl Nodes {
         for name in NAMES {
             fs::create_dir_all(nodes.source(name)).unwrap();
             fs::write(nodes.source(name).join("table"), vec![7; 4 * SEGMENT_BYTES]).unwrap();
-            stamp::write(&nodes.source(name), STAMP).unwrap();
+            stamp::write(&Root::private(nodes.source(name)), STAMP).unwrap();
         }
         nodes
     }
@@ -165,7 +166,7 @@ impl Nodes {
     pub(super) fn promotable(&self) -> [Vec<(entry::Entry, u128)>; 2] {
         NAMES.map(|name| self.replica(name)).map(|replica| {
             replica.update(&replica.recover().unwrap().unwrap(), &IdMap::default()).unwrap();
-            contents(&replica.data())
+            contents(&replica.data_path())
         })
     }
 
@@ -182,7 +183,7 @@ impl Nodes {
         let ((mut request_tx, mut request_rx), (mut data_tx, data_rx)) = (stream(), stream());
         let captured = |(name, indexes)| Captured {
             volume: volume(name),
-            root: self.source(name),
+            root: Root::private(self.source(name)),
             labels: Labels::new(),
             indexes,
         };
@@ -253,7 +254,7 @@ fn point_has_all_volumes_as_of_the_pause() {
     for _ in 0..2 {
         nodes.round_with(Application { files: files.clone(), ..Default::default() }, usize::MAX).unwrap();
         for name in NAMES {
-            assert_eq!(fs::read_to_string(nodes.replica(name).data().join("row")).unwrap(), "paused");
+            assert_eq!(fs::read_to_string(nodes.replica(name).data_path().join("row")).unwrap(), "paused");
         }
     }
     assert!(nodes.sent < SEGMENT_BYTES);
@@ -277,7 +278,7 @@ fn journal_preserves_links_holes_and_attributes() {
     nodes.round().unwrap();
     populate(&nodes.source("data"));
     nodes.round().unwrap();
-    assert_preserved(&nodes.source("data"), &nodes.replica("data").data());
+    assert_preserved(&nodes.source("data"), &nodes.replica("data").data_path());
 }
 
 #[test]
@@ -347,8 +348,14 @@ fn group_without_any_file_keeps_its_point() {
 fn recreated_or_older_source_does_not_overwrite_the_replica() {
     type Damage = fn(&Path);
     let damages: [(Damage, &str); 2] = [
-        (|data| stamp::write(data, VolumeStamp::new(VolumeId::from_u128(2))).unwrap(), "replaced"),
-        (|data| stamp::write(data, VolumeStamp { sequence: 4, ..STAMP }).unwrap(), "older than its replica"),
+        (
+            |data| stamp::write(&Root::private(data), VolumeStamp::new(VolumeId::from_u128(2))).unwrap(),
+            "replaced",
+        ),
+        (
+            |data| stamp::write(&Root::private(data), VolumeStamp { sequence: 4, ..STAMP }).unwrap(),
+            "older than its replica",
+        ),
     ];
     for (damage, problem) in damages {
         let mut nodes = Nodes::new();
@@ -372,7 +379,7 @@ fn rounds_during_a_backup_are_applied_afterwards() {
         nodes.change(byte);
         nodes.round().unwrap();
     }
-    assert_eq!(contents(&nodes.replica("data").data()), before);
+    assert_eq!(contents(&nodes.replica("data").data_path()), before);
     drop(reading);
     assert_eq!(nodes.promotable(), nodes.sources());
 }
@@ -383,7 +390,7 @@ fn entry_that_the_target_cannot_store_is_rejected_before_the_commit() {
     nodes.round().unwrap();
     let xattrs = [(b"unknown.name".to_vec(), Vec::new())].into();
     let status = fs::metadata(nodes.source("data")).unwrap();
-    let own = entry::Handle::root(&nodes.source("data")).unwrap().attributes(&status).unwrap();
+    let own = entry::Handle::open_trusted(&nodes.source("data")).unwrap().attributes(&status).unwrap();
     let attributes = entry::Attributes { xattrs, ..own };
     let entry = entry::Entry { path: b"new".to_vec(), kind: entry::Kind::File { size: 0 }, attributes };
     let records = [
@@ -402,7 +409,7 @@ fn commit_that_a_crash_interrupts_applies_to_all_volumes_or_none() {
         let mut nodes = Nodes::new();
         nodes.round().unwrap();
         let (before, files) = (nodes.sources(), Arc::clone(&nodes.files));
-        let dirs = NAMES.map(|name| nodes.replica(name).data().with_file_name(""));
+        let dirs = NAMES.map(|name| nodes.replica(name).data_path().with_file_name(""));
         let old = dirs.clone().map(|dir| fs::read(dir.join("point")).unwrap());
         let _reading = [files[0].try_lock().unwrap(), files[1].try_lock().unwrap()];
         nodes.change(1);
@@ -424,7 +431,7 @@ fn commit_that_a_crash_interrupts_applies_to_all_volumes_or_none() {
 fn damaged_replica_is_noticed_and_repaired() {
     let mut nodes = Nodes::new();
     nodes.round().unwrap();
-    fs::remove_file(nodes.replica("wal").data().join("table")).unwrap();
+    fs::remove_file(nodes.replica("wal").data_path().join("table")).unwrap();
     assert!(nodes.round().is_err());
     assert!(nodes.replica("wal").recover().unwrap().is_none());
     nodes.round().unwrap();

@@ -1,12 +1,10 @@
 //! The volumes into which drills restore backups. They are not reported to the cluster.
 
-use std::fs::File;
-
 use bollard::query_parameters::ListVolumesOptions;
 use shoal_state::storage::{DataReader, ScratchVolume, VolumeError};
 
 use super::reserve::Reserve;
-use super::{Labels, VolumeData, archive, blocking, directory, engine_error, io_error, pipe};
+use super::{Labels, VolumeData, archive, blocking, engine_error, io_error, pipe};
 use crate::call::{CHANGE_TIMEOUT, within};
 
 /// Like a replica, a drill must not take the space that the node's tasks need to grow.
@@ -30,8 +28,8 @@ impl VolumeData {
 
     /// Fails unless the volume exists, and its disk has more free space than the reserve.
     pub(crate) async fn check_scratch(&self, name: &str) -> Result<(), VolumeError> {
-        let root = directory(&self.require(name).await?)?;
-        blocking("use a", DESCRIPTION, move || RESERVE.require(&File::open(root)?, 0)).await
+        let root = self.require(name).await?.root()?;
+        blocking("use a", DESCRIPTION, move || RESERVE.require(&root.open()?.0, 0)).await
     }
 
     pub(crate) async fn list_scratch(&self) -> Result<Vec<ScratchVolume>, VolumeError> {

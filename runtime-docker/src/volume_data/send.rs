@@ -2,7 +2,6 @@
 //! [`Index`] of the previous pass. Moves, replicas and backups all copy with passes.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
 use std::sync::Arc;
 
 use super::entry::invalid;
@@ -11,13 +10,14 @@ use super::output::Output;
 use super::pass::{Access, KEEP_ALIVE_ENTRIES, Options, Pass};
 use super::pipe::Pipe;
 use super::record::{Header, Record, take};
+use super::root::Root;
 use super::snapshot::is_included;
 use super::walk::{Devices, walk, walk_with};
 use crate::id_map::IdMap;
 
 /// A volume on the source.
 pub(super) struct Source<'a> {
-    pub(super) root: &'a Path,
+    pub(super) root: &'a Root,
     pub(super) ids: &'a IdMap,
     pub(super) devices: Devices,
     pub(super) options: Options,
@@ -31,7 +31,7 @@ pub(super) struct Survey {
 }
 
 impl<'a> Source<'a> {
-    pub(super) fn of_move(root: &'a Path, ids: &'a IdMap) -> Self {
+    pub(super) fn of_move(root: &'a Root, ids: &'a IdMap) -> Self {
         Self { root, ids, devices: Devices::Reject, options: Options::default() }
     }
 

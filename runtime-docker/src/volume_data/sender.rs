@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,6 +16,7 @@ use super::pass::{Access, Options, Pass};
 use super::pipe::Pipe;
 use super::record::{Header, RUNS_SINCE, Record};
 use super::reserve::Reserve;
+use super::root::Root;
 use super::send::{Source, Survey};
 use super::spool::Spool;
 use super::walk::Devices;
@@ -26,7 +26,7 @@ use crate::id_map::IdMap;
 /// One volume of a round.
 pub(super) struct Captured {
     pub(super) volume: RoundVolume,
-    pub(super) root: PathBuf,
+    pub(super) root: Root,
     pub(super) labels: Labels,
     /// The indexes that the target may have: the one from the start of a round, and the newest.
     pub(super) indexes: Vec<Arc<Index>>,
@@ -89,7 +89,7 @@ impl<'a> Sender<'a> {
         Ok(sender)
     }
 
-    pub(super) fn root(&self) -> &Path {
+    pub(super) fn root(&self) -> &Root {
         &self.captured.root
     }
 
@@ -117,7 +117,7 @@ impl<'a> Sender<'a> {
 
     /// Sends a live pass, and returns whether the volume was unchanged.
     pub(super) fn send_live(&mut self, pipe: &mut Pipe) -> io::Result<bool> {
-        let disk = self.options.reflinks.as_deref().map(Handle::root).transpose()?;
+        let disk = self.options.reflinks.as_ref().map(Root::open).transpose()?;
         let output = &mut SpaceGuard { pipe, disk: disk.as_ref(), reserve: Reserve::COPY };
         let sent = self.start_pass(self.captured.newest(), Access::Live, output)?.finish(output)?;
 
@@ -133,7 +133,8 @@ impl<'a> Sender<'a> {
         at: Timestamp,
         pipe: &mut Pipe,
     ) -> io::Result<()> {
-        let source = Source { root: &volume.root.path(), ..self.source() };
+        let root = Root::of_handle(volume.root.try_clone()?);
+        let source = Source { root: &root, ..self.source() };
         let output = &mut SpaceGuard { pipe, disk: Some(&volume.root), reserve: Reserve::COPY };
         output.put(&Record::Volume(self.position))?;
 
@@ -145,8 +146,7 @@ impl<'a> Sender<'a> {
 
     /// Creates a spool. With `has_dump`, it starts with a live pass.
     pub(super) fn prepare_spool(&mut self, has_dump: bool) -> io::Result<PreparedSpool> {
-        let root = self.root();
-        let mut spool = Spool::new(root.parent().unwrap_or(root))?;
+        let mut spool = Spool::new(&Root::private(self.root().home()))?;
         let mut previous = self.captured.newest();
         if has_dump {
             let sent = self.start_pass(previous, Access::Live, &mut spool)?.finish(&mut spool)?;

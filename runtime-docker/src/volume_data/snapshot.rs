@@ -3,6 +3,8 @@
 //! A snapshot is deleted as soon as its directories are open. Like a deleted file, it stays readable
 //! until they are closed, and the kernel frees it even after a crash.
 
+#![allow(clippy::disallowed_methods, reason = "only the engine writes its directory of volumes")]
+
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
@@ -14,6 +16,7 @@ use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
 use super::STAGING_PREFIX;
 use super::entry::{Handle, invalid};
 use super::ioctl::{FileSystem, ItemKind, create_snapshot, delete_snapshot, search_items};
+use super::root::Root;
 use super::stamp::random_number;
 
 /// The inode of the root directory of every subvolume.
@@ -48,13 +51,15 @@ impl Subvolume {
 
     /// Returns the subvolume `volumes` of the directory `volumes/NAME/_data`. One further up could be
     /// the host's root, whose other data a snapshot would flush and hold.
-    pub(super) fn of(root: &Path) -> Option<Self> {
-        Self::open(root.parent()?.parent().filter(|it| it.ends_with("volumes"))?)
+    pub(super) fn of(root: &Root) -> Option<Self> {
+        Self::open(root.private_path()?.parent()?.parent().filter(|it| it.ends_with("volumes"))?)
     }
 
     /// Returns whether a snapshot has the directory of a volume.
-    pub(super) fn contains(&self, root: &Path) -> bool {
-        let is_plain = |dir: &Path| !dir.is_symlink() && Handle::root(dir).is_ok_and(|it| is_included(&it));
+    pub(super) fn contains(&self, root: &Root) -> bool {
+        let Some(root) = root.private_path() else { return false };
+        let is_plain =
+            |dir: &Path| !dir.is_symlink() && Handle::open_trusted(dir).is_ok_and(|it| is_included(&it));
         root.ancestors().nth(2) == Some(self.path.as_path()) && root.ancestors().take(2).all(is_plain)
     }
 
@@ -117,9 +122,10 @@ pub(super) struct Snapshot<'a> {
 
 impl Snapshot<'_> {
     /// Opens the snapshot's copy of the directory `root`.
-    pub(super) fn open(&self, root: &Path) -> io::Result<Handle> {
+    pub(super) fn open(&self, root: &Root) -> io::Result<Handle> {
+        let root = root.private_path().ok_or(ErrorKind::NotFound)?;
         let relative = root.strip_prefix(&self.subvolume.path).map_err(io::Error::other)?;
-        let copy = Handle::root(&self.subvolume.path.join(&self.name).join(relative))?;
+        let copy = Handle::open_trusted(&self.subvolume.path.join(&self.name).join(relative))?;
         if copy.0.metadata()?.ino() != fs::metadata(root)?.ino() {
             return Err(invalid("the volume was replaced during the round"));
         }

@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 use std::time::Instant;
 
 use super::index::Index;
@@ -13,6 +12,7 @@ use super::pipe::Pipe;
 use super::record::Record;
 use super::reflink::unnamed_file;
 use super::reserve::Reserve;
+use super::root::Root;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -27,7 +27,7 @@ pub(super) struct Spool {
 
 impl Spool {
     /// Creates a spool on the file system of `dir`.
-    pub(super) fn new(dir: &Path) -> io::Result<Self> {
+    pub(super) fn new(dir: &Root) -> io::Result<Self> {
         let file = unnamed_file(dir)?;
         Ok(Self {
             file: BufWriter::with_capacity(BUFFER_BYTES, file),

@@ -5,20 +5,22 @@
 //! attributes, and for an engine's directory that was copied without them. The file of a host
 //! directory does not travel with the data, so it only counts for the directory that it was written for.
 
+#![allow(clippy::disallowed_methods, reason = "only the daemon writes the file next to the data")]
+
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom as _, SystemRandom};
-use rustix::fs::XattrFlags;
+use rustix::fs::{OFlags, XattrFlags};
 use shoal_model::{FoundCopy, StampChange, Timestamp, VolumeId, VolumeStamp};
 
+use super::entry::STAMP_XATTR as XATTR;
+use super::root::Root;
 use crate::durable::sync_path;
 
-/// Only processes with `CAP_SYS_ADMIN` can see the `trusted` namespace.
-pub(super) const XATTR: &str = "trusted.shoal";
 const FILE: &str = "shoal-stamp";
 const BYTES_MAX: usize = 256;
 
@@ -44,55 +46,50 @@ fn decode(text: &str) -> Option<VolumeStamp> {
     })
 }
 
-fn file_of(data: &Path) -> PathBuf {
-    data.with_file_name(FILE)
+fn file_of(data: &Root) -> PathBuf {
+    data.home().join(FILE)
 }
 
-pub(super) fn has_entries(data: &Path) -> io::Result<bool> {
-    Ok(fs::read_dir(data)?.next().is_some())
+fn open(data: &Root) -> io::Result<File> {
+    data.open()?.reopen(OFlags::RDONLY)
 }
 
 /// Returns a text that differs for a directory that was created again.
-fn birth(data: &Path) -> String {
-    let created = fs::metadata(data).and_then(|it| it.created()).ok();
+fn birth(data: &Root) -> String {
+    let created = data.open().and_then(|it| it.0.metadata()?.created()).ok();
     created
         .and_then(|at| at.duration_since(UNIX_EPOCH).ok())
         .map_or_else(|| "?".into(), |it| it.as_nanos().to_string())
 }
 
-/// Returns whether `data` is the link to a host directory.
-fn is_linked(data: &Path) -> bool {
-    // A final slash would follow the link.
-    data.components().as_path().is_symlink()
-}
-
-fn read_locked(data: &Path) -> Option<VolumeStamp> {
+fn read_locked(data: &Root) -> Option<VolumeStamp> {
     let mut value = [0; BYTES_MAX];
-    if let Ok(length) = rustix::fs::getxattr(data, XATTR, &mut value[..]) {
+    if let Ok(length) = rustix::fs::fgetxattr(open(data).ok()?, XATTR, &mut value[..]) {
         return decode(std::str::from_utf8(&value[..length]).ok()?);
     }
     let mut text = String::new();
     File::open(file_of(data)).ok()?.take(BYTES_MAX as u64).read_to_string(&mut text).ok()?;
     let (stamp, birth_with_data) = text.split_once('\n')?;
-    if is_linked(data) {
+    if data.is_host_directory() {
         return decode(stamp).filter(|_| birth_with_data == birth(data));
     }
 
     // Another directory without data was recreated, or is a mount point without its file system.
     let is_replaced =
-        !has_entries(data).ok()? && !birth_with_data.is_empty() && birth_with_data != birth(data);
+        !data.has_entries().ok()? && !birth_with_data.is_empty() && birth_with_data != birth(data);
     decode(stamp).filter(|_| !is_replaced)
 }
 
 /// Returns the stamp of the volume whose data is in the directory `data`. One that cannot be read
 /// counts as absent, which no claim to stamped data accepts.
-pub(crate) fn read(data: &Path) -> Option<VolumeStamp> {
+pub(crate) fn read(data: &Root) -> Option<VolumeStamp> {
     let _lock = LOCK.lock();
     read_locked(data)
 }
 
-fn write_file(data: &Path, text: &str, is_only_copy: bool) -> io::Result<()> {
-    let birth_with_data = if has_entries(data)? || is_linked(data) { birth(data) } else { String::new() };
+fn write_file(data: &Root, text: &str, is_only_copy: bool) -> io::Result<()> {
+    let birth_with_data =
+        if data.has_entries()? || data.is_host_directory() { birth(data) } else { String::new() };
     let (path, content) = (file_of(data), format!("{text}\n{birth_with_data}"));
     if !is_only_copy {
         // A rename would change the time that the engine reports as that of the volume's creation.
@@ -106,24 +103,30 @@ fn write_file(data: &Path, text: &str, is_only_copy: bool) -> io::Result<()> {
 }
 
 /// Stores a stamp durably.
-pub(super) fn write(data: &Path, stamp: VolumeStamp) -> io::Result<()> {
+pub(super) fn write(data: &Root, stamp: VolumeStamp) -> io::Result<()> {
     let text = encode(stamp);
-    match rustix::fs::setxattr(data, XATTR, text.as_bytes(), XattrFlags::empty()) {
+    let directory = open(data)?;
+    match rustix::fs::fsetxattr(&directory, XATTR, text.as_bytes(), XattrFlags::empty()) {
         Ok(()) => {
-            sync_path(data)?;
-            let _ =
-                if is_linked(data) { fs::remove_file(file_of(data)) } else { write_file(data, &text, false) };
+            directory.sync_all()?;
+            let _ = if data.is_host_directory() {
+                fs::remove_file(file_of(data))
+            } else {
+                write_file(data, &text, false)
+            };
             Ok(())
         }
         // The earlier attribute would hide the file.
-        Err(error) if rustix::fs::getxattr(data, XATTR, &mut [0; BYTES_MAX][..]).is_ok() => Err(error.into()),
+        Err(error) if rustix::fs::fgetxattr(&directory, XATTR, &mut [0; BYTES_MAX][..]).is_ok() => {
+            Err(error.into())
+        }
         Err(_) => write_file(data, &text, true),
     }
 }
 
 /// Removes the attribute from a directory that is about to get another name.
-pub(super) fn remove(data: &Path) {
-    let _ = rustix::fs::removexattr(data, XATTR);
+pub(super) fn remove(data: &Root) {
+    let _ = open(data).map(|directory| rustix::fs::fremovexattr(directory, XATTR));
 }
 
 pub(super) fn random_number() -> io::Result<u128> {
@@ -133,7 +136,7 @@ pub(super) fn random_number() -> io::Result<u128> {
 }
 
 /// Applies `change`, and returns the earlier stamp.
-pub(super) fn change(data: &Path, change: StampChange) -> io::Result<FoundCopy> {
+pub(super) fn change(data: &Root, change: StampChange) -> io::Result<FoundCopy> {
     let new_id = VolumeId::from_u128(random_number()?);
     let _lock = LOCK.lock();
     let found = FoundCopy::existing(read_locked(data));
@@ -153,6 +156,8 @@ pub(super) fn change(data: &Path, change: StampChange) -> io::Result<FoundCopy> 
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use shoal_model::VolumeClaim;
 
     use super::*;
@@ -163,8 +168,8 @@ mod tests {
         fs::create_dir(&data).unwrap();
         fs::write(data.join("rows"), "1").unwrap();
         let first_use = StampChange::Use(VolumeClaim::to(FoundCopy::Missing), Timestamp(7));
-        assert_eq!(change(&data, first_use).unwrap(), FoundCopy::Unstamped);
-        let stamp = read(&data).unwrap();
+        assert_eq!(change(&Root::private(&data), first_use).unwrap(), FoundCopy::Unstamped);
+        let stamp = read(&Root::private(&data)).unwrap();
         (dir, data, stamp)
     }
 
@@ -172,33 +177,33 @@ mod tests {
     fn stamp_is_not_among_the_data() {
         let (_dir, data, stamp) = volume();
         assert_eq!((stamp.version(), fs::read_dir(&data).unwrap().count()), ((0, 1), 1));
-        change(&data, StampChange::Seal).unwrap();
-        assert_eq!(read(&data), Some(VolumeStamp { is_sealed: true, ..stamp }));
+        change(&Root::private(&data), StampChange::Seal).unwrap();
+        assert_eq!(read(&Root::private(&data)), Some(VolumeStamp { is_sealed: true, ..stamp }));
     }
 
     #[test]
     fn stamp_survives_a_copy_without_extended_attributes() {
         let (_dir, data, stamp) = volume();
-        remove(&data);
-        assert_eq!(read(&data), Some(stamp));
+        remove(&Root::private(&data));
+        assert_eq!(read(&Root::private(&data)), Some(stamp));
         fs::remove_file(data.join("rows")).unwrap();
-        assert_eq!(read(&data), Some(stamp));
+        assert_eq!(read(&Root::private(&data)), Some(stamp));
     }
 
     #[test]
     fn recreated_directory_has_no_stamp() {
         let (_dir, data, _) = volume();
         fs::remove_dir_all(&data).unwrap();
-        assert_eq!(read(&data), None);
+        assert_eq!(read(&Root::private(&data)), None);
         // File systems round times to the kernel's tick.
         std::thread::sleep(std::time::Duration::from_millis(20));
         fs::create_dir(&data).unwrap();
-        assert_eq!(read(&data), None);
+        assert_eq!(read(&Root::private(&data)), None);
     }
 
     #[test]
     fn inaccessible_directory_stays_unstamped() {
-        let change = change(Path::new("/nonexistent/_data"), StampChange::Seal);
+        let change = change(&Root::private(Path::new("/nonexistent/_data")), StampChange::Seal);
         assert_eq!(change.unwrap(), FoundCopy::Unstamped);
     }
 
@@ -212,8 +217,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("_data");
         fs::create_dir(&data).unwrap();
-        fs::write(file_of(&data), format!("{text}\n")).unwrap();
-        assert_eq!(read(&data), Some(stamp));
+        fs::write(file_of(&Root::private(&data)), format!("{text}\n")).unwrap();
+        assert_eq!(read(&Root::private(&data)), Some(stamp));
     }
 
     #[test]
@@ -221,9 +226,10 @@ mod tests {
         let stamp = VolumeStamp::new(VolumeId::from_u128(1));
         for has_attributes in [true, false] {
             let dir = tempfile::tempdir().unwrap();
-            let [host, away, data] = ["host", "away", "_data/"].map(|name| dir.path().join(name));
+            let top = dir.path().canonicalize().unwrap();
+            let [host, away] = ["host", "away"].map(|name| top.join(name));
+            let data = Root::host(host.clone(), top.clone(), top);
             fs::create_dir(&host).unwrap();
-            std::os::unix::fs::symlink(&host, dir.path().join("_data")).unwrap();
             if has_attributes {
                 write(&data, stamp).unwrap();
             } else {

@@ -1,16 +1,16 @@
 //! Mounts subdirectories of volumes, which stand for the nested data paths of a project.
 
 use std::io;
-use std::path::Path;
 
 use bollard::models::{ContainerCreateBody, Mount};
+use rustix::fs::Mode;
 use shoal_model::Task;
 use shoal_state::storage::VolumeError;
 
-use super::carry::{create_directory, subdirectory};
-use super::entry::{Handle, invalid};
+use super::entry::invalid;
+use super::root::Root;
 use super::tree::split;
-use super::{Labels, VolumeData, blocking, directory, engine_error};
+use super::{Labels, VolumeData, blocking, engine_error};
 use crate::call::{INSPECT_TIMEOUT, within};
 use crate::mounts;
 
@@ -49,12 +49,12 @@ impl VolumeData {
 
         for (at, subpath) in subpaths {
             let Some(Subpath { volume, labels, path }) = subpath else { continue };
-            let root = match self.find(&volume).await?.as_ref().map(directory) {
+            let root = match self.find(&volume).await?.map(|found| found.root) {
                 Some(Ok(root)) => root,
                 Some(Err(_)) => continue,
                 None => self.create(&volume, labels).await?,
             };
-            let part = root.join(&path);
+            let part = root.private_path().map(|root| root.join(&path));
 
             if self.has_access().await? {
                 blocking("create a directory in", &volume, move || create_all(&root, &path)).await?;
@@ -63,12 +63,12 @@ impl VolumeData {
                 continue;
             }
             // Another container could replace the directory with a link before the engine binds it.
-            if task.spec.confinement.is_some() {
+            let Some(part) = part.filter(|_| task.spec.confinement.is_none()) else {
                 return Err(VolumeError::Invalid(format!(
-                    "failed to mount a subdirectory of volume {volume}: a tenant needs Docker Engine 26 for \
-                     that; upgrade the engine, or mount directories that do not contain each other"
+                    "failed to mount a part of volume {volume}: a tenant needs Docker Engine 26 for that; \
+                     upgrade the engine, or mount directories that do not contain each other"
                 )));
-            }
+            };
             mounts::bind_part(all, at, &part);
         }
         Ok(())
@@ -82,14 +82,14 @@ impl VolumeData {
 }
 
 /// Creates missing directories with the owner and mode of their parent. The last name can be a file.
-fn create_all(root: &Path, path: &str) -> io::Result<()> {
+pub(super) fn create_all(root: &Root, path: &str) -> io::Result<()> {
     let names: Vec<_> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     let path = names.join("/");
 
-    let mut parent = Handle::root(root)?;
+    let mut parent = root.open()?;
     for name in split(path.as_bytes())? {
-        if create_directory(&parent, name)?
-            && let Some(created) = subdirectory(&parent, name)?
+        if parent.create_directory(name, Mode::RWXU)?
+            && let Some(created) = parent.subdirectory(name)?
         {
             created.set_attributes(&parent.attributes(&parent.0.metadata()?)?)?;
         }
@@ -109,11 +109,11 @@ mod tests {
         let (volume, host) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         std::os::unix::fs::symlink(host.path(), volume.path().join("link")).unwrap();
 
-        create_all(volume.path(), "a/b/").unwrap();
+        create_all(&Root::private(volume.path()), "a/b/").unwrap();
         assert!(volume.path().join("a/b").is_dir());
 
         for path in ["link", "link/a", "../a"] {
-            assert!(create_all(volume.path(), path).is_err(), "{path}");
+            assert!(create_all(&Root::private(volume.path()), path).is_err(), "{path}");
         }
         assert!(!host.path().join("a").exists());
     }

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -68,7 +69,7 @@ impl Pair {
         let (index, base) = (std::mem::take(&mut self.index), std::mem::take(&mut self.base));
         let sending = async move {
             let work = move |pipe: &mut _| {
-                Source::of_move(&source, &IdMap::default()).send_for_move(
+                Source::of_move(&Root::private(&source), &IdMap::default()).send_for_move(
                     Header::default(),
                     index,
                     is_final,
@@ -79,7 +80,9 @@ impl Pair {
             let _ = data_tx.write(Record::Result(Ok(())).encode()?).await;
             io::Result::Ok((index, data_tx.1))
         };
-        let work = move |pipe: &mut _| receive_for_move(&target, &IdMap::default(), base, is_final, pipe);
+        let work = move |pipe: &mut _| {
+            receive_for_move(&Root::private(&target), &IdMap::default(), base, is_final, pipe)
+        };
         let receiving = pipe::run(Some(&mut data_rx), Some(&mut request_tx), work);
         let (sent, received) = block_on(futures_util::future::join(sending, receiving));
         let (index, bytes) = sent?;
@@ -101,7 +104,7 @@ pub(super) fn contents(root: &Path) -> Vec<(Entry, u128)> {
         all.push((entry, fingerprint(&[&data])));
         Ok(())
     };
-    walk::walk(root, &IdMap::default(), visit).unwrap();
+    walk::walk(&Root::private(root), &IdMap::default(), visit).unwrap();
     all
 }
 
@@ -148,8 +151,10 @@ pub(super) fn assert_preserved(original: &Path, copy: &Path) {
 
 fn export(root: &Path) -> Vec<u8> {
     let ((mut writer, mut reader), root) = (stream(), root.to_owned());
-    block_on(pipe::run(None, Some(&mut writer), move |pipe| archive::export(&root, &IdMap::default(), pipe)))
-        .unwrap();
+    block_on(pipe::run(None, Some(&mut writer), move |pipe| {
+        archive::export(&Root::private(&root), &IdMap::default(), pipe)
+    }))
+    .unwrap();
     std::iter::from_fn(|| reader.0.try_recv().ok()).flatten().collect()
 }
 
@@ -200,7 +205,8 @@ fn source_sends_keep_alives_while_it_reads_unchanged_data() {
     }
 
     let (dir, ids, mut output) = (tempdir().unwrap(), IdMap::default(), KeepAlives(0));
-    let source = Source::of_move(dir.path(), &ids);
+    let root = Root::private(dir.path());
+    let source = Source::of_move(&root, &ids);
     let mut index = Index::default();
     for expected in [1, 2] {
         fs::write(dir.path().join("table"), vec![7; content::KEEP_ALIVE_SEGMENTS * SEGMENT_BYTES]).unwrap();
@@ -306,7 +312,7 @@ fn hostile_source_cannot_change_anything_outside() {
             .unwrap();
         let root = target.path().to_owned();
         let received = pipe::run(Some(&mut reader), None, move |pipe| {
-            receive_for_move(&root, &IdMap::default(), 0, false, pipe)
+            receive_for_move(&Root::private(&root), &IdMap::default(), 0, false, pipe)
         });
         assert!(block_on(received).is_err());
         assert!(target.path().join("to-file").is_symlink());
@@ -320,7 +326,7 @@ fn archive_round_trips_and_is_compatible_with_gnu_tar() {
     populate(source.path());
     let archive = export(source.path());
     assert!(archive.len() < MIB as usize);
-    archive::import(imported.path(), &IdMap::default(), &mut &archive[..]).unwrap();
+    archive::import(&Root::private(imported.path()), &IdMap::default(), &mut &archive[..]).unwrap();
     assert_preserved(source.path(), imported.path());
 
     let file = files.path().join("volume.tar");
@@ -337,7 +343,8 @@ fn archive_round_trips_and_is_compatible_with_gnu_tar() {
     tar(extracted.path(), &["-xp"]);
     assert_preserved(source.path(), extracted.path());
     tar(source.path(), &["--format=pax", "--sparse", "-c", "."]);
-    archive::import(reimported.path(), &IdMap::default(), &mut File::open(&file).unwrap()).unwrap();
+    archive::import(&Root::private(reimported.path()), &IdMap::default(), &mut File::open(&file).unwrap())
+        .unwrap();
     assert_preserved(source.path(), reimported.path());
 }
 
@@ -346,7 +353,9 @@ fn truncated_or_escaping_archive_is_rejected() {
     let source = tempdir().unwrap();
     fs::write(source.path().join("aaaaaaaaaa"), "data").unwrap();
     let archive = export(source.path());
-    let import = |bytes: &[u8]| archive::import(tempdir().unwrap().path(), &IdMap::default(), &mut &*bytes);
+    let import = |bytes: &[u8]| {
+        archive::import(&Root::private(tempdir().unwrap().path()), &IdMap::default(), &mut &*bytes)
+    };
     assert!((0..archive.len()).step_by(256).all(|length| import(&archive[..length]).is_err()));
     let at = archive.windows(17).position(|window| window == b"path=./aaaaaaaaaa").unwrap();
     let mut escaping = archive.clone();
@@ -360,7 +369,11 @@ fn archive_with_acl_only_in_text_form_is_rejected() {
     let source = tempdir().unwrap();
     let import = |flags: &[&str]| {
         let tar = Command::new("tar").args(flags).arg("-C").arg(source.path()).args(["-c", "."]).output();
-        archive::import(tempdir().unwrap().path(), &IdMap::default(), &mut &tar.unwrap().stdout[..])
+        archive::import(
+            &Root::private(tempdir().unwrap().path()),
+            &IdMap::default(),
+            &mut &tar.unwrap().stdout[..],
+        )
     };
     import(&["--acls"]).unwrap();
     for name in [ACCESS_ACL, DEFAULT_ACL] {
@@ -374,7 +387,7 @@ fn archive_with_acl_only_in_text_form_is_rejected() {
 #[test]
 fn nested_directories_with_large_attributes_are_rejected() {
     let target = tempdir().unwrap();
-    let mut tree = tree::Tree::new(target.path(), false).unwrap();
+    let mut tree = tree::Tree::new(&Root::private(target.path()), false).unwrap();
     let xattrs = [(b"user.a".to_vec(), vec![0; MIB as usize])].into();
     let attributes = Attributes { xattrs, ..Attributes::default() };
     let mut create = |depth| {
@@ -424,7 +437,7 @@ proptest! {
         populate(source.path());
         let mut archive = export(source.path());
         damage.into_iter().for_each(|(index, byte)| *index.get_mut(&mut archive) = byte);
-        let _ = archive::import(target.path(), &IdMap::default(), &mut &archive[..]);
+        let _ = archive::import(&Root::private(target.path()), &IdMap::default(), &mut &archive[..]);
     }
 }
 
@@ -436,11 +449,14 @@ fn archive_has_the_owners_that_containers_see() {
     let remapped = |root| crate::id_map::Ids::parse("", root);
     let ids = IdMap { users: remapped(status.uid()), groups: remapped(status.gid()) };
     let ((mut writer, mut reader), own) = (stream(), ids.clone());
-    block_on(pipe::run(None, Some(&mut writer), move |pipe| archive::export(&root, &own, pipe))).unwrap();
+    block_on(pipe::run(None, Some(&mut writer), move |pipe| {
+        archive::export(&Root::private(&root), &own, pipe)
+    }))
+    .unwrap();
     let archive: Vec<u8> = std::iter::from_fn(|| reader.0.try_recv().ok()).flatten().collect();
     for entry in tar::Archive::new(&archive[..]).entries().unwrap() {
         assert_eq!(entry.unwrap().header().uid().unwrap(), 0);
     }
-    archive::import(target.path(), &ids, &mut &archive[..]).unwrap();
+    archive::import(&Root::private(target.path()), &ids, &mut &archive[..]).unwrap();
     assert_eq!(target.path().join("file").metadata().unwrap().uid(), status.uid());
 }

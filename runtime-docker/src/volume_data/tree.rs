@@ -4,18 +4,15 @@
 //! reach anything outside, whatever links the earlier entries have created.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::path::Path;
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags};
-use rustix::io::Errno;
+use rustix::fs::{FileType, Mode, OFlags};
 
 use super::entry::{Attributes, DEPTH_MAX, Entry, Handle, Kind, NAMES_MAX, PATH_BYTES_MAX, invalid};
 use super::reserve::{ENTRY_BYTES, Reserve};
+use super::root::Root;
 
 /// Number of changed files and directories above which the whole file system is flushed instead.
 const FLUSHED_MAX: usize = 256;
@@ -42,14 +39,14 @@ impl Directory {
     }
 
     fn close(&self, changed: &mut Changed) -> io::Result<()> {
-        self.obsolete.iter().try_for_each(|name| remove(&self.handle, name))?;
+        self.obsolete.iter().try_for_each(|name| self.handle.remove(name))?;
         let present = self.handle.attributes(&self.handle.0.metadata()?)?;
         let is_same = Attributes { accessed: self.attributes.accessed, ..present } == self.attributes;
         if is_same && !self.is_changed && self.obsolete.is_empty() {
             return Ok(());
         }
         self.handle.set_attributes(&self.attributes)?;
-        changed.add(|| File::open(self.handle.path()))
+        changed.add(|| self.handle.reopen(OFlags::RDONLY))
     }
 }
 
@@ -76,8 +73,8 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    pub(super) fn new(root: &Path, prunes: bool) -> io::Result<Self> {
-        let root = Directory::open(&[], Handle::root(root)?)?;
+    pub(super) fn new(root: &Root, prunes: bool) -> io::Result<Self> {
+        let root = Directory::open(&[], root.open_to_fill()?)?;
         let owner = (root.attributes.uid, root.attributes.gid);
         Ok(Self { root, open: Vec::new(), prunes, owner, reserve: Reserve::COPY, changed: Changed(None) })
     }
@@ -116,7 +113,7 @@ impl Tree {
         let handle =
             self.current().handle.child(name)?.filter(|it| it.0.metadata().is_ok_and(|it| it.is_file()));
         let handle = handle.ok_or_else(|| invalid("the file from the previous pass is missing"))?;
-        let file = File::options().read(true).write(true).open(handle.path())?;
+        let file = handle.reopen(OFlags::RDWR)?;
         file.set_len(size)?;
         self.changed.add(|| file.try_clone())?;
         Ok(Handle(file))
@@ -134,12 +131,11 @@ impl Tree {
             return self.link(first, name).map(|()| None);
         }
         let parent = self.change_current();
-        remove(parent, name)?;
+        parent.remove(name)?;
         let private = Mode::RUSR | Mode::WUSR;
         match &entry.kind {
             Kind::File { size } => {
-                let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                let file = File::from(rustix::fs::openat(&parent.0, name, flags, private)?);
+                let file = parent.create_file(name)?;
                 file.set_len(*size)?;
                 self.changed.add(|| file.try_clone())?;
                 return Ok(Some(Handle(file)));
@@ -185,7 +181,7 @@ impl Tree {
             let name = self.enter_parent(&entry.path)?;
             let parent = &self.current().handle;
             if parent.child(name)?.is_some_and(|it| it.0.metadata().is_ok_and(|it| !it.is_dir())) {
-                remove(parent, name)?;
+                parent.remove(name)?;
             }
         }
         self.enter(&split(&entry.path)?)?;
@@ -209,21 +205,15 @@ impl Tree {
 
     fn link(&mut self, first: &[u8], name: &[u8]) -> io::Result<()> {
         let missing = || invalid("the target of the hard link does not exist");
-        let names = split(first)?;
-        let (first_name, directories) = names.split_last().ok_or_else(missing)?;
-        let mut directory = Handle(self.root.handle.0.try_clone()?);
-        for name in directories {
-            // Opening a child of anything but a directory fails.
-            directory = directory.child(name)?.ok_or_else(missing)?;
-        }
-        let inode = directory.child(first_name)?.ok_or_else(missing)?.0.metadata()?.ino();
+        let target = self.root.handle.descendant(&split(first)?)?.ok_or_else(missing)?;
+        let inode = target.0.metadata()?.ino();
         let parent = &self.current().handle;
         if parent.child(name)?.is_some_and(|it| it.0.metadata().is_ok_and(|it| it.ino() == inode)) {
             return Ok(());
         }
         let parent = self.change_current();
-        remove(parent, name)?;
-        Ok(rustix::fs::linkat(&directory.0, *first_name, &parent.0, name, AtFlags::empty())?)
+        parent.remove(name)?;
+        target.link_into(parent, name)
     }
 
     /// Makes the parent of `path` the current directory, and returns the last name.
@@ -242,11 +232,8 @@ impl Tree {
         for name in &names[common..] {
             self.charge(ENTRY_BYTES)?;
             let parent = &self.current().handle;
-            let is_new = match rustix::fs::mkdirat(&parent.0, *name, Mode::RWXU) {
-                Err(Errno::EXIST) => false,
-                created => created.map(|()| true)?,
-            };
-            let handle = parent.child(name)?.filter(|it| it.0.metadata().is_ok_and(|it| it.is_dir()));
+            let is_new = parent.create_directory(name, Mode::RWXU)?;
+            let handle = parent.subdirectory(name)?;
             let handle = handle.ok_or_else(|| invalid("a parent of the path is not a directory"))?;
             let mut directory = Directory::open(name, handle)?;
             if is_new {
@@ -282,13 +269,4 @@ pub(super) fn split(path: &[u8]) -> io::Result<Vec<&[u8]>> {
 /// Splits a path before its last name.
 pub(super) fn split_last(path: &[u8]) -> (&[u8], &[u8]) {
     path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1))
-}
-
-/// Removes an entry with everything in it, if it exists.
-fn remove(parent: &Handle, name: &[u8]) -> io::Result<()> {
-    match rustix::fs::unlinkat(&parent.0, name, AtFlags::empty()) {
-        Ok(()) | Err(Errno::NOENT) => Ok(()),
-        Err(Errno::ISDIR) => std::fs::remove_dir_all(parent.path().join(OsStr::from_bytes(name))),
-        Err(error) => Err(error.into()),
-    }
 }

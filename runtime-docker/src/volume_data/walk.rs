@@ -5,13 +5,13 @@ use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
-use std::path::Path;
 
-use rustix::fs::{Mode, OFlags, SeekFrom};
+use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 use super::entry::{DEPTH_MAX, Entry, Handle, Kind, NAMES_MAX, PATH_BYTES_MAX, at, invalid};
 use super::owners;
+use super::root::Root;
 use crate::id_map::IdMap;
 
 /// Maximum memory for the paths of files whose other hard links have not been found yet.
@@ -22,6 +22,8 @@ pub(super) struct Found<'a> {
     pub(super) entry: Entry,
     pub(super) status: Metadata,
     pub(super) handle: &'a Handle,
+    /// The directory that has the entry, unless this is the root.
+    pub(super) parent: Option<&'a Handle>,
 }
 
 impl Found<'_> {
@@ -38,8 +40,7 @@ impl Found<'_> {
 
     /// Opens a regular file for reading, without changing its access time if that is permitted.
     pub(super) fn open(&self) -> io::Result<File> {
-        let open = |flags| rustix::fs::open(self.handle.path(), flags | OFlags::CLOEXEC, Mode::empty());
-        Ok(open(OFlags::NOATIME).or_else(|_| open(OFlags::RDONLY))?.into())
+        self.handle.read()
     }
 }
 
@@ -57,7 +58,7 @@ struct Walk<'a> {
 /// Visits each directory before its entries, and those in the order of their names. Entries that
 /// disappear are skipped, and so are device files. The owners are those that containers see.
 pub(super) fn walk(
-    root: &Path,
+    root: &Root,
     ids: &IdMap,
     visit: impl FnMut(&Found<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -72,22 +73,29 @@ pub(super) enum Devices {
 }
 
 pub(super) fn walk_with(
-    root: &Path,
+    root: &Root,
     ids: &IdMap,
     devices: Devices,
     mut visit: impl FnMut(&Found<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut walk = Walk { visit: &mut visit, ids, devices, links: BTreeMap::new(), link_bytes: 0 };
-    walk.descend(&Handle::root(root)?, &[], 0, NAMES_MAX)
+    walk.descend(&root.open()?, None, &[], 0, NAMES_MAX)
 }
 
 impl Walk<'_> {
-    fn descend(&mut self, handle: &Handle, path: &[u8], depth: usize, names_max: usize) -> io::Result<()> {
-        let names = self.report(handle, path, depth, names_max).map_err(|error| at(path, &error))?;
+    fn descend(
+        &mut self,
+        handle: &Handle,
+        parent: Option<&Handle>,
+        path: &[u8],
+        depth: usize,
+        names_max: usize,
+    ) -> io::Result<()> {
+        let names = self.report(handle, parent, path, depth, names_max).map_err(|error| at(path, &error))?;
         for name in &names {
             let path = if path.is_empty() { name.clone() } else { [path, &b"/"[..], &name[..]].concat() };
             if let Some(child) = handle.child(name).map_err(|error| at(&path, &error))? {
-                self.descend(&child, &path, depth + 1, names_max - names.len())?;
+                self.descend(&child, Some(handle), &path, depth + 1, names_max - names.len())?;
             }
         }
         Ok(())
@@ -97,6 +105,7 @@ impl Walk<'_> {
     fn report(
         &mut self,
         handle: &Handle,
+        parent: Option<&Handle>,
         path: &[u8],
         depth: usize,
         most: usize,
@@ -114,7 +123,7 @@ impl Walk<'_> {
         let (is_directory, kind) = (status.is_dir(), self.kind(handle, path, &status)?);
         let attributes = owners::to_container(handle.attributes(&status)?, self.ids)?;
         let entry = Entry { path: path.to_vec(), kind, attributes };
-        (self.visit)(&Found { entry, status, handle })?;
+        (self.visit)(&Found { entry, status, handle, parent })?;
         match is_directory.then(|| handle.names(most)) {
             Some(Err(error)) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             names => names.unwrap_or_else(|| Ok(Vec::new())),
@@ -133,9 +142,7 @@ impl Walk<'_> {
         }
         Ok(match kind {
             _ if kind.is_file() => Kind::File { size: status.len() },
-            _ if kind.is_symlink() => {
-                Kind::Symlink(rustix::fs::readlinkat(&handle.0, "", Vec::new())?.into_bytes())
-            }
+            _ if kind.is_symlink() => Kind::Symlink(handle.link_target()?),
             _ if kind.is_fifo() => Kind::Fifo,
             _ if kind.is_socket() => Kind::Socket,
             _ => Kind::Whiteout,

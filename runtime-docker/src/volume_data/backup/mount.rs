@@ -4,6 +4,8 @@
 //! removes it when restic exits, even if the daemon has crashed. The daemon must never access it:
 //! a process that is killed while it waits for its own file system cannot exit.
 
+#![allow(clippy::disallowed_methods, reason = "the paths are constants")]
+
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -90,7 +92,7 @@ fn mount_detached(device: &File) -> io::Result<MountRoot> {
     );
     nix::mount::mount(Some("shoal"), MOUNT_POINT, Some("fuse"), flags, Some(options.as_str()))?;
 
-    let root = Handle::root(Path::new(MOUNT_POINT))?;
+    let root = Handle::open_trusted(Path::new(MOUNT_POINT))?;
     nix::mount::umount2(MOUNT_POINT, MntFlags::MNT_DETACH)?;
     Ok(MountRoot(root.0))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use shoal_state::storage::{DataReader, DataWriter, VolumePath};
@@ -12,6 +12,7 @@ use super::FilesError;
 use super::content::Content;
 use super::manifest::{Item, Manifest};
 use super::serve::open;
+use crate::volume_data::Root;
 use crate::volume_data::archive::{END_OF_ARCHIVE, next_file_size, padding, write_entry};
 use crate::volume_data::entry::{Entry, Kind, at, invalid};
 use crate::volume_data::pipe::{self, Pipe};
@@ -99,10 +100,11 @@ impl Selection {
         root: PathBuf,
         writer: &mut dyn DataWriter,
     ) -> Result<(), FilesError> {
+        let root = Root::private(root);
         Ok(pipe::run(None, Some(writer), move |pipe| self.write_items(Some(&root), pipe)).await?)
     }
 
-    fn write_items(&self, restored: Option<&Path>, pipe: &mut Pipe) -> io::Result<()> {
+    fn write_items(&self, restored: Option<&Root>, pipe: &mut Pipe) -> io::Result<()> {
         let mut first_names = BTreeMap::new();
         for index in self.indexes() {
             let path = &self.manifest.items[index].entry.path;
@@ -115,7 +117,7 @@ impl Selection {
     fn write_item(
         &self,
         index: usize,
-        restored: Option<&Path>,
+        restored: Option<&Root>,
         first_names: &mut BTreeMap<usize, usize>,
         pipe: &mut Pipe,
     ) -> io::Result<()> {
@@ -147,7 +149,7 @@ impl Selection {
 }
 
 /// Writes a regular file with the content that it has in the directory `root`.
-fn copy_restored(entry: &Entry, item: &Item, root: &Path, pipe: &mut Pipe) -> io::Result<()> {
+fn copy_restored(entry: &Entry, item: &Item, root: &Root, pipe: &mut Pipe) -> io::Result<()> {
     let file = open(root, &entry.path)?;
     let mut content = Content::new(item.size().unwrap_or(0));
     write_entry(entry, &item.extents, pipe, |_, offset, data| {

@@ -5,17 +5,16 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{Mode, OFlags};
 use shoal_state::storage::{DataReader, DataWriter};
 
 use super::content::Content;
 use super::manifest::{END, Item, KEEP_ALIVE, MAGIC};
 use crate::id_map::IdMap;
+use crate::volume_data::Root;
 use crate::volume_data::archive::{export, extents_of, segments};
-use crate::volume_data::entry::{Handle, at, invalid};
+use crate::volume_data::entry::{at, invalid};
 use crate::volume_data::pipe::{self, Pipe};
 use crate::volume_data::record::take;
 use crate::volume_data::tree::split;
@@ -70,7 +69,7 @@ struct Extent {
 
 /// Serves the directory `root`, which `lock` keeps from changing, until the leader is done.
 pub(in crate::volume_data) async fn serve(
-    root: PathBuf,
+    root: Root,
     ids: IdMap,
     lock: impl Send + 'static,
     reader: &mut dyn DataReader,
@@ -109,7 +108,7 @@ fn at_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::
 }
 
 /// Reads every file, so that damage is also found in those that the backup does not need.
-fn send_manifest(root: &Path, ids: &IdMap, pipe: &mut Pipe) -> io::Result<Layout> {
+fn send_manifest(root: &Root, ids: &IdMap, pipe: &mut Pipe) -> io::Result<Layout> {
     let mut layout = Layout::default();
     let mut data = Vec::new();
     let mut flushed_at = Instant::now();
@@ -156,7 +155,7 @@ impl Layout {
         self.paths.push(item.entry.path.clone());
     }
 
-    fn send(&self, root: &Path, range: &Range<u64>, pipe: &mut Pipe) -> io::Result<()> {
+    fn send(&self, root: &Root, range: &Range<u64>, pipe: &mut Pipe) -> io::Result<()> {
         let first = self.extents.partition_point(|it| it.positions.end <= range.start);
         let wanted = self.extents[first..].iter().take_while(|it| it.positions.start < range.end);
 
@@ -174,15 +173,10 @@ impl Layout {
 }
 
 /// Opens a regular file without following links, and keeps its access time if that is permitted.
-pub(super) fn open(root: &Path, path: &[u8]) -> io::Result<File> {
-    let mut handle = Handle::root(root)?;
-    for name in split(path)? {
-        handle = handle.child(name)?.ok_or(ErrorKind::NotFound)?;
-    }
+pub(super) fn open(root: &Root, path: &[u8]) -> io::Result<File> {
+    let handle = root.open()?.descendant(&split(path)?)?.ok_or(ErrorKind::NotFound)?;
     if !handle.0.metadata()?.is_file() {
         return Err(invalid("expected a regular file"));
     }
-
-    let open = |flags| rustix::fs::open(handle.path(), flags | OFlags::CLOEXEC, Mode::empty());
-    Ok(open(OFlags::NOATIME).or_else(|_| open(OFlags::RDONLY))?.into())
+    handle.read()
 }

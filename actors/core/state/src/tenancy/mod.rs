@@ -31,6 +31,7 @@ pub use leftovers::{Leftover, leftovers};
 pub use nodes::{implied_constraints, meets_constraints, owner_constraints};
 pub(crate) use preview::check_preview_change;
 pub use preview::{Preview, previews};
+pub use profile::CAPABILITIES;
 pub(crate) use quota::check_growth;
 pub use quota::{allows_run, check_changes, has_too_many_stopping_tasks, usage};
 use shoal_model::labels::{STACK_LABEL, stack_of};

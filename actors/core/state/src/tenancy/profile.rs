@@ -44,7 +44,7 @@ const SERVICE_LABELS: [&str; 55] = [
 /// Docker's default capabilities, without `NET_RAW` and `MKNOD`. They can be added after dropping
 /// `ALL`.
 #[rustfmt::skip]
-const CAPABILITIES: [&str; 12] = [
+pub const CAPABILITIES: [&str; 12] = [
     "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE",
     "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
 ];

@@ -16,6 +16,7 @@ use super::content::Content;
 use super::manifest::{END, Item, MAGIC};
 use super::*;
 use crate::id_map::IdMap;
+use crate::volume_data::Root;
 use crate::volume_data::archive;
 use crate::volume_data::cost_tests::digest_of;
 use crate::volume_data::entry::{Attributes, Entry, Kind};
@@ -37,7 +38,9 @@ async fn with_replica<T>(
     let (mut data_tx, mut data_rx) = stream();
     let root = root.to_owned();
     let node = tokio::spawn(async move {
-        serve(root, IdMap::default(), (), &mut request_rx, &mut data_tx).await.map(|()| data_tx.1)
+        serve(Root::private(root), IdMap::default(), (), &mut request_rx, &mut data_tx)
+            .await
+            .map(|()| data_tx.1)
     });
 
     let manifest = Manifest::read(&mut data_rx, Some(vec![digest])).await?;
@@ -75,7 +78,7 @@ async fn archive_of(files: Arc<RemoteFiles>) -> Result<Vec<u8>, FilesError> {
 
 fn import(mut bytes: &[u8]) -> TempDir {
     let copy = tempdir().unwrap();
-    archive::import(copy.path(), &IdMap::default(), &mut bytes).unwrap();
+    archive::import(&Root::private(copy.path()), &IdMap::default(), &mut bytes).unwrap();
     copy
 }
 
