@@ -402,3 +402,7 @@ fn is_host_path(volume: &Volume) -> bool {
     let mut flags = volume.options.get("o").into_iter().flat_map(|flags| flags.split(','));
     flags.any(|flag| matches!(flag.trim(), "bind" | "rbind"))
 }
+
+#[cfg(test)]
+#[path = "gate_tests.rs"]
+mod tests;

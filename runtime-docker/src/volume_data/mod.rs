@@ -26,6 +26,8 @@ mod host_directory;
 #[cfg(test)]
 mod host_directory_tests;
 mod host_path;
+#[cfg(test)]
+mod hostile_tests;
 mod implicit;
 mod index;
 mod index_cache;

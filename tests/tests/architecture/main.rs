@@ -4,6 +4,7 @@
 mod cycles;
 mod features;
 mod files;
+mod gate;
 mod imports;
 mod layouts;
 mod marks;
