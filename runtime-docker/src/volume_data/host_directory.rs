@@ -57,14 +57,19 @@ fn check_path(link: &Link, path: &Path, engine: &Path, data: &DataDirectories) -
 }
 
 /// Requires that the engine follows no link out of received data to reach the source of a bind mount.
-fn check_bind(source: &Path, received: &DataDirectories, links: &[Link]) -> io::Result<()> {
+fn check_bind(source: &Path, engine: &Path, received: &DataDirectories, links: &[Link]) -> io::Result<()> {
     match resolve(source, received) {
         // The engine reports a missing source, and can have access where the daemon has none.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(()),
-        Err(error) if UntrustedLink::is_cause_of(&error) => {
-            links.iter().find_map(|link| link.recognize(source)).map(drop).ok_or(error)
+        Err(error) => {
+            let is_harmless = UntrustedLink::directory_in(&error).is_some_and(|directory| {
+                received::stays_in_group(engine, source, directory)
+                    || received::is_kept_bind(engine, source)
+                    || links.iter().any(|link| link.recognize(source).is_some())
+            });
+            if is_harmless { Ok(()) } else { Err(error) }
         }
-        result => result.map(drop),
+        Ok(_) => Ok(()),
     }
 }
 
@@ -93,7 +98,7 @@ impl VolumeData {
                 }
             };
             sources.iter().try_for_each(|source| {
-                let checked = check_bind(Path::new(source), &received, &links);
+                let checked = check_bind(Path::new(source), &engine, &received, &links);
                 checked.map_err(|error| format!("failed to mount {source}: {error}"))
             })
         });
@@ -108,7 +113,7 @@ impl VolumeData {
     pub(super) async fn check_directory(&self, volume: &str, path: &Path) -> Result<PathBuf, VolumeError> {
         let link = self.require_link(volume).await?;
         let engine = self.engine_directory().await?.map(Path::to_owned).unwrap_or_default();
-        let (links, mounted) = (self.links().await?, self.writable_sources().await?);
+        let (links, mounted) = (self.links().await?, self.mounted_paths(true).await?);
 
         let path = path.to_owned();
         let checking = move || {
@@ -120,11 +125,35 @@ impl VolumeData {
             data.directories.extend(links.values().filter_map(Link::real_directory).chain(mounted));
             check_path(&link, &path, &engine, &data)
         };
-        blocking("check the directory of", volume, checking).await
+        let real = blocking("check the directory of", volume, checking).await?;
+
+        self.keep_binds(volume, real.clone()).await?;
+        Ok(real)
     }
 
-    /// Records that `path` may receive the data of a volume.
-    pub(super) async fn reserve_directory(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
+    /// Lets the containers of this node keep their mounts when the directory at `real` is filled.
+    pub(super) async fn keep_binds(&self, volume: &str, real: PathBuf) -> Result<(), VolumeError> {
+        let Some(engine) = self.engine_directory().await?.map(Path::to_owned) else { return Ok(()) };
+        let sources = self.mounted_paths(false).await?;
+        blocking("check the directory of", volume, move || received::keep_binds(&engine, &real, &sources))
+            .await
+    }
+
+    /// Records that these volumes are about to get their data from one source, each at its path.
+    pub(super) async fn reserve_directories(&self, directories: &[(&str, &Path)]) -> Result<(), VolumeError> {
+        // One directory can be in another, which is no longer empty once the first has its data.
+        let mut group = Vec::new();
+        for (volume, path) in directories {
+            self.reserve_directory(volume, path).await?;
+            group.extend(self.require_link(volume).await?.recognize(path).map(|found| found.real));
+        }
+
+        let Some((volume, _)) = directories.first() else { return Ok(()) };
+        let engine = self.engine_directory().await?.map(Path::to_owned).unwrap_or_default();
+        blocking("link", volume, move || received::record_group(&engine, &group)).await
+    }
+
+    async fn reserve_directory(&self, volume: &str, path: &Path) -> Result<(), VolumeError> {
         let link = self.require_link(volume).await?;
         let _lock = self.linking.lock().await;
         if link.last_directory().is_some() {
@@ -171,10 +200,8 @@ impl VolumeData {
         volume: &str,
         takeover: &Takeover,
     ) -> Result<Option<Refill>, VolumeError> {
-        // One directory can be in another, which is no longer empty once the first has its data.
-        for (name, path) in &takeover.directories {
-            self.reserve_directory(name, Path::new(path)).await?;
-        }
+        let directories = takeover.directories.iter().map(|(name, path)| (name.as_str(), Path::new(path)));
+        self.reserve_directories(&Vec::from_iter(directories)).await?;
 
         let Some(link) = self.link_of(volume).await? else { return Ok(None) };
         let has_arrived = find(&self.docker, volume).await?.is_some();

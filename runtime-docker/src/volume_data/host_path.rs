@@ -20,8 +20,8 @@ const LINKS_MAX: usize = 40;
 /// A symbolic link that must not be followed.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{link} is a symbolic link that leads out of the data in {directory}: remove the link, or mount its \
-     target instead"
+    "{link} is a symbolic link whose target is not in {directory}: remove the link, or mount its target \
+     instead"
 )]
 pub(super) struct UntrustedLink {
     link: PathBuf,
@@ -30,7 +30,12 @@ pub(super) struct UntrustedLink {
 
 impl UntrustedLink {
     pub(super) fn is_cause_of(error: &io::Error) -> bool {
-        error.get_ref().is_some_and(|cause| cause.is::<Self>())
+        Self::directory_in(error).is_some()
+    }
+
+    /// Returns the data directory that has the link, if that is the cause of `error`.
+    pub(super) fn directory_in(error: &io::Error) -> Option<&Path> {
+        Some(&error.get_ref()?.downcast_ref::<Self>()?.directory)
     }
 }
 
@@ -81,8 +86,8 @@ impl Resolved {
 /// Resolves an absolute path as the engine does for a bind mount.
 ///
 /// # Errors
-/// An [`UntrustedLink`] if a link leads out of one of the `data` directories.
-/// [`ErrorKind::NotFound`] if the target of a link is missing, which can be an unmounted disk.
+/// An [`UntrustedLink`] if a link in one of the `data` directories has no target in it.
+/// [`ErrorKind::NotFound`] if the target of another link is missing, which can be an unmounted disk.
 pub(super) fn resolve(path: &Path, data: &DataDirectories) -> io::Result<Resolved> {
     Resolver::new(Some(data))?.resolve(path)
 }
@@ -164,7 +169,11 @@ impl<'a> Resolver<'a> {
             match component {
                 Component::ParentDir if around.is_some() && self.real == top => return Err(leads_out()),
                 Component::ParentDir => drop(self.leave()),
-                Component::Normal(name) if !self.enter(name)? => return Err(failure(Errno::NOENT.into())),
+                // The engine creates the missing sources of other mounts, after which the rest of the
+                // link could lead anywhere.
+                Component::Normal(name) if !self.enter(name)? => {
+                    return Err(if around.is_some() { leads_out() } else { failure(Errno::NOENT.into()) });
+                }
                 _ => {}
             }
         }
@@ -200,6 +209,7 @@ mod tests {
             ("disk/app/up", "../../etc".into()),
             ("disk/app/out", top.join("etc")),
             ("disk/app/around", top.join("disk/app/../../etc")),
+            ("disk/app/later", "logs/../../../etc".into()),
             ("disk/app/chain", "up".into()),
             ("disk/app/self", ".".into()),
             ("disk/app/through", "self/..".into()),
@@ -216,7 +226,8 @@ mod tests {
         for path in ["app/relative", "app/absolute", "app/out/../releases/5"] {
             assert_eq!(real(path).unwrap(), top.join("disk/app/releases/5"), "{path}");
         }
-        for path in ["up", "out/new", "around", "chain", "through", "inner/outer", "../volumes/db/_data/out"]
+        for path in
+            ["up", "out/new", "around", "later", "chain", "through", "inner/outer", "../volumes/db/_data/out"]
         {
             assert!(UntrustedLink::is_cause_of(&real(&format!("app/{path}")).unwrap_err()), "{path}");
         }

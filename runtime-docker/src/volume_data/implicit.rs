@@ -141,11 +141,12 @@ impl VolumeData {
         Ok(with_name(self.all_containers(all).await?, volume, writes))
     }
 
-    /// Returns the host paths to which any container can write, running or not.
-    pub(super) async fn writable_sources(&self) -> Result<Vec<PathBuf>, VolumeError> {
+    /// Returns the host paths that any container mounts, running or not.
+    pub(super) async fn mounted_paths(&self, writable_only: bool) -> Result<Vec<PathBuf>, VolumeError> {
         let mounts =
             self.all_containers(true).await?.into_iter().flat_map(|it| it.mounts.unwrap_or_default());
-        let sources = mounts.filter(|mount| mount.rw != Some(false)).filter_map(|mount| mount.source);
+        let sources =
+            mounts.filter(|mount| !writable_only || mount.rw != Some(false)).filter_map(|mount| mount.source);
         Ok(sources.map(PathBuf::from).filter(|source| source.is_absolute()).collect())
     }
 
@@ -193,12 +194,12 @@ impl VolumeData {
     /// Unless the engine is unavailable, a failure rejects the task, which reverts the move.
     pub(crate) async fn fill_directories(&self, task: &Task) -> Result<(), ControllerError> {
         let filling = async {
-            // One directory can be in another, which is no longer empty once the first has its data.
+            let mut arrived = Vec::new();
             for (name, path, _) in directories_of(task) {
-                if find(&self.docker, name).await?.is_some() {
-                    self.reserve_directory(name, path).await?;
-                }
+                arrived.extend(find(&self.docker, name).await?.map(|_| (name, path)));
             }
+            self.reserve_directories(&arrived).await?;
+
             for (name, path, claim) in directories_of(task) {
                 self.install(name, self.require_link(name).await?, path, claim).await?;
             }

@@ -24,6 +24,9 @@ pub(super) async fn run(data: VolumeData, request: PathMove) -> Result<PathOutco
     if let Some(name) = &replaced_name {
         data.require_absent(name).await?;
     }
+    if let Some(real) = live.host_directory() {
+        data.keep_binds(&to, real.to_owned()).await?;
+    }
 
     let replaces = replaced_name.is_some();
     let moving = move || move_path(&restored, &live, path.as_bytes(), replaces);

@@ -71,8 +71,9 @@ impl Root {
         self.open()
     }
 
-    pub(super) fn is_host_directory(&self) -> bool {
-        matches!(self.0, Location::Host { .. })
+    /// Returns the path of a host directory, which has no links.
+    pub(super) fn host_directory(&self) -> Option<&Path> {
+        if let Location::Host { real, .. } = &self.0 { Some(real) } else { None }
     }
 
     pub(super) fn has_entries(&self) -> io::Result<bool> {

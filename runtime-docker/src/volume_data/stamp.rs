@@ -70,7 +70,7 @@ fn read_locked(data: &Root) -> Option<VolumeStamp> {
     let mut text = String::new();
     File::open(file_of(data)).ok()?.take(BYTES_MAX as u64).read_to_string(&mut text).ok()?;
     let (stamp, birth_with_data) = text.split_once('\n')?;
-    if data.is_host_directory() {
+    if data.host_directory().is_some() {
         return decode(stamp).filter(|_| birth_with_data == birth(data));
     }
 
@@ -89,7 +89,7 @@ pub(crate) fn read(data: &Root) -> Option<VolumeStamp> {
 
 fn write_file(data: &Root, text: &str, is_only_copy: bool) -> io::Result<()> {
     let birth_with_data =
-        if data.has_entries()? || data.is_host_directory() { birth(data) } else { String::new() };
+        if data.has_entries()? || data.host_directory().is_some() { birth(data) } else { String::new() };
     let (path, content) = (file_of(data), format!("{text}\n{birth_with_data}"));
     if !is_only_copy {
         // A rename would change the time that the engine reports as that of the volume's creation.
@@ -109,7 +109,7 @@ pub(super) fn write(data: &Root, stamp: VolumeStamp) -> io::Result<()> {
     match rustix::fs::fsetxattr(&directory, XATTR, text.as_bytes(), XattrFlags::empty()) {
         Ok(()) => {
             directory.sync_all()?;
-            let _ = if data.is_host_directory() {
+            let _ = if data.host_directory().is_some() {
                 fs::remove_file(file_of(data))
             } else {
                 write_file(data, &text, false)

@@ -172,7 +172,10 @@ impl Node {
 
         // As with Docker alone, the engine follows the links that a container has made on its own host.
         if self.has_received {
+            let created = self.path.join("app").join(trees::CREATED);
+            let _ = fs::create_dir(&created);
             sources.iter().for_each(|source| self.assert_inside(source));
+            let _ = fs::remove_dir(created);
         }
         Some(())
     }

@@ -14,6 +14,9 @@ use crate::volume_data::record::{Change, Header, Record, Summary};
 /// The names that mean something to the code under test, or that exist outside.
 const NAMES: [&str; 5] = ["inner", "content", "content-wal", ".shoal-data", "a"];
 
+/// The source of a bind mount in `app`, which the engine creates when it starts the container.
+pub(super) const CREATED: &str = "logs";
+
 #[derive(Debug, Clone)]
 pub(super) enum Item {
     Directory,
@@ -30,6 +33,8 @@ pub(super) enum Target {
     Outside(&'static str),
     /// The same, reached through `..`.
     Upward(&'static str),
+    /// The same, after a name that does not exist until the engine creates it for another mount.
+    Later(&'static str),
     Inside(String),
 }
 
@@ -38,6 +43,7 @@ impl Target {
         match self {
             Self::Outside(path) => outside.join(path),
             Self::Upward(path) => format!("{}{}/{path}", "../".repeat(16), outside.display()).into(),
+            Self::Later(path) => Path::new(CREATED).join(Self::Upward(path).path(outside)),
             Self::Inside(path) => path.into(),
         }
     }
@@ -57,6 +63,7 @@ pub(super) fn item() -> impl Strategy<Value = Item> {
         prop_oneof![
             outside().prop_map(Target::Outside),
             outside().prop_map(Target::Upward),
+            outside().prop_map(Target::Later),
             path().prop_map(Target::Inside),
         ]
     };
