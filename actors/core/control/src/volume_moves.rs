@@ -13,10 +13,11 @@ use shoal_model::{
     VolumeMove, VolumePin, VolumeScope, sanitize_text,
 };
 use shoal_state::plan::Step;
+use shoal_state::protection::unprotected_mounts_of;
 use shoal_state::storage::{
-    DataFault, MOVES_MAX, PinError, PinRequest, VolumeError, awaited_node, data_fault, follows, group,
-    is_pinned_by, is_pinned_to, is_queued, mounts, node_names, overlaps, pin, pinned_services, scope_on,
-    services_of, tasks_on, users,
+    DataFault, MOVES_MAX, PinError, PinRequest, Uncovered, VolumeError, awaited_node, data_fault, follows,
+    group, is_pinned_by, is_pinned_to, is_queued, mounts, node_names, overlaps, pin, pinned_services,
+    scope_on, services_of, tasks_on, users,
 };
 use shoal_state::store::{State, Write};
 
@@ -62,6 +63,13 @@ pub enum MoveError {
          with `shoal volume rm {volume} --node {node}`"
     )]
     Exists { volume: String, node: String },
+    #[error(
+        "node {node} already has the directory of volume {volume} from an earlier move: move {path} away on \
+         that node, and try again in a minute"
+    )]
+    DirectoryExists { volume: String, node: String, path: String },
+    #[error("{0} cannot move: {reason}", reason = Uncovered::Linked)]
+    Linked(String),
     #[error("volume {volume} is also used by {user}, which cannot move with it")]
     InUse { volume: String, user: String },
     #[error("node {node} cannot take volume {volume}: {why}")]
@@ -440,6 +448,12 @@ fn check_source(state: &State, moving: &VolumeMove) -> Result<(), MoveError> {
     if let Some(held) = services.find(|service| state.is_held(service.id)) {
         return Err(MoveError::Held(held.spec.name.clone()));
     }
+    // The target would reject the task, after the service has been stopped.
+    let mut unprotected =
+        tasks_on(state, moving, moving.source).flat_map(|task| unprotected_mounts_of(state, task));
+    if let Some(linked) = unprotected.find(|it| it.reason == Uncovered::Linked) {
+        return Err(MoveError::Linked(linked.name()));
+    }
     for volume in &moving.volumes {
         let is_pinned = pinned_services(state, volume, moving.source).next().is_some();
         if !is_pinned || !group(state, moving.source, volume).is_subset(&moving.volumes) {
@@ -486,7 +500,12 @@ fn check_target(
 ) -> Result<(), MoveError> {
     let has_copy = |volume: &&String| state.volume(volume).is_some_and(|it| it.copies.contains_key(&target));
     if let Some(volume) = moving.volumes.iter().find(has_copy) {
-        return Err(MoveError::Exists { volume: volume.clone(), node: name_of(state, target) });
+        let directory = state.volume(volume).and_then(|it| it.directory()).map(str::to_owned);
+        let (volume, node) = (volume.clone(), name_of(state, target));
+        return Err(match directory {
+            Some(path) => MoveError::DirectoryExists { volume, node, path },
+            None => MoveError::Exists { volume, node },
+        });
     }
     let rejection = verdicts.iter().filter(|(_, it)| it.node == target).find_map(|(service, verdict)| {
         let rejection = verdict.rejections.iter().find(|it| it.filter != Filter::Volume)?;

@@ -204,8 +204,14 @@ fn classify(
     task: &Task,
     mounts: Vec<WritableMount>,
 ) -> Vec<UnprotectedMount> {
-    let unprotected = |mount: WritableMount| {
+    let unprotected = |mut mount: WritableMount| {
         let reason = check(state, service, task, &mount).err()?;
+        // The node has reported the link's target.
+        if let Some(bind) =
+            task.spec.container.mount_at(&mount.target).filter(|_| reason == Uncovered::Linked)
+        {
+            mount.source.clone_from(&bind.source);
+        }
         Some(UnprotectedMount { service: service.spec.name.clone(), mount, reason })
     };
     mounts.into_iter().filter_map(unprotected).collect()

@@ -16,6 +16,7 @@ use shoal_state::storage::{PinError, PinRequest, Uncovered, is_implicit_name, pi
 
 use super::with_scheduler::*;
 use super::*;
+use crate::volume_moves::{MoveRequest, plan_moves};
 use crate::volume_protection::{plan_check, takeover_warnings};
 
 const KEPT_PATH: &str = "/var/lib/db";
@@ -165,9 +166,9 @@ fn directory_is_not_replaced_while_an_unpinned_task_writes_into_it() {
     }
 }
 
-/// Returns the number of volumes and the warnings for `/srv/db`, and for `source` as its node
-/// reports it, in a cluster with this minimum version.
-fn with_second_directory(version: &str, source: &str, reported: &str) -> (usize, Vec<Uncovered>) {
+/// Runs a service with `/srv/db`, and with `source` as its node reports it, in a cluster with this
+/// minimum version.
+fn running_with_second_directory(version: &str, source: &str, reported: &str) -> World {
     let mut task = with_mount(MountKind::Bind, source);
     task.container.mounts[0].target = "/wal".into();
     task.container.mounts.extend(with_bind().container.mounts);
@@ -176,7 +177,25 @@ fn with_second_directory(version: &str, source: &str, reported: &str) -> (usize,
 
     let inner = WritableMount { source: reported.into(), target: "/wal".into(), ..bind(Backing::Local) };
     report(&mut world, &[inner, bind(Backing::Local)]);
+    world
+}
+
+/// Returns the number of volumes, and the warnings.
+fn with_second_directory(version: &str, source: &str, reported: &str) -> (usize, Vec<Uncovered>) {
+    let world = running_with_second_directory(version, source, reported);
     (implicit(&world).len(), reasons(&world))
+}
+
+#[test]
+fn move_of_a_directory_whose_link_is_mounted_is_rejected_by_the_path_in_the_spec() {
+    for (reported, is_linked) in [("/disk/wal", true), ("/srv/db/wal", false)] {
+        let mut world = running_with_second_directory("0.5", "/srv/db/wal", reported);
+        let volume = implicit(&world).remove(0);
+
+        let request = MoveRequest { name: Some(&volume), source: None, target: Some(n(1)) };
+        let error = plan_moves(&world.cluster.state, request, world.cluster.now, &mut world.rng).err();
+        assert_eq!(error.is_some_and(|it| it.to_string().contains("mount of /srv/db/wal in")), is_linked);
+    }
 }
 
 #[test]
