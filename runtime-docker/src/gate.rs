@@ -62,8 +62,8 @@ enum Rejection {
     #[error("{}", images::foreign_image(.0))]
     Image(String),
     #[error(
-        "invalid image {image}: with the service's settings, it has {found} {what}, and tenants may use \
-         {limit}; remove some from the image or the service"
+        "invalid container: the service and its image {image} have {found} {what} together, and tenants \
+         may use {limit}; remove some from either"
     )]
     Limit { image: String, what: &'static str, found: usize, limit: usize },
     #[error("invalid upload of project files: expected no labels and no volumes")]

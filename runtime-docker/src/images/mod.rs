@@ -56,11 +56,13 @@ const TRANSFERS_MAX: usize = 3;
 /// Maximum number of entries in `Images::aliases`. The map is cleared when full.
 const ALIASES_MAX: usize = 1024;
 
-const OWN_IMAGES_ONLY: &str = "a tenant cannot use the builds, uploads and private images of others";
+/// The remedy for an image that is missing, or that belongs to another owner.
+const OWN_IMAGES_ONLY: &str = "tenants can use public and loaded images, their own builds, and private \
+    images with --with-registry-auth";
 
 /// Describes why a tenant may not run an image of the engine.
 pub(crate) fn foreign_image(name: &str) -> String {
-    format!("invalid image {name}: {OWN_IMAGES_ONLY}; deploy your own build, or pass --with-registry-auth")
+    format!("invalid image {name}: {OWN_IMAGES_ONLY}")
 }
 
 /// An image in the local engine.

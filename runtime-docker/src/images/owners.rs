@@ -156,8 +156,8 @@ impl Images {
             let image = inspect(docker, &pull.name).await?.map(|image| self.facts(&image));
 
             let recording = self.owners.change(|records| {
-                if let Some(image) = image.filter(|image| !records.is_known(image)) {
-                    records.record_pull(&pull, &ImageUser::Administrator, &image, now());
+                if let Some(image) = image {
+                    records.record_unverified_pull(&pull, &image, now());
                 }
                 if has_ended {
                     remove_one(&mut records.unfinished, &pull);
@@ -180,8 +180,12 @@ impl Images {
         // An earlier pull of the name would otherwise look like an administrator's.
         self.record_unfinished(docker, None).await?;
 
-        let earlier_id = id_of(docker, name).await?;
-        let pull = Pull { name: name.to_owned(), has_credentials: auth.is_some(), earlier_id };
+        let pull = Pull {
+            name: name.to_owned(),
+            has_credentials: auth.is_some(),
+            earlier_id: id_of(docker, name).await?,
+            earlier_ids: list_images(docker).await.map_err(Failure::unavailable)?.into_keys().collect(),
+        };
         let running = RunningPull::new(&self.owners, &pull);
         if pull.has_credentials {
             self.owners.change(|records| records.unfinished.push(pull.clone())).await?;
@@ -205,14 +209,12 @@ impl Images {
         let Some(image) = inspect(docker, &pull.name).await? else { return Ok(()) };
         let image = self.facts(&image);
 
-        let (is_known, is_permitted) = {
-            let records = self.owners.records.lock();
-            (records.is_known(&image), records.permits(&image, user))
-        };
-        if is_known && is_permitted {
-            return Ok(());
-        }
-        if is_known {
+        let was_cached = self.owners.records.lock().was_cached(pull, &image);
+        if was_cached {
+            self.owners.change(|records| records.record_unverified_pull(pull, &image, now())).await?;
+            if self.owners.records.lock().permits(&image, user) {
+                return Ok(());
+            }
             pull::require_access(docker, &pull.name, auth).await?;
         }
         Ok(self.owners.change(|records| records.record_pull(pull, user, &image, now())).await?)

@@ -207,6 +207,7 @@ fn owners(lab: &mut Lab, peer: Peer) -> Result<()> {
     let container = cluster.docker(1, &["ps", "--quiet", "--filter", "name=shop_web"])?;
     let id = cluster.docker(1, &["inspect", "--format", "{{.Image}}", &container])?;
     let pinned = cluster.docker(1, &["image", "inspect", "--format", "{{index .RepoDigests 0}}", &id])?;
+    cluster.kill(1)?;
     cluster.restart(1)?;
     eventually("the manager", || cluster.shoal(1, &["tenant", "ls"]))?;
 

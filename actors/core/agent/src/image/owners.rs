@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_model::labels::BUILD_REPOSITORY;
-use shoal_model::{ImageUser, Reference, Timestamp};
+use shoal_model::{ImageUser, Timestamp};
 
 /// Maximum number of stacks in one record. Those that are dropped prove their access again.
 const STACKS_MAX: usize = 256;
@@ -41,6 +41,10 @@ impl LocalImageFacts {
         self.references.iter().filter_map(|name| name.strip_prefix(BUILD_REPOSITORY)?.strip_prefix(':'))
     }
 
+    fn has_tag(&self) -> bool {
+        self.references.iter().any(|name| !name.contains(['@', '<']))
+    }
+
     fn is_built_for_other(&self, stacks: &BTreeSet<String>) -> bool {
         match &self.build_stack {
             Some(stack) => !stacks.contains(stack),
@@ -63,16 +67,27 @@ pub struct Pull {
     pub has_credentials: bool,
     /// The ID that `name` had in the engine before the pull.
     pub earlier_id: Option<String>,
+    /// The IDs of all images that the engine had before the pull. The names of the result do not show
+    /// that, because a concurrent pull can add one.
+    pub earlier_ids: BTreeSet<String>,
 }
 
 impl Pull {
     /// Returns whether the engine had the resulting image before, under this or another name.
     fn has_found(&self, image: &LocalImageFacts) -> bool {
-        let pulled = Reference::parse(&self.name);
-
-        self.earlier_id.as_ref() == Some(&image.id)
-            || image.references.iter().any(|name| !Reference::parse(name).has_repository_of(&pulled))
+        self.earlier_ids.contains(&image.id)
     }
+}
+
+/// How an image has come into the engine.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Origin {
+    /// From another node, without a name.
+    #[default]
+    Node,
+    Registry,
+    /// As an upload, or from a build in this engine.
+    Stack,
 }
 
 /// Who may use one image.
@@ -81,8 +96,7 @@ struct Access {
     /// Whether a registry has supplied it without credentials.
     is_public: bool,
     stacks: BTreeSet<String>,
-    /// Whether it first came as an upload, and not from a registry or another node.
-    is_upload: bool,
+    origin: Origin,
     recorded_at: Timestamp,
 }
 
@@ -118,34 +132,60 @@ impl ImageOwners {
     pub fn permits(&self, image: &LocalImageFacts, user: &ImageUser) -> bool {
         let ImageUser::Tenant(stacks) = user else { return true };
 
-        match self.images.get(&image.id) {
-            Some(access) => access.is_public || !access.stacks.is_disjoint(stacks),
-            None => !image.was_fetched && !image.is_built_for_other(stacks),
-        }
+        let is_loaded = match self.images.get(&image.id) {
+            Some(access) if access.is_public || !access.stacks.is_disjoint(stacks) => return true,
+            // A transfer creates no tag, so an administrator has loaded or named it since.
+            Some(access) => access.origin == Origin::Node && image.has_tag(),
+            None => !image.was_fetched,
+        };
+        is_loaded && !image.is_built_for_other(stacks)
     }
 
-    /// Returns whether Shoal had added the image before. The engine can complete a pull of such an
-    /// image from its cache, so only the registry's own response shows that the user has access.
+    /// Returns whether Shoal had added the image before.
     #[must_use]
     pub fn is_known(&self, image: &LocalImageFacts) -> bool {
         image.was_fetched || self.images.contains_key(&image.id)
     }
 
-    /// Records that a registry has supplied `image` to `user`.
-    pub fn record_pull(&mut self, pull: &Pull, user: &ImageUser, image: &LocalImageFacts, now: Timestamp) {
-        let access = self.images.get(&image.id);
-        let is_preloaded = !self.is_known(image) && pull.has_found(image);
+    /// Returns whether the engine can have completed a pull from its cache. Only the registry's own
+    /// response then shows that the user has access.
+    #[must_use]
+    pub fn was_cached(&self, pull: &Pull, image: &LocalImageFacts) -> bool {
+        self.is_known(image) || pull.has_found(image)
+    }
 
-        // A registry can claim any ID, and the engine then downloads nothing.
-        let is_local_build =
-            image.is_build() && access.map_or_else(|| pull.has_found(image), |it| it.is_upload);
-        if is_preloaded || is_local_build {
+    /// Records that a pull has given `image` a name, without granting it to anyone.
+    pub fn record_unverified_pull(&mut self, pull: &Pull, image: &LocalImageFacts, now: Timestamp) {
+        let is_loaded = !self.is_known(image) && pull.has_found(image);
+        // A registry can claim any ID, and the engine then downloads nothing. A build that came from a
+        // registry already had the pulled name.
+        let is_local_build = is_loaded
+            && image.is_build()
+            && (pull.earlier_id.as_ref() != Some(&image.id) || image.build_tags().next().is_some());
+        if is_loaded && !image.is_build() {
             return;
         }
 
+        let is_new = !self.images.contains_key(&image.id) || pull.earlier_id.as_ref() != Some(&image.id);
         let access = self.entry(&image.id, now);
-        access.is_public |= !pull.has_credentials;
-        access.grant(user);
+        if is_loaded {
+            access.stacks.extend(image.build_stack.clone());
+        }
+        // A name that the image already had is not the result of this pull.
+        if access.origin == Origin::Node && is_new {
+            access.origin = if is_local_build { Origin::Stack } else { Origin::Registry };
+        }
+    }
+
+    /// Records that a registry has supplied `image` to `user`.
+    pub fn record_pull(&mut self, pull: &Pull, user: &ImageUser, image: &LocalImageFacts, now: Timestamp) {
+        self.record_unverified_pull(pull, image, now);
+
+        let access = self.images.get_mut(&image.id);
+        if let Some(access) = access.filter(|it| it.origin != Origin::Stack || !image.is_build()) {
+            access.is_public |= !pull.has_credentials;
+            access.grant(user);
+        }
     }
 
     /// Records that the image `id` comes from a node on which `user` may use it.
@@ -155,7 +195,7 @@ impl ImageOwners {
 
     /// Records that the image `id` is an upload, which no tenant can run by its name or ID.
     pub fn record_upload(&mut self, id: &str, now: Timestamp) {
-        let access = Access { is_upload: true, recorded_at: now, ..Access::default() };
+        let access = Access { origin: Origin::Stack, recorded_at: now, ..Access::default() };
         self.images.entry(id.to_owned()).or_insert(access);
     }
 
@@ -193,7 +233,17 @@ mod tests {
     }
 
     fn pull(name: &str, has_credentials: bool) -> Pull {
-        Pull { name: name.into(), has_credentials, earlier_id: None }
+        Pull { name: name.into(), has_credentials, earlier_id: None, earlier_ids: BTreeSet::new() }
+    }
+
+    /// Returns a pull for an engine that already has the image under another name.
+    fn finding(pull: Pull) -> Pull {
+        Pull { earlier_ids: ["id".to_owned()].into(), ..pull }
+    }
+
+    /// Returns a pull for an engine that already has the image under this name.
+    fn repeated(pull: Pull) -> Pull {
+        Pull { earlier_id: Some("id".into()), ..finding(pull) }
     }
 
     /// Returns whether the tenants of `shop` and `blog` may use the image.
@@ -230,19 +280,35 @@ mod tests {
     fn tenant_cannot_take_a_loaded_image_from_others_by_pulling_it() {
         let (mut owners, loaded) = (ImageOwners::default(), image(&["app:1", "registry/copy:1"]));
 
-        owners.record_pull(&pull("registry/copy:1", true), &tenant("shop"), &loaded, NOW);
+        owners.record_pull(&finding(pull("registry/copy:1", true)), &tenant("shop"), &loaded, NOW);
         assert_eq!(access(&owners, &loaded), [true, true]);
     }
 
     #[test]
+    fn concurrent_pulls_under_two_names_do_not_make_an_image_look_loaded() {
+        let (mut owners, both) = (ImageOwners::default(), image(&["staging/app:1", "production/app:1"]));
+
+        owners.record_unverified_pull(&pull("staging/app:1", true), &both, NOW);
+        assert_eq!(access(&owners, &both), [false, false]);
+
+        owners.record_pull(&pull("production/app:1", true), &tenant("shop"), &both, NOW);
+        assert_eq!(access(&owners, &both), [true, false]);
+    }
+
+    #[test]
     fn registry_that_claims_the_id_of_a_local_build_grants_nothing() {
-        let claimed = pull("hostile/app:1", false);
+        let claimed = finding(pull("hostile/app:1", false));
         let mut owners = ImageOwners::default();
 
         let tagged = build_of("shop", &["hostile/app:1", "shoal-build:shop_web-amd64"]);
         owners.record_pull(&claimed, &tenant("blog"), &tagged, NOW);
         assert_eq!(access(&owners, &tagged), [true, false]);
 
+        let again = repeated(claimed.clone());
+        owners.record_pull(&again, &tenant("blog"), &build_of("shop", &["hostile/app:1"]), NOW);
+        assert_eq!(access(&owners, &tagged), [true, false]);
+
+        let mut owners = ImageOwners::default();
         let uploaded = build_of("shop", &["hostile/app:1"]);
         owners.record_upload("id", NOW);
         owners.record_pull(&claimed, &tenant("blog"), &uploaded, NOW);
@@ -260,12 +326,39 @@ mod tests {
     }
 
     #[test]
+    fn pushed_build_that_an_administrator_has_pulled_stays_with_its_stack_and_its_registry() {
+        let (mut owners, pushed) = (ImageOwners::default(), build_of("shop", &["registry/app:1"]));
+        assert_eq!(access(&owners, &pushed), [true, false]);
+
+        let again = repeated(pull("registry/app:1", true));
+        owners.record_pull(&again, &tenant("blog"), &pushed, NOW);
+        assert_eq!(access(&owners, &pushed), [true, true]);
+    }
+
+    #[test]
+    fn copy_from_another_node_is_available_to_all_once_an_administrator_names_it() {
+        let mut owners = ImageOwners::default();
+        owners.record_transfer("id", &tenant("shop"), NOW);
+
+        assert_eq!(access(&owners, &image(&["<none>:<none>"])), [true, false]);
+        assert_eq!(access(&owners, &image(&["tool:1"])), [true, true]);
+
+        let failed = repeated(pull("tool:1", true));
+        owners.record_unverified_pull(&failed, &image(&["tool:1"]), NOW);
+        assert_eq!(access(&owners, &image(&["tool:1"])), [true, true]);
+
+        let pulled = image(&["registry/app:1"]);
+        owners.record_unverified_pull(&pull("registry/app:1", true), &pulled, NOW);
+        assert_eq!(access(&owners, &pulled), [true, false]);
+    }
+
+    #[test]
     fn image_that_an_earlier_version_has_fetched_needs_a_new_pull() {
         let mut owners = ImageOwners::default();
         let fetched = LocalImageFacts { was_fetched: true, ..image(&["registry/app:1"]) };
         assert_eq!(access(&owners, &fetched), [false, false]);
 
-        let again = Pull { earlier_id: Some("id".into()), ..pull("registry/app:1", true) };
+        let again = repeated(pull("registry/app:1", true));
         owners.record_pull(&again, &tenant("shop"), &fetched, NOW);
         assert_eq!(access(&owners, &fetched), [true, false]);
     }
@@ -286,10 +379,11 @@ mod tests {
     proptest! {
         #[test]
         fn work_for_others_never_gives_a_tenant_an_image(steps in prop::collection::vec((0..3, any::<bool>()), 1..8)) {
-            let (mut owners, pulled) = (ImageOwners::default(), image(&["registry/app:1"]));
+            let (mut owners, mut pulled) = (ImageOwners::default(), image(&[]));
 
             for (step, is_tenant) in steps {
                 let user = if is_tenant { tenant("shop") } else { ImageUser::Administrator };
+                pulled.references.extend((step == 0).then(|| "registry/app:1".to_owned()));
                 match step {
                     0 => owners.record_pull(&pull("registry/app:1", true), &user, &pulled, NOW),
                     1 => owners.record_transfer("id", &user, NOW),

@@ -212,6 +212,10 @@ pub fn resolve_without_registry(
                 Some((other, image)) => {
                     warn(image, format!("Using the image of service {}", other.spec.name))
                 }
+                None if spec.task.confinement.is_some() => warn(
+                    ResolvedImage::Unresolved,
+                    "No manager has such an image that this tenant may use".to_owned(),
+                ),
                 None => warn(
                     ResolvedImage::Unresolved,
                     format!(
