@@ -2,6 +2,8 @@
 //!
 //! A step first waits in its service's lane. Only the step at the front of each lane waits for a
 //! permit, so services take turns and a small one does not queue behind a large one.
+//!
+//! An image can make its start hang until the timeout, so one tenant gets only half of the starts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -27,6 +29,22 @@ impl Lanes {
             let lane = Arc::default();
             self.0.insert(service, Arc::downgrade(&lane));
             lane
+        })
+    }
+}
+
+/// The permits of the tenants that have tasks being started.
+#[derive(Default)]
+pub(super) struct TenantShares(BTreeMap<String, Weak<Semaphore>>);
+
+impl TenantShares {
+    /// Returns the tenant's part of `starts_max` concurrent starts.
+    pub(super) fn of(&mut self, tenant: &str, starts_max: usize) -> Arc<Semaphore> {
+        self.0.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
+            self.0.retain(|_, share| share.strong_count() > 0);
+            let share = Arc::new(Semaphore::new(starts_max.div_ceil(2).max(1)));
+            self.0.insert(tenant.to_owned(), Arc::downgrade(&share));
+            share
         })
     }
 }
@@ -57,10 +75,18 @@ impl Lane {
         permit
     }
 
-    /// Waits for a permit to start a container.
-    pub(super) async fn start(&self, gate: Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+    /// Waits for a permit of the tenant's `share`, and then for one to start a container.
+    pub(super) async fn start(
+        &self,
+        share: Option<Arc<Semaphore>>,
+        gate: Arc<Semaphore>,
+    ) -> [Option<OwnedSemaphorePermit>; 2] {
         let _front = self.starts.lock().await;
-        gate.acquire_owned().await.ok()
+        let own = match share {
+            Some(share) => share.acquire_owned().await.ok(),
+            None => None,
+        };
+        [own, gate.acquire_owned().await.ok()]
     }
 
     /// Ends the head start.
@@ -71,6 +97,7 @@ impl Lane {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use futures_util::future::join_all;
     use tokio::time::sleep;
 
@@ -86,7 +113,7 @@ mod tests {
         let starts = [LARGE; 20].into_iter().chain([SMALL]).map(|service| {
             let (lane, gate) = (lanes.of(service), Arc::clone(&gate));
             async move {
-                let _permit = lane.start(gate).await;
+                let _permit = lane.start(None, gate).await;
                 let waited = began.elapsed();
                 sleep(STEP).await;
                 waited
@@ -95,6 +122,19 @@ mod tests {
         assert_eq!(join_all(starts).await.pop(), Some(STEP * 2));
         let _lane = lanes.of(SMALL);
         assert_eq!(lanes.0.len(), 1, "unused lanes should be removed");
+    }
+
+    #[test]
+    fn hanging_starts_of_one_tenant_leave_room_for_others() {
+        let (mut shares, gate) = (TenantShares::default(), Arc::new(Semaphore::new(4)));
+        let mut start = |tenant: Option<&str>| {
+            let share = tenant.map(|tenant| shares.of(tenant, 4));
+            Lane::default().start(share, Arc::clone(&gate)).now_or_never()
+        };
+
+        let hanging: Vec<_> = (0..4).filter_map(|_| start(Some("shop"))).collect();
+        assert_eq!(hanging.len(), 2);
+        assert!(start(None).is_some() && start(Some("blog")).is_some());
     }
 
     /// Returns how long each of `tasks` creations waits if the first task takes `first_takes`.

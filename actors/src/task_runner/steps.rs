@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::Limits;
 use super::actor::TaskRunnerActor;
-use super::lanes::{Lane, Lanes};
+use super::lanes::{Lane, Lanes, TenantShares};
 use super::messages::{StepDone, StepProgress};
 use super::volumes::TaskVolumes;
 
@@ -36,6 +36,7 @@ pub(super) struct Gates {
     stops: Arc<Semaphore>,
     starts_max: usize,
     lanes: Lanes,
+    tenants: TenantShares,
 }
 
 impl Gates {
@@ -47,6 +48,7 @@ impl Gates {
             stops: gate(limits.stops),
             starts_max: limits.starts,
             lanes: Lanes::default(),
+            tenants: TenantShares::default(),
         }
     }
 
@@ -57,6 +59,11 @@ impl Gates {
 
     fn lane(&mut self, action: Action, task: &Task) -> Option<Arc<Lane>> {
         matches!(action, Action::Prepare | Action::Start).then(|| self.lanes.of(task.service_id))
+    }
+
+    fn tenant_share(&mut self, action: Action, task: &Task) -> Option<Arc<Semaphore>> {
+        let confinement = task.spec.confinement.as_ref().filter(|_| action == Action::Start)?;
+        Some(self.tenants.of(&confinement.tenant, self.starts_max))
     }
 
     fn of(&self, action: Action, task: &Task) -> Option<Arc<Semaphore>> {
@@ -97,12 +104,15 @@ impl Step {
         runner: Addr<TaskRunnerActor>,
     ) -> Self {
         let (gate, lane, starts_max) = (gates.of(action, &task), gates.lane(action, &task), gates.starts_max);
+        let share = gates.tenant_share(action, &task);
         let work = actix_rt::spawn(async move {
-            let turn = match (gate, &lane) {
-                (Some(gate), Some(lane)) if action == Action::Prepare => lane.prepare(gate, starts_max).await,
-                (Some(gate), Some(lane)) => lane.start(gate).await,
-                (Some(gate), None) => gate.acquire_owned().await.ok(),
-                (None, _) => None,
+            let [_share, turn] = match (gate, &lane) {
+                (Some(gate), Some(lane)) if action == Action::Prepare => {
+                    [None, lane.prepare(gate, starts_max).await]
+                }
+                (Some(gate), Some(lane)) => lane.start(share, gate).await,
+                (Some(gate), None) => [None, gate.acquire_owned().await.ok()],
+                (None, _) => [None, None],
             };
             let outcome = match action {
                 Action::Prepare => {
