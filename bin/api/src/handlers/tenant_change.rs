@@ -116,7 +116,8 @@ fn edited(base: &Tenant, request: v1::TenantRequest) -> Result<Tenant, HttpError
     if tenant.node_labels().count() > 1 {
         return Err(HttpError::field(
             "Grants",
-            "too many node grants: expected one label for all of its nodes",
+            "too many node grants: expected one label for all of its nodes; remove the earlier one with \
+             `shoal tenant update TENANT --revoke GRANT`",
         ));
     }
 

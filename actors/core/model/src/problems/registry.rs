@@ -182,6 +182,16 @@ kinds! {
         form: Form::Predicate,
         delay: Duration::from_secs(300),
     }
+    DedicatedNodeShared = "dedicated-node-shared" {
+        check: "nodes",
+        severity: Warning,
+        condition: "A node with a tenant's `node` grant is a manager, serves the ingress, or still has tasks or \
+                    pinned volumes of others",
+        remedy: "Remove the label with `shoal node update --label-rm KEY NODE`, and dedicate another worker. Or \
+                 move the volumes with `shoal volume move`, and the tasks with `shoal service update --force`",
+        form: Form::Predicate,
+        delay: Duration::from_secs(300),
+    }
     NodePaused = "node-paused" {
         check: "nodes",
         severity: Warning,

@@ -221,6 +221,33 @@ fn manager_with_previews_is_a_notice_until_the_cluster_has_a_worker() {
 }
 
 #[test]
+fn dedicated_node_is_a_problem_while_it_is_a_manager_or_has_the_tasks_of_others() {
+    let causes = |world: &World| {
+        let all = problems(&world.state, Some(node_id(1)), &MetricsCache::default(), None, NOW);
+        Vec::from_iter(
+            all.into_iter().filter(|it| it.kind == ProblemKind::DedicatedNodeShared).map(|it| it.cause),
+        )
+    };
+    let mut world = World::new(2);
+    let production = world.run("shop", |_| ());
+
+    world.dedicate(2);
+    world.run(PREVIEW, |_| ());
+    let name = &world.service(production).spec.name;
+    assert_eq!(
+        causes(&world),
+        [format!("is dedicated to a tenant, but has tasks or volumes of these services: {name}")]
+    );
+
+    world.write(Write::ServiceRemove(production));
+    world.settle();
+    assert!(causes(&world).is_empty());
+
+    world.dedicate(1);
+    assert_eq!(causes(&world), ["is dedicated to a tenant, but is a manager"]);
+}
+
+#[test]
 fn tenant_cannot_leave_its_dedicated_nodes() {
     let mut world = World::new(3);
     let everywhere = world.run(PREVIEW, global);
