@@ -56,9 +56,7 @@ impl Checkout {
         let (Some(parent), Some(name)) = (local.parent(), local.file_name()) else { return Ok(false) };
         let Some(git) = Git::in_repository(parent) else { return Ok(false) };
 
-        let is_source = |name: &str| !PLACEHOLDERS.contains(&name) && !name.starts_with("README");
-        let tracked = git.tracked(&name.to_string_lossy())?;
-        Ok(tracked.keys().filter_map(|path| path.rsplit('/').next()).any(is_source))
+        Ok(git.tracked(&name.to_string_lossy())?.keys().any(|path| is_source(path)))
     }
 
     /// Returns whether a resolved path belongs to the project.
@@ -81,6 +79,13 @@ impl Checkout {
         }
         Ok(())
     }
+}
+
+/// Returns whether a file that Git keeps does more than make its directory exist. A writable directory
+/// with one is sent without a question, so its ignore rules must apply.
+pub(super) fn is_source(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    !PLACEHOLDERS.contains(&name) && !name.starts_with("README")
 }
 
 /// Describes a directory without asking Git.

@@ -10,7 +10,7 @@ use shoal_stack::deploy::paths::{UsedPath, below};
 use tar::{EntryType, Header};
 
 use super::git::Git;
-use super::inspect::Checkout;
+use super::inspect::{Checkout, is_source};
 use crate::platform;
 
 /// In a layer, such a name deletes a file.
@@ -156,7 +156,9 @@ impl<'a> Walk<'a> {
     /// A mounted directory that is ignored as a whole, such as a build's output, travels as a whole.
     fn root_rules(&self) -> io::Result<Rules> {
         let local = &self.used.local;
-        let is_content = |path: &String| !path.starts_with('.') && !path.starts_with("README");
+        let is_content = |path: &String| {
+            !path.starts_with('.') && !path.starts_with("README") || self.used.is_written && is_source(path)
+        };
 
         if let Some(git) = Git::in_repository(local) {
             let rules = Rules::of(&git, "")?;

@@ -210,3 +210,11 @@ fn link_out_of_the_project_is_rejected() {
         assert!(error.to_string().contains("out of the project"), "{path}: {error}");
     }
 }
+
+#[test]
+fn directory_with_only_a_tracked_dotfile_keeps_its_ignored_files() {
+    let project = Fixture::new("data/.htaccess data/local.db").tracked();
+
+    assert_eq!(project.checkout().examine(&project.used("data").local).unwrap(), Found::Tracked);
+    assert_eq!(project.pack("data", &Selection::default()).unwrap().omitted, ["local.db"]);
+}
