@@ -317,7 +317,8 @@ impl Facts<'_> {
         is_allowed.then_some(()).ok_or_else(|| Rejection::HostPath { source_path: source.to_owned(), target })
     }
 
-    /// Returns whether `path` is where the daemon keeps the single file of one of the task's copies.
+    /// Returns whether `path` is where the daemon keeps the single file of one of the task's
+    /// copies.
     fn is_project_file(&self, path: &Path) -> bool {
         let mut copies = self.volumes.values().filter(|volume| self.is_own_copy(volume));
         copies.any(|copy| volume_data::directory(copy).is_ok_and(|root| single_file::path(&root) == path))

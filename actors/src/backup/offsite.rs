@@ -235,8 +235,8 @@ impl OffsiteBackups {
                 let at = point.at.min(now).max(snapshot.at);
                 let snapshot = Snapshot { at, ..snapshot.of_point(&point) };
                 let result = if let Some(files) = files {
-                    // A cluster whose minimum version is 0.3 can return to it. That version overlooks
-                    // such backups, and would restore an older one.
+                    // A cluster whose minimum version is 0.3 can return to it. That version
+                    // overlooks such backups, and would restore an older one.
                     let allows_files = self.caller.raft.state().needs() >= ShoalVersion::new(0, 4);
                     let replica =
                         ServedReplica { reader: &mut archives, writer: &mut requests, digests, allows_files };

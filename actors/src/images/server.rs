@@ -190,7 +190,8 @@ impl Images {
         }
     }
 
-    /// Looks up an image name in the engine of `node`. One that `user` may not run counts as absent.
+    /// Looks up an image name in the engine of `node`. One that `user` may not run counts as
+    /// absent.
     pub(crate) async fn find_on(
         &self,
         node: NodeId,
@@ -272,8 +273,8 @@ impl Images {
         }
     }
 
-    /// Chooses the next node to supply the image that `container` names, among those that let `user`
-    /// run it. Fails if there is none, but a node has not responded.
+    /// Chooses the next node to supply the image that `container` names, among those that let
+    /// `user` run it. Fails if there is none, but a node has not responded.
     async fn offer_named(
         &self,
         container: &ContainerSpec,
@@ -314,7 +315,8 @@ impl Images {
     }
 
     /// Returns the container spec and the image's user of an active task on `node`, of a task whose
-    /// volumes are moving or replicated to `node`, or of a cluster container that `node` is creating.
+    /// volumes are moving or replicated to `node`, or of a cluster container that `node` is
+    /// creating.
     async fn container_on(&self, node: NodeId, id: TaskId) -> Option<(ContainerSpec, ImageUser)> {
         let raft = self.raft.get()?;
         let find = |state: State| {

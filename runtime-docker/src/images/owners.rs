@@ -145,8 +145,8 @@ impl Images {
         Ok(is_in_use)
     }
 
-    /// Restricts the images that pulls other than `own` have added, but not recorded so far. No tenant
-    /// gets them here, because the successful pull of a name can have been another party's.
+    /// Restricts the images that pulls other than `own` have added, but not recorded so far. No
+    /// tenant gets them here, because the successful pull of a name can have been another party's.
     async fn record_unfinished(&self, docker: &Docker, own: Option<&Pull>) -> Result<(), ControllerError> {
         let mut unfinished = self.owners.records.lock().unfinished.clone();
         own.into_iter().for_each(|own| remove_one(&mut unfinished, own));

@@ -56,7 +56,8 @@ fn check_path(link: &Link, path: &Path, engine: &Path, data: &DataDirectories) -
     Err(io::Error::other(VolumeError::Conflict(format!("{} {problem}", path.display()))))
 }
 
-/// Requires that the engine follows no link out of received data to reach the source of a bind mount.
+/// Requires that the engine follows no link out of received data to reach the source of a bind
+/// mount.
 fn check_bind(source: &Path, engine: &Path, received: &DataDirectories, links: &[Link]) -> io::Result<()> {
     match resolve(source, received) {
         // The engine reports a missing source, and can have access where the daemon has none.
@@ -313,8 +314,9 @@ impl Refill {
         data.require(&self.replaced_name).await?.root()
     }
 
-    /// Copies `from` into the directory, whose path leads to `real`. The link is retired meanwhile, so that no task starts on
-    /// a part of the data, even after a crash. Without `stamp`, the directory keeps its own.
+    /// Copies `from` into the directory, whose path leads to `real`. The link is retired meanwhile,
+    /// so that no task starts on a part of the data, even after a crash. Without `stamp`, the
+    /// directory keeps its own.
     async fn write(
         &self,
         from: Root,

@@ -87,7 +87,8 @@ impl Resolved {
 ///
 /// # Errors
 /// An [`UntrustedLink`] if a link in one of the `data` directories has no target in it.
-/// [`ErrorKind::NotFound`] if the target of another link is missing, which can be an unmounted disk.
+/// [`ErrorKind::NotFound`] if the target of another link is missing, which can be an unmounted
+/// disk.
 pub(super) fn resolve(path: &Path, data: &DataDirectories) -> io::Result<Resolved> {
     Resolver::new(Some(data))?.resolve(path)
 }
@@ -169,8 +170,8 @@ impl<'a> Resolver<'a> {
             match component {
                 Component::ParentDir if around.is_some() && self.real == top => return Err(leads_out()),
                 Component::ParentDir => drop(self.leave()),
-                // The engine creates the missing sources of other mounts, after which the rest of the
-                // link could lead anywhere.
+                // The engine creates the missing sources of other mounts, after which the rest of
+                // the link could lead anywhere.
                 Component::Normal(name) if !self.enter(name)? => {
                     return Err(if around.is_some() { leads_out() } else { failure(Errno::NOENT.into()) });
                 }

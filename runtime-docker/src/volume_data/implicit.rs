@@ -302,7 +302,8 @@ impl VolumeData {
             let root = link.root(real.clone());
             let has_data = || claim.check(FoundCopy::existing(stamp::read(&root))).is_ok();
 
-            // The path leads elsewhere now. Only the stamp shows that an administrator has moved the data.
+            // The path leads elsewhere now. Only the stamp shows that an administrator has moved
+            // the data.
             if is_linked && !is_new {
                 return if has_data() { link.set_real(&real) } else { Ok(()) };
             }

@@ -79,7 +79,8 @@ impl Link {
         Some(real)
     }
 
-    /// Returns where `path` leads, if this is the volume's host directory and has not been redirected.
+    /// Returns where `path` leads, if this is the volume's host directory and has not been
+    /// redirected.
     pub(super) fn recognize(&self, path: &Path) -> Option<Resolved> {
         let real = self.real_directory().filter(|_| self.last_directory().as_deref() == Some(path))?;
         resolve(path, &DataDirectories::default()).ok().filter(|found| found.real == real)

@@ -4,8 +4,8 @@
 //! volume, whose directory is renamed into the real volume once it is complete.
 //!
 //! The daemon is root, and others decide what is in a volume. No code here may therefore resolve a
-//! path below a [`Root`]. Clippy rejects the calls that take a path, except in the modules that keep
-//! the daemon's own files.
+//! path below a [`Root`]. Clippy rejects the calls that take a path, except in the modules that
+//! keep the daemon's own files.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

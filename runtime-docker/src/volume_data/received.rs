@@ -1,13 +1,15 @@
-//! Records the host directories into which this node has written data from another node or a backup.
+//! Records the host directories into which this node has written data from another node or a
+//! backup.
 //!
 //! Each record is a symbolic link in `shoal-received` in the engine's data directory. It is never
 //! removed, because the files stay when their volume is gone.
 //!
-//! `shoal-binds` has the sources of bind mounts that led out of such a directory before it was filled.
-//! They may still lead to the same place, so that a restore does not break a working service.
+//! `shoal-binds` has the sources of bind mounts that led out of such a directory before it was
+//! filled. They may still lead to the same place, so that a restore does not break a working
+//! service.
 //!
-//! `shoal-pairs` has the directories that were filled from one source. A link can lead from one into
-//! the other, as those of Certbot do from `live` into `archive`.
+//! `shoal-pairs` has the directories that were filled from one source. A link can lead from one
+//! into the other, as those of Certbot do from `live` into `archive`.
 
 #![allow(clippy::disallowed_methods, reason = "only the daemon writes these records")]
 

@@ -1,7 +1,7 @@
 //! The top directory of a volume's data.
 //!
-//! A container, an upload or another node decides what is below it. Its type therefore offers no way
-//! to extend its path: entries are reached only through a [`Handle`], which follows no links.
+//! A container, an upload or another node decides what is below it. Its type therefore offers no
+//! way to extend its path: entries are reached only through a [`Handle`], which follows no links.
 
 #![allow(clippy::disallowed_methods, reason = "only the daemon and the engine write above a root")]
 
@@ -36,8 +36,8 @@ impl Root {
         Self(Location::Private(path.into()))
     }
 
-    /// Refers to the source of a bind mount. Its ancestors can be anyone's, so it is opened only for
-    /// as long as `real` has no links.
+    /// Refers to the source of a bind mount. Its ancestors can be anyone's, so it is opened only
+    /// for as long as `real` has no links.
     pub(super) fn host(real: PathBuf, home: PathBuf, engine: PathBuf) -> Self {
         Self(Location::Host { real, home, engine })
     }
@@ -107,7 +107,8 @@ impl Root {
             .try_for_each(sync_path)
     }
 
-    /// Returns whether both are on one mount. The kernel compares the mounts before it looks up a name.
+    /// Returns whether both are on one mount. The kernel compares the mounts before it looks up a
+    /// name.
     pub(super) fn can_rename_to(&self, to: &Self) -> bool {
         let probe = std::fs::rename(self.home().join("absent"), to.home().join("absent"));
         probe.is_err_and(|error| error.kind() != ErrorKind::CrossesDevices)

@@ -164,8 +164,8 @@ fn registry(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_version(&cluster, "app", 3, "one")
 }
 
-/// Creates the service `name` in the stack that its name starts with, and returns the state in which
-/// its task on `host` runs or has failed.
+/// Creates the service `name` in the stack that its name starts with, and returns the state in
+/// which its task on `host` runs or has failed.
 fn try_image(
     cluster: &Cluster<'_>,
     registry: &Registry,

@@ -104,7 +104,8 @@ responses! {
     }
 
     /// An eligible node's rank. Nodes are compared by `Spread`, `AvoidedAs`, `KeepsFailing`,
-    /// `ServiceTasks` and `Tasks`, in that order. A `Strategy` replaces the last two with its own order.
+    /// `ServiceTasks` and `Tasks`, in that order. A `Strategy` replaces the last two with its own
+    /// order.
     pub struct Score {
         /// 1 for the node that gets the next task, 2 for the next best, and so on.
         pub rank: u32,

@@ -32,7 +32,7 @@ impl LogSearches {
     }
 }
 
-/// Those who have one share of a limit together.
+/// The owner of one share of a limit.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     Tenant(String),

@@ -68,7 +68,8 @@ impl UserThreads {
 }
 
 impl Share {
-    /// Completes `future` on the user's threads. Dropping the result cancels it after its current poll.
+    /// Completes `future` on the user's threads. Dropping the result cancels it after its current
+    /// poll.
     async fn run<F>(self, future: Pin<Box<F>>) -> F::Output
     where
         F: Future<Output: Send> + Send + 'static,

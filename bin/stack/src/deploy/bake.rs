@@ -11,8 +11,9 @@ use shoal_model::labels::{BUILD_REPOSITORY, BUILD_STACK_LABEL};
 use crate::compose::{Build, ComposeError, ComposeErrors, ContentSource, Project, Service};
 use crate::json::{items, object, put};
 
-/// The arguments that separate BuildKit's caches. The first is the prefix of every cache mount's ID.
-/// The second is part of the cache key of every `RUN` step, which secrets and cache mounts are not.
+/// The arguments that separate BuildKit's caches. The first is the prefix of every cache mount's
+/// ID. The second is part of the cache key of every `RUN` step, which secrets and cache mounts are
+/// not.
 const CACHE_SCOPE_ARGUMENTS: [&str; 2] = ["BUILDKIT_CACHE_MOUNT_NS", "BUILDKIT_SANDBOX_HOSTNAME"];
 /// The length of a [`Run::nonce`] in a tag.
 const NONCE_DIGITS: usize = 32;
@@ -76,8 +77,8 @@ impl Bake {
         !self.tags.contains(tag) && self.tags.iter().any(|own| without_nonce(own) == Some(stem))
     }
 
-    /// Returns the text of the file. Builds with different values of `cache_scope` share neither cache
-    /// mounts nor the results of commands. The value must be a valid host name.
+    /// Returns the text of the file. Builds with different values of `cache_scope` share neither
+    /// cache mounts nor the results of commands. The value must be a valid host name.
     pub fn file(&self, cache_scope: Option<&str>) -> String {
         let mut targets = self.targets.clone();
         if let Some(scope) = cache_scope {

@@ -25,7 +25,8 @@ pub enum Choice {
     Files,
     Empty,
     Import,
-    /// Withdraws `Files` from a path within a mounted directory, so that the ignore rules apply again.
+    /// Withdraws `Files` from a path within a mounted directory, so that the ignore rules apply
+    /// again.
     Ignore,
 }
 
@@ -196,7 +197,8 @@ impl Known {
         self.remembered.get(path) == Some(&PathKind::Files)
     }
 
-    /// Returns whether the user of this machine has chosen to send `path`, and the stack still has it.
+    /// Returns whether the user of this machine has chosen to send `path`, and the stack still has
+    /// it.
     pub fn has_consent(&self, path: &str) -> bool {
         match self.choices.get(path) {
             Some(choice) => *choice == Choice::Files,
@@ -277,8 +279,8 @@ impl Known {
         })
     }
 
-    /// Returns whether a mounted path needs an answer before it is sent. An untrusted Compose file must
-    /// not be able to upload `~/.ssh`, nor another deployer the local database in `./data`.
+    /// Returns whether a mounted path needs an answer before it is sent. An untrusted Compose file
+    /// must not be able to upload `~/.ssh`, nor another deployer the local database in `./data`.
     fn lacks_consent(&self, used: &UsedPath, found: Found, roles: &Roles) -> bool {
         let path = used.path.as_str();
         let may_be_data =

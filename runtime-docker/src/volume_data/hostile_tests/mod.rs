@@ -170,7 +170,8 @@ impl Node {
         self.data.check_binds(sources.clone()).await.ok()?;
         self.data.provide(&task).await.ok()?;
 
-        // As with Docker alone, the engine follows the links that a container has made on its own host.
+        // As with Docker alone, the engine follows the links that a container has made on its own
+        // host.
         if self.has_received {
             let created = self.path.join("app").join(trees::CREATED);
             let _ = fs::create_dir(&created);

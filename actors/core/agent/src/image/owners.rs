@@ -17,7 +17,7 @@ const STACKS_MAX: usize = 256;
 /// How long the record of a missing image stays, because a record precedes the image's arrival.
 const MISSING_GRACE: Duration = Duration::from_secs(3600);
 
-/// What a node knows about an image in its engine, apart from its record.
+/// The properties of an image in a node's engine, apart from its record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalImageFacts {
     pub id: String,
@@ -67,8 +67,8 @@ pub struct Pull {
     pub has_credentials: bool,
     /// The ID that `name` had in the engine before the pull.
     pub earlier_id: Option<String>,
-    /// The IDs of all images that the engine had before the pull. The names of the result do not show
-    /// that, because a concurrent pull can add one.
+    /// The IDs of all images that the engine had before the pull. The names of the result do not
+    /// show that, because a concurrent pull can add one.
     pub earlier_ids: BTreeSet<String>,
 }
 
@@ -90,7 +90,7 @@ enum Origin {
     Stack,
 }
 
-/// Who may use one image.
+/// The tenants that may use one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Access {
     /// Whether a registry has supplied it without credentials.
@@ -157,8 +157,8 @@ impl ImageOwners {
     /// Records that a pull has given `image` a name, without granting it to anyone.
     pub fn record_unverified_pull(&mut self, pull: &Pull, image: &LocalImageFacts, now: Timestamp) {
         let is_loaded = !self.is_known(image) && pull.has_found(image);
-        // A registry can claim any ID, and the engine then downloads nothing. A build that came from a
-        // registry already had the pulled name.
+        // A registry can claim any ID, and the engine then downloads nothing. A build that came
+        // from a registry already had the pulled name.
         let is_local_build = is_loaded
             && image.is_build()
             && (pull.earlier_id.as_ref() != Some(&image.id) || image.build_tags().next().is_some());

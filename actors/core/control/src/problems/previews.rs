@@ -14,7 +14,7 @@ use super::node_subject;
 const NAMES_MAX: usize = 10;
 
 pub(super) fn problems(state: &State) -> Vec<Problem> {
-    // Without a worker the operator has no choice, so nobody is notified.
+    // Without a worker the operator has no choice, so no notification is sent.
     let has_worker = state.nodes().any(|node| node.role == Role::Worker);
     let severity = if has_worker { Severity::Warning } else { Severity::Notice };
 

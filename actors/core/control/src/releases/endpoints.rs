@@ -112,7 +112,8 @@ impl EndpointCache {
     }
 }
 
-/// For the key of each service of a release, the services that still have one of its ports or routes.
+/// For the key of each service of a release, the services that still have one of its ports or
+/// routes.
 pub(super) struct Handovers<'a>(BTreeMap<&'a str, Vec<&'a str>>);
 
 impl<'a> Handovers<'a> {

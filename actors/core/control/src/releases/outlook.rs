@@ -38,7 +38,8 @@ impl<'a> Outlook<'a> {
         self.positions.iter().map(move |position| services[*position].as_ref())
     }
 
-    /// Explains why a service of an active release is not deployed yet, or why its tasks do not run.
+    /// Explains why a service of an active release is not deployed yet, or why its tasks do not
+    /// run.
     #[must_use]
     pub fn waiting_reason(&self, wanted: &'a ReleaseService) -> Option<String> {
         let (state, status, name) = (self.state, &self.release.status, &wanted.spec.name);

@@ -37,8 +37,8 @@ pub(crate) fn describe_check(service: &Service, routes: &[HttpRoute]) -> Option<
         .then(|| format!("checking that the tasks listen on {list} within {limit} and serve requests"))
 }
 
-/// Judges the routes to a service that a release has written at `since`. It passes if there are none,
-/// or if no node reports on routes.
+/// Judges the routes to a service that a release has written at `since`. It passes if there are
+/// none, or if no node reports on routes.
 #[must_use]
 pub fn verdict(
     state: &State,

@@ -245,7 +245,8 @@ fn check(state: &State, service: &Service, task: &Task, mount: &WritableMount) -
     }
 
     if let Some(target) = enclosing_directory(state, service, task, mount) {
-        // The report only adds a warning here. It does not decide what is copied.
+        // A report can only mark the mount as unprotected. It never selects the directories to
+        // copy.
         let outer = task.status.mounts().iter().find(|it| is_same_path(&it.target, target));
         let leads_out =
             outer.is_some_and(|outer| outer.source != mount.source && !is_reported_within(mount, outer));

@@ -349,7 +349,8 @@ pub(super) struct Upgrade {
     pub(super) steps: Vec<Step>,
 }
 
-/// Plans `cluster upgrade`, with one result for each host. `minimum` is the cluster's minimum version.
+/// Plans `cluster upgrade`, with one result for each host. `minimum` is the cluster's minimum
+/// version.
 pub(super) fn upgrade(
     hosts: &[Checked<Facts>],
     nodes: &[Node],

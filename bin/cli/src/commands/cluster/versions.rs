@@ -8,7 +8,7 @@ use shoal_model::version::ShoalVersion;
 use crate::client::Client;
 use crate::error::Outcome;
 
-/// What is known about the versions in a cluster.
+/// The known versions in a cluster.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Versions {
     /// The version to which the cluster was last finalized.

@@ -95,8 +95,8 @@ impl<'a> Builds<'a> {
             Err(cause) => Err(failure(&engine, &cause).await),
         };
 
-        // The earlier images stay until now. If containerd collects their layers during the build, it
-        // fails with "parent snapshot does not exist".
+        // The earlier images stay until now. If containerd collects their layers during the build,
+        // it fails with "parent snapshot does not exist".
         let mut obsolete = if is_on_node || outcome.is_ok() { earlier } else { Vec::new() };
         obsolete.extend(self.bake.tags.iter().filter(|_| is_on_node).cloned());
         if let Err(cause) = remove_tags(&engine, &obsolete).await {
@@ -198,8 +198,9 @@ pub(super) fn with_pending_images(project: &Project, nodes: &[Node]) -> Project 
     project
 }
 
-/// Returns the name of a stack's caches. A Dockerfile can select its own frontend, which can use any
-/// name that it knows. This one therefore depends on the engine's ID, which a build cannot read.
+/// Returns the name of a stack's caches. A Dockerfile can select its own frontend, which can use
+/// any name that it knows. This one therefore depends on the engine's ID, which a build cannot
+/// read.
 fn cache_scope(engine_id: &str, stack: &str) -> String {
     let hash = digest(&SHA256, format!("{engine_id}\n{stack}").as_bytes());
     format!("build-{}", hex(&hash.as_ref()[..CACHE_SCOPE_BYTES]))

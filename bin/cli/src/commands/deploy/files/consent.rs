@@ -1,6 +1,7 @@
 //! Stores on this machine which paths the user has agreed to send.
 //!
-//! The stack's settings cannot hold that, because all of its deployers and the cluster can write them.
+//! The stack's settings cannot hold that, because all of its deployers and the cluster can write
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};

@@ -81,8 +81,8 @@ impl Checkout {
     }
 }
 
-/// Returns whether a file that Git keeps does more than make its directory exist. A writable directory
-/// with one is sent without a question, so its ignore rules must apply.
+/// Returns whether a file that Git keeps does more than make its directory exist. A writable
+/// directory with one is sent without a question, so its ignore rules must apply.
 pub(super) fn is_source(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     !PLACEHOLDERS.contains(&name) && !name.starts_with("README")

@@ -243,8 +243,9 @@ impl Plan<'_> {
         Ok(is_needed.then(|| Import { path: used.path.clone(), local: used.local.clone(), volume, is_empty }))
     }
 
-    /// Returns the paths that the stack remembers within mounted directories, and whose ignored files
-    /// stay on this machine for lack of consent. Deploying without them could break the services.
+    /// Returns the paths that the stack remembers within mounted directories, and whose ignored
+    /// files stay on this machine for lack of consent. Deploying without them could break the
+    /// services.
     fn withheld(&self) -> Outcome<BTreeSet<String>> {
         let files = self
             .examined

@@ -48,7 +48,8 @@ impl Fixture {
         pack(&self.checkout(), &self.used(path), selection)
     }
 
-    /// Mounts the whole project, without a terminal. Returns the sent names and the remembered paths.
+    /// Mounts the whole project, without a terminal. Returns the sent names and the remembered
+    /// paths.
     fn deploy(&self, mut known: Known) -> Result<(String, Vec<String>), String> {
         let file = self.0.path().join("compose.yaml");
         fs::write(&file, "services: {web: {image: web, volumes: ['.:/app:ro']}}").unwrap();

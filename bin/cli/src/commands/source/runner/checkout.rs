@@ -1,7 +1,8 @@
 //! The temporary directory with the files of one commit.
 //!
-//! The deployment reads the checkout, in which SOPS files are decrypted. Builds read a copy with the
-//! files as they were committed, so that no plaintext can reach an image or the builder's cache.
+//! The deployment reads the checkout, in which SOPS files are decrypted. Builds read a copy with
+//! the files as they were committed, so that no plaintext can reach an image or the builder's
+//! cache.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
