@@ -22,8 +22,8 @@ use shoal_agent::task::{
 use shoal_model::host::CleanupThreshold;
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    BoxFuture, ContainerStatus, DrillId, ListedVolume, MountKind, NetworkId, NodeDescription, NodeId,
-    PortMode, Task, TaskId, WritableMount,
+    BoxFuture, ContainerStatus, DrillId, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode, Task,
+    TaskId, WritableMount,
 };
 use shoal_state::storage::{DrillRunner, ReplicaStore, TaskImage, VolumeError, VolumeStore};
 
@@ -384,8 +384,7 @@ impl DockerController {
 
         let Some((data, _)) = self.volume_stores() else { return Ok(()) };
         data.fill_directories(task).await?;
-        let binds = task.spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
-        data.check_binds(binds.map(|mount| mount.source.clone()).collect()).await.map_err(mount_error)?;
+        Box::pin(data.check_mounts(&task.spec.container.mounts)).await.map_err(mount_error)?;
         data.provide(task).await.map_err(volume_error)
     }
 
@@ -521,7 +520,7 @@ impl DockerController {
             }
             if let Some((data, _)) = self.volume_stores() {
                 // The engine resolves these paths at the start, and data can have arrived since.
-                data.check_binds(mounts::bind_sources(&container)).await.map_err(mount_error)?;
+                Box::pin(data.check_mounts(&mounts::sources_of(&container))).await.map_err(mount_error)?;
             }
             let docker = self.docker()?;
             let start = || within(CHANGE_TIMEOUT, docker.start_container(&id, None::<StartContainerOptions>));

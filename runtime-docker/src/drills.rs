@@ -127,14 +127,15 @@ impl<'a> DrillContainer<'a> {
     /// Returns the ID of the started container.
     async fn start(&self, check: &DrillCheck) -> Result<String, VolumeError> {
         let (task, data) = (check.task.clone(), self.controller.scratch()?);
-        let binds = task.spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
-        data.check_binds(binds.map(|mount| mount.source.clone()).collect()).await?;
+        Box::pin(data.check_mounts(&task.spec.container.mounts)).await?;
 
         let engine = data.engine_directory().await?.map(Path::to_owned);
         let isolating = move || without_unsafe_binds(task, engine.as_deref());
         let task = tokio::task::spawn_blocking(isolating).await.map_err(unavailable)?;
         let request = Box::pin(self.prepare(&task, check)).await.map_err(unavailable)?;
 
+        // Fetching the image can have taken long.
+        Box::pin(data.check_mounts(&task.spec.container.mounts)).await?;
         // The engine would create a missing volume.
         self.check_volumes(check).await?;
         let docker = self.controller.docker().map_err(unavailable)?;

@@ -11,7 +11,7 @@ use bollard::models::{
 };
 use shoal_agent::task::ControllerError;
 use shoal_model::labels::VOLUME_DISPOSABLE;
-use shoal_model::{Backing, Task, WritableKind, WritableMount, is_anonymous_volume, is_same_path};
+use shoal_model::{Backing, MountKind, Task, WritableKind, WritableMount, is_anonymous_volume, is_same_path};
 use tokio::sync::OnceCell;
 
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
@@ -145,10 +145,16 @@ fn without_part_binds(points: &[MountPoint]) -> Vec<MountPoint> {
     others
 }
 
-/// Returns the host paths that a container mounts.
-pub(crate) fn bind_sources(container: &ContainerInspectResponse) -> Vec<String> {
-    let binds = container.mounts.iter().flatten().filter(|it| it.name.as_ref().is_none_or(String::is_empty));
-    binds.filter_map(|it| it.source.clone()).filter(|source| !source.is_empty()).collect()
+/// Returns the kinds and sources of a container's mounts.
+pub(crate) fn sources_of(container: &ContainerInspectResponse) -> Vec<shoal_model::Mount> {
+    let source_of = |point: &MountPoint| {
+        let (kind, source) = match point.name.clone().filter(|name| !name.is_empty()) {
+            Some(name) => (MountKind::Volume, name),
+            None => (MountKind::Bind, point.source.clone()?),
+        };
+        Some(shoal_model::Mount { kind, source, ..Default::default() })
+    };
+    container.mounts.iter().flatten().filter_map(source_of).collect()
 }
 
 /// Returns the targets of the mounts below `outer`, relative to it.

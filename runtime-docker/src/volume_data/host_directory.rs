@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use shoal_model::{Backing, FoundCopy, MoveId, Timestamp, VolumeClaim, VolumeStamp};
+use shoal_model::{Backing, FoundCopy, Mount, MountKind, MoveId, Timestamp, VolumeClaim, VolumeStamp};
 use shoal_state::protection::Takeover;
 use shoal_state::storage::{VolumeError, VolumeFuture, dated_name};
 
@@ -16,7 +16,9 @@ use super::link::Link;
 use super::receive::{copy_tree, copy_tree_except};
 use super::record::Header;
 use super::root::Root;
-use super::{Labels, VolumeData, blocking, directory, find, in_use, received, staging_name, stamp};
+use super::{
+    DEVICE, Labels, VolumeData, blocking, check_name, directory, find, in_use, received, staging_name, stamp,
+};
 use crate::mounts::{backing, is_system};
 
 /// The replacement of a host directory's content.
@@ -58,19 +60,12 @@ fn check_path(link: &Link, path: &Path, engine: &Path, data: &DataDirectories) -
 
 /// Requires that the engine follows no link out of received data to reach the source of a bind
 /// mount.
-fn check_bind(source: &Path, engine: &Path, received: &DataDirectories, links: &[Link]) -> io::Result<()> {
+fn check_bind(source: &Path, engine: &Path, received: &DataDirectories) -> io::Result<()> {
     match resolve(source, received) {
         // The engine reports a missing source, and can have access where the daemon has none.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(()),
-        Err(error) => {
-            let is_harmless = UntrustedLink::directory_in(&error).is_some_and(|directory| {
-                received::stays_in_group(engine, source, directory)
-                    || received::is_kept_bind(engine, source)
-                    || links.iter().any(|link| link.recognize(source).is_some())
-            });
-            if is_harmless { Ok(()) } else { Err(error) }
-        }
-        Ok(_) => Ok(()),
+        Err(error) if UntrustedLink::is_cause_of(&error) && received::is_kept_bind(engine, source) => Ok(()),
+        result => result.map(drop),
     }
 }
 
@@ -81,14 +76,34 @@ fn directory_to_replace(link: &Link, has_arrived: bool) -> Option<PathBuf> {
 }
 
 impl VolumeData {
+    /// Like [`Self::check_binds`], for all paths of the host that the engine resolves for these
+    /// mounts. Their templates must be expanded.
+    pub(crate) async fn check_mounts(&self, mounts: &[Mount]) -> Result<(), VolumeError> {
+        let mut sources = Vec::new();
+
+        for mount in mounts.iter().filter(|it| it.files.is_none() && !it.source.is_empty()) {
+            match mount.kind {
+                MountKind::Bind => sources.push(mount.source.clone()),
+                MountKind::Volume if check_name(&mount.source).is_ok() => {
+                    // The engine ignores the requested options if the volume exists.
+                    let found = find(&self.docker, &mount.source).await?;
+                    let requested = || mount.volume_driver.as_ref()?.1.get(DEVICE).cloned();
+                    let device = found.map_or_else(requested, |volume| volume.options.get(DEVICE).cloned());
+                    sources.extend(device.filter(|path| path.starts_with('/')));
+                }
+                MountKind::Volume | MountKind::Tmpfs => {}
+            }
+        }
+        self.check_binds(sources).await
+    }
+
     /// Requires that no source of a bind mount is reached through a link that another node or a
     /// backup can have supplied.
-    pub(crate) async fn check_binds(&self, sources: Vec<String>) -> Result<(), VolumeError> {
+    pub(super) async fn check_binds(&self, sources: Vec<String>) -> Result<(), VolumeError> {
         if sources.is_empty() {
             return Ok(());
         }
         let Some(engine) = self.engine_directory().await?.map(Path::to_owned) else { return Ok(()) };
-        let links: Vec<_> = self.links().await?.into_values().collect();
 
         let checking = tokio::task::spawn_blocking(move || {
             let received = match received::directories(&engine) {
@@ -99,7 +114,7 @@ impl VolumeData {
                 }
             };
             sources.iter().try_for_each(|source| {
-                let checked = check_bind(Path::new(source), &engine, &received, &links);
+                let checked = check_bind(Path::new(source), &engine, &received);
                 checked.map_err(|error| format!("failed to mount {source}: {error}"))
             })
         });

@@ -30,12 +30,7 @@ pub(super) struct UntrustedLink {
 
 impl UntrustedLink {
     pub(super) fn is_cause_of(error: &io::Error) -> bool {
-        Self::directory_in(error).is_some()
-    }
-
-    /// Returns the data directory that has the link, if that is the cause of `error`.
-    pub(super) fn directory_in(error: &io::Error) -> Option<&Path> {
-        Some(&error.get_ref()?.downcast_ref::<Self>()?.directory)
+        error.get_ref().is_some_and(|cause| cause.is::<Self>())
     }
 }
 
@@ -45,6 +40,9 @@ pub(super) struct DataDirectories {
     pub(super) directories: Vec<PathBuf>,
     /// The engine's directory of volumes, each of which is one too.
     pub(super) volumes: Option<PathBuf>,
+    /// Directories that were filled from one source. A link can lead from one into another, as
+    /// those of Certbot do from `live` into `archive`.
+    pub(super) groups: Vec<Vec<PathBuf>>,
 }
 
 impl DataDirectories {
@@ -58,12 +56,32 @@ impl DataDirectories {
     }
 }
 
+/// The directories in which a link must end. On its way, it can only pass their parents.
+struct Region(Vec<PathBuf>);
+
+impl Region {
+    fn of(directory: &Path, data: &DataDirectories) -> Self {
+        let groups = data.groups.iter().filter(|group| group.iter().any(|it| it == directory));
+        Self(groups.flatten().cloned().chain([directory.to_owned()]).collect())
+    }
+
+    fn contains(&self, path: &Path) -> bool {
+        self.0.iter().any(|directory| path.starts_with(directory))
+    }
+
+    fn may_pass(&self, path: &Path) -> bool {
+        self.contains(path) || self.0.iter().any(|directory| directory.starts_with(path))
+    }
+}
+
 /// Where a path leads.
 pub(super) struct Resolved {
     /// The path without links. Its last names need not exist.
     pub(super) real: PathBuf,
     /// The entry, or its deepest ancestor that exists.
     pub(super) existing: Handle,
+    /// Each link that was followed, with its text.
+    pub(super) links: Vec<(PathBuf, PathBuf)>,
     missing: Vec<Vec<u8>>,
 }
 
@@ -104,13 +122,13 @@ struct Resolver<'a> {
     real: PathBuf,
     current: Handle,
     parents: Vec<Handle>,
-    links: usize,
+    links: Vec<(PathBuf, PathBuf)>,
 }
 
 impl<'a> Resolver<'a> {
     fn new(data: Option<&'a DataDirectories>) -> io::Result<Self> {
         let real = PathBuf::from("/");
-        Ok(Self { data, current: Handle::open_trusted(&real)?, real, parents: Vec::new(), links: 0 })
+        Ok(Self { data, current: Handle::open_trusted(&real)?, real, parents: Vec::new(), links: Vec::new() })
     }
 
     fn resolve(mut self, path: &Path) -> io::Result<Resolved> {
@@ -131,7 +149,7 @@ impl<'a> Resolver<'a> {
                 missing.push(name.as_bytes().to_vec());
             }
         }
-        Ok(Resolved { real: self.real, existing: self.current, missing })
+        Ok(Resolved { real: self.real, existing: self.current, links: self.links, missing })
     }
 
     /// Opens an entry of the current directory. Returns `false` if there is none.
@@ -149,36 +167,45 @@ impl<'a> Resolver<'a> {
         Ok(true)
     }
 
-    fn follow(&mut self, link: &Path, mut target: &Path) -> io::Result<()> {
+    fn follow(&mut self, link: &Path, target: &Path) -> io::Result<()> {
         let failure = |error: io::Error| at(link.as_os_str().as_bytes(), &error);
         let data = self.data.ok_or_else(|| failure(io::Error::other("it has become a symbolic link")))?;
 
-        self.links += 1;
-        if self.links > LINKS_MAX {
+        self.links.push((link.to_owned(), target.to_owned()));
+        if self.links.len() > LINKS_MAX {
             return Err(failure(Errno::LOOP.into()));
         }
 
-        let around = data.around(&self.real).map(Path::to_owned);
-        let top = around.clone().unwrap_or_else(|| "/".into());
-        let leads_out = || io::Error::other(UntrustedLink { link: link.to_owned(), directory: top.clone() });
+        let Some(directory) = data.around(&self.real).map(Path::to_owned) else {
+            return self.walk(target, None)?.then_some(()).ok_or_else(|| failure(Errno::NOENT.into()));
+        };
 
-        if target.is_absolute() {
-            target = target.strip_prefix(&top).map_err(|_| leads_out())?;
-            while self.real != top && self.leave() {}
+        // A missing target counts too. The engine creates the missing sources of other mounts,
+        // after which the rest of the link could lead anywhere.
+        let region = Region::of(&directory, data);
+        if self.walk(target, Some(&region))? && region.contains(&self.real) {
+            return Ok(());
         }
+        Err(io::Error::other(UntrustedLink { link: link.to_owned(), directory }))
+    }
+
+    /// Goes to the target of a link. Returns `false` if a name is missing, or is off the way to
+    /// `region`. Elsewhere, as in `/proc/self`, a name can mean something else to the engine.
+    fn walk(&mut self, target: &Path, region: Option<&Region>) -> io::Result<bool> {
         for component in target.components() {
             match component {
-                Component::ParentDir if around.is_some() && self.real == top => return Err(leads_out()),
+                Component::RootDir => while self.leave() {},
                 Component::ParentDir => drop(self.leave()),
-                // The engine creates the missing sources of other mounts, after which the rest of
-                // the link could lead anywhere.
-                Component::Normal(name) if !self.enter(name)? => {
-                    return Err(if around.is_some() { leads_out() } else { failure(Errno::NOENT.into()) });
+                Component::Normal(name) => {
+                    let may_pass = region.is_none_or(|region| region.may_pass(&self.real.join(name)));
+                    if !may_pass || !self.enter(name)? {
+                        return Ok(false);
+                    }
                 }
-                _ => {}
+                Component::CurDir | Component::Prefix(_) => {}
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns to the parent directory. Returns `false` at the root.
@@ -221,7 +248,7 @@ mod tests {
         }
 
         let directories = vec![top.join("disk/app"), top.join("disk/app/inner")];
-        let data = DataDirectories { directories, volumes: Some(top.join("volumes")) };
+        let data = DataDirectories { directories, volumes: Some(top.join("volumes")), groups: Vec::new() };
         let real = |path: &str| resolve(&top.join(path), &data).map(|it| it.real);
 
         for path in ["app/relative", "app/absolute", "app/out/../releases/5"] {
@@ -233,6 +260,34 @@ mod tests {
             assert!(UntrustedLink::is_cause_of(&real(&format!("app/{path}")).unwrap_err()), "{path}");
         }
         assert!(resolve_real(&top.join("app")).is_err());
+    }
+
+    #[test]
+    fn link_reaches_a_directory_of_its_group_only_directly() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().canonicalize().unwrap();
+        let [live, archive, other] = ["live", "archive", "other"].map(|it| top.join(it));
+        for directory in [&live, &archive, &other] {
+            fs::create_dir(directory).unwrap();
+            fs::write(directory.join("key"), "").unwrap();
+        }
+        symlink("../other", archive.join("onward")).unwrap();
+
+        let groups = vec![vec![live.clone(), archive.clone()]];
+        let data = DataDirectories { directories: vec![live.clone(), archive, other], volumes: None, groups };
+        let is_followed = |target: &str| {
+            let _ = fs::remove_file(live.join("link"));
+            symlink(target, live.join("link")).unwrap();
+            resolve(&live.join("link"), &data).is_ok()
+        };
+
+        let absolute = format!("{}/archive/key", top.display());
+        assert!(is_followed("../archive/key") && is_followed(&absolute));
+
+        let through_proc = format!("/proc/self/root{absolute}");
+        for target in ["..", "../other/key", "../other/../archive", "../archive/onward", &through_proc] {
+            assert!(!is_followed(target), "{target}");
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bollard::models::{ContainerSummary, MountPoint};
-use bollard::query_parameters::ListContainersOptionsBuilder;
+use bollard::query_parameters::{ListContainersOptionsBuilder, ListVolumesOptions};
 use shoal_agent::task::ControllerError;
 use shoal_model::{
     FoundCopy, ImplicitSource, ListedVolume, MountKind, Task, VolumeClaim, VolumeScope, is_same_path,
@@ -18,10 +18,10 @@ use shoal_state::storage::VolumeError;
 use super::link::Link;
 use super::record::Header;
 use super::{
-    Labels, StoredVolume, VolumeData, blocking, check_name, directory, engine_error, find, io_error,
+    DEVICE, Labels, StoredVolume, VolumeData, blocking, check_name, directory, engine_error, find, io_error,
     received, stamp,
 };
-use crate::call::{INSPECT_TIMEOUT, within};
+use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
 use crate::labels;
 use crate::mounts::is_system;
 
@@ -141,13 +141,18 @@ impl VolumeData {
         Ok(with_name(self.all_containers(all).await?, volume, writes))
     }
 
-    /// Returns the host paths that any container mounts, running or not.
+    /// Returns the host paths that any volume or container mounts, running or not.
     pub(super) async fn mounted_paths(&self, writable_only: bool) -> Result<Vec<PathBuf>, VolumeError> {
         let mounts =
             self.all_containers(true).await?.into_iter().flat_map(|it| it.mounts.unwrap_or_default());
         let sources =
             mounts.filter(|mount| !writable_only || mount.rw != Some(false)).filter_map(|mount| mount.source);
-        Ok(sources.map(PathBuf::from).filter(|source| source.is_absolute()).collect())
+
+        let listed = within(CHANGE_TIMEOUT, self.docker.list_volumes(None::<ListVolumesOptions>)).await;
+        let volumes = listed.map_err(|failure| engine_error(&failure))?.volumes.unwrap_or_default();
+        let devices = volumes.into_iter().filter_map(|mut volume| volume.options.remove(DEVICE));
+
+        Ok(sources.chain(devices).map(PathBuf::from).filter(|source| source.is_absolute()).collect())
     }
 
     async fn all_containers(&self, with_stopped: bool) -> Result<Vec<ContainerSummary>, VolumeError> {
@@ -294,11 +299,17 @@ impl VolumeData {
                 return Ok(());
             }
 
-            let real = match link.resolve(&path, &received::directories(&engine)?) {
+            let received = received::directories(&engine)?;
+            let real = match link.resolve(&path, &received) {
                 // The target of a link is missing, so the task does not find its data.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
                 found => found?.real,
             };
+            // A copy of received data on another disk has the same links.
+            if is_linked && link.real_directory().is_some_and(|old| received.directories.contains(&old)) {
+                received::record(&engine, &real)?;
+            }
+
             let root = link.root(real.clone());
             let has_data = || claim.check(FoundCopy::existing(stamp::read(&root))).is_ok();
 

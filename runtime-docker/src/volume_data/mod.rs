@@ -100,6 +100,8 @@ use crate::socket::EngineClient;
 
 /// Prefix of the volumes that hold incomplete data. They are not reported to the cluster.
 pub(crate) const STAGING_PREFIX: &str = "shoal-staging-";
+/// The option of the `local` driver with the path that a volume mounts, such as that of a bind.
+const DEVICE: &str = "device";
 /// Time after its last pass at which the source frees the indexes of a move that did not complete.
 const INDEX_LIFETIME: Duration = Duration::from_secs(3600);
 /// Time that the threads of a cancelled operation get to stop writing.

@@ -5,11 +5,10 @@
 //! removed, because the files stay when their volume is gone.
 //!
 //! `shoal-binds` has the sources of bind mounts that led out of such a directory before it was
-//! filled. They may still lead to the same place, so that a restore does not break a working
+//! filled. They may still pass through the same links, so that a restore does not break a working
 //! service.
 //!
-//! `shoal-pairs` has the directories that were filled from one source. A link can lead from one
-//! into the other, as those of Certbot do from `live` into `archive`.
+//! `shoal-groups` has a directory of records for each set that was filled from one source.
 
 #![allow(clippy::disallowed_methods, reason = "only the daemon writes these records")]
 
@@ -18,31 +17,53 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use super::host_path::{DataDirectories, UntrustedLink, resolve};
+use super::host_path::{DataDirectories, Resolved, UntrustedLink, resolve};
 use crate::durable::sync_path;
 
 const RECORDS: &str = "shoal-received";
 const BINDS: &str = "shoal-binds";
-const PAIRS: &str = "shoal-pairs";
+const GROUPS: &str = "shoal-groups";
 
-fn name_of(path: &Path) -> String {
-    blake3::hash(path.as_os_str().as_encoded_bytes()).to_string()
+fn name_of<'a>(paths: impl IntoIterator<Item = &'a Path>) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for path in paths {
+        hasher.update(path.as_os_str().as_encoded_bytes()).update(b"\0");
+    }
+    hasher.finalize().to_string()
 }
 
-/// Durably creates the link `name` in one of the engine's directories, unless it exists.
-fn store(engine: &Path, directory: &str, name: &str, target: &Path) -> io::Result<()> {
+/// Durably creates the link `name`, unless it exists. `directory` is relative to the engine's.
+fn store(engine: &Path, directory: impl AsRef<Path>, name: &str, target: &Path) -> io::Result<()> {
     let directory = engine.join(directory);
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
 
     match symlink(target, directory.join(name)) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        _ => [&directory, engine].into_iter().try_for_each(sync_path),
+        _ => directory.ancestors().take_while(|it| it.starts_with(engine)).try_for_each(sync_path),
     }
+}
+
+/// Returns the paths of a directory's entries. A missing directory has none.
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.path())).collect(),
+    }
+}
+
+fn targets(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    entries(directory)?.into_iter().map(fs::read_link).collect()
 }
 
 /// Records a directory. Its path must have no links.
 pub(super) fn record(engine: &Path, directory: &Path) -> io::Result<()> {
-    store(engine, RECORDS, &name_of(directory), directory)
+    store(engine, RECORDS, &name_of([directory]), directory)
+}
+
+/// Identifies a source together with all links on its way.
+fn route_name(source: &Path, found: &Resolved) -> String {
+    let links = found.links.iter().flat_map(|(link, text)| [link.as_path(), text]);
+    name_of(links.chain([source]))
 }
 
 /// Records where those of `sources` lead that the filling of `directory` would forbid.
@@ -55,72 +76,43 @@ pub(super) fn keep_binds(engine: &Path, directory: &Path, sources: &[PathBuf]) -
         if resolve(source, &after).is_err_and(|error| UntrustedLink::is_cause_of(&error))
             && let Ok(found) = resolve(source, &before)
         {
-            store(engine, BINDS, &name_of(source), &found.real)?;
+            store(engine, BINDS, &route_name(source, &found), source)?;
         }
     }
     Ok(())
 }
 
-/// Returns whether a source still leads to where [`keep_binds`] has found it.
+/// Returns whether a source has exactly the links that [`keep_binds`] has found.
 pub(super) fn is_kept_bind(engine: &Path, source: &Path) -> bool {
-    fs::read_link(engine.join(BINDS).join(name_of(source)))
-        .is_ok_and(|real| resolve(source, &DataDirectories::default()).is_ok_and(|found| found.real == real))
-}
-
-fn pair_name(from: &Path, to: &Path) -> String {
-    format!("{}-{}", name_of(from), name_of(to))
+    let found = resolve(source, &DataDirectories::default());
+    found.is_ok_and(|found| engine.join(BINDS).join(route_name(source, &found)).is_symlink())
 }
 
 /// Records that one source decides the content of all of these directories.
 pub(super) fn record_group(engine: &Path, directories: &[PathBuf]) -> io::Result<()> {
-    for from in directories {
-        let mut others = directories.iter().filter(|to| *to != from);
-        others.try_for_each(|to| store(engine, PAIRS, &pair_name(from, to), to))?;
+    if directories.len() < 2 {
+        return Ok(());
     }
-    Ok(())
-}
 
-/// Returns whether a source that leaves the directory `from` ends in another one of its group.
-pub(super) fn stays_in_group(engine: &Path, source: &Path, from: &Path) -> bool {
-    let is_paired = |to: &Path| fs::read_link(engine.join(PAIRS).join(pair_name(from, to))).is_ok();
-    resolve(source, &DataDirectories::default()).is_ok_and(|found| found.real.ancestors().any(is_paired))
+    let group = Path::new(GROUPS).join(name_of(directories.iter().map(PathBuf::as_path)));
+    directories.iter().try_for_each(|it| store(engine, &group, &name_of([it.as_path()]), it))
 }
 
 /// Returns the recorded directories, and the engine's volumes, which also receive data.
 pub(super) fn directories(engine: &Path) -> io::Result<DataDirectories> {
-    let directories = match fs::read_dir(engine.join(RECORDS)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        entries => entries?.map(|entry| fs::read_link(entry?.path())).collect::<io::Result<_>>()?,
-    };
-    Ok(DataDirectories { directories, volumes: engine.join("volumes").canonicalize().ok() })
+    Ok(DataDirectories {
+        directories: targets(&engine.join(RECORDS))?,
+        volumes: engine.join("volumes").canonicalize().ok(),
+        groups: entries(&engine.join(GROUPS))?
+            .iter()
+            .map(|group| targets(group))
+            .collect::<io::Result<_>>()?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn link_may_end_only_in_a_directory_that_came_with_its_own() {
-        let dir = tempfile::tempdir().unwrap();
-        let top = dir.path().canonicalize().unwrap();
-        let [live, archive, other] = ["live", "archive", "other"].map(|it| top.join(it));
-        for directory in [&live, &archive, &other] {
-            fs::create_dir(directory).unwrap();
-            fs::write(directory.join("key"), "").unwrap();
-            record(&top, directory).unwrap();
-        }
-        symlink("../other", archive.join("onward")).unwrap();
-        record_group(&top, &[live.clone(), archive]).unwrap();
-
-        let targets =
-            ["../archive/key", "../other/key", "../archive/onward/key", "../archive/new/../../other"];
-        let allowed = targets.map(|target| {
-            let source = live.join(name_of(Path::new(target)));
-            symlink(target, &source).unwrap();
-            stays_in_group(&top, &source, &live)
-        });
-        assert_eq!(allowed, [true, false, false, false]);
-    }
 
     #[test]
     fn only_a_link_from_before_the_filling_keeps_its_target() {
@@ -137,9 +129,11 @@ mod tests {
         keep_binds(&top, &app, &sources).unwrap();
         assert_eq!(sources.each_ref().map(|source| is_kept_bind(&top, source)), [true, false]);
 
-        fs::remove_file(&old).unwrap();
-        symlink(&etc, &old).unwrap();
-        keep_binds(&top, &app, &sources).unwrap();
-        assert!(!is_kept_bind(&top, &old));
+        for target in [etc, format!("/proc/self/root{}", disk.display()).into()] {
+            fs::remove_file(&old).unwrap();
+            symlink(target, &old).unwrap();
+            keep_binds(&top, &app, &sources).unwrap();
+            assert!(!is_kept_bind(&top, &old));
+        }
     }
 }

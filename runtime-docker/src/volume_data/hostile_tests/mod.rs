@@ -437,6 +437,11 @@ async fn link_in_received_data_does_not_redirect_the_directory_in_it() {
 
             let error = node.data.check_binds(vec![node.source("app/inner")]).await.unwrap_err();
             assert!(error.to_string().contains("app/inner is a symbolic link"), "{error}");
+
+            let options = [("o".into(), "bind".into()), (DEVICE.into(), node.source("app/inner"))].into();
+            let (source, volume_driver) = ("uploads".into(), Some(("local".into(), options)));
+            let volume = Mount { kind: MountKind::Volume, source, volume_driver, ..Mount::default() };
+            assert_eq!(node.data.check_mounts(&[volume]).await, Err(error));
         }
     }
 }
@@ -459,4 +464,16 @@ async fn link_that_a_container_has_made_redirects_neither_backups_nor_restores()
         Box::pin(node.run(1, Step::Replace("inner".into(), Item::Link(Target::Outside(""))))).await;
         assert_eq!(node.data.inspect(INNER).await.unwrap(), FoundCopy::Stamped(node.stamp));
     }
+}
+
+#[tokio::test]
+async fn received_directory_stays_guarded_on_another_disk() {
+    let tree = vec![("inner".to_owned(), Item::Directory), link("dormant", "full")];
+    let node = Box::pin(check(false, vec![Step::Move([tree, Tree::new()])])).await;
+
+    fs::rename(node.path.join("app"), node.path.join("disk")).unwrap();
+    std::os::unix::fs::symlink("disk", node.path.join("app")).unwrap();
+
+    assert!(node.start().await.is_some());
+    assert!(node.data.check_binds(vec![node.source("app/dormant")]).await.is_err());
 }
