@@ -387,19 +387,20 @@ impl Images {
         docker: &Docker,
         purpose: Purpose<'_>,
         offer: &ImageOffer,
-        mut omit: usize,
+        omit: usize,
         archive: Box<dyn PendingArchive>,
     ) -> Result<String, TransferError> {
+        let mut is_foreign = false;
         if let Purpose::Container(_, user) = purpose {
             if let Some(id) = self.cached(docker, offer.id.to_string(), user).await? {
                 return Ok(id);
             }
-            // A worker can offer any ID. To get another owner's image, it must send all of it.
-            if self.cached(docker, offer.id.to_string(), &ImageUser::Administrator).await?.is_some() {
-                omit = 0;
-            }
+            is_foreign =
+                self.cached(docker, offer.id.to_string(), &ImageUser::Administrator).await?.is_some();
         }
 
+        // A worker can offer any ID. To get another owner's image, it must send all of it.
+        let omit = if is_foreign { 0 } else { omit };
         let present = &offer.layers[..omit];
         let archive = self.received.counting(archive.accept(omit as u32).await.map_err(TransferError::Peer)?);
         match purpose {
@@ -410,12 +411,15 @@ impl Images {
             }
             Purpose::Container(container, user) => {
                 // The image must have a record as soon as the engine has it.
-                let (offered, anyone) = (offer.id.to_string(), ImageUser::Administrator);
-                self.owners.change(|it| it.record_transfer(&offered, &anyone, cleanup::now())).await?;
+                if !is_foreign {
+                    self.owners
+                        .change(|it| it.record_transfer(&offer.id.to_string(), cleanup::now()))
+                        .await?;
+                }
 
                 let import = Box::pin(self.import(docker, offer.id, offer.size, present, archive));
                 let id = self.recorded(docker, container, None, import).await?;
-                self.owners.change(|it| it.record_transfer(&id, user, cleanup::now())).await?;
+                self.owners.change(|it| it.grant(&id, user, cleanup::now())).await?;
 
                 if let Some(cleanup) = &self.cleanup {
                     cleanup.record_layers(&id, &offer.layers).await;

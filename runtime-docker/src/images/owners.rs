@@ -140,7 +140,7 @@ impl Images {
         });
 
         if is_in_use {
-            self.owners.change(|records| records.record_transfer(&image.id, user, now())).await?;
+            self.owners.change(|records| records.grant(&image.id, user, now())).await?;
         }
         Ok(is_in_use)
     }

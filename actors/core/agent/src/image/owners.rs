@@ -83,8 +83,9 @@ impl Pull {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Origin {
     /// From another node, without a name.
-    #[default]
     Node,
+    /// From a registry, or by a way that has no record.
+    #[default]
     Registry,
     /// As an upload, or from a build in this engine.
     Stack,
@@ -157,22 +158,21 @@ impl ImageOwners {
     /// Records that a pull has given `image` a name, without granting it to anyone.
     pub fn record_unverified_pull(&mut self, pull: &Pull, image: &LocalImageFacts, now: Timestamp) {
         let is_loaded = !self.is_known(image) && pull.has_found(image);
-        // A registry can claim any ID, and the engine then downloads nothing. A build that came
-        // from a registry already had the pulled name.
-        let is_local_build = is_loaded
-            && image.is_build()
-            && (pull.earlier_id.as_ref() != Some(&image.id) || image.build_tags().next().is_some());
         if is_loaded && !image.is_build() {
             return;
         }
 
-        let is_new = !self.images.contains_key(&image.id) || pull.earlier_id.as_ref() != Some(&image.id);
+        // A registry can claim any ID, and the engine then downloads nothing. A build that came
+        // from a registry already had the pulled name.
+        let is_new_name = pull.earlier_id.as_ref() != Some(&image.id);
+        let is_local_build =
+            image.is_build() && pull.has_found(image) && (is_new_name || image.build_tags().next().is_some());
+
         let access = self.entry(&image.id, now);
         if is_loaded {
             access.stacks.extend(image.build_stack.clone());
         }
-        // A name that the image already had is not the result of this pull.
-        if access.origin == Origin::Node && is_new {
+        if is_loaded || access.origin == Origin::Node && is_new_name {
             access.origin = if is_local_build { Origin::Stack } else { Origin::Registry };
         }
     }
@@ -188,8 +188,14 @@ impl ImageOwners {
         }
     }
 
-    /// Records that the image `id` comes from a node on which `user` may use it.
-    pub fn record_transfer(&mut self, id: &str, user: &ImageUser, now: Timestamp) {
+    /// Records that another node supplies the image `id`, which the engine has not had.
+    pub fn record_transfer(&mut self, id: &str, now: Timestamp) {
+        let access = Access { origin: Origin::Node, recorded_at: now, ..Access::default() };
+        self.images.entry(id.to_owned()).or_insert(access);
+    }
+
+    /// Lets `user` run the image `id`, and changes nothing for other tenants that are denied it.
+    pub fn grant(&mut self, id: &str, user: &ImageUser, now: Timestamp) {
         self.entry(id, now).grant(user);
     }
 
@@ -338,7 +344,8 @@ mod tests {
     #[test]
     fn copy_from_another_node_is_available_to_all_once_an_administrator_names_it() {
         let mut owners = ImageOwners::default();
-        owners.record_transfer("id", &tenant("shop"), NOW);
+        owners.record_transfer("id", NOW);
+        owners.grant("id", &tenant("shop"), NOW);
 
         assert_eq!(access(&owners, &image(&["<none>:<none>"])), [true, false]);
         assert_eq!(access(&owners, &image(&["tool:1"])), [true, true]);
@@ -364,6 +371,24 @@ mod tests {
     }
 
     #[test]
+    fn grant_for_an_image_of_an_earlier_version_does_not_open_it_to_others() {
+        let mut owners = ImageOwners::default();
+        let fetched = LocalImageFacts { was_fetched: true, ..image(&["registry/app:1"]) };
+
+        owners.grant("id", &tenant("shop"), NOW);
+        assert_eq!(access(&owners, &fetched), [true, false]);
+    }
+
+    #[test]
+    fn registry_cannot_claim_a_build_from_another_node() {
+        let (mut owners, copy) = (ImageOwners::default(), build_of("shop", &["hostile/app:1"]));
+        owners.record_transfer("id", NOW);
+
+        owners.record_pull(&finding(pull("hostile/app:1", false)), &tenant("blog"), &copy, NOW);
+        assert_eq!(access(&owners, &copy), [false, false]);
+    }
+
+    #[test]
     fn record_outlives_a_missing_image_only_for_the_grace_period() {
         let mut owners = ImageOwners::default();
         owners.record_upload("id", NOW);
@@ -378,7 +403,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn work_for_others_never_gives_a_tenant_an_image(steps in prop::collection::vec((0..3, any::<bool>()), 1..8)) {
+        fn work_for_others_never_gives_a_tenant_an_image(steps in prop::collection::vec((0..4, any::<bool>()), 1..8)) {
             let (mut owners, mut pulled) = (ImageOwners::default(), image(&[]));
 
             for (step, is_tenant) in steps {
@@ -386,7 +411,8 @@ mod tests {
                 pulled.references.extend((step == 0).then(|| "registry/app:1".to_owned()));
                 match step {
                     0 => owners.record_pull(&pull("registry/app:1", true), &user, &pulled, NOW),
-                    1 => owners.record_transfer("id", &user, NOW),
+                    1 => owners.record_transfer("id", NOW),
+                    2 => owners.grant("id", &user, NOW),
                     _ => owners.record_upload("id", NOW),
                 }
                 prop_assert!(!owners.permits(&pulled, &tenant("blog")));
