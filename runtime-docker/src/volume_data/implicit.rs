@@ -311,7 +311,8 @@ impl VolumeData {
             }
 
             let root = link.root(real.clone());
-            let has_data = || claim.check(FoundCopy::existing(stamp::read(&root))).is_ok();
+            let has_data =
+                || stamp::read_attribute(&root).is_some_and(|it| claim.check(FoundCopy::Stamped(it)).is_ok());
 
             // The path leads elsewhere now. Only the stamp shows that an administrator has moved
             // the data.

@@ -62,11 +62,17 @@ fn birth(data: &Root) -> String {
         .map_or_else(|| "?".into(), |it| it.as_nanos().to_string())
 }
 
-fn read_locked(data: &Root) -> Option<VolumeStamp> {
+fn attribute(directory: &File) -> Option<String> {
     let mut value = [0; BYTES_MAX];
-    if let Ok(length) = rustix::fs::fgetxattr(open(data).ok()?, XATTR, &mut value[..]) {
-        return decode(std::str::from_utf8(&value[..length]).ok()?);
+    let length = rustix::fs::fgetxattr(directory, XATTR, &mut value[..]).ok()?;
+    Some(String::from_utf8_lossy(&value[..length]).into_owned())
+}
+
+fn read_locked(data: &Root) -> Option<VolumeStamp> {
+    if let Some(text) = attribute(&open(data).ok()?) {
+        return decode(&text);
     }
+
     let mut text = String::new();
     File::open(file_of(data)).ok()?.take(BYTES_MAX as u64).read_to_string(&mut text).ok()?;
     let (stamp, birth_with_data) = text.split_once('\n')?;
@@ -85,6 +91,19 @@ fn read_locked(data: &Root) -> Option<VolumeStamp> {
 pub(crate) fn read(data: &Root) -> Option<VolumeStamp> {
     let _lock = LOCK.lock();
     read_locked(data)
+}
+
+/// Like [`read`], but ignores the file. It knows its directory only by the time of its creation,
+/// which other directories can share, so it is no proof that the data is now in another place.
+pub(super) fn read_attribute(data: &Root) -> Option<VolumeStamp> {
+    let _lock = LOCK.lock();
+    decode(&attribute(&open(data).ok()?)?)
+}
+
+/// Stores a stamp as on a file system without extended attributes.
+#[cfg(test)]
+pub(super) fn write_without_attribute(data: &Root, stamp: VolumeStamp) -> io::Result<()> {
+    write_file(data, &encode(stamp), true)
 }
 
 fn write_file(data: &Root, text: &str, is_only_copy: bool) -> io::Result<()> {

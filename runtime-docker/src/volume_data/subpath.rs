@@ -69,6 +69,9 @@ impl VolumeData {
                      upgrade the engine, or mount directories that do not contain each other"
                 )));
             };
+
+            // Without root access, nothing above has looked at the path.
+            self.check_binds(vec![part.display().to_string()]).await?;
             mounts::bind_part(all, at, &part);
         }
         Ok(())

@@ -450,20 +450,40 @@ async fn link_in_received_data_does_not_redirect_the_directory_in_it() {
 async fn link_that_a_container_has_made_redirects_neither_backups_nor_restores() {
     for target in ["empty", "full"] {
         let (path, item) = link("inner", target);
-        let mut node = Box::pin(check(true, vec![Step::Replace(path, item)])).await;
+        let node = Box::pin(check(true, vec![Step::Replace(path, item)])).await;
         assert_eq!(node.data.inspect(INNER).await.unwrap(), FoundCopy::Missing);
 
         let error = node.data.check_directory(INNER, &node.path.join("app/inner")).await.unwrap_err();
         assert!(error.to_string().contains("app/inner is a symbolic link"), "{error}");
-
-        // An administrator who moves the data and links to it also moves its stamp.
-        let moved = node.path.join("disk");
-        fs::create_dir(&moved).unwrap();
-        stamp::write(&node.data.require_link(INNER).await.unwrap().root(moved.clone()), node.stamp).unwrap();
-        node.outside = moved;
-        Box::pin(node.run(1, Step::Replace("inner".into(), Item::Link(Target::Outside(""))))).await;
-        assert_eq!(node.data.inspect(INNER).await.unwrap(), FoundCopy::Stamped(node.stamp));
     }
+}
+
+/// Replaces `app/inner` with a link to a directory that has been stamped with `write`, and returns
+/// whether that counts as the volume.
+async fn is_link_followed(write: fn(&Root, VolumeStamp) -> io::Result<()>) -> bool {
+    let mut node = Box::pin(check(true, Vec::new())).await;
+    node.outside = node.path.join("disk");
+    fs::create_dir(&node.outside).unwrap();
+    write(&node.data.require_link(INNER).await.unwrap().root(node.outside.clone()), node.stamp).unwrap();
+
+    Box::pin(node.run(1, Step::Replace("inner".into(), Item::Link(Target::Outside(""))))).await;
+    node.data.inspect(INNER).await.unwrap() != FoundCopy::Missing
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn directory_that_was_moved_with_its_stamp_is_found() {
+    assert!(Box::pin(is_link_followed(stamp::write)).await);
+}
+
+#[tokio::test]
+async fn other_directory_with_the_same_creation_time_is_not_the_volume() {
+    assert!(!Box::pin(is_link_followed(stamp::write_without_attribute)).await);
+}
+
+#[tokio::test]
+async fn link_in_an_imported_volume_is_not_mounted_as_its_subdirectory() {
+    assert!(Node::new().import(0, &vec![link("content", "full")], "content").await.is_none());
 }
 
 #[tokio::test]
