@@ -112,7 +112,7 @@ fn edited(base: &Tenant, request: v1::TenantRequest) -> Result<Tenant, HttpError
     };
     grants.apply(&mut tenant.grants, parse_grants)?;
 
-    // A node would need all of the labels, which is not what a list of grants suggests.
+    // Several grants would require a node to have all of their labels, instead of any one.
     if tenant.node_labels().count() > 1 {
         return Err(HttpError::field(
             "Grants",

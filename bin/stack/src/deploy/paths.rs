@@ -3,8 +3,8 @@
 //!
 //! A path is relative to the project and has slashes, as in `data/db`, `.` or `../shared`.
 //!
-//! Every deployer of a stack can change what it remembers. That therefore never sends more than a
-//! first deployment would, unless the user has agreed on this machine.
+//! Every deployer can change a stack's stored paths. They therefore never cause more files to be
+//! sent than in a first deployment, unless the user has agreed on this machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
