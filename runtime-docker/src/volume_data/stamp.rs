@@ -136,9 +136,7 @@ pub(super) fn write(data: &Root, stamp: VolumeStamp) -> io::Result<()> {
             Ok(())
         }
         // The earlier attribute would hide the file.
-        Err(error) if rustix::fs::fgetxattr(&directory, XATTR, &mut [0; BYTES_MAX][..]).is_ok() => {
-            Err(error.into())
-        }
+        Err(error) if attribute(&directory).is_some() => Err(error.into()),
         Err(_) => write_file(data, &text, true),
     }
 }
