@@ -83,3 +83,4 @@ mod socket_mounts;
 pub mod task_runner;
 mod uploads;
 mod volumes;
+pub mod weak_map;

@@ -5,13 +5,14 @@
 //!
 //! An image can make its start hang until the timeout, so one tenant gets only half of the starts.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_model::ServiceId;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
+
+use crate::weak_map::WeakMap;
 
 /// Maximum time for which the first task of a large batch runs ahead of the others. Containers that
 /// start together also finish together, so without this the service would have no task for longer.
@@ -19,33 +20,23 @@ pub(super) const HEAD_START: Duration = Duration::from_millis(500);
 
 /// The lanes of the services that have tasks being created or started.
 #[derive(Default)]
-pub(super) struct Lanes(BTreeMap<ServiceId, Weak<Lane>>);
+pub(super) struct Lanes(WeakMap<ServiceId, Lane>);
 
 impl Lanes {
     /// Returns the service's lane. Each step must hold it until it ends.
     pub(super) fn of(&mut self, service: ServiceId) -> Arc<Lane> {
-        self.0.get(&service).and_then(Weak::upgrade).unwrap_or_else(|| {
-            self.0.retain(|_, lane| lane.strong_count() > 0);
-            let lane = Arc::default();
-            self.0.insert(service, Arc::downgrade(&lane));
-            lane
-        })
+        self.0.get_or_insert_with(service, Lane::default)
     }
 }
 
 /// The permits of the tenants that have tasks being started.
 #[derive(Default)]
-pub(super) struct TenantShares(BTreeMap<String, Weak<Semaphore>>);
+pub(super) struct TenantShares(WeakMap<String, Semaphore>);
 
 impl TenantShares {
     /// Returns the tenant's part of `starts_max` concurrent starts.
     pub(super) fn of(&mut self, tenant: &str, starts_max: usize) -> Arc<Semaphore> {
-        self.0.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
-            self.0.retain(|_, share| share.strong_count() > 0);
-            let share = Arc::new(Semaphore::new(starts_max.div_ceil(2).max(1)));
-            self.0.insert(tenant.to_owned(), Arc::downgrade(&share));
-            share
-        })
+        self.0.get_or_insert_with(tenant.to_owned(), || Semaphore::new(starts_max.div_ceil(2).max(1)))
     }
 }
 

@@ -1,14 +1,14 @@
 //! Limits on the memory and time that one client can use on this node. A manager's quotas do not
 //! cover them, because they apply before a request is sent or after its response has arrived.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use shoal_actors::discovery::ClientKey;
+use shoal_actors::weak_map::WeakMap;
 use shoal_api::extension::UnreadBudget;
 use shoal_net::limits::rate::TokenBuckets;
 use shoal_state::discovery::Source;
@@ -33,7 +33,7 @@ pub(crate) struct Budgets {
     /// The host has its own permits, so that slow clients elsewhere cannot block local programs.
     host_bodies: Arc<Semaphore>,
     other_bodies: Arc<Semaphore>,
-    address_bodies: Mutex<BTreeMap<IpAddr, Weak<Semaphore>>>,
+    address_bodies: Mutex<WeakMap<IpAddr, Semaphore>>,
     pub(crate) unread: UnreadBudget<ClientKey>,
     filter_time: Mutex<TokenBuckets<ClientKey>>,
 }
@@ -65,14 +65,7 @@ impl Budgets {
     }
 
     fn bodies_of(&self, address: IpAddr) -> Arc<Semaphore> {
-        let mut all = self.address_bodies.lock();
-        if let Some(existing) = all.get(&address).and_then(Weak::upgrade) {
-            return existing;
-        }
-        all.retain(|_, semaphore| semaphore.strong_count() > 0);
-        let created = Arc::new(Semaphore::new(ADDRESS_BODIES_MAX));
-        all.insert(address, Arc::downgrade(&created));
-        created
+        self.address_bodies.lock().get_or_insert_with(address, || Semaphore::new(ADDRESS_BODIES_MAX))
     }
 
     /// Returns the elements that satisfy `keep`.

@@ -1,9 +1,9 @@
 //! Limits the concurrent plans, uploads and log searches of users.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
+use shoal_actors::weak_map::WeakMap;
 use shoal_net::limits::{ConcurrencyLimit, Permit};
 use shoal_state::auth::User;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -52,7 +52,7 @@ impl Owner {
 /// Runs `TURNS` requests per key at a time. The number of waiting requests is bounded by the limit
 /// on each user's connections.
 #[derive(Debug)]
-pub(super) struct Queues<K, const TURNS: usize = 1>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
+pub(super) struct Queues<K, const TURNS: usize = 1>(Mutex<WeakMap<K, Semaphore>>);
 
 impl<K, const TURNS: usize> Default for Queues<K, TURNS> {
     fn default() -> Self {
@@ -67,13 +67,7 @@ impl<K: Ord, const TURNS: usize> Queues<K, TURNS> {
     }
 
     pub(super) fn queue_of(&self, key: K) -> Arc<Semaphore> {
-        let mut queues = self.0.lock();
-        queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            queues.retain(|_, queue| queue.strong_count() > 0);
-            let queue = Arc::new(Semaphore::new(TURNS));
-            queues.insert(key, Arc::downgrade(&queue));
-            queue
-        })
+        self.0.lock().get_or_insert_with(key, || Semaphore::new(TURNS))
     }
 }
 
