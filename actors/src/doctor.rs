@@ -34,6 +34,7 @@ use crate::metrics::port_errors;
 use crate::peer_addresses::PeerAddresses;
 use crate::peering::Peering;
 use crate::role::WhileManager;
+use crate::state_check::StateCheck;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Size of the second probe. It fills several packets, so it fails on a path whose MTU is too small.
@@ -152,6 +153,7 @@ pub(crate) struct MemberDoctor {
     pub(crate) raft: WhileManager<RaftHandle>,
     pub(crate) backups: WhileManager<Arc<ManagerBackups>>,
     pub(crate) peering: WhileManager<Peering>,
+    pub(crate) state_check: WhileManager<Arc<StateCheck>>,
     pub(crate) elections: Mutex<Elections>,
 }
 
@@ -173,6 +175,7 @@ impl MemberDoctor {
         MemberStatus {
             is_raft_blocked: raft.is_some_and(|raft| raft.disk_full.is_some()),
             recent_elections,
+            state: self.state_check.get().map(|check| check.findings()).unwrap_or_default(),
             certificate_expiry: credentials.not_after(),
             certificate_renewal: credentials.renew_at(),
             root_expiry: credentials.root_expiry(),

@@ -70,11 +70,8 @@ impl Expander {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ControllerError> {
-        if !self.uses_thread {
-            return Ok(work());
-        }
         let failed = |_| ControllerError::Task("failed to prepare the container's settings".to_owned());
-        tokio::task::spawn_blocking(work).await.map_err(failed)
+        crate::blocking::unblock(self.uses_thread, work).await.map_err(failed)
     }
 }
 

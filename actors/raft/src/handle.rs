@@ -135,6 +135,16 @@ impl RaftHandle {
         self.consensus.view.state()
     }
 
+    /// Waits for the next marker, and returns the state at its log index, which must be the same on
+    /// all managers. A marker is a command without writes and without a term, which every version
+    /// can apply.
+    ///
+    /// Only the latest marker is kept, and only one caller gets it. Markers within an installed
+    /// snapshot are skipped. The function is cancel safe.
+    pub async fn next_marked_state(&self) -> State {
+        self.consensus.view.take_marked().await
+    }
+
     /// Returns a hash of the table of recent proposal IDs, which detects retried proposals. It is
     /// equal on all managers that have applied the same log index.
     #[must_use]

@@ -81,11 +81,7 @@ impl Metrics {
         let work = move || {
             this.history.as_ref().map_or_else(|| Ok(T::default()), |history| work(&mut history.lock()))
         };
-        if self.is_simulated {
-            work()
-        } else {
-            tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
-        }
+        crate::blocking::unblock(!self.is_simulated, work).await.map_err(io::Error::other)?
     }
 
     /// Returns the latest metrics of all nodes, excluding stale ones.

@@ -25,6 +25,7 @@ use crate::leader::autoscaler::Waker;
 use crate::leader::notifier::Notifications;
 use crate::leader::recovery::ReportCollector;
 use crate::peering::Peering;
+use crate::state_check::StateCheck;
 use crate::uploads::UploadKeeper;
 use crate::volumes::VolumeCaller;
 
@@ -55,6 +56,7 @@ pub(super) struct Manager {
     pub(super) offsite: Option<Arc<OffsiteBackups>>,
     pub(super) recovery: Arc<ReportCollector>,
     pub(super) uploads: Arc<UploadKeeper>,
+    pub(super) state_check: Arc<StateCheck>,
     /// Closes when the role ends.
     pub(super) role: watch::Receiver<()>,
 }

@@ -48,6 +48,7 @@ use crate::leader::{
 };
 use crate::metrics::definitions::LeaderMetrics;
 use crate::peering::Peering;
+use crate::state_check::StateCheck;
 use crate::uploads::UploadKeeper;
 use crate::volumes::VolumeCaller;
 
@@ -125,6 +126,7 @@ impl Wiring<'_> {
             records: Arc::new(RecordServer::new(raft.clone(), clock.clone())),
             recovery: self.start_recovery(),
             uploads: self.start_uploads(),
+            state_check: self.start_state_check(),
             containers: self.start_containers(),
             waker: self.start_metrics_loops(),
             notifications: self.start_notifications(),
@@ -157,6 +159,22 @@ impl Wiring<'_> {
             lookups: self.parts.metrics.image_lookups.clone(),
         };
         self.scope.spawn(updates.run(self.rng(Purpose::ImageUpdates)));
+    }
+
+    fn start_state_check(&self) -> Arc<StateCheck> {
+        let check = Arc::new(StateCheck {
+            node: self.node,
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            endpoint: self.parts.endpoint.clone(),
+            addresses: self.member.addresses.clone(),
+            time_scale: self.parts.time_scale,
+            uses_thread: self.parts.storage.raft.is_none(),
+            digest: watch::Sender::default(),
+            findings: Mutex::default(),
+        });
+        self.scope.spawn(Arc::clone(&check).run());
+        check
     }
 
     fn start_uploads(&self) -> Arc<UploadKeeper> {

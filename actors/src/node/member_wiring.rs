@@ -297,6 +297,7 @@ impl<'a> Wiring<'a> {
             raft: self.raft(),
             backups: self.role.component(|role| Arc::clone(&role.manager.backups)),
             peering: self.role.component(|role| role.manager.peering.clone()),
+            state_check: self.role.component(|role| Arc::clone(&role.manager.state_check)),
             elections: parking_lot::Mutex::default(),
         });
         if let Some(node_metrics) = metrics.node_metrics.clone() {

@@ -48,6 +48,7 @@ use actix::Addr;
 use parking_lot::Mutex;
 use rand::RngCore;
 use rand_chacha::ChaCha12Rng;
+use shoal_agent::problems::StateFindings;
 use shoal_model::time_scale::TimeScale;
 use shoal_model::{NodeDescription, NodeId};
 use shoal_net::dns::DnsStats;
@@ -150,6 +151,12 @@ impl Node {
     #[must_use]
     pub fn raft(&self) -> Option<RaftHandle> {
         self.manager().map(|m| m.raft.clone())
+    }
+
+    /// Returns the results of the latest checks of the cluster state if this node is a manager.
+    #[must_use]
+    pub fn state_findings(&self) -> Option<StateFindings> {
+        self.manager().map(|manager| manager.state_check.findings())
     }
 
     /// Returns the task runner if this node is in a cluster.

@@ -636,6 +636,11 @@ fn raft(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
         stats.applied_index,
     )?;
     out.gauge("shoal_raft_snapshot_index", "Index of the last entry in the snapshot", stats.snapshot_index)?;
+    out.gauge(
+        "shoal_raft_compared_index",
+        "Index at which the state was last compared with another manager's",
+        node.state_findings().map_or(0, |findings| findings.compared_at),
+    )?;
     out.gauge("shoal_raft_log_entries", "Number of entries in the Raft log on disk", stats.log_entries)?;
     out.gauge("shoal_raft_log_bytes", "Size of the Raft log on disk", stats.log_bytes)?;
     out.gauge("shoal_raft_voters", "Number of voting managers", stats.voters)?;

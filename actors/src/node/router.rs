@@ -351,6 +351,10 @@ impl Handler for Router {
                     let response = manager.sessions.renew_as_leader(&request).await;
                     from.encode(&response)
                 }
+                (Kind::StateDigest, _) => {
+                    let (manager, _) = require_manager_caller(manager, &from)?;
+                    from.encode(&manager.state_check.digest_at(from.decode(&body)?).await)
+                }
                 (_, Protocol::Raft | Protocol::Control) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;
                     let body = Payload { bytes: body, version: from.version };

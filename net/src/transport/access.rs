@@ -59,6 +59,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Propose
         | Kind::ReadIndex
         | Kind::SessionRenew
+        | Kind::StateDigest
         | Kind::AddVoter
         | Kind::RemoveVoter
         | Kind::Elected

@@ -178,6 +178,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::AddVoter
         | Kind::RemoveVoter
         | Kind::SessionRenew
+        | Kind::StateDigest
         | Kind::ToNode
         | Kind::FromNode
         | Kind::Routes

@@ -104,7 +104,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (24 + 42, 2 * Kind::ALL.len() - 66));
+    assert_eq!((allowed, denied), (24 + 43, 2 * Kind::ALL.len() - 67));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {

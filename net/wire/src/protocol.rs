@@ -119,6 +119,9 @@ kinds! {
     /// `v1::SessionRenewRequest` → `v1::SessionRenewResponse`. Renews a session of the key-value
     /// store on the leader.
     SessionRenew = 39 in Control,
+    /// `u64` → `Option<v1::StateDigest>`. Fetches the hashes of a manager's state at the marker with
+    /// this log index, or at a later one. Since version 0.5.
+    StateDigest = 127 in Control,
     /// A node's session with the leader. The stream starts with `v1::SessionRequest`, followed by
     /// `v1::ToNode` frames from the leader and `v1::FromNode` frames from the node.
     Session = 48 in Dispatch,

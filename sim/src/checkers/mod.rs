@@ -45,7 +45,7 @@ pub use releases::{ReleaseOrder, unreleased_services};
 pub use retention::{unfinished_backups, wrong_deletions};
 pub use row_history::{RowHistory, Timeline};
 pub use scaling::Scaling;
-pub use states::States;
+pub use states::{States, false_findings};
 pub use storms::Storms;
 pub use trust::Trust;
 pub use truthful_status::TruthfulStatus;

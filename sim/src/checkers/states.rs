@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_actors::node::Node;
 use shoal_state::store::State;
 use shoal_state::testkit::check::{Violation, check, check_transition};
 
@@ -64,6 +65,17 @@ impl States {
     pub fn newest(&self) -> u64 {
         self.by_index.keys().next_back().copied().unwrap_or_default()
     }
+}
+
+/// Reports the findings of a manager's own checks. [`States`] has found the same states to be equal
+/// and valid, so they would be false alarms.
+#[must_use]
+pub fn false_findings(host: usize, node: &Node) -> Vec<String> {
+    let findings = node.state_findings().unwrap_or_default();
+
+    let mismatch = findings.mismatch.map(|mismatch| format!("h{host} reports {mismatch:?}"));
+    let violation = findings.violation.map(|violation| format!("h{host} reports that {violation}"));
+    mismatch.into_iter().chain(violation).collect()
 }
 
 /// Checks a transition. Placement and replica count rules apply only to consecutive states, because

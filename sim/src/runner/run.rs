@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 use crate::attackers::imposter::FORGED;
 use crate::checkers::{
     AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, ReleaseOrder,
-    States, Trust, VolumeData, Watch, WorldSnapshot, broken_promises, healed, unfinished_backups,
-    unreleased_services, wrong_deletions,
+    States, Trust, VolumeData, Watch, WorldSnapshot, broken_promises, false_findings, healed,
+    unfinished_backups, unreleased_services, wrong_deletions,
 };
 use crate::engine::activity::Activity;
 use crate::engine::containers::Engine;
@@ -143,6 +143,7 @@ impl Checkers {
                     report("states", self.states.observe_dedup_digest(*host, state.applied(), dedup_digest));
                 }
                 report("states", self.states.observe(*host, state));
+                report("state-check", false_findings(*host, node));
                 self.releases.observe_state(state);
                 report("releases", unreleased_services(state));
                 report("deaths", self.deaths.observe(state, calm));
@@ -304,6 +305,8 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
     if verdict == Verdict::Passed {
         checkers.final_check(&nodes);
     }
+    let compared = nodes.borrow().values().filter_map(Node::state_findings).map(|it| it.compared_at).max();
+    let compared_index = compared.unwrap_or(0);
     let mut verdict = verdict;
     if !checkers.found.is_empty() {
         verdict = Verdict::Violated(checkers.found.clone());
@@ -326,6 +329,7 @@ pub async fn run(plan: &Plan, trace: &Trace) -> anyhow::Result<Report> {
         ("refused", rejected),
         ("unknown", unknown),
         ("index", checkers.states.newest()),
+        ("compared_index", compared_index),
         ("terms", checkers.leaders.terms() as u64),
         ("tasks", checkers.engines.tasks() as u64),
         ("packets", sent),

@@ -7,7 +7,7 @@
 //!   [`tenancy`] and [`uploads`]: the rules of each feature. They read the state and return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
-//! [`testkit`] has a cluster builder and the invariant checker, for tests and the simulator.
+//! [`testkit`] has a cluster builder for tests, and the invariant checker, which managers also run.
 //!
 //! # Example
 //!

@@ -9,8 +9,8 @@ use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, RaftSnapshotBuilder, Snapshot};
 use shoal_faults::{Bug, is_injected};
 use shoal_model::Timestamp;
-use shoal_state::store::{Event, State};
-use tokio::sync::{broadcast, watch};
+use shoal_state::store::{Command, Event, State};
+use tokio::sync::{Notify, broadcast, watch};
 
 use crate::batch::Batch;
 use crate::log::image::Replicated;
@@ -34,6 +34,9 @@ pub(crate) struct View {
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<Arc<[Event]>>,
     pub(crate) outputs: Outputs,
+    /// The state after the latest marker, until it is taken.
+    marked: Mutex<Option<State>>,
+    has_marked: Notify,
 }
 
 impl View {
@@ -46,7 +49,24 @@ impl View {
             applied: watch::Sender::new(0),
             events: broadcast::Sender::new(EVENT_BACKLOG),
             outputs: Outputs::default(),
+            marked: Mutex::default(),
+            has_marked: Notify::new(),
         }
+    }
+
+    /// Waits for a marker, and returns the state after it.
+    pub(crate) async fn take_marked(&self) -> State {
+        loop {
+            if let Some(state) = self.marked.lock().take() {
+                return state;
+            }
+            self.has_marked.notified().await;
+        }
+    }
+
+    fn set_marked(&self, state: State) {
+        *self.marked.lock() = Some(state);
+        self.has_marked.notify_one();
     }
 
     pub(crate) fn state(&self) -> State {
@@ -92,6 +112,11 @@ pub(crate) struct StateMachine {
     membership: StoredMembership,
 }
 
+/// The leader's barriers are also empty, but have a term. They can be frequent.
+fn is_marker(command: &Command) -> bool {
+    command.writes.is_empty() && command.term.is_none()
+}
+
 fn failed(error: &SnapshotError) -> StorageError {
     StorageIoError::write_snapshot(None, AnyError::error(error)).into()
 }
@@ -131,6 +156,7 @@ impl StateMachine {
                 return Reply::Unreadable(reason);
             }
         };
+        let has_marker = proposals.iter().any(|(_, command)| is_marker(command));
         let mut outcomes = Vec::with_capacity(proposals.len());
         for (id, mut command) in proposals {
             if is_injected(Bug::ApplyDependsOnBatching) {
@@ -152,6 +178,9 @@ impl StateMachine {
                 dedup.insert(id, outcome.clone());
             }
             outcomes.push(outcome);
+        }
+        if has_marker {
+            self.view.set_marked(state.clone());
         }
         Reply::Proposals(outcomes)
     }

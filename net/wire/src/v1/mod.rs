@@ -41,5 +41,5 @@ pub use peer::{
 };
 pub use restore::{RestoreNotice, RestoreReply};
 pub use shoal_agent::doctor::Finding;
-pub use shoal_agent::problems::{ProblemReport, ReportedProblem};
+pub use shoal_agent::problems::{ProblemReport, ReportedProblem, StateDigest};
 pub use volumes::{VolumeCall, VolumeOutcome, VolumeReply, VolumeTicket};

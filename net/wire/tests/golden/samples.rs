@@ -254,6 +254,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("uploads", uploads::uploads()),
         ("node grant", node_grant()),
         ("kept address", kept_address()),
+        ("state digest", state_digest()),
         ("gateway subnets", gateway_subnets()),
         ("feed", feed()),
         ("own address option", own_address_option()),
@@ -303,4 +304,9 @@ fn image_users() -> Vec<u8> {
 
 fn kept_address() -> Vec<u8> {
     bytes(&Record::KeptAddress([10, 0, 0, 3].into(), ServiceId::from_u128(1), Slot::Replica(2)))
+}
+
+fn state_digest() -> Vec<u8> {
+    let digest = StateDigest { index: 7, tables: [("tasks".to_owned(), [1; 32])].into() };
+    codec::encode(&Some(digest), StateDigest::SINCE).unwrap()
 }

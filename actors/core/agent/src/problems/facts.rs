@@ -6,6 +6,7 @@ use shoal_model::Timestamp;
 use shoal_model::host::Disk;
 use shoal_model::units::format_duration;
 
+use super::agreement::StateFindings;
 use crate::port_errors::PortError;
 
 /// The settings and files of a host.
@@ -34,6 +35,8 @@ pub struct MemberStatus {
     pub is_raft_blocked: bool,
     /// The number of [elections](super::Elections). Zero on a worker.
     pub recent_elections: usize,
+    /// Empty on a worker.
+    pub state: StateFindings,
     pub certificate_expiry: Timestamp,
     pub certificate_renewal: Timestamp,
     /// The latest expiry among the trusted root certificates.

@@ -1,6 +1,7 @@
 //! The checks that are cheap enough for a node to run all the time. It reports their problems to
 //! the managers, and `shoal doctor` shows them together with the results of its probes.
 
+mod agreement;
 mod elections;
 mod facts;
 mod inspections;
@@ -13,6 +14,7 @@ use shoal_model::host::Disk;
 use shoal_model::problems::{Problem, ProblemKind};
 use shoal_model::units::format_duration;
 
+pub use self::agreement::{Mismatch, StateDigest, StateFindings};
 pub use self::elections::Elections;
 pub use self::facts::{BackupFacts, Certificate, HostStatus, LostPeer, MemberStatus};
 pub use self::inspections::HostInspections;
@@ -43,6 +45,7 @@ pub fn check(host: Option<&HostStatus>, member: Option<&MemberStatus>, now: Time
 
     if let Some(member) = member {
         found.extend(of_raft(member));
+        found.extend(member.state.problems());
         found.extend(of_networking(member));
         found.extend(of_certificates(member, now));
         found.extend(member.backups.as_ref().and_then(|backups| of_backups(backups, now)));

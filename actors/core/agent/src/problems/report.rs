@@ -90,7 +90,8 @@ mod tests {
 
     use super::*;
     use crate::problems::{
-        BackupFacts, Certificate, HostInspections, HostStatus, LostPeer, MemberStatus, check,
+        BackupFacts, Certificate, HostInspections, HostStatus, LostPeer, MemberStatus, Mismatch,
+        StateFindings, check,
     };
 
     fn reported(kind: &str, instance: usize, cause: &str) -> ReportedProblem {
@@ -143,6 +144,16 @@ mod tests {
             let member = MemberStatus {
                 is_raft_blocked: true,
                 recent_elections: 99,
+                state: StateFindings {
+                    compared_at: 1,
+                    mismatch: Some(Mismatch {
+                        index: 1,
+                        managers: vec!["m2".into()],
+                        tables: ["tasks".to_owned()].into(),
+                        is_outvoted: true,
+                    }),
+                    violation: Some("an index is wrong".into()),
+                },
                 root_expiry: Some(Timestamp(0)),
                 overlay_error: Some("no TUN".into()),
                 dns_errors: vec!["in use".into()],

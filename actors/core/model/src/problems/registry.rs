@@ -76,6 +76,13 @@ kinds! {
         form: Form::Predicate,
         released_key: Some("state-budget"),
     }
+    StateInconsistent = "state-inconsistent" {
+        check: "cluster",
+        severity: Warning,
+        condition: "The cluster state violated one of its invariants at the last hourly check",
+        remedy: "Run `shoal cluster backup create`, and report this message as a bug",
+        source: Source::AllManagers,
+    }
     TwoManagers = "two-managers" {
         check: "cluster",
         severity: Warning,
@@ -234,6 +241,14 @@ kinds! {
         severity: Critical,
         condition: "A manager's writes to the cluster state wait for disk space",
         remedy: "Free space in the data directory",
+        source: Source::Node,
+    }
+    StateMismatch = "state-mismatch" {
+        check: "cluster",
+        severity: Critical,
+        condition: "A manager's copy of the cluster state differs from another's, and no majority shares it",
+        remedy: "Run `shoal cluster backup create` on each manager. Then replace this copy with \
+                 `shoal node demote NODE` and `shoal node promote NODE`",
         source: Source::Node,
     }
     FrequentElections = "frequent-elections" {

@@ -97,6 +97,42 @@ pub enum Record {
     Source(Arc<Source>),
 }
 
+impl Record {
+    /// Returns the name of the table that has this record. Managers of different versions compare
+    /// their states by these names, so a record must never move to another table.
+    #[must_use]
+    pub const fn table(&self) -> &'static str {
+        match self {
+            Self::Applied(_) | Self::Needs(_) | Self::Cluster(_) | Self::RemoteApi(_) => "cluster",
+            Self::UnlockKey(_) | Self::RootRotation(_) | Self::RootKeyExposed(_) => "keys",
+            Self::BackupKey(_) | Self::BackupKeyExposed(_) | Self::NodeKeys(..) => "keys",
+            Self::Node(_) | Self::RemovedNode(..) | Self::NodeBehind(..) | Self::Drain(..) => "nodes",
+            Self::Service(_) | Self::Revision(..) | Self::Rollout(..) | Self::Schedule(..) => "services",
+            Self::Scale(..) | Self::ManuallyScaled(..) => "services",
+            Self::TaskSpec(..) | Self::Task(_) | Self::StopRecord(..) => "tasks",
+            Self::Replacement(..) | Self::Preemption(..) => "tasks",
+            Self::Network(_) | Self::RetiredNetwork(_) | Self::Bridges(..) => "networks",
+            Self::Attachment(_) | Self::KeptAddress(..) => "networks",
+            Self::Content(_) => "secrets and configs",
+            Self::Changes(..) | Self::Audit(_) => "history",
+            Self::Volume(..) | Self::VolumesReported(_) | Self::VolumeMove(_) => "volumes",
+            Self::Container(_) => "containers",
+            Self::DiscoveryChanges(_) | Self::Catalog(_) => "catalog",
+            Self::Kv(_) => "key-value store",
+            Self::Peer(_) => "peers",
+            Self::Token(_) => "users and tokens",
+            Self::Tenant(_) => "tenants",
+            Self::Recovery(_) => "recovery",
+            Self::Ingress(_) => "ingress",
+            Self::Protection(_) => "replicas and backups",
+            Self::Notification(_) => "notifications",
+            Self::Release(_) => "releases",
+            Self::Upload(_) => "uploads",
+            Self::Source(_) => "sources",
+        }
+    }
+}
+
 impl State {
     /// Returns the whole state as records. They are produced on demand and share their objects with
     /// the state.

@@ -1,4 +1,5 @@
-//! Invariant checker for states and state transitions, used by tests and the simulator.
+//! Invariant checker for states and state transitions, used by tests, the simulator and the
+//! managers' periodic check of their state.
 //!
 //! It shares no code with the orchestrator or the scheduler, so it verifies their results
 //! independently. Violations are returned as values.
