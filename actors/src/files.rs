@@ -15,7 +15,7 @@ use shoal_model::NodeId;
 use shoal_model::node_address::NodeAddress;
 use shoal_model::version::{DATA_VERSION_FILE, ShoalVersion};
 use shoal_net::RESET_KEY_BYTES;
-use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE};
+use shoal_net::pki::identity::{CA_FILE, CERT_FILE, Credentials, IdentityError, KEY_FILE, NodeKey};
 use shoal_wire::codec::CodecError;
 use shoal_wire::tagged;
 use shoal_wire::v1::ManagerAddr;
@@ -46,8 +46,11 @@ pub(crate) const EPOCH: &str = "epoch.bin";
 pub(crate) const RIVAL: &str = "rival.bin";
 /// Marker: the `force-new-cluster` setting has been used. It survives leaving the cluster.
 pub(crate) const FORCED: &str = "forced";
-/// Marker: the Raft files belong to a restore that may not have taken effect.
-pub(crate) const RESTORING: &str = "restoring";
+/// Marker: a change of the membership may have left files behind. The name is that of version 0.4,
+/// which has the marker only for restores.
+pub(crate) const UNFINISHED: &str = "restoring";
+/// The ID and key with which the node has asked to join, until it is a member.
+const CANDIDATE: &str = "identity/candidate.key";
 const LISTEN_REMEDY: &str = "to recover, delete the file and set the address with --listen";
 const CA_REMEDY: &str = "to recover, copy identity/ca.crt from another node of the cluster";
 
@@ -79,6 +82,12 @@ pub(crate) struct Saved {
     pub(crate) advertise: Option<String>,
     /// The reason that the node lost its membership, or `None` while it is a member.
     pub(crate) error: Option<String>,
+}
+
+/// The identity with which a node asks to join. Managers recognize a repeated request by it.
+pub(crate) struct Candidate {
+    pub(crate) node_id: NodeId,
+    pub(crate) key: NodeKey,
 }
 
 /// A node's certificate and key as stored on disk, possibly encrypted.
@@ -159,9 +168,33 @@ impl Files {
         if is_set { self.write(name, Vec::new()).await } else { self.disk.remove(name).await }
     }
 
-    /// Removes the private key, without which the node is not a member.
-    pub(crate) async fn remove_key(&self) -> io::Result<()> {
-        self.disk.remove(&in_identity(KEY_FILE)).await
+    /// Ends the membership. The key file becomes the marker [`UNFINISHED`], which is atomic and
+    /// works on a full disk.
+    pub(crate) async fn revoke_membership(&self) -> io::Result<()> {
+        let key = in_identity(KEY_FILE);
+
+        match self.disk.rename(&key, UNFINISHED).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.named(&key, &error)),
+            Err(_) if !self.has_marker(UNFINISHED).await? => self.set_marker(UNFINISHED, true).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the identity of an earlier attempt to join, unless its file is corrupt.
+    pub(crate) async fn candidate(&self) -> io::Result<Option<Candidate>> {
+        let parse = |bytes: Vec<u8>| {
+            let (node_id, key): (NodeId, Vec<u8>) = decode(&bytes).ok()?;
+            Some(Candidate { node_id, key: NodeKey::from_der(&key).ok()? })
+        };
+        Ok(self.read(CANDIDATE).await?.and_then(parse))
+    }
+
+    pub(crate) async fn save_candidate(&self, candidate: &Candidate) -> io::Result<()> {
+        self.write_record(CANDIDATE, (candidate.node_id, candidate.key.to_der())).await
+    }
+
+    pub(crate) async fn remove_candidate(&self) -> io::Result<()> {
+        self.disk.remove(CANDIDATE).await.map_err(|error| self.named(CANDIDATE, &error))
     }
 
     pub(crate) fn route_cache(&self, node: NodeId) -> RouteCache {
@@ -298,16 +331,8 @@ impl Files {
         Ok(())
     }
 
-    /// Persists a new membership. The certificate is written last, because a node that finds a
-    /// certificate at startup resumes its membership. To resume, the node needs the managers'
-    /// addresses, so they must already be on disk.
-    pub(crate) async fn enter(&self, saved: &Saved, credentials: &Credentials) -> io::Result<()> {
-        self.save(saved).await?;
-        self.store(credentials, None).await
-    }
-
-    /// Deletes all cluster data. If this is interrupted by a crash, the node learns on its next
-    /// start that it is no longer a member. A later join finds nothing from the old cluster.
+    /// Deletes all cluster data. The marker [`UNFINISHED`] must exist, so that the next start
+    /// continues if this is interrupted.
     pub(crate) async fn wipe(&self) -> io::Result<()> {
         ignore_not_found(std::fs::remove_dir_all(self.raft()))?;
         ignore_not_found(std::fs::remove_file(self.tasks()))?;
@@ -322,7 +347,6 @@ impl Files {
         }
         self.disk.remove(EPOCH).await?;
         self.disk.remove(RIVAL).await?;
-        self.disk.remove(RESTORING).await?;
         self.disk.remove(ADDRESS).await?;
         self.disk.remove(LISTEN).await?;
         self.disk.remove(NODE).await

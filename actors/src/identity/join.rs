@@ -45,6 +45,7 @@ pub enum JoinError {
 pub struct JoinParams<'a> {
     /// The requested node ID, chosen at random.
     pub node_id: NodeId,
+    pub key: NodeKey,
     pub addr: &'a str,
     pub hostname: &'a str,
     pub availability: Availability,
@@ -59,12 +60,11 @@ pub async fn join(
     endpoint: &Endpoint,
     remotes: &[SocketAddr],
     token: &str,
-    joining: &JoinParams<'_>,
+    joining: JoinParams<'_>,
     clock: &Clock,
 ) -> Result<(Credentials, Joined), JoinError> {
     let pin = token.parse::<JoinToken>().map_err(|error| JoinError::Token(error.to_string()))?.ca_digest();
-    let key = NodeKey::generate().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
-    let csr_der = key.csr().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
+    let csr_der = joining.key.csr().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
     let request = JoinRequest {
         token: token.to_owned(),
         csr_der,
@@ -82,13 +82,7 @@ pub async fn join(
                 Err(rejection @ (JoinRejection::Unavailable(_) | JoinRejection::TooMany)) => {
                     failures.push(format!("{remote}: {rejection}"));
                 }
-                // An earlier attempt may have admitted this node without recording its key. Report
-                // a temporary failure, because the next join uses a new node ID and so avoids the
-                // conflict.
-                Err(rejection @ JoinRejection::IdInUse(_)) if !failures.is_empty() => {
-                    return Err(JoinError::Unreachable(format!("{}; {rejection}", failures.join("; "))));
-                }
-                response => return accept(key, response?, clock()),
+                response => return accept(joining.key, response?, clock()),
             },
             Err(CallError::UnknownCa(_)) => wrong_ca = Some(*remote),
             Err(CallError::DialTimeout(_)) if silent.is_none() => silent = Some(*remote),
@@ -107,10 +101,17 @@ pub async fn join(
 /// Returns a certificate that a manager issues to itself with the CA key in its `state`, for the key and
 /// identity that it has. Without it, managers whose certificates have expired could not elect a leader.
 /// It grants nothing new, because peers also check the recorded key and role.
+///
+/// After a power loss, `state` can be older than the certificate, and its root may have been retired.
+/// Such a state is used only if it has the certificate's issuer. Otherwise another manager must help.
 pub(super) fn extend(state: &State, current: &Credentials, now: Timestamp) -> Option<(Credentials, Joined)> {
     let key = current.node_key().ok()?;
     let joined = sign_as(state, state.cluster()?, *current.identity(), &key.csr().ok()?, now).ok()?;
-    accept(key, joined, now).and_then(|new| follows(current, new)).ok()
+    let (extended, joined) = accept(key, joined, now).and_then(|new| follows(current, new)).ok()?;
+
+    let issuer = |credentials: &Credentials| credentials.trust().map(|trust| trust.issuer);
+    let is_state_current = state.applied() >= current.identity().as_of;
+    (is_state_current || issuer(&extended) == issuer(current)).then_some((extended, joined))
 }
 
 /// Renews the certificate, authenticating with the current one, or with its key if it has expired.
@@ -204,9 +205,11 @@ fn accept(key: NodeKey, joined: Joined, now: Timestamp) -> Result<(Credentials, 
 
 #[cfg(test)]
 mod tests {
-    use shoal_model::{ClusterId, Role};
+    use shoal_model::{Cluster, ClusterId, Role};
     use shoal_net::pki::ca::CertificateAuthority;
     use shoal_net::pki::identity::Identity;
+    use shoal_state::store::{Command, Write};
+    use shoal_state::testkit::cluster_record;
 
     use super::*;
 
@@ -248,6 +251,32 @@ mod tests {
             let error = follows(&current, take(other)).unwrap_err().to_string();
             assert!(error.contains("a different CA, cluster or node"), "{error}");
         }
+    }
+
+    #[test]
+    fn state_from_before_a_rotation_does_not_extend_a_certificate_of_the_new_root() {
+        let (old, new) = (ca(), ca());
+        let roots = [&old, &new].map(|ca| ca.to_root_ca().cert_der).concat();
+        let certified_by = |ca| {
+            let (key, joined) = signed(ca, 7, 5, NOW);
+            Credentials::new(key, joined.cert_der, roots.clone()).unwrap()
+        };
+
+        // The certificates were issued at index 1.
+        let state_at = |index| {
+            let cluster =
+                Cluster { id: ClusterId::from_u128(5), root_ca: old.to_root_ca(), ..*cluster_record(&[]) };
+            let command = Command { writes: vec![Write::Cluster(Box::new(cluster))], ..Command::default() };
+            let mut state = State::default();
+            state.apply(index, 1, command).unwrap();
+            state
+        };
+        let later = NOW.plus(DAY * 2);
+
+        assert!(extend(&state_at(0), &certified_by(&new), later).is_none());
+        assert!(extend(&state_at(0), &certified_by(&old), later).is_some());
+        // In a later state, the rotation has been canceled.
+        assert!(extend(&state_at(2), &certified_by(&new), later).is_some());
     }
 
     #[test]

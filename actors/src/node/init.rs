@@ -19,7 +19,7 @@ use shoal_wire::v1::ManagerAddr;
 use super::join::FIRST_SESSION_TIMEOUT;
 use super::lifecycle_loop::SETTLE;
 use super::{Member, Node, internal, propose_error};
-use crate::api::{ApiError, InitOptions, LocalState};
+use crate::api::{ApiError, InitOptions};
 use crate::files::{FORCED, Saved};
 
 impl Node {
@@ -29,8 +29,7 @@ impl Node {
         if options.force_new_cluster {
             return self.force_new_cluster_now().await;
         }
-        self.check_can_join()?;
-        self.set_status(LocalState::Pending, "");
+        self.begin_membership("create a cluster").await?;
         let result = self.create_cluster(options).await;
         if result.is_err() {
             self.undo().await;
@@ -73,12 +72,13 @@ impl Node {
         };
         let managers = vec![ManagerAddr { node_id, addr: addr.to_string() }];
         let saved = Saved { incarnation: 1, managers, advertise: options.advertise, error: None };
-        self.0.data.enter(&saved, &credentials).await.map_err(internal)?;
-        let member = self.start_new_member(credentials, saved).await?;
+        self.0.data.save(&saved).await.map_err(internal)?;
+        let credentials = Arc::new(credentials);
+        let member = self.start_new_member(Arc::clone(&credentials), saved).await?;
         let raft = self.open_raft(&member, false).await.map_err(internal)?;
         raft.bootstrap().await.map_err(internal)?;
-        let manager = self.start_manager(&member, raft);
-        wait_for_leadership(&manager.raft).await?;
+        wait_for_leadership(&raft).await?;
+
         let mut writes = vec![
             Write::Cluster(Box::new(cluster)),
             Write::NodeCreate(Box::new(node)),
@@ -87,7 +87,14 @@ impl Node {
         writes.extend(options.unlock_key.map(|key| Write::UnlockKey(Some(key))));
         let expects = vec![Expect::Absent(ObjectId::Cluster)];
         let command = Command { at: now, expects, writes, ..Command::default() };
-        manager.raft.propose(command).await.map_err(propose_error)?;
+        raft.propose(command).await.map_err(propose_error)?;
+
+        // This is the commit point. The manager role starts afterwards, so that no client's write is
+        // acknowledged in a cluster that the next start would delete.
+        self.0.data.store(&credentials, None).await.map_err(internal)?;
+        self.finish_transition(Some(Role::Manager)).await.map_err(internal)?;
+
+        self.start_manager(&member, raft);
         self.start_lifecycle(&member, SETTLE);
         member.first_session(self.0.time_scale.of(FIRST_SESSION_TIMEOUT)).await;
         Ok(node_id)

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use shoal_agent::doctor::BlockedPath;
 use shoal_model::{NodeId, Role};
-use shoal_net::pki::identity::Credentials;
+use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_raft::RaftHandle;
+use shoal_wire::v1::JoinRejection;
 use tokio::time::{Instant, sleep};
 
 use super::address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
 use super::{Member, Node, address, internal};
-use crate::api::{ApiError, JoinOptions, LocalState};
-use crate::files::{EPOCH, Saved};
-use crate::identity::{JoinError, JoinParams};
+use crate::api::{ApiError, JoinOptions};
+use crate::files::{Candidate, EPOCH, Saved};
+use crate::identity::{JoinError, JoinParams, join};
 
 /// Timeout for a joining manager to become a voter.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,18 +29,34 @@ impl Node {
     pub(super) async fn join_inner(&self, options: JoinOptions) -> Result<NodeId, ApiError> {
         self.0.resumption.check_disk_space()?;
         let _guard = self.0.lifecycle.lock().await;
-        self.check_can_join()?;
-        self.set_status(LocalState::Pending, "");
-        let (member, raft) = match self.enter(options).await {
-            Ok(entered) => entered,
+        self.begin_membership("join").await?;
+        let member = match self.enter(options).await {
+            Ok(member) => member,
             Err(error) => {
                 self.undo().await;
                 return Err(error);
             }
         };
+
+        // From here on the managers know this node, and may rely on its vote. The membership is
+        // kept even if a later step fails, and the lifecycle loop repeats that step.
+        if let Err(error) = self.0.data.remove_candidate().await {
+            tracing::warn!(%error, "failed to remove the join request; the next start removes it");
+        }
+        let raft = match member.identity().role {
+            Role::Manager => self.open_raft(&member, false).await.map(Some),
+            Role::Worker => Ok(None),
+        };
+        if let Ok(Some(raft)) = &raft {
+            self.start_manager(&member, raft.clone());
+        }
         self.start_lifecycle(&member, Duration::ZERO);
-        // From here on the managers may rely on this node's vote, so the node's Raft log must be
-        // kept even if a later step fails.
+
+        let raft = raft.map_err(|error| {
+            ApiError::NotReady(format!(
+                "the node has joined, but failed to become a manager: {error}; it keeps trying in the background"
+            ))
+        })?;
         self.check_paths(&member).await?;
         if let Some(raft) = raft {
             self.until_voter(&member, &raft).await?;
@@ -48,14 +65,8 @@ impl Node {
         Ok(member.node_id())
     }
 
-    pub(super) fn check_can_join(&self) -> Result<(), ApiError> {
-        let state = self.0.status.lock().0;
-        if state == LocalState::Inactive { Ok(()) } else { Err(ApiError::AlreadyMember) }
-    }
-
-    /// Joins the cluster. With a manager token, also starts Raft, although the node is not a voter
-    /// yet.
-    async fn enter(&self, options: JoinOptions) -> Result<(Arc<Member>, Option<RaftHandle>), ApiError> {
+    /// Obtains a certificate, stores the membership and starts it.
+    async fn enter(&self, options: JoinOptions) -> Result<Arc<Member>, ApiError> {
         self.listen(options.listen.as_deref()).await?;
         let mut remotes = Vec::new();
         for remote in &options.remotes {
@@ -65,18 +76,34 @@ impl Node {
             ApiError::Invalid("RemoteAddrs: at least one manager address is required".into())
         })?;
         let addr = self.advertise(options.advertise.as_deref(), Some(first))?;
-        let node_id = self.random(|rng| NodeId::random(rng));
-        let addr_text = addr.to_string();
-        let joining = JoinParams {
-            node_id,
-            addr: &addr_text,
-            hostname: &self.0.hostname,
-            availability: options.availability,
+
+        let request = async |Candidate { node_id, key }| {
+            let joining = JoinParams {
+                node_id,
+                key,
+                addr: &addr.to_string(),
+                hostname: &self.0.hostname,
+                availability: options.availability,
+            };
+            let joined = join(&self.0.endpoint, &remotes, &options.token, joining, &self.0.clock);
+            let joined = self.unless_stopping(Box::pin(joined)).await?;
+            Ok::<_, ApiError>(joined.map(|(credentials, joined)| (node_id, credentials, joined)))
         };
-        let (credentials, joined) =
-            crate::identity::join(&self.0.endpoint, &remotes, &options.token, &joining, &self.0.clock)
-                .await
-                .map_err(join_error)?;
+
+        // An interrupted attempt may have added this node. Its identity avoids a second entry, unless
+        // that entry has been removed or has another role.
+        let repeated = match self.0.data.candidate().await.map_err(internal)? {
+            Some(earlier) => Some(request(earlier).await?),
+            None => None,
+        };
+        let admitted = match repeated {
+            None | Some(Err(JoinError::Rejected(JoinRejection::IdInUse(_) | JoinRejection::Removed(_)))) => {
+                request(self.new_candidate().await?).await?
+            }
+            Some(repeated) => repeated,
+        };
+        let (node_id, credentials, joined) = admitted.map_err(join_error)?;
+
         let mut managers = joined.managers;
         if managers.is_empty() {
             return Err(ApiError::Internal("the join response contains no manager addresses".into()));
@@ -88,14 +115,21 @@ impl Node {
             self.0.data.save_epoch(EPOCH, joined.epoch).await.map_err(internal)?;
         }
         let saved = Saved { incarnation, managers, advertise: options.advertise, error: None };
-        self.0.data.enter(&saved, &credentials).await.map_err(internal)?;
-        let member = self.start_new_member(credentials, saved).await?;
-        if joined.role != Role::Manager {
-            return Ok((member, None));
-        }
-        let raft = self.open_raft(&member, false).await.map_err(internal)?;
-        self.start_manager(&member, raft.clone());
-        Ok((member, Some(raft)))
+        self.0.data.save(&saved).await.map_err(internal)?;
+
+        // This is the commit point.
+        self.0.data.store(&credentials, None).await.map_err(internal)?;
+        self.finish_transition(Some(joined.role)).await.map_err(internal)?;
+
+        self.start_new_member(Arc::new(credentials), saved).await
+    }
+
+    async fn new_candidate(&self) -> Result<Candidate, ApiError> {
+        let key = NodeKey::generate().map_err(internal)?;
+        let candidate = Candidate { node_id: self.random(|rng| NodeId::random(rng)), key };
+
+        self.0.data.save_candidate(&candidate).await.map_err(internal)?;
+        Ok(candidate)
     }
 
     /// Switches to the listen address given at init or join, if any, and persists it.
@@ -121,33 +155,17 @@ impl Node {
 
     pub(super) async fn start_new_member(
         &self,
-        credentials: Credentials,
+        credentials: Arc<Credentials>,
         saved: Saved,
     ) -> Result<Arc<Member>, ApiError> {
         let location = self.locate(&saved, None)?;
-        self.start_member(location, Arc::new(credentials), saved, self.open_tasks().map_err(internal)?).await
-    }
-
-    /// Rolls back a failed init or join.
-    pub(super) async fn undo(&self) {
-        if let Some(member) = self.take_member() {
-            member.stop().await;
-        }
-        self.0.endpoint.set_credentials(None);
-        if let Err(error) = self.wipe().await {
-            tracing::error!(%error, "failed to clean up the data directory");
-        }
-        self.set_status(LocalState::Inactive, "");
+        self.start_member(location, credentials, saved, self.open_tasks().map_err(internal)?).await
     }
 
     /// Fails if this node and the managers cannot connect in both directions. The node stays a member,
     /// so that it recovers once they can.
     async fn check_paths(&self, member: &Member) -> Result<(), ApiError> {
-        let blocked = tokio::select! {
-            biased;
-            blocked = Box::pin(member.persistently_blocked_path()) => blocked,
-            () = self.wait_for_stop() => return Err(ApiError::Internal("the node is stopping".into())),
-        };
+        let blocked = self.unless_stopping(Box::pin(member.persistently_blocked_path())).await?;
         let Some(path) = blocked else { return Ok(()) };
 
         Err(ApiError::NotReady(format!(
@@ -170,12 +188,10 @@ impl Node {
                     .into(),
             )
         };
-        tokio::select! {
-            biased;
-            // The request to become a voter is repeated on the next start.
-            () = self.wait_for_stop() => Err(ApiError::Internal("the node is stopping".into())),
-            done = tokio::time::timeout(self.0.time_scale.of(VOTER_TIMEOUT), votes) => done.map_err(late),
-        }
+
+        // After a stop, the request to become a voter is repeated on the next start.
+        let limit = self.0.time_scale.of(VOTER_TIMEOUT);
+        self.unless_stopping(tokio::time::timeout(limit, votes)).await?.map_err(late)
     }
 }
 

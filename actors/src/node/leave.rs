@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::MetricsConfig;
 use super::manager::Manager;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
@@ -24,11 +23,7 @@ impl Node {
         }
         if let (Some(member), Some(manager)) = (self.member(), self.manager()) {
             member.lifecycle_inputs.set_leaving(true);
-            let may = tokio::select! {
-                biased;
-                () = self.wait_for_stop() => Err(ApiError::Internal("the node is stopping".into())),
-                may = self.check_can_leave(&manager, force) => may,
-            };
+            let may = self.unless_stopping(self.check_can_leave(&manager, force)).await.flatten();
             may.inspect_err(|_| member.lifecycle_inputs.set_leaving(false))?;
         }
         if let Some(member) = self.take_member() {
@@ -47,8 +42,19 @@ impl Node {
             self.end_tasks(id, self.open_tasks().map_err(internal)?).await;
         }
         self.0.endpoint.set_credentials(None);
-        self.wipe().await.map_err(internal)?;
         *self.0.locked_start.lock() = None;
+
+        // A node that has left must not join with the same ID again.
+        let discarded = async {
+            self.0.data.remove_candidate().await?;
+            self.discard_membership().await
+        };
+        if let Err(error) = discarded.await {
+            let why =
+                format!("failed to delete the cluster's data: {error}; run `shoal cluster leave` again");
+            self.set_status(LocalState::Error, &why);
+            return Err(ApiError::Internal(why));
+        }
         self.set_status(LocalState::Inactive, "");
         Ok(())
     }
@@ -87,22 +93,6 @@ impl Node {
             member.stop().await;
         }
         self.0.endpoint.set_credentials(None);
-    }
-
-    /// Deletes all cluster data, starting with the Raft data.
-    pub(super) async fn wipe(&self) -> std::io::Result<()> {
-        if let Some(disk) = &self.0.storage.raft {
-            for name in disk.list().await? {
-                disk.remove(&name).await?;
-            }
-        }
-        if let Some(MetricsConfig { file, .. }) = &self.0.measures
-            && let Err(error) = std::fs::remove_file(file)
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            return Err(error);
-        }
-        self.0.data.wipe().await
     }
 }
 

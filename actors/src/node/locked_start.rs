@@ -38,6 +38,17 @@ pub(super) enum Found {
     Opened(Box<Opened>),
 }
 
+impl Found {
+    /// Returns the role of the key file. Only a manager can be locked.
+    pub(super) fn role(&self) -> Option<Role> {
+        match self {
+            Self::Nothing => None,
+            Self::Locked => Some(Role::Manager),
+            Self::Opened(opened) => Some(opened.credentials.identity().role),
+        }
+    }
+}
+
 impl Node {
     /// Loads the node's identity, decrypting it with `unlock_key` if needed.
     pub(super) async fn find_identity(&self, unlock_key: Option<&UnlockKey>) -> Result<Found, ApiError> {

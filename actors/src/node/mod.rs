@@ -32,6 +32,7 @@ mod start;
 mod state;
 #[cfg(test)]
 mod tests;
+mod transition;
 
 pub use address::{PORT_DEFAULT, choose as choose_address, resolve as resolve_address};
 pub use config::{ControllerFactory, MembershipFactory, MetricsConfig, MetricsSource, NodeConfig, Storage};
@@ -223,6 +224,18 @@ impl Node {
     /// Resolves when the node starts stopping.
     async fn wait_for_stop(&self) {
         let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
+    }
+
+    /// Runs a wait that holds the lifecycle lock, which the node needs in order to stop.
+    ///
+    /// # Errors
+    /// Drops `wait` and returns an error once the node is stopping.
+    async fn unless_stopping<T>(&self, wait: impl Future<Output = T>) -> Result<T, ApiError> {
+        tokio::select! {
+            biased;
+            () = self.wait_for_stop() => Err(ApiError::Internal("the node is stopping".into())),
+            done = wait => Ok(done),
+        }
     }
 
     /// Spawns a role or membership change as a separate task. The change may abort the calling

@@ -10,7 +10,6 @@ use shoal_raft::{RaftConfig, RaftHandle, Start, StartError, Timing};
 use shoal_wire::Kind;
 use shoal_wire::v1::{MembershipRequest, MembershipResponse, Outcome};
 
-use super::manager::Manager;
 use super::router::RaftOverEndpoint;
 use super::{Member, Node, manager_wiring};
 
@@ -38,12 +37,9 @@ impl Node {
         started.map_err(|error| StartError::Stopped(error.to_string()))?
     }
 
-    pub(super) fn start_manager(&self, member: &Arc<Member>, raft: RaftHandle) -> Arc<Manager> {
+    pub(super) fn start_manager(&self, member: &Arc<Member>, raft: RaftHandle) {
         member.stored.lock.set_keys(raft.keys());
-        let role = manager_wiring::start(member, raft);
-        let manager = Arc::clone(&role.manager);
-        member.set_role(role);
-        manager
+        member.set_role(manager_wiring::start(member, raft));
     }
 
     /// Deletes the Raft data but keeps this node's last vote, which is needed if the node becomes a

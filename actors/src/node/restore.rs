@@ -1,7 +1,7 @@
 //! Restores a cluster from a backup, with this node as its only manager.
 //!
-//! The restore takes effect when the node's key file is replaced, which is atomic. Before that, it
-//! writes only Raft files that the node does not use, and that a marker identifies for removal.
+//! The restore takes effect when the node's key file is replaced, as the module `transition`
+//! describes. Before that, it writes only Raft files that the node does not use.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use shoal_model::{Cluster, JoinTokens, NodeId, Role, RootCa, Timestamp};
 use shoal_net::pki::ca::{CLOCK_SKEW, JoinToken};
 use shoal_net::pki::identity::{Credentials, NodeKey, key_digest};
-use shoal_raft::backup::{has_state, install};
-use shoal_raft::disk::{Disk, FileDisk};
+use shoal_raft::backup::install;
+use shoal_raft::disk::Disk;
 use shoal_state::apply::Restoration;
 use shoal_state::backup;
 use shoal_state::store::{Command, State};
@@ -24,7 +24,7 @@ use super::locked_start::Found;
 use super::{Member, Node, internal, propose_error};
 use crate::api::{ApiError, LocalState};
 use crate::backup::Backup;
-use crate::files::{RESTORING, Saved};
+use crate::files::{Saved, UNFINISHED};
 
 /// Everything that a restore writes to disk.
 struct Prepared {
@@ -51,13 +51,8 @@ impl Node {
         let (index, old_managers) = (backup.state.applied(), managers(&backup.state).collect());
         let prepared = self.prepare(backup, worker.as_deref(), advertise).await?;
         self.check_managers_are_lost(old_managers, &prepared, worker.is_some()).await?;
+        self.check_has_no_state(worker.as_ref().map(|_| Role::Worker), "restore").await?;
         let raft = self.raft_disk().map_err(internal)?;
-        if has_state(&*raft).await.map_err(internal)? {
-            return Err(ApiError::Conflict(format!(
-                "failed to restore: {} has the data of a cluster; move that directory away first",
-                self.0.data.raft().display()
-            )));
-        }
 
         // Keep the worker from storing its old certificate again.
         let writing = match &worker {
@@ -195,16 +190,9 @@ impl Node {
         alive.map_or(Ok(()), |addr| Err(has_leader(&format!("the node at {addr}"))))
     }
 
-    fn raft_disk(&self) -> io::Result<Arc<dyn Disk>> {
-        match &self.0.storage.raft {
-            Some(disk) => Ok(Arc::clone(disk)),
-            None => Ok(Arc::new(FileDisk::open(&self.0.data.raft())?)),
-        }
-    }
-
     async fn write_restored(&self, raft: Arc<dyn Disk>, prepared: &Prepared) -> io::Result<()> {
         let Prepared { state, term, addr, credentials, saved } = prepared;
-        self.0.data.set_marker(RESTORING, true).await?;
+        self.0.data.set_marker(UNFINISHED, true).await?;
         // Keys that were left behind must not encrypt the restored state.
         shoal_raft::forget(&self.0.data.raft(), Some(&raft)).await?;
         let keys =
@@ -215,36 +203,15 @@ impl Node {
 
     /// Undoes [`Self::write_restored`] after it has failed, possibly while replacing the key file.
     async fn roll_back(&self, worker: Option<&Member>) -> io::Result<()> {
-        let is_worker = |found: &Found| matches!(found, Found::Opened(it) if it.credentials.identity().role == Role::Worker);
-        match worker {
-            None => self.0.data.remove_key().await?,
-            Some(worker) => {
-                // The retry loop rewrites the worker's other files once there is space.
-                worker.stored.unwritten.notify_one();
-                if !self.find_identity(None).await.is_ok_and(|found| is_worker(&found)) {
-                    let credentials = worker.stored.credentials.lock().clone();
-                    worker.stored.store_identity(&credentials).await?;
-                }
-            }
-        }
-        self.end_interrupted_restore(&Found::Nothing).await
-    }
+        let Some(worker) = worker else { return self.discard_membership().await };
 
-    /// Removes the marker of a restore, and its Raft files unless `found` is the restored manager.
-    pub(super) async fn end_interrupted_restore(&self, found: &Found) -> io::Result<()> {
-        if !self.0.data.has_marker(RESTORING).await? {
-            return Ok(());
+        // The retry loop rewrites the worker's other files once there is space.
+        worker.stored.unwritten.notify_one();
+        if !self.find_identity(None).await.is_ok_and(|found| found.role() == Some(Role::Worker)) {
+            let credentials = worker.stored.credentials.lock().clone();
+            worker.stored.store_identity(&credentials).await?;
         }
-        let is_manager = match found {
-            Found::Nothing => false,
-            Found::Locked => true,
-            Found::Opened(opened) => opened.credentials.identity().role == Role::Manager,
-        };
-        if !is_manager {
-            tracing::warn!("removing the files of an unfinished restore");
-            shoal_raft::forget(&self.0.data.raft(), self.0.storage.raft.as_ref()).await?;
-        }
-        self.0.data.set_marker(RESTORING, false).await
+        self.finish_transition(Some(Role::Worker)).await
     }
 
     async fn start_restored(&self, prepared: Prepared, worker: Option<Arc<Member>>) -> Result<(), ApiError> {
@@ -253,7 +220,7 @@ impl Node {
         let found = self.find_identity(state.unlock_key()).await?;
         // Raft loads its own copy from the disk.
         drop(state);
-        self.end_interrupted_restore(&found).await.map_err(internal)?;
+        self.finish_transition(found.role()).await.map_err(internal)?;
         let Found::Opened(opened) = found else { return Err(internal("the node identity is missing")) };
         let tasks = match worker {
             Some(worker) => Arc::clone(&worker.runtime.store),

@@ -128,12 +128,8 @@ impl Node {
             );
             self.0.resumption.set_full(Some(why));
         };
-        let done = tokio::select! {
-            biased;
-            () = self.wait_for_stop() => Err(ApiError::Internal("the node is stopping".into())),
-            done = retry_while_disk_full(dir, report, attempt) => done.map_err(internal),
-        };
+        let done = self.unless_stopping(retry_while_disk_full(dir, report, attempt)).await;
         self.0.resumption.set_full(None);
-        done
+        done?.map_err(internal)
     }
 }

@@ -42,15 +42,10 @@ impl Node {
             Some(retry_while_disk_full(&dir, ignore, || data.reset_key()).await.map_err(internal)?);
         let endpoint =
             Endpoint::bind(config.socket, Router::new(Arc::clone(&routed_member))).map_err(internal)?;
-        let saved = data.load().await.map_err(internal)?;
-        let listen = data.listen(config.listen).await.map_err(internal)?;
-        if listen != config.listen {
-            endpoint.listen_at(listen).map_err(internal)?;
-        }
         let node = Self(Arc::new(NodeParts {
             data,
             listen_at_start: config.listen,
-            listen: Mutex::new(listen),
+            listen: Mutex::new(config.listen),
             advertise: config.advertise,
             hostname: config.hostname,
             labels: config.labels,
@@ -91,8 +86,19 @@ impl Node {
         let collector = NodeCollector(Arc::downgrade(&node.0));
         node.0.metrics.with_registry(|registry| registry.register_collector(Box::new(collector)));
         let found = node.find_identity(None).await?;
-        node.end_interrupted_restore(&found).await.map_err(internal)?;
-        let is_member = !matches!(found, Found::Nothing);
+        node.finish_transition(found.role()).await.map_err(internal)?;
+        let is_member = found.role().is_some();
+        if is_member {
+            node.0.data.remove_candidate().await.map_err(internal)?;
+        }
+
+        let saved = node.0.data.load().await.map_err(internal)?;
+        let listen = node.0.data.listen(config.listen).await.map_err(internal)?;
+        if listen != config.listen {
+            node.0.endpoint.listen_at(listen).map_err(internal)?;
+            *node.0.listen.lock() = listen;
+        }
+
         let force_new_cluster = node.must_force_new_cluster(config.force_new_cluster, is_member).await?;
         if !is_member {
             return Ok(node);

@@ -296,3 +296,28 @@ fn each_manager_period_has_its_own_events_and_frees_its_raft_instance() {
         node.stop().await;
     });
 }
+
+#[test]
+fn init_keeps_the_state_of_a_manager_that_has_lost_its_key_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (machine, own_key) = (Machine::new(dir.path()), dir.path().join("identity/node.key"));
+    actix_rt::System::new().block_on(async {
+        let node = machine.start().await;
+        let id = node.init(init()).await.unwrap();
+        node.stop().await;
+        drop(node);
+
+        let key = std::fs::read(&own_key).unwrap();
+        std::fs::remove_file(&own_key).unwrap();
+        let node = machine.start().await;
+        let error = node.init(init()).await.unwrap_err();
+        assert!(error.to_string().contains("has the data of a cluster"), "{error}");
+        node.stop().await;
+        drop(node);
+
+        std::fs::write(&own_key, key).unwrap();
+        let node = machine.start().await;
+        until("a leader", || node.leader() == Some(id)).await;
+        node.stop().await;
+    });
+}

@@ -1,6 +1,7 @@
 //! Regression scenarios for cluster-wide failures that random runs rarely produce.
 
 mod certificates;
+mod interrupted_membership;
 mod maintenance;
 mod node_keys;
 mod tenants;
