@@ -139,6 +139,22 @@ impl NodeKey {
         KeyPair::generate_for(&PKCS_ED25519).map(Self).map_err(|e| IdentityError::Key(e.to_string()))
     }
 
+    /// Parses a key in the format of [`Self::to_der`].
+    ///
+    /// # Errors
+    /// Fails if the bytes are not an Ed25519 key.
+    pub fn from_der(der: &[u8]) -> Result<Self, IdentityError> {
+        let der = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(der));
+        let key = KeyPair::from_der_and_sign_algo(&der, &PKCS_ED25519);
+        key.map(Self).map_err(|error| IdentityError::Key(error.to_string()))
+    }
+
+    /// Returns the private key in DER-encoded PKCS #8.
+    #[must_use]
+    pub fn to_der(&self) -> Vec<u8> {
+        self.0.serialize_der()
+    }
+
     /// Returns a DER-encoded certificate signing request. It contains only the public key, since
     /// the CA sets all other fields.
     ///
@@ -214,7 +230,7 @@ impl Credentials {
     /// # Errors
     /// Fails if the certificate lacks a node ID, role or cluster ID, or does not match the key.
     pub fn new(key: NodeKey, certs_der: Vec<u8>, ca_der: Vec<u8>) -> Result<Self, IdentityError> {
-        Self::from_parts(key.0.serialize_der(), certs_der, ca_der)
+        Self::from_parts(key.to_der(), certs_der, ca_der)
     }
 
     /// Returns a copy of the private key, to request another certificate for it.
@@ -222,8 +238,7 @@ impl Credentials {
     /// # Errors
     /// If the key cannot be parsed.
     pub fn node_key(&self) -> Result<NodeKey, IdentityError> {
-        let key = KeyPair::from_der_and_sign_algo(&self.key(), &PKCS_ED25519);
-        key.map(NodeKey).map_err(|error| IdentityError::Key(error.to_string()))
+        NodeKey::from_der(&self.key_der)
     }
 
     /// Returns a copy of these credentials that trusts the roots in `ca_der` instead.
@@ -238,9 +253,7 @@ impl Credentials {
         let (certs, roots) = (split(&certs_der)?, split(&ca_der)?);
         let cert_der = certs.first().ok_or(IdentityError::Certificate("the certificate chain is empty"))?;
         let (identity, not_before, not_after) = parse(cert_der)?;
-        let der = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key_der.clone()));
-        let key = KeyPair::from_der_and_sign_algo(&der, &PKCS_ED25519)
-            .map_err(|e| IdentityError::Key(e.to_string()))?;
+        let NodeKey(key) = NodeKey::from_der(&key_der)?;
         let (_, cert) = x509_parser::parse_x509_certificate(cert_der)
             .map_err(|_| IdentityError::Certificate("expected X.509 format"))?;
         if cert.public_key().subject_public_key.data.as_ref() != key.public_key_raw() {
