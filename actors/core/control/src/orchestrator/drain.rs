@@ -24,7 +24,7 @@ pub(super) fn try_move(
     let budget = pass.drain_budget.get_or_insert_with(|| budget(state, service));
     let Some(left) = budget.checked_sub(1) else { return false };
     *budget = left;
-    if service.spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst) {
+    if starts_first(service) {
         pass.replace_start_first(service, slot, task, why);
     } else {
         pass.replace(
@@ -36,6 +36,17 @@ pub(super) fn try_move(
         );
     }
     true
+}
+
+fn starts_first(service: &Service) -> bool {
+    service.spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst)
+}
+
+/// Returns whether a drain stops a task although its `replacement`, which may date from a failure of
+/// the node, is not running. Only a start-first service waits until a node fits.
+pub(super) fn gives_up_on(service: &Service, replacement: &Task) -> bool {
+    let status = &replacement.status;
+    status.state == TaskState::Pending && !status.error.is_empty() && !starts_first(service)
 }
 
 /// Returns how many more tasks may start moving: the update parallelism minus the number of slots

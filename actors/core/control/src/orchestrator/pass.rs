@@ -313,7 +313,32 @@ impl<'a> ReconcilePass<'a> {
         old: &Arc<Task>,
         why: &StopReason,
     ) {
-        let new = self.make(service, old.slot, false);
+        self.add_successor(service, slot, old, why, false);
+    }
+
+    /// Creates a replacement for `old`, which is kept in case its node returns. The service has not
+    /// asked for overlapping tasks, so the new one waits for an earlier replacement that is stopping.
+    pub(super) fn replace_unreachable(
+        &mut self,
+        service: &Service,
+        slot: &SlotTasks<'_>,
+        old: &Arc<Task>,
+        why: &StopReason,
+    ) {
+        let held_back =
+            slot.tasks.iter().any(|task| task.id != old.id && (self.may_run(task) || may_be_assigned(task)));
+        self.add_successor(service, slot, old, why, held_back);
+    }
+
+    fn add_successor(
+        &mut self,
+        service: &Service,
+        slot: &SlotTasks<'_>,
+        old: &Arc<Task>,
+        why: &StopReason,
+        held_back: bool,
+    ) {
+        let new = self.make(service, old.slot, held_back);
         self.log_reason(|| format!("{}: task {} will replace {}: {why}", old.slot_name(), new.id, old.id));
         let expect = Expect::Revision(ObjectId::Task(old.id), old.meta.revision);
         let others = slot.holders().filter(|other| other.id != old.id);

@@ -235,7 +235,9 @@ pub(super) fn late<'a>(
         let is_launching = task.status.state < TaskState::Running && task.desired == TaskState::Running;
         is_launching && task.spec_version == service.meta.spec_version
     })?;
-    match Timestamp::any_pending_until(progress_times(slot.slot, task), run.deadline, pass.now) {
+
+    let starts = progress_times(slot.slot, task).into_iter().map(|at| pass.wait_start(at));
+    match Timestamp::any_pending_until(starts, run.deadline, pass.now) {
         Some(end) => {
             pass.wake(end);
             None

@@ -136,6 +136,9 @@ pub(super) fn settle<'a>(
     if let Some((task, impact)) = &holders.leaving {
         match current.or(old) {
             Some(other) if other.is_running_healthy() => pass.shut_down(task, &impact.reason()),
+            Some(other) if matches!(impact, NodeImpact::Drain(_)) && drain::gives_up_on(service, other) => {
+                pass.shut_down(task, &impact.reason());
+            }
             None if holders.misplaced.is_empty() && holders.ended.is_empty() => {
                 return Some(start_move(pass, service, slot, task, impact));
             }
@@ -211,7 +214,7 @@ fn start_move<'a>(
     if let NodeImpact::Drain(why) = impact {
         progress.replaced = drain::try_move(pass, service, slot, task, why);
     } else {
-        pass.replace_start_first(service, slot, task, &impact.reason());
+        pass.replace_unreachable(service, slot, task, &impact.reason());
         progress.replaced = true;
     }
     if !progress.replaced && outdated(pass.state, service, task) {

@@ -186,6 +186,50 @@ fn original_task_is_kept_if_node_returns_before_replacement_runs() {
 }
 
 #[test]
+fn drain_of_a_returned_node_does_not_wait_for_an_unschedulable_replacement() {
+    let mut task = spec("a");
+    task.placement.max_replicas = 1;
+    let mut world = running(ServiceMode::Replicated { replicas: 3 }, task);
+    let original = world.live_in(1);
+    let node = original.node_id.unwrap();
+
+    world.node_state(node, NodeState::Down);
+    world.pass(seconds(2));
+    world.orchestrate();
+    world.schedule();
+
+    world.availability(node, Availability::Drain);
+    world.node_state(node, NodeState::Ready);
+    world.settle();
+    assert!(!world.live_ids().contains(&original.id));
+}
+
+#[test]
+fn second_replacement_waits_until_the_canceled_one_has_stopped() {
+    let mut world = running(TWO, spec("a"));
+    let (before, node) = (world.live_ids(), world.live_in(1).node_id.unwrap());
+    let lose_node = |world: &mut World| {
+        world.node_state(node, NodeState::Down);
+        world.pass(seconds(2));
+        world.orchestrate();
+        world.schedule();
+        *world.live_ids().difference(&before).next().unwrap()
+    };
+
+    let canceled = lose_node(&mut world);
+    world.node_state(node, NodeState::Ready);
+    world.orchestrate();
+    assert!(world.state.task(canceled).unwrap().occupies_node());
+
+    let second = lose_node(&mut world);
+    assert_eq!(world.state.task(second).unwrap().desired, TaskState::Ready);
+
+    world.settle();
+    assert_eq!(world.live_in(1).id, second);
+    assert_eq!(world.live_in(1).status.state, TaskState::Running);
+}
+
+#[test]
 fn first_node_back_from_a_partition_gets_the_replacements_only_if_no_other_follows() {
     for returning in [&[2, 3][..], &[]] {
         let mut world = running(ServiceMode::Replicated { replicas: 3 }, spec("a"));

@@ -424,6 +424,23 @@ fn stuck_task_pauses_update_at_progress_deadline() {
 }
 
 #[test]
+fn progress_deadline_starts_again_when_the_clock_is_set() {
+    for set in [Timestamp::plus, Timestamp::minus] {
+        let mut world = hanging(UpdateConfig::default());
+
+        // The leader treats a step of its clock like the start of a term.
+        world.now = set(world.now, Duration::from_secs(3_600));
+        world.elect();
+        world.orchestrate();
+        assert_eq!(world.update_state(), Some(UpdateState::Updating));
+
+        world.pass(Duration::from_secs(100));
+        world.orchestrate();
+        assert!(status(&world).state.is_paused());
+    }
+}
+
+#[test]
 fn update_with_stuck_task_continues_or_rolls_back_per_failure_action() {
     let of = |failure_action| UpdateConfig { failure_action, ..UpdateConfig::default() };
     let mut world = hanging(of(FailureAction::Continue));
