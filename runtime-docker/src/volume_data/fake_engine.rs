@@ -1,4 +1,4 @@
-//! An engine for tests that has only volumes, in a real directory.
+//! An engine for tests that has volumes, in a real directory, but runs no containers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,9 @@ use super::VolumeData;
 use crate::socket::EngineClient;
 
 const LABELS_FILE: &str = "labels.json";
+/// Files in the data directory, with the list of containers and the details of any one.
+const LISTED_FILE: &str = "listed.json";
+const INSPECTED_FILE: &str = "inspected.json";
 
 /// Starts an engine whose data directory is `engine` in `dir`.
 pub(super) fn start(dir: &Path) -> VolumeData {
@@ -40,7 +43,11 @@ fn respond(engine: &Path, method: &str, path: &str, body: &Value) -> (u16, Value
     match (method, resource) {
         (_, "info") => return (200, json!({"DockerRootDir": engine})),
         (_, "version") => return (200, json!({"ApiVersion": "1.41"})),
-        (_, "json") => return (200, json!([])),
+        (_, "json") => {
+            let file = if path.ends_with("/containers/json") { LISTED_FILE } else { INSPECTED_FILE };
+            let saved = fs::read(engine.join(file)).map(|it| serde_json::from_slice(&it).unwrap());
+            return (200, saved.unwrap_or_else(|_| json!([])));
+        }
         _ if path.contains("/containers/") => return (404, json!({"message": "no such container"})),
         ("GET", "volumes") => {
             let all = fs::read_dir(volumes).unwrap().map(|entry| describe(&entry.unwrap().path()));
@@ -70,5 +77,22 @@ async fn serve(listener: UnixListener, engine: PathBuf) {
         let (status, body) = respond(&engine, words[0], words[1], &body);
         let response = format!("HTTP/1.1 {status} Status\r\nConnection: close\r\n\r\n{body}");
         stream.write_all(response.as_bytes()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn exited_container_that_is_listed_as_running_does_not_use_its_volume() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = start(dir.path());
+    let respond =
+        |file, body: Value| fs::write(dir.path().join("engine").join(file), body.to_string()).unwrap();
+    respond(LISTED_FILE, json!([{"Id": "a", "State": "running", "Mounts": [{"Name": "data", "RW": true}]}]));
+
+    for is_running in [true, false] {
+        respond(INSPECTED_FILE, json!({"State": {"Running": is_running}}));
+
+        let writers = data.writers("data").await.unwrap();
+        assert_eq!(Vec::from_iter(writers.iter().map(super::writers::is_running)), [is_running]);
+        assert_eq!(data.require_unused("data", false).await.is_err(), is_running);
     }
 }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use bollard::models::{ContainerSummary, MountPoint};
-use bollard::query_parameters::{ListContainersOptionsBuilder, ListVolumesOptions};
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum, MountPoint};
+use bollard::query_parameters::{InspectContainerOptions, ListContainersOptionsBuilder, ListVolumesOptions};
 use shoal_agent::task::ControllerError;
 use shoal_model::{
     FoundCopy, ImplicitSource, ListedVolume, MountKind, Task, VolumeClaim, VolumeScope, is_same_path,
@@ -17,6 +17,7 @@ use shoal_state::storage::VolumeError;
 
 use super::link::Link;
 use super::record::Header;
+use super::writers::is_running;
 use super::{
     DEVICE, Labels, StoredVolume, VolumeData, blocking, check_name, directory, engine_error, find, io_error,
     received, stamp,
@@ -98,7 +99,32 @@ impl VolumeData {
             let first = self.containers("volume", anonymous.clone(), all).await?;
             users.extend(with_name(first, volume, |mount| mount.name.as_ref() == Some(&anonymous)));
         }
-        Ok(users)
+        Ok(self.with_true_states(users, all).await)
+    }
+
+    /// Corrects the containers that are listed as running but have exited, and keeps those only if
+    /// `with_stopped` is set. The engine's list misses an exit for good if its disk was full.
+    async fn with_true_states(
+        &self,
+        listed: Vec<ContainerSummary>,
+        with_stopped: bool,
+    ) -> Vec<ContainerSummary> {
+        let mut containers = Vec::new();
+
+        for mut container in listed {
+            if let Some(id) = container.id.as_deref().filter(|_| is_running(&container))
+                && let inspecting = self.docker.inspect_container(id, None::<InspectContainerOptions>)
+                && let Ok(inspected) = within(INSPECT_TIMEOUT, inspecting).await
+                && inspected.state.is_some_and(|state| state.running == Some(false))
+            {
+                if !with_stopped {
+                    continue;
+                }
+                container.state = Some(ContainerSummaryStateEnum::EXITED);
+            }
+            containers.push(container);
+        }
+        containers
     }
 
     /// Lists the containers that a recovery point of a volume has to pause, running or not.
@@ -138,7 +164,9 @@ impl VolumeData {
             let source = Path::new(mount.source.as_deref().unwrap_or_default());
             mount.rw != Some(false) && (selects(source, path) || selects(source, &resolved))
         };
-        Ok(with_name(self.all_containers(all).await?, volume, writes))
+
+        let writers = with_name(self.all_containers(all).await?, volume, writes);
+        Ok(self.with_true_states(writers, all).await)
     }
 
     /// Returns the host paths that any volume or container mounts, running or not.

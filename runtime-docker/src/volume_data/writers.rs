@@ -34,7 +34,7 @@ pub(super) struct Containers {
     pub(super) turn: Option<OwnedMutexGuard<()>>,
 }
 
-fn is_running(container: &ContainerSummary) -> bool {
+pub(super) fn is_running(container: &ContainerSummary) -> bool {
     matches!(container.state, Some(Status::RUNNING | Status::PAUSED))
 }
 
