@@ -159,7 +159,44 @@ impl Weights {
             membership_churn: weight(churn, 25),
         }
     }
+
+    /// Turns each kind of fault off, unless `keeps` returns true.
+    fn subset(self, mut keeps: impl FnMut() -> bool) -> Self {
+        let mut pick = |weight| if keeps() { weight } else { 0 };
+        Self {
+            kill: pick(self.kill),
+            blackout: pick(self.blackout),
+            stop: pick(self.stop),
+            pause: pick(self.pause),
+            starve: pick(self.starve),
+            unplug: pick(self.unplug),
+            split: pick(self.split),
+            one_way: pick(self.one_way),
+            flap: pick(self.flap),
+            storm: pick(self.storm),
+            clog: pick(self.clog),
+            shuffle: pick(self.shuffle),
+            engine_away: pick(self.engine_away),
+            disk_full: pick(self.disk_full),
+            disk_slow: pick(self.disk_slow),
+            rot: pick(self.rot),
+            clock_jump: pick(self.clock_jump),
+            clock_drift: pick(self.clock_drift),
+            rolling: pick(self.rolling),
+            wipe: pick(self.wipe),
+            leave: pick(self.leave),
+            sever: pick(self.sever),
+            forget: pick(self.forget),
+            brownout: pick(self.brownout),
+            shorthanded: pick(self.shorthanded),
+            reboot: pick(self.reboot),
+            membership_churn: pick(self.membership_churn),
+        }
+    }
 }
+
+/// The longest run of [`Options::mixed`].
+const MIXED_CHAOS_MAX: Duration = Duration::from_secs(3600);
 
 /// Probability that a run with short-lived certificates continues until those certificates have
 /// expired. The probability is low because such runs take several times as long as other runs.
@@ -310,6 +347,22 @@ impl Options {
         }
     }
 
+    /// Lengthens the run to up to an hour, and keeps a random subset of its faults. With fewer kinds,
+    /// rare combinations occur more often (Groce et al., "Swarm Testing", 2012).
+    ///
+    /// The length is log-uniform, so that short runs do not disappear behind the long ones.
+    #[must_use]
+    pub fn mixed(self) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(self.seed ^ 0x313ed);
+
+        let shortest = self.chaos.max(Duration::from_secs(1));
+        let factor = MIXED_CHAOS_MAX.div_duration_f64(shortest).max(1.0).powf(rng.random());
+        let chaos = Duration::from_secs(shortest.mul_f64(factor).as_secs());
+
+        let share = rng.random_range(0.2..1.0);
+        Self { chaos, weights: self.weights.subset(|| rng.random_bool(share)), ..self }
+    }
+
     /// Applies `time_scale` to the run. The recovery timeout, fault and operation intervals and
     /// certificate lifetime scale along with the heartbeats. The schedule of backups does not, so a
     /// slower run has none.
@@ -342,6 +395,20 @@ mod tests {
             assert_eq!(serde_json::from_str::<Options>(&text).unwrap(), options);
         }
         assert!((0..50).any(|seed| draw(seed).hosts != draw(0).hosts));
+    }
+
+    #[test]
+    fn mixed_runs_have_different_lengths_and_faults() {
+        let shortest = Duration::from_secs(300);
+        let mixed = |seed| Options::generated(seed, Profile::Everything, Depth::Fast, shortest).mixed();
+        let all: Vec<_> = (0..100).map(mixed).collect();
+
+        assert!(all.iter().all(|options| (shortest..=MIXED_CHAOS_MAX).contains(&options.chaos)));
+        assert!(all.iter().any(|options| options.chaos < shortest * 2));
+        assert!(all.iter().any(|options| options.chaos > MIXED_CHAOS_MAX / 2));
+
+        let with_kills = all.iter().filter(|options| options.weights.kill > 0).count();
+        assert!((30..90).contains(&with_kills), "{with_kills}");
     }
 
     #[test]

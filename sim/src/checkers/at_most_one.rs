@@ -13,8 +13,10 @@ use crate::engine::activity::{Activity, Instance};
 use crate::faults::Fault;
 use crate::workload::apps::AT_MOST_ONE_ENV;
 
-/// Time that a recovered host has to stop a container whose lease has expired.
-const STOP_TIME: Duration = Duration::from_secs(4);
+/// The documented time in which a restarted daemon may renew its lease, before it stops the tasks.
+const RENEWAL_TIME: Duration = Duration::from_secs(3);
+/// Time that the engine needs to stop a container, in addition to its stop grace period.
+const ENGINE_TIME: Duration = Duration::from_millis(300);
 
 #[derive(Default)]
 pub struct AtMostOne {
@@ -37,8 +39,10 @@ impl AtMostOne {
     pub fn observe(&mut self, snapshot: &WorldSnapshot<'_>, activity: &Activity) -> Vec<String> {
         let frozen = snapshot.faults.iter().filter_map(frozen_host);
         self.frozen_at.extend(snapshot.interrupted_hosts().chain(frozen).map(|host| (host, Instant::now())));
-        let is_responsive =
-            |it: &Instance| self.frozen_at.get(&it.host).is_none_or(|at| at.elapsed() > STOP_TIME);
+        let is_responsive = |it: &Instance| {
+            let stop_time = RENEWAL_TIME + it.task.spec.container.stop_grace() + ENGINE_TIME;
+            self.frozen_at.get(&it.host).is_none_or(|at| at.elapsed() > stop_time)
+        };
         let checked: Vec<&Instance> =
             activity.running.iter().map(AsRef::as_ref).filter(|it| it.has_env(AT_MOST_ONE_ENV)).collect();
         let mut slots = BTreeMap::new();

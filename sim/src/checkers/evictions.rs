@@ -74,6 +74,21 @@ fn evictions(state: &State, node: &Node, task: &Task) -> Vec<(EvictionReason, Du
     evictions
 }
 
+/// Lists the live tasks of the same service, one of which the leader may be waiting for.
+fn describe_service(state: &State, task: &Task) -> String {
+    let describe = |task: &Task| {
+        let node = task.node_id.and_then(|id| state.node(id)).map_or("no node", |node| node.hostname());
+        format!(
+            "{} in {:?} on {node}: {:?}, desired {:?}",
+            task.id, task.slot, task.status.state, task.desired
+        )
+    };
+
+    let live = state.tasks_of_service(task.service_id).filter(|task| task.is_live());
+    let tasks: Vec<_> = live.map(|task| describe(task)).collect();
+    format!("its service has [{}]", tasks.join("; "))
+}
+
 impl EvictionChecker {
     pub(super) fn new(time_scale: TimeScale) -> Self {
         Self { time_scale, ..Self::default() }
@@ -100,7 +115,8 @@ impl EvictionChecker {
                     if since.elapsed() > limit {
                         let (id, name) = (task.id, node.hostname());
                         found.push(format!(
-                            "task {id} was not evicted from {name} within {limit:?} ({reason:?})"
+                            "task {id} was not evicted from {name} within {limit:?} ({reason:?}); {}",
+                            describe_service(state, task)
                         ));
                     }
                 }

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use shoal_model::labels::FAILURE_DELAY;
 use shoal_model::time_scale::TimeScale;
-use shoal_model::{Availability, ClusterContainer, Node, ObjectId, Service, ServiceMode, Task, TaskState};
+use shoal_model::{
+    Availability, ClusterContainer, Node, ObjectId, RotationStage, Service, ServiceMode, Task, TaskState,
+};
 use shoal_state::store::State;
 use tokio::time::Instant;
 
@@ -172,7 +174,8 @@ impl FailureDelays {
         let ids = nodes.map(|it| ObjectId::Node(it.id)).chain(services.map(|it| ObjectId::Service(it.id)));
         self.changed_at.extend(ids.map(|id| (id, Instant::now())));
         if let (Some(old), Some(new)) = (before.root_rotation(), self.state.root_rotation())
-            && old.next.as_ref().is_some_and(|next| next.digest != new.wanted().issuer)
+            && old.stage() != RotationStage::Finished
+            && old.wanted().issuer != new.wanted().issuer
         {
             self.distrust_start = Some(Instant::now());
         }

@@ -1,6 +1,7 @@
 //! A simulated container engine. Depending on the seed, containers fail, start slowly, crash or
 //! hang on stop. Like a real engine, this one survives restarts of its node.
 
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -618,6 +619,23 @@ impl Controller for Engine {
             self.exit(task.id, if deaf { 137 } else { 143 });
             self.step(task.id, "stopped");
             self.until_exit(task.id).await
+        })
+    }
+
+    fn stop_leased(&self, tracked: BTreeSet<TaskId>) -> BoxFuture<'_, Result<(), ControllerError>> {
+        Box::pin(async move {
+            self.respond().await?;
+
+            let instances: Vec<_> = self
+                .lock()
+                .containers
+                .values()
+                .filter(|it| it.runs())
+                .map(|it| Arc::clone(&it.instance))
+                .collect();
+            let tasks = instances.iter().map(|instance| &instance.task);
+            let leased = tasks.filter(|task| task.spec.lease.is_some() && !tracked.contains(&task.id));
+            try_join_all(leased.map(|task| self.stop(task))).await.map(drop)
         })
     }
 

@@ -28,7 +28,7 @@ use crate::report::trace::Trace;
 use crate::runner::plan::Plan;
 use crate::storage::disk::SimDisk;
 use crate::workload::apps::{LEGACY_VOLUME, TWIN_VOLUME};
-use crate::workload::client::{Client, is_absent};
+use crate::workload::client::{Client, needs_repair};
 use crate::workload::clients::{Workload, any_manager, run_operations};
 use crate::workload::malicious_worker::accepted_forgeries;
 use crate::world::host::Broken;
@@ -391,7 +391,7 @@ fn members(world: &World) -> String {
 fn all_active(world: &World) -> bool {
     newest(world).is_some_and(|state| {
         state.nodes().all(|node| node.spec.availability == Availability::Active)
-            && !state.services().any(|service| is_absent(&service.spec))
+            && !state.services().any(|service| needs_repair(&state, service))
     })
 }
 

@@ -67,14 +67,22 @@ fn simulator_exits_with_sigpipe_when_stdout_is_closed() {
 
 #[test]
 #[ignore = "long simulation"]
-fn summary_file_counts_all_seeds() {
+fn resumed_search_continues_with_new_seeds_and_adds_to_its_summary() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("summary");
-    let args = ["run", "--seeds", "4", "--seconds", "5", "--depth", "fast", "--summary", path(&file)];
-    let output = sim(&args);
-    assert_eq!(output.status.code(), Some(0), "{}", text(&output));
-    let summary: serde_json::Value = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
-    assert_eq!((summary["seeds"].as_u64(), summary["passed"].as_u64()), (Some(4), Some(4)));
+    let search = |seconds| {
+        let flags = ["--seeds", "2", "--depth", "fast", "--resume", "--summary", path(&file)];
+        sim(&[&["run", "--seconds", seconds][..], &flags].concat())
+    };
+
+    for output in [search("5"), search("5")] {
+        assert_eq!(output.status.code(), Some(0), "{}", text(&output));
+    }
+    assert_eq!(search("6").status.code(), Some(1), "a search with other options should not be resumed");
+
+    let summary: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+    let numbers = [&summary["totals"]["seeds"], &summary["totals"]["failed"], &summary["next"]];
+    assert_eq!(numbers, [4, 0, 5]);
 }
 
 #[test]

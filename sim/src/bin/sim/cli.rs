@@ -68,6 +68,9 @@ pub(crate) struct Kind {
     /// Duration of fault injection in virtual seconds (at most one year).
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(..=YEAR_S))]
     pub(crate) seconds: u64,
+    /// Give each seed a length between --seconds and an hour, and a random subset of the faults.
+    #[arg(long)]
+    pub(crate) mixed: bool,
     /// Number of hosts (default: derived from the seed).
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=240))]
     pub(crate) hosts: Option<u16>,
@@ -93,6 +96,7 @@ impl Kind {
         };
         let generated = Options::generated(seed, self.profile, depth, Duration::from_secs(self.seconds))
             .at(self.time_scale);
+        let generated = if self.mixed { generated.mixed() } else { generated };
         let hosts = self.hosts.map_or(generated.hosts, usize::from);
         Options { hosts, managers: generated.managers.min(hosts), ..generated }
     }
@@ -116,6 +120,7 @@ impl Kind {
         ]
         .map(str::to_owned)
         .to_vec();
+        args.extend(self.mixed.then(|| "--mixed".to_owned()));
         args.extend(self.hosts.into_iter().flat_map(|hosts| ["--hosts".to_owned(), hosts.to_string()]));
         if let Some(bug) = self.bug {
             args.extend(["--bug".to_owned(), bug.name().to_owned()]);
@@ -168,9 +173,12 @@ pub(crate) struct Run {
     /// Stop at the first failure.
     #[arg(long)]
     pub(crate) fail_fast: bool,
-    /// Write a JSON summary to this file (multiple seeds only).
+    /// Write a JSON summary to this file after each seed (multiple seeds only).
     #[arg(long, value_name = "FILE")]
     pub(crate) summary: Option<PathBuf>,
+    /// If the summary file exists, continue with its next seed and add to its totals.
+    #[arg(long, requires = "summary")]
+    pub(crate) resume: bool,
     /// Write every event to this file as JSON lines (single seed only).
     #[arg(long, value_name = "FILE")]
     pub(crate) events: Option<PathBuf>,
@@ -406,7 +414,7 @@ mod tests {
                 _ => unreachable!(),
             }
         };
-        let first = kind(&["--profile", "disks", "--depth", "fast", "--seconds", "7"]);
+        let first = kind(&["--profile", "disks", "--depth", "fast", "--seconds", "7", "--mixed"]);
         let args = first.args();
         let again = kind(&args.iter().map(String::as_str).collect::<Vec<_>>());
         assert_eq!(again.args(), args);

@@ -1,19 +1,19 @@
 //! `sim run` and `sim check`: run a range of seeds in child processes.
 
-use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::Range;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use shoal_sim::runner::plan::Plan;
 
 use crate::cli::{self, Kind};
 use crate::jobs::{self, Ended};
 use crate::one;
-use crate::outcome::{EXIT_NONDETERMINISTIC, Outcome};
+use crate::outcome::EXIT_NONDETERMINISTIC;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const BAR: usize = 24;
@@ -29,28 +29,67 @@ fn again(seed: u64, kind: &Kind) -> String {
     format!("sim run --seed {seed} {}", kind.args().join(" "))
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 struct Failure {
     seed: u64,
-    verdict: &'static str,
+    verdict: String,
     found: Vec<String>,
     again: String,
 }
 
-#[derive(Serialize, Default)]
-struct Summary {
-    profile: String,
-    first: u64,
+#[derive(Serialize, Deserialize, Default, Clone, Copy)]
+struct Totals {
     seeds: u64,
-    passed: u64,
     failed: u64,
-    by_verdict: BTreeMap<&'static str, u64>,
     virtual_s: f64,
     wall_s: f64,
-    processes: usize,
     events: u64,
     faults: u64,
+}
+
+#[derive(Serialize, Deserialize, Default)]
+struct Summary {
+    /// The arguments that select the kind of run.
+    kind: Vec<String>,
+    /// The first seed that has not been started.
+    next: u64,
+    /// The totals of this search, including those that it has resumed.
+    totals: Totals,
+    /// The virtual seconds of the seeds that have passed since the last failure.
+    passing_virtual_s: f64,
     failures: Vec<Failure>,
+    /// The highest exit code of this invocation.
+    #[serde(skip)]
+    code: u8,
+}
+
+impl Summary {
+    fn open(run: &cli::Run) -> anyhow::Result<Self> {
+        let kind = run.kind.args();
+        let Some(file) = run.summary.as_ref().filter(|file| run.resume && file.exists()) else {
+            return Ok(Self { kind, next: run.seed, ..Self::default() });
+        };
+
+        let name = || format!("failed to read summary file {}", file.display());
+        let summary: Self =
+            serde_json::from_slice(&std::fs::read(file).with_context(name)?).with_context(name)?;
+        if summary.kind != kind {
+            bail!(
+                "failed to resume {}: its search has the options {}",
+                file.display(),
+                summary.kind.join(" ")
+            );
+        }
+        Ok(summary)
+    }
+
+    fn save(&self, file: &Path) -> anyhow::Result<()> {
+        // The search may be killed at any time.
+        let temporary = file.with_added_extension("tmp");
+        std::fs::write(&temporary, serde_json::to_string_pretty(self)? + "\n")
+            .and_then(|()| std::fs::rename(&temporary, file))
+            .with_context(|| format!("failed to write summary file {}", file.display()))
+    }
 }
 
 /// A progress line, updated in place on a terminal.
@@ -66,7 +105,7 @@ impl Progress {
         Self { started_at: now, shown: now, terminal: std::io::stderr().is_terminal() }
     }
 
-    fn show(&mut self, summary: &Summary, share: f64, last: bool) {
+    fn show(&mut self, totals: &Totals, share: f64, last: bool) {
         let every = if self.terminal { PROGRESS_INTERVAL } else { PROGRESS_INTERVAL * 150 };
         if !last && self.shown.elapsed() < every {
             return;
@@ -76,13 +115,12 @@ impl Progress {
         let full = ((share.clamp(0.0, 1.0) * BAR as f64) as usize).min(BAR);
         let rest = if share > 0.0 { took / share - took } else { 0.0 };
         let line = format!(
-            "[{}{}] {} seeds, {:.1}/s, {} virtual, {} failed, {} remaining",
+            "[{}{}] {} seeds, {} virtual, {} failed, {} remaining",
             "#".repeat(full),
             ".".repeat(BAR - full),
-            summary.seeds,
-            summary.seeds as f64 / took.max(0.001),
-            span(summary.virtual_s),
-            summary.failed,
+            totals.seeds,
+            span(totals.virtual_s),
+            totals.failed,
             span(rest),
         );
         let mut err = std::io::stderr();
@@ -122,8 +160,8 @@ fn seeds(first: u64, count: u64) -> anyhow::Result<Range<u64>> {
 
 /// Runs `sim run`.
 pub(crate) fn run(args: &cli::Run) -> anyhow::Result<ExitCode> {
-    let (kind, seeds) = (&args.kind, seeds(args.seed, args.seeds)?);
-    if args.seeds == 1 && args.time.is_none() {
+    let kind = &args.kind;
+    if args.seeds == 1 && args.time.is_none() && !args.resume {
         shoal_faults::set(kind.bug)?;
         let plan = Plan::generated(kind.options(args.seed));
         return one::run(&plan, args.events.as_deref(), args.json, &again(args.seed, kind));
@@ -131,82 +169,79 @@ pub(crate) fn run(args: &cli::Run) -> anyhow::Result<ExitCode> {
     if args.events.is_some() || args.json {
         bail!("--events and --json require a single seed; use --summary for several");
     }
-    let summary = many(args, seeds)?;
-    if summary.seeds == 0 {
-        bail!("--time expired before the first seed started");
-    }
-    if let Some(file) = &args.summary {
-        std::fs::write(file, serde_json::to_string_pretty(&summary)? + "\n")
-            .with_context(|| format!("failed to write summary file {}", file.display()))?;
-    }
+
+    let Summary { totals, passing_virtual_s, code, .. } = many(args)?;
     println!(
-        "{} seeds of {}: {} passed, {} failed; {} virtual in {}, {:.1} seeds/s, {:.0} virtual s per second per process",
-        summary.seeds,
-        summary.profile,
-        summary.passed,
-        summary.failed,
-        span(summary.virtual_s),
-        span(summary.wall_s),
-        summary.seeds as f64 / summary.wall_s.max(0.001),
-        summary.virtual_s / summary.wall_s.max(0.001) / summary.processes as f64,
+        "{} seeds of {}: {} passed, {} failed; {} virtual in {}; {:.2} failures per virtual hour, none in the last {}",
+        totals.seeds,
+        kind.profile.name(),
+        totals.seeds - totals.failed,
+        totals.failed,
+        span(totals.virtual_s),
+        span(totals.wall_s),
+        totals.failed as f64 * 3_600.0 / totals.virtual_s.max(1.0),
+        span(passing_virtual_s),
     );
-    let worst = summary.by_verdict.keys().map(|verdict| code(verdict)).max().unwrap_or(0);
-    Ok(ExitCode::from(worst))
+    Ok(ExitCode::from(code))
 }
 
-fn code(verdict: &str) -> u8 {
-    (2..=EXIT_NONDETERMINISTIC)
-        .find(|code| Outcome { code: *code, ..Outcome::default() }.status() == verdict)
-        .unwrap_or(0)
-}
-
-fn many(run: &cli::Run, mut seeds: Range<u64>) -> anyhow::Result<Summary> {
-    let kind = &run.kind;
-    let mut summary = Summary {
-        profile: kind.profile.name().to_owned(),
-        first: run.seed,
-        processes: jobs::count(run.jobs),
-        ..Summary::default()
-    };
-    let mut progress = Progress::new();
+fn many(run: &cli::Run) -> anyhow::Result<Summary> {
+    let mut summary = Summary::open(run)?;
+    let (earlier, processes) = (summary.totals, jobs::count(run.jobs));
+    let mut seeds = seeds(summary.next, run.seeds)?;
     if run.time.is_some() {
         seeds.end = u64::MAX;
     }
+
+    let mut progress = Progress::new();
     let (mut open, mut stop) = (Vec::new(), false);
     loop {
         let over = stop || run.time.is_some_and(|time| progress.started_at.elapsed() >= time);
         if !over
-            && open.len() < summary.processes
+            && open.len() < processes
             && let Some(seed) = seeds.next()
         {
-            open.push(jobs::start(seed, &run_args(seed, kind))?);
+            open.push(jobs::start(seed, &run_args(seed, &run.kind))?);
+            summary.next = seeds.start;
             continue;
         }
+
         let Some(ended) = jobs::any(&mut open)? else { break };
-        stop |= take(&mut summary, ended, kind, &progress) && run.fail_fast;
-        let share = run.time.map_or(summary.seeds as f64 / run.seeds as f64, |time| {
-            progress.started_at.elapsed().as_secs_f64() / time.as_secs_f64().max(0.001)
-        });
-        progress.show(&summary, share, false);
+        stop |= take(&mut summary, ended, &run.kind, &progress) && run.fail_fast;
+        let elapsed = progress.started_at.elapsed().as_secs_f64();
+        summary.totals.wall_s = earlier.wall_s + elapsed;
+        run.summary.iter().try_for_each(|file| summary.save(file))?;
+
+        let finished = (summary.totals.seeds - earlier.seeds) as f64;
+        let share =
+            run.time.map_or(finished / run.seeds as f64, |time| elapsed / time.as_secs_f64().max(0.001));
+        progress.show(&summary.totals, share, false);
     }
-    summary.wall_s = progress.started_at.elapsed().as_secs_f64();
-    progress.show(&summary, 1.0, true);
+
+    if summary.totals.seeds == earlier.seeds {
+        bail!("--time expired before the first seed started");
+    }
+    progress.show(&summary.totals, 1.0, true);
     Ok(summary)
 }
 
 /// Adds a finished run to `summary` and prints any failure. Returns whether the run failed.
 fn take(summary: &mut Summary, ended: Ended<u64>, kind: &Kind, progress: &Progress) -> bool {
     let Ended { tag: seed, outcome, stderr } = ended;
-    summary.seeds += 1;
-    summary.virtual_s += outcome.virtual_s;
-    summary.events += outcome.events;
-    summary.faults += outcome.figures.get("faults").copied().unwrap_or(0);
+    let totals = &mut summary.totals;
+    totals.seeds += 1;
+    totals.virtual_s += outcome.virtual_s;
+    totals.events += outcome.events;
+    totals.faults += outcome.figures.get("faults").copied().unwrap_or(0);
     if outcome.code == 0 {
-        summary.passed += 1;
+        summary.passing_virtual_s += outcome.virtual_s;
         return false;
     }
-    summary.failed += 1;
-    *summary.by_verdict.entry(outcome.status()).or_default() += 1;
+
+    totals.failed += 1;
+    summary.passing_virtual_s = 0.0;
+    summary.code = summary.code.max(outcome.code);
+
     progress.clear();
     let again = again(seed, kind);
     println!("seed {seed}: {}", outcome.status());
@@ -215,7 +250,12 @@ fn take(summary: &mut Summary, ended: Ended<u64>, kind: &Kind, progress: &Progre
         stderr.lines().take(20).for_each(|line| println!("  {line}"));
     }
     println!("  to reproduce: {again}");
-    summary.failures.push(Failure { seed, verdict: outcome.status(), found: outcome.found, again });
+    summary.failures.push(Failure {
+        seed,
+        verdict: outcome.status().to_owned(),
+        found: outcome.found,
+        again,
+    });
     true
 }
 

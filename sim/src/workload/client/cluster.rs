@@ -15,7 +15,7 @@ use shoal_state::auth::{Token, TokenWrite};
 use shoal_state::store::{Expect, RootChange, State, Write};
 
 use super::expectation::Outcome;
-use super::spec::is_absent;
+use super::spec::{needs_repair, repair};
 use super::{Client, MANAGERS_MAX, MANAGERS_MIN, pick};
 use crate::address::host_number;
 use crate::hooks::clock;
@@ -150,10 +150,10 @@ impl Client {
     pub async fn activate_all(&self, node: &Node) -> bool {
         let Ok(state) = node.state() else { return false };
         let without_image: Vec<_> =
-            state.services().filter(|service| is_absent(&service.spec)).cloned().collect();
+            state.services().filter(|service| needs_repair(&state, service)).cloned().collect();
         for service in &without_image {
             let mut spec = service.spec.clone();
-            Arc::make_mut(&mut spec.task).container.image = "image:1".into();
+            repair(&mut spec);
             self.put(node, &state, service, spec).await;
         }
         let inactive: Vec<_> =

@@ -24,7 +24,7 @@ use shoal_state::store::{ApplyError, Command, Expect, State, Write};
 
 pub use self::backups::backed_up_volumes;
 use self::expectation::{Expectation, Outcome};
-pub use self::spec::is_absent;
+pub use self::spec::needs_repair;
 use self::spec::summary_text;
 pub use self::volumes::Pins;
 use crate::hooks::clock;

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use shoal_model::{
     ContainerSpec, EndpointSpec, FailureAction, HealthConfig, PortConfig, PortMode, Resources,
-    RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,
+    RestartCondition, RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec, TaskState, UpdateConfig,
+    UpdateOrder,
 };
+use shoal_state::store::State;
 
 use super::expectation::ServiceSummary;
 use super::{HEAVY_NANO_CPUS, HOST_PORT_FIRST};
@@ -17,11 +19,30 @@ use crate::workload::operations::{Rollout, Shape};
 
 /// Every n-th service has a priority label.
 const PRIORITY_EVERY: u64 = 4;
+const PROMOTION: &str = "shoal.update.promotion";
 
 /// Returns whether the service uses a nonexistent image.
-#[must_use]
-pub fn is_absent(spec: &ServiceSpec) -> bool {
+pub(super) fn is_absent(spec: &ServiceSpec) -> bool {
     spec.task.container.image.starts_with(ABSENT)
+}
+
+/// Returns whether a service keeps tasks with a nonexistent image until a user acts.
+#[must_use]
+pub fn needs_repair(state: &State, service: &Service) -> bool {
+    let is_manual = service.spec.labels.get(PROMOTION).is_some_and(|mode| mode == "manual");
+    let mut live = state.tasks_of_service(service.id).filter(|task| task.desired <= TaskState::Running);
+
+    is_absent(&service.spec) || is_manual && live.any(|task| task.spec.container.image.starts_with(ABSENT))
+}
+
+/// Gives a service a valid image, and lets its rollout finish without a promotion.
+pub(super) fn repair(spec: &mut ServiceSpec) {
+    if is_absent(spec) {
+        Arc::make_mut(&mut spec.task).container.image = "image:1".into();
+    }
+    if let Some(mode) = spec.labels.get_mut(PROMOTION) {
+        *mode = "auto".to_owned();
+    }
 }
 
 /// Returns whether the number of tasks per host is limited.

@@ -59,8 +59,9 @@ fn has_rollouts(state: &State, service: ServiceId) -> bool {
 pub(super) fn check_no_duplicate_slots(state: &State, found: &mut Vec<Violation>) {
     let mut slots: BTreeMap<(ServiceId, Slot, Option<u64>), Vec<&Task>> = BTreeMap::new();
     for task in state.tasks().filter(|task| runs_on_live_node(state, task)) {
-        // Runs of a scheduled job may overlap, so count each run's tasks separately.
-        let run = state.schedule(task.service_id).and_then(|_| state.run_of(task));
+        // Runs of a scheduled job may overlap, so count each run's tasks separately. Runs that have
+        // ended without a node's task are no longer recorded, but no two have the same version.
+        let run = state.schedule(task.service_id).map(|_| state.run_of(task).unwrap_or(task.spec_version));
         slots.entry((task.service_id, task.slot, run)).or_default().push(task);
     }
     for ((service, slot, _), tasks) in slots {

@@ -73,7 +73,10 @@ fn check_schedule_counts(before: &State, after: &State, found: &mut Vec<Violatio
         // Also skip a schedule that was reset between the two states. In that case `decided` is the
         // time of the reset instead of a scheduled time.
         let is_own = schedule.next_after(Timestamp(new.decided.0 - 1)) == Some(new.decided);
-        if due != counted && is_own && counted <= COUNTED_MAX {
+        // A manager that catches up skips states. The clock may have jumped ahead in those, and a
+        // reset may have taken `decided` back again.
+        let may_hide_reset = after.applied() > before.applied() + 1 && counted > due;
+        if due != counted && is_own && !may_hide_reset && counted <= COUNTED_MAX {
             found.push(Violation::UnaccountedRuns { service: service.id, due, counted });
         }
     }
