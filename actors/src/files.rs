@@ -46,9 +46,10 @@ pub(crate) const EPOCH: &str = "epoch.bin";
 pub(crate) const RIVAL: &str = "rival.bin";
 /// Marker: the `force-new-cluster` setting has been used. It survives leaving the cluster.
 pub(crate) const FORCED: &str = "forced";
-/// Marker: a change of the membership may have left files behind. The name is that of version 0.4,
-/// which has the marker only for restores.
-pub(crate) const UNFINISHED: &str = "restoring";
+/// Marker: an init, a join or a leave may have left files behind.
+pub(crate) const UNFINISHED: &str = "unfinished";
+/// Marker: a restore may have left a Raft log behind.
+pub(crate) const RESTORING: &str = "restoring";
 /// The ID and key with which the node has asked to join, until it is a member.
 const CANDIDATE: &str = "identity/candidate.key";
 const LISTEN_REMEDY: &str = "to recover, delete the file and set the address with --listen";
@@ -168,14 +169,13 @@ impl Files {
         if is_set { self.write(name, Vec::new()).await } else { self.disk.remove(name).await }
     }
 
-    /// Ends the membership. The key file becomes the marker [`UNFINISHED`], which is atomic and
-    /// works on a full disk.
-    pub(crate) async fn revoke_membership(&self) -> io::Result<()> {
+    /// Ends the membership. The key file becomes a marker, which is atomic and works on a full disk.
+    pub(crate) async fn revoke_membership(&self, marker: &str) -> io::Result<()> {
         let key = in_identity(KEY_FILE);
 
-        match self.disk.rename(&key, UNFINISHED).await {
+        match self.disk.rename(&key, marker).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.named(&key, &error)),
-            Err(_) if !self.has_marker(UNFINISHED).await? => self.set_marker(UNFINISHED, true).await,
+            Err(_) if !self.has_marker(marker).await? => self.set_marker(marker, true).await,
             _ => Ok(()),
         }
     }

@@ -243,9 +243,11 @@ impl CaServer {
                     .await
                     .map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
                 let state = self.raft.state();
-                let is_retry =
-                    state.node(id).is_some_and(|node| has_never_connected(node) && node.role == role)
-                        && state.node_keys(id).is_some_and(|keys| keys.contains(&key));
+                let is_retry = state.node(id).is_some_and(|node| {
+                    has_never_connected(node)
+                        && node.role == role
+                        && node.spec.availability == request.availability
+                }) && state.node_keys(id).is_some_and(|keys| keys.contains(&key));
                 if is_retry { Ok(true) } else { Err(JoinRejection::IdInUse(id)) }
             }
             Err(ProposeError::Rejected(ApplyError::NodeIdCollides(id))) => Err(JoinRejection::IdInUse(id)),

@@ -91,7 +91,7 @@ impl Node {
         };
 
         // An interrupted attempt may have added this node. Its identity avoids a second entry, unless
-        // that entry has been removed or has another role.
+        // that entry has been removed or has another role or availability.
         let repeated = match self.0.data.candidate().await.map_err(internal)? {
             Some(earlier) => Some(request(earlier).await?),
             None => None,

@@ -24,7 +24,7 @@ use super::locked_start::Found;
 use super::{Member, Node, internal, propose_error};
 use crate::api::{ApiError, LocalState};
 use crate::backup::Backup;
-use crate::files::{Saved, UNFINISHED};
+use crate::files::{RESTORING, Saved};
 
 /// Everything that a restore writes to disk.
 struct Prepared {
@@ -192,7 +192,7 @@ impl Node {
 
     async fn write_restored(&self, raft: Arc<dyn Disk>, prepared: &Prepared) -> io::Result<()> {
         let Prepared { state, term, addr, credentials, saved } = prepared;
-        self.0.data.set_marker(UNFINISHED, true).await?;
+        self.0.data.set_marker(RESTORING, true).await?;
         // Keys that were left behind must not encrypt the restored state.
         shoal_raft::forget(&self.0.data.raft(), Some(&raft)).await?;
         let keys =
@@ -203,7 +203,10 @@ impl Node {
 
     /// Undoes [`Self::write_restored`] after it has failed, possibly while replacing the key file.
     async fn roll_back(&self, worker: Option<&Member>) -> io::Result<()> {
-        let Some(worker) = worker else { return self.discard_membership().await };
+        let Some(worker) = worker else {
+            self.0.data.revoke_membership(RESTORING).await?;
+            return self.finish_transition(None).await;
+        };
 
         // The retry loop rewrites the worker's other files once there is space.
         worker.stored.unwritten.notify_one();

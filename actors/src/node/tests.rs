@@ -321,3 +321,17 @@ fn init_keeps_the_state_of_a_manager_that_has_lost_its_key_file() {
         node.stop().await;
     });
 }
+
+#[test]
+fn interrupted_restore_keeps_the_checkpoint_for_the_next_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = Machine::new(dir.path());
+    for name in [crate::files::RESTORING, crate::files::CHECKPOINT] {
+        std::fs::write(dir.path().join(name), "").unwrap();
+    }
+
+    actix_rt::System::new().block_on(async { machine.start().await.stop().await });
+
+    assert!(!dir.path().join(crate::files::RESTORING).exists());
+    assert!(dir.path().join(crate::files::CHECKPOINT).exists());
+}

@@ -1,9 +1,12 @@
 //! Makes the changes of a node's membership atomic: init, join, restore and leave.
 //!
 //! Each has one commit point, at which the node's key file is created, replaced or renamed. While
-//! the other files may not match the key file, the marker [`UNFINISHED`] exists. Whoever finds it,
-//! whether after an error or at the next start, deletes the files that the key file does not cover.
-//! Without the marker, a missing key file deletes nothing.
+//! the other files may not match the key file, a marker exists. Whoever finds it, whether after an
+//! error or at the next start, deletes the files that the key file does not cover. Without a marker,
+//! a missing key file deletes nothing.
+//!
+//! A restore has a marker of its own, [`RESTORING`], which deletes only the Raft log. Its next attempt
+//! needs the node's checkpoint and task records.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use shoal_raft::disk::{Disk, FileDisk};
 use super::config::MetricsConfig;
 use super::{Node, internal};
 use crate::api::{ApiError, LocalState};
-use crate::files::UNFINISHED;
+use crate::files::{RESTORING, UNFINISHED};
 
 impl Node {
     /// Begins an init or a join. Call [`Self::undo`] if a later step fails.
@@ -73,25 +76,28 @@ impl Node {
 
     /// Ends the membership on disk, and deletes all cluster data. No component may be running.
     pub(super) async fn discard_membership(&self) -> io::Result<()> {
-        self.0.data.revoke_membership().await?;
+        self.0.data.revoke_membership(UNFINISHED).await?;
         self.finish_transition(None).await
     }
 
-    /// If the marker exists, deletes the files that a node with `role` does not have, and then the
+    /// If a marker exists, deletes the files that a node with `role` does not have, and then the
     /// marker. `role` is that of the key file, or `None` without one.
     pub(super) async fn finish_transition(&self, role: Option<Role>) -> io::Result<()> {
-        if !self.0.data.has_marker(UNFINISHED).await? {
-            return Ok(());
-        }
-
-        match role {
-            None => self.wipe().await?,
-            Some(Role::Worker) => {
-                shoal_raft::forget(&self.0.data.raft(), self.0.storage.raft.as_ref()).await?
+        for marker in [UNFINISHED, RESTORING] {
+            if !self.0.data.has_marker(marker).await? {
+                continue;
             }
-            Some(Role::Manager) => {}
+
+            match role {
+                None if marker == UNFINISHED => self.wipe().await?,
+                None | Some(Role::Worker) => {
+                    shoal_raft::forget(&self.0.data.raft(), self.0.storage.raft.as_ref()).await?
+                }
+                Some(Role::Manager) => {}
+            }
+            self.0.data.set_marker(marker, false).await?;
         }
-        self.0.data.set_marker(UNFINISHED, false).await
+        Ok(())
     }
 
     async fn wipe(&self) -> io::Result<()> {

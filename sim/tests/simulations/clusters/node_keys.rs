@@ -166,18 +166,18 @@ fn old_ca_key_cannot_promote_a_worker_or_invent_a_manager() {
 
 #[test]
 #[ignore = "long simulation"]
-fn join_can_only_be_repeated_with_the_same_key() {
+fn join_can_only_be_repeated_with_the_same_key_and_availability() {
     run(async || {
         let mut world = world(3, Duration::from_secs(10));
         world.form().await.unwrap();
         let (joiner, token) = (outsider(&world, 250), state(&world).cluster().unwrap().tokens.worker.clone());
         let (pin, node_id) = (token.parse::<JoinToken>().unwrap().ca_digest(), NodeId::from_u128(7));
-        let join = async |host, key: &NodeKey| {
+        let join = async |host, key: &NodeKey, availability| {
             let request = JoinRequest {
                 token: token.clone(),
                 csr_der: key.csr().unwrap(),
                 node_id,
-                availability: Availability::Active,
+                availability,
                 addr: address(250).to_string(),
                 hostname: "new".into(),
             };
@@ -185,9 +185,13 @@ fn join_can_only_be_repeated_with_the_same_key() {
             response.decode::<JoinResponse>().unwrap().map(drop)
         };
         let key = NodeKey::generate().unwrap();
-        assert_eq!(join(1, &key).await, Ok(()));
-        assert_eq!(join(1, &NodeKey::generate().unwrap()).await, Err(JoinRejection::IdInUse(node_id)));
-        assert_eq!(join(2, &key).await, Ok(()));
+        assert_eq!(join(1, &key, Availability::Active).await, Ok(()));
+        assert_eq!(
+            join(1, &NodeKey::generate().unwrap(), Availability::Active).await,
+            Err(JoinRejection::IdInUse(node_id))
+        );
+        assert_eq!(join(1, &key, Availability::Drain).await, Err(JoinRejection::IdInUse(node_id)));
+        assert_eq!(join(2, &key, Availability::Active).await, Ok(()));
         joiner.shutdown().await;
         world.end().await.unwrap();
     });
