@@ -5,18 +5,19 @@
 //! on the leader, whose state may be the wrong one. Nothing is repaired automatically.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, SHA256, digest};
 use shoal_agent::problems::{StateDigest, StateFindings};
 use shoal_model::time_scale::TimeScale;
-use shoal_model::{Backoff, NodeId};
+use shoal_model::{Backoff, NodeId, ServiceId, TaskRecord};
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
-use shoal_state::store::{Command, State};
+use shoal_state::store::{Command, Record, State};
 use shoal_state::testkit::check::check;
 use shoal_wire::Kind;
 use shoal_wire::codec::{self, CodecError};
@@ -159,9 +160,28 @@ impl StateCheck {
 /// omits the informational fields that an older manager drops.
 fn digest_of(state: &State) -> Result<StateDigest, CodecError> {
     let mut hashes = BTreeMap::new();
-    for record in state.records() {
-        let hash = hashes.entry(record.table()).or_insert_with(|| Context::new(&SHA256));
-        hash.update(&codec::encode_record(&record, state.needs())?);
+    let encode = |record: &Record| codec::encode_record(record, state.needs());
+    let mut add =
+        |table, bytes: &[u8]| hashes.entry(table).or_insert_with(|| Context::new(&SHA256)).update(bytes);
+
+    for record in state.records().filter(|it| !matches!(it, Record::Task(_) | Record::TaskSpec(..))) {
+        add(record.table(), &encode(&record)?);
+    }
+
+    // The record of a task has the position of its spec, which can change when a snapshot is loaded.
+    let mut spec_hashes = BTreeMap::new();
+    for task in state.tasks() {
+        let spec_hash = match spec_hashes.entry(Arc::as_ptr(&task.spec)) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => {
+                let spec = Record::TaskSpec(ServiceId::default(), 0, Arc::clone(&task.spec));
+                *unknown.insert(digest(&SHA256, &encode(&spec)?))
+            }
+        };
+
+        let record = Record::Task(Box::new(TaskRecord::of(task, 0)));
+        add(record.table(), &encode(&record)?);
+        add(record.table(), spec_hash.as_ref());
     }
 
     let finish = |(table, hash): (&str, Context)| {
@@ -174,7 +194,8 @@ fn digest_of(state: &State) -> Result<StateDigest, CodecError> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_state::store::Write;
+    use shoal_model::{Slot, Task, TaskId};
+    use shoal_state::store::{NewTask, Write};
     use shoal_state::testkit::{service, state_with_root};
 
     use super::*;
@@ -192,6 +213,34 @@ mod tests {
         let loaded = State::from_records(state.records()).unwrap();
 
         assert_eq!(digest_of(&state).unwrap(), digest_of(&loaded).unwrap());
+    }
+
+    #[test]
+    fn digest_covers_the_specs_of_tasks_but_not_their_order() {
+        let with_tasks = |tasks: [(u128, &str); 2]| {
+            let mut state = with_service("web");
+            let new = NewTask::new(TaskId::from_u128(9), ServiceId::from_u128(1), Slot::Replica(1));
+            let template = Task::clone(apply(state.clone(), new).tasks().next().unwrap());
+
+            for (id, image) in tasks {
+                let mut task = Task { id: TaskId::from_u128(id), ..template.clone() };
+                Arc::make_mut(&mut task.spec).container.image = image.into();
+                state = apply(state, task.into());
+            }
+            state
+        };
+        let digest = |state: &State| digest_of(state).unwrap();
+
+        let state = with_tasks([(2, "a"), (1, "b")]);
+
+        assert_eq!(digest(&state), digest(&State::from_records(state.records()).unwrap()));
+        assert_ne!(digest(&state), digest(&with_tasks([(2, "b"), (1, "a")])));
+    }
+
+    fn apply(mut state: State, task: NewTask) -> State {
+        let writes = vec![Write::TaskCreate(task)];
+        state.apply(state.applied() + 1, 1, Command { writes, ..Command::default() }).unwrap();
+        state
     }
 
     #[test]

@@ -77,6 +77,13 @@ impl Context {
             check_uploaded(&writes)?;
         }
         let node = if self.dry_run.is_some() { &self.api } else { &self.server.node };
+        // An empty command would make every manager hash its state.
+        if writes.is_empty()
+            && expects.is_empty()
+            && let Ok(state) = node.state()
+        {
+            return Ok(Ok(state.applied()));
+        }
         node.state().iter().try_for_each(|state| check_new_ids(state, &writes))?;
         let record =
             |write: &Write| if let Write::Audit(_, record) = write { Some(record.clone()) } else { None };

@@ -114,7 +114,7 @@ pub(crate) struct StateMachine {
 
 /// The leader's barriers are also empty, but have a term. They can be frequent.
 fn is_marker(command: &Command) -> bool {
-    command.writes.is_empty() && command.term.is_none()
+    command.writes.is_empty() && command.expects.is_empty() && command.term.is_none()
 }
 
 fn failed(error: &SnapshotError) -> StorageError {

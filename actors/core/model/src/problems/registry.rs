@@ -81,7 +81,7 @@ kinds! {
         severity: Warning,
         condition: "The cluster state violated one of its invariants at the last hourly check",
         remedy: "Run `shoal cluster backup create`, and report this message as a bug",
-        source: Source::AllManagers,
+        source: Source::Node,
     }
     TwoManagers = "two-managers" {
         check: "cluster",
