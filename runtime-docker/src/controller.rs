@@ -953,6 +953,12 @@ impl Controller for DockerController {
         Box::pin(async {
             // The node is leaving and has no tasks, so it no longer needs a directory for secrets.
             self.files.remove_all();
+
+            if let Some((data, _)) = self.volume_stores()
+                && let Err(error) = data.sweep_files_for_good().await
+            {
+                tracing::warn!(%error, "failed to remove the copies of project files");
+            }
             self.bridges.leave(self.docker()?).await
         })
     }

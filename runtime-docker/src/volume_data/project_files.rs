@@ -36,6 +36,13 @@ const FILLING_SUFFIX: &str = "-filling";
 const UNUSED_GRACE: Duration = Duration::from_secs(120);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Whether a sweep leaves unused copies for [`UNUSED_GRACE`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Grace {
+    Applies,
+    Skipped,
+}
+
 /// Serializes the work on each series.
 #[derive(Default)]
 pub(super) struct SeriesLocks {
@@ -431,6 +438,16 @@ impl VolumeData {
             }
             state.swept_at = Some(Instant::now());
         }
+        self.sweep(Grace::Applies).await
+    }
+
+    /// Like [`Self::sweep_files`], but at once, for a node that leaves its cluster. No other node ID
+    /// would list or remove its copies.
+    pub(crate) async fn sweep_files_for_good(&self) -> Result<(), VolumeError> {
+        self.sweep(Grace::Skipped).await
+    }
+
+    async fn sweep(&self, grace: Grace) -> Result<(), VolumeError> {
         if !self.has_access().await? {
             return Ok(());
         }
@@ -444,12 +461,12 @@ impl VolumeData {
 
         let mut result = Ok(());
         for series in all {
-            result = result.and(self.sweep_series(series).await);
+            result = result.and(self.sweep_series(series, grace).await);
         }
         result
     }
 
-    async fn sweep_series(&self, series: &str) -> Result<(), VolumeError> {
+    async fn sweep_series(&self, series: &str, grace: Grace) -> Result<(), VolumeError> {
         let _lock = self.lock_series(series).await;
         let copies = self.copies(series).await?;
 
@@ -457,7 +474,8 @@ impl VolumeData {
         let mut unused = Vec::new();
         for copy in &copies {
             let is_used = !self.users(&copy.name, true).await?.is_empty();
-            if self.series.lock().has_expired(&copy.name, is_used, Instant::now()) {
+            let has_expired = self.series.lock().has_expired(&copy.name, is_used, Instant::now());
+            if has_expired || !is_used && grace == Grace::Skipped {
                 unused.push(copy.clone());
             }
         }
