@@ -261,7 +261,9 @@ impl Host {
         for child in self.node.iter_mut().chain(&mut self.engine) {
             sh::wait(child, CALL_TIMEOUT);
         }
-        std::fs::remove_dir_all(self.dir.join("exec"))?;
+        if self.dir.join("exec").exists() {
+            std::fs::remove_dir_all(self.dir.join("exec"))?;
+        }
         *self = Self::start(lab, &self.group, self.cgroups, self.number, self.engine_setup.clone())?;
         Ok(())
     }

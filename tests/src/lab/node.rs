@@ -200,6 +200,12 @@ impl Host {
         self.node.is_some()
     }
 
+    /// Returns whether the node's process is running. If it has exited, the node can be started again.
+    pub fn is_node_running(&mut self) -> bool {
+        self.node.take_if(|node| !matches!(node.try_wait(), Ok(None)));
+        self.has_node()
+    }
+
     /// Returns the resident memory of the daemon and its proxies in bytes. The pages of the program
     /// count once for each process that has used them.
     pub fn node_memory(&self) -> Result<u64> {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::host::Host;
 use crate::{requirements, sh, wait};
@@ -18,6 +18,13 @@ const EMPTY: [&str; 3] = ["sysinit.target", "basic.target", "multi-user.target"]
 const START_MAX: Duration = Duration::from_secs(60);
 /// Boots the host. Its output goes to `systemd.log`.
 const SCRIPT: &str = include_str!("systemd.sh");
+/// The files in the host's directory that [`SCRIPT`] describes.
+const DISK: &str = "disk.img";
+const POWER_CUT: &str = "power-cut";
+/// Exists while the host is off and its disk is not mounted.
+const OFF: &str = "off";
+const SAVED_DISK: &str = "saved.img";
+const POLL: Duration = Duration::from_millis(50);
 
 /// A systemd instance that supervises the host's node. Dropping it kills both.
 #[derive(Debug)]
@@ -83,6 +90,66 @@ impl<'host> Systemd<'host> {
         Ok(systemd)
     }
 
+    /// Makes [`Self::bare`] keep the host's files and its engine's data on an XFS file system of this
+    /// size, such as `4G`, which can fill up and lose power.
+    pub fn create_disk(host: &Host, size: &str) -> Result<()> {
+        requirements::command("mkfs.xfs", "xfsprogs")?;
+
+        let disk = host.dir().join(DISK).display().to_string();
+        host.inside().script(&format!("truncate -s {size} {disk}; mkfs.xfs -q {disk}")).map(drop)
+    }
+
+    /// Suspends or resumes every process of the host, like a paused virtual machine.
+    pub fn freeze(&self, is_frozen: bool) -> Result<()> {
+        let script = format!("echo {} >/sys/fs/cgroup/cgroup.freeze", u8::from(is_frozen));
+        self.run(&["sh", "-c", &script]).map(drop)
+    }
+
+    /// Ends a host that has a disk, and discards the writes that it has not synced.
+    ///
+    /// # Errors
+    /// Returns an error if the host is not running, for example because it reboots.
+    pub fn cut_power(&self) -> Result<()> {
+        let (dir, power_cut) = (self.host.dir(), self.host.dir().join(POWER_CUT));
+        self.freeze(true)?;
+
+        std::fs::write(power_cut, "")?;
+
+        // No program can start once the disk has stopped, and this one ends with the host.
+        let script = r#"exec 3>/sys/fs/cgroup/cgroup.kill; xfs_io -x -c shutdown "$0" && echo 1 >&3"#;
+        self.run(&["sh", "-c", script, &dir.join("engine").to_string_lossy()]).ok();
+
+        let is_off = || wait::seen(self.is_off(), || "its disk is still mounted".to_owned());
+        wait::until("the host to be off", START_MAX, POLL, is_off).map(drop)
+    }
+
+    pub fn is_off(&self) -> bool {
+        self.host.dir().join(OFF).exists()
+    }
+
+    /// Boots the host after [`Self::cut_power`], without waiting for it.
+    pub fn restore_power(&self) -> Result<()> {
+        std::fs::remove_file(self.host.dir().join(POWER_CUT)).context("the host has power")
+    }
+
+    /// Copies the disk of a host that is off, for [`Self::revert_disk`].
+    pub fn save_disk(&self) -> Result<()> {
+        self.copy_disk(DISK, SAVED_DISK)
+    }
+
+    /// Gives a host that is off the disk that it had at [`Self::save_disk`].
+    pub fn revert_disk(&self) -> Result<()> {
+        self.copy_disk(SAVED_DISK, DISK)
+    }
+
+    fn copy_disk(&self, from: &str, to: &str) -> Result<()> {
+        ensure!(self.is_off(), "h{} is running", self.host.number());
+
+        let mut copy = sh::command("cp");
+        sh::run_checked(copy.args(["--sparse=always", from, to]).current_dir(self.host.dir()), START_MAX)
+            .map(drop)
+    }
+
     fn without_units(host: &'host Host, units: &Path, package: Option<&Path>) -> Result<Self> {
         requirements::command("dpkg", "dpkg")?;
         std::fs::write(units.join("default.target"), "[Unit]\nWants=multi-user.target docker.service\n")?;
@@ -111,9 +178,9 @@ impl<'host> Systemd<'host> {
     }
 
     fn until_up(self, is_responding: impl Fn(&Self) -> Result<()>) -> Result<Self> {
-        wait::until("systemd", START_MAX, Duration::from_millis(50), || is_responding(&self)).with_context(
-            || format!("systemd failed to start; see {}", self.host.dir().join("systemd.log").display()),
-        )?;
+        wait::until("systemd", START_MAX, POLL, || is_responding(&self)).with_context(|| {
+            format!("systemd failed to start; see {}", self.host.dir().join("systemd.log").display())
+        })?;
         Ok(self)
     }
 

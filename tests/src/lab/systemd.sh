@@ -5,22 +5,40 @@
 #
 # The script needs a mount namespace of its own on a lab host. The arguments are the host's
 # directory, a prefix for cgroups, and an optional Debian package to install first.
+#
+# If the directory has a file system in disk.img, the overlay and the engine's data are stored there.
+# A host that ends while the file power-cut exists stays off until that file is removed.
 set -eu
 export host=$1 group=$2 package=$3
-export root=$host/root
+export root=$host/root disk=$host/disk.img
+layers=$host/layers
 
 # Long enough for the other nodes to mark the host as down and to send notifications.
 OFFLINE_SECONDS=20
 # The kernel reports a reboot as a death by SIGHUP.
 REBOOTED=129
 
-create_disk() {
-  local layers=$host/layers
+mount_disk() {
   mkdir -p "$layers" "$root"
-  mount -t tmpfs none "$layers"
-  mkdir "$layers/upper" "$layers/work"
-  mount -t overlay -o "lowerdir=/,upperdir=$layers/upper,workdir=$layers/work" none "$root"
+  if [ -e "$disk" ]; then
+    mount -o loop "$disk" "$layers"
+    [ -d "$layers/engine" ] || cp -a "$host/engine" "$layers/engine"
+    mount --bind "$layers/engine" "$host/engine"
+  else
+    mount -t tmpfs none "$layers"
+  fi
 
+  mkdir -p "$layers/upper" "$layers/work"
+  mount -t overlay -o "lowerdir=/,upperdir=$layers/upper,workdir=$layers/work" none "$root"
+}
+
+# The kernel releases the loop device only after the last mount namespace of the host has gone.
+unmount_disk() {
+  umount "$root" "$host/engine" "$layers"
+  while [ -n "$(losetup --associated "$disk")" ]; do sleep 0.05; done
+}
+
+prepare_root() {
   # None of the machine's services may start. Only the units of a shutdown remain.
   chroot "$root" find /etc/systemd/system /lib/systemd/system /lib/systemd/system-generators -mindepth 1 \
     -regextype egrep ! -regex '.*/system/((shutdown|umount|final|reboot).target|systemd-reboot.service)' -delete
@@ -37,6 +55,7 @@ init() {
   mount -t cgroup2 none "$root/sys/fs/cgroup"
   mount -t tmpfs -o mode=755 none "$root/run"
   mount --bind "$host" "$root$host"
+  [ ! -e "$disk" ] || mount --bind "$host/engine" "$root$host/engine"
 
   if [ -e "$host/units/docker.service" ]; then
     # A real host has these in /run.
@@ -76,8 +95,8 @@ boot() {
     bash -euc "$(declare -f init); init"
 }
 
-# The network namespace outlives systemd, so this discards what a kernel would forget. Meanwhile,
-# the host drops all packets.
+# The network namespace outlives systemd, so this discards what a kernel would forget. The host then
+# drops all packets.
 reset_network() {
   nft 'flush ruleset; table inet offline { chain input { type filter hook prerouting priority 0; policy drop; }; }'
   for link in $(ip -brief link | grep -o '^[^ @]*' | grep -vx 'lo\|eth0'); do
@@ -90,19 +109,34 @@ reset_network() {
       ip "$family" route flush table "$table" || true
     done
   done
-
-  sleep "$OFFLINE_SECONDS"
-  nft flush ruleset
 }
 
-create_disk
+await_power() {
+  unmount_disk
+  touch "$host/off"
+  while [ -e "$host/power-cut" ]; do sleep 0.05; done
+
+  mount_disk
+  rm "$host/off"
+}
+
+mount_disk
+prepare_root
 while :; do
   status=0
   boot &
   wait $! || status=$?
   rm -f "$host/systemd.pid"
-  [ "$status" = "$REBOOTED" ] || exit "$status"
-
   package=
-  reset_network
+
+  if [ -e "$host/power-cut" ]; then
+    reset_network
+    await_power
+  elif [ "$status" = "$REBOOTED" ]; then
+    reset_network
+    sleep "$OFFLINE_SECONDS"
+  else
+    exit "$status"
+  fi
+  nft flush ruleset
 done

@@ -1,5 +1,5 @@
-//! A small production cluster that is managed over SSH while clients use it. The scenario of a
-//! cluster's life and `bench hosts` share it.
+//! A small production cluster that is managed over SSH while clients use it. Scenarios, the
+//! random operator and `bench hosts` share it.
 
 mod client;
 mod shop;
@@ -7,4 +7,4 @@ mod site;
 
 pub use self::client::{Attempt, Client, Request, errors, interruptions};
 pub use self::shop::{Impact, Shop, WEB_PORT};
-pub use self::site::{INSTALL, LAPTOP, Site, logins, until};
+pub use self::site::{INSTALL, LAPTOP, SERVERS, Site, logins, until};

@@ -1,7 +1,7 @@
 //! Four servers and their operator's laptop.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -10,9 +10,9 @@ use serde_json::Value;
 use crate::lab::{Lab, Systemd, address};
 use crate::laptop::{Laptop, install_plugins};
 use crate::ssh::{self, BUILD};
-use crate::{postgres, requirements, wait};
+use crate::{postgres, requirements, sh, wait};
 
-const SERVERS: [usize; 4] = [1, 2, 3, 4];
+pub const SERVERS: [usize; 4] = [1, 2, 3, 4];
 /// The last host of the lab.
 pub const LAPTOP: usize = 5;
 /// The flags that install the result of [`Site::build_packages`].
@@ -73,9 +73,26 @@ impl<'lab> Site<'lab> {
 
     /// Runs a script on the laptop, and returns its stdout. In it, `docker` uses the laptop's engine.
     pub fn run(&self, script: &str) -> Result<String> {
+        Ok(ssh::check(self.laptop, &self.with_variables(script), 0, &[])?.stdout.trim().to_owned())
+    }
+
+    /// Like [`Self::run`], for a script that may fail.
+    ///
+    /// # Errors
+    /// Returns an error if the script is still running after `limit`.
+    pub fn try_run(&self, script: &str, limit: Duration) -> Result<sh::Output> {
+        let command = self.laptop.command(&self.with_variables(script));
+        sh::run(&mut self.laptop.0.inside().command(command), limit)
+    }
+
+    fn with_variables(&self, script: &str) -> String {
         let engine = self.laptop.0.engine_socket();
-        let script = format!("export SHOAL_CONTEXT=shoal DOCKER_HOST=unix://{}\n{script}", engine.display());
-        Ok(ssh::check(self.laptop, &script, 0, &[])?.stdout.trim().to_owned())
+        format!("export SHOAL_CONTEXT=shoal DOCKER_HOST=unix://{}\n{script}", engine.display())
+    }
+
+    /// Returns the user's home directory on the laptop.
+    pub fn home(&self) -> PathBuf {
+        self.laptop.home().into()
     }
 
     /// Like [`Self::run`], but includes stderr, and prints the script and its output.
@@ -86,10 +103,14 @@ impl<'lab> Site<'lab> {
         Ok(output)
     }
 
+    pub fn server(&self, host: usize) -> Result<&Systemd<'lab>> {
+        self.servers.get(&host).with_context(|| format!("h{host} has been destroyed"))
+    }
+
     /// Runs a script on a server, and returns its stdout.
     pub fn on(&self, host: usize, script: &str) -> Result<String> {
-        let server = self.servers.get(&host).with_context(|| format!("h{host} has been destroyed"))?;
-        Ok(server
+        Ok(self
+            .server(host)?
             .run(&["env", "DOCKER_HOST=unix:///run/docker.sock", "bash", "-ec", script])?
             .trim()
             .to_owned())
@@ -97,7 +118,8 @@ impl<'lab> Site<'lab> {
 
     /// Reads a path of Shoal's API on a manager.
     pub fn get(&self, host: usize, path: &str) -> Result<Value> {
-        let curl = format!("curl -fsS --unix-socket /run/shoal/shoal.sock http://localhost{path}");
+        let curl =
+            format!("curl -fsS --max-time 20 --unix-socket /run/shoal/shoal.sock http://localhost{path}");
         Ok(serde_json::from_str(&self.on(host, &curl)?)?)
     }
 
