@@ -32,6 +32,7 @@ pub mod browser;
 pub mod clients;
 pub mod cluster;
 pub mod consul;
+pub mod durability;
 pub mod engine;
 pub mod http;
 pub mod ingress;
