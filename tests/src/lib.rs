@@ -45,6 +45,7 @@ pub mod markdown;
 pub mod measure;
 pub mod migration;
 pub mod observer;
+pub mod operator;
 pub mod pattern;
 pub mod postgres;
 pub mod prometheus;
