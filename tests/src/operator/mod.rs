@@ -7,10 +7,31 @@
 //!
 //! TigerBeetle's Vortex and etcd's robustness tests work in the same way.
 
+mod backups;
+mod cluster;
+mod faults;
 mod generate;
+mod health;
+mod hosts;
+mod known;
+mod ledger;
+mod leftovers;
 mod plan;
-#[expect(dead_code, reason = "only plans use the projects so far")]
 mod project;
+mod releases;
+mod remedies;
+mod run;
+mod sessions;
+mod stage;
+mod summary;
+mod violation;
+mod visitors;
+mod volumes;
 
 pub use self::generate::generate;
 pub use self::plan::{Fault, FaultKind, Operation, Plan, Step, Target};
+pub use self::run::{Finding, Outcome, run};
+pub use self::sessions::SessionSweep;
+pub use self::stage::Stage;
+pub use self::summary::Summary;
+pub use self::violation::Rule;

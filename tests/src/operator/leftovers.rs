@@ -1,0 +1,43 @@
+//! Removes the stack, and checks that the hosts keep nothing of it in secret.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+
+use super::project::{PUBLISHED_PORT, STACK};
+use super::run::Operator;
+use super::violation::Rule;
+use crate::life::until;
+
+impl Operator<'_> {
+    pub(super) fn check_leftovers(&mut self) -> Result<()> {
+        self.visitors.set_hosts(&BTreeSet::new());
+        self.insist(&format!("shoal stack rm --volumes --yes {STACK}"))?;
+
+        let are_clean = || {
+            let listed: BTreeSet<_> = self.api().all_volumes()?.into_iter().map(|it| it.name).collect();
+
+            for host in self.present() {
+                let mut left = self.remains(host)?;
+                left.retain(|line| line.strip_prefix("volume ").is_none_or(|name| !listed.contains(name)));
+                ensure!(left.is_empty(), "h{host} still has {left:?}");
+            }
+            Ok(())
+        };
+        until("the hosts to be clean", are_clean)
+            .map_err(|error| Rule::Leftovers.violated(format!("{error:#}")))
+    }
+
+    /// Lists what a host has, from its disk and its kernel rather than from Shoal.
+    fn remains(&self, host: usize) -> Result<Vec<String>> {
+        let script = format!(
+            "shopt -s nullglob; cd {}/engine
+            for path in containers/*; do echo container $(grep -oP '\"Name\":\"/\\K[^\"]*' $path/config.v2.json); done
+            for path in volumes/*/ shoal-replicas/*/volumes/*/; do echo volume $(basename $path); done
+            nft list ruleset | grep -w {PUBLISHED_PORT} || true
+            ss -Hltn sport {PUBLISHED_PORT}",
+            self.stage.site.lab.host(host).dir().display()
+        );
+        Ok(self.stage.site.on(host, &script)?.lines().map(str::to_owned).collect())
+    }
+}

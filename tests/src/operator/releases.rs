@@ -1,0 +1,148 @@
+//! The operations that deploy the project.
+
+use std::time::SystemTime;
+
+use anyhow::{Context as _, Result};
+
+use super::health::Symptom;
+use super::plan::{Edit, Mistake};
+use super::project::{Dialect, Revision, SECRET, STACK};
+use super::run::{Operator, last_lines};
+use super::violation::Rule;
+
+/// A row that is only ever written to copies.
+const COPY_ROW: u64 = 1_000_000_000;
+
+impl Operator<'_> {
+    pub(super) fn write_project(&self, revision: Revision) -> Result<()> {
+        revision.write(&self.stage.site.home().join("app"))
+    }
+
+    fn edited(&mut self, edit: Edit) -> Revision {
+        let number = self.next_edit();
+        self.revision.edited(edit, number)
+    }
+
+    pub(super) fn deploy(&mut self, edit: Edit) -> Result<()> {
+        let revision = self.edited(edit);
+        self.release(revision)
+    }
+
+    fn release(&mut self, revision: Revision) -> Result<()> {
+        self.write_project(revision)?;
+        self.insist(&revision.command())?;
+        self.claim(revision)
+    }
+
+    /// Records that a command has reported this revision as live.
+    fn claim(&mut self, revision: Revision) -> Result<()> {
+        self.revision = revision;
+        self.check_pages()?;
+
+        let number = self.api().last_release()?;
+        if self.releases.last().is_none_or(|&(last, _)| last != number) {
+            self.releases.push((number, revision));
+        }
+        Ok(())
+    }
+
+    pub(super) fn deploy_mistake(&mut self, mistake: Mistake) -> Result<()> {
+        let correct = self.edited(Edit::Code);
+        let faulty = correct.with_mistake(mistake);
+        let (began, volume) = (SystemTime::now(), self.data_volume()?);
+
+        self.write_project(faulty)?;
+        let output = self.attempt(&faulty.command())?;
+
+        if mistake == Mistake::RenamedVolume && (output.ok() || !self.is_undisturbed) {
+            // Compose starts on the empty volume too. Nobody expects it to get the rows of that time.
+            let is_announced = volume.is_some_and(|volume| output.text().contains(&volume.name));
+            Rule::Data.require(is_announced || !output.ok() || !self.is_undisturbed, || {
+                format!("the service left its data without a warning: {}", last_lines(&output))
+            })?;
+
+            self.release(correct)?;
+            self.await_health()?;
+            self.ledger.announce_loss(began, SystemTime::now());
+            return Ok(());
+        }
+
+        // Swarm's `stack deploy` promises only that the tasks run.
+        let is_promised = faulty.project.dialect == Dialect::Compose || mistake != Mistake::WrongPort;
+        Rule::Truth.require(!(output.ok() && is_promised), || {
+            format!("a faulty project was deployed with exit code 0: {}", last_lines(&output))
+        })?;
+
+        let is_harmless_or_reported = |symptom: Option<&Symptom>, problems: &[_]| {
+            matches!(symptom, None | Some(Symptom::Alarm)) || !problems.is_empty()
+        };
+        if let Some((Symptom::Outage(cause), _)) = self.observe_health(is_harmless_or_reported) {
+            return Err(Rule::Truth.violated(format!("no problem reports the outage: {cause}")));
+        }
+        self.release(correct)
+    }
+
+    pub(super) fn roll_back(&mut self, distance: usize) -> Result<()> {
+        let index = self.releases.len().saturating_sub(distance + 1);
+        let &(number, revision) = self.releases.get(index).context("the stack has no release")?;
+
+        self.insist(&format!("shoal stack rollback --to {number} {STACK}"))?;
+        self.secret = None;
+        self.claim(revision)
+    }
+
+    pub(super) fn cancel(&mut self) -> Result<()> {
+        let revision = self.edited(Edit::Code);
+        self.write_project(revision)?;
+
+        self.attempt(&format!("{} --detach; sleep 1; shoal stack cancel {STACK}", revision.command()))?;
+        self.release(revision)
+    }
+
+    pub(super) fn redeploy(&mut self) -> Result<()> {
+        // After an interruption, the stack may already be gone.
+        self.attempt(&format!("shoal stack rm {STACK}"))?;
+
+        self.releases.clear();
+        self.release(self.revision)
+    }
+
+    pub(super) fn rotate_secret(&mut self) -> Result<()> {
+        let content = self.next_edit().to_string();
+
+        self.insist(&format!("echo {content} | shoal secret update {SECRET} -"))?;
+        self.secret = Some(content);
+        self.check_pages()
+    }
+
+    pub(super) fn deploy_copy(&mut self) -> Result<()> {
+        self.execute(&format!("echo copy | shoal secret create staging_{SECRET} -"))?;
+        self.try_copy("--project-name staging", "staging", "shoal stack rm --volumes --yes staging")
+    }
+
+    pub(super) fn deploy_preview(&mut self) -> Result<()> {
+        self.execute(&format!("shoal preview enable {STACK} --domain preview.example.com"))?;
+
+        let remove = format!("shoal preview rm {STACK} feature");
+        self.try_copy("--preview feature", &format!("{STACK}-preview-feature"), &remove)
+    }
+
+    /// Deploys another revision as the stack `name`, which must leave the original alone.
+    fn try_copy(&mut self, flags: &str, name: &str, remove: &str) -> Result<()> {
+        let revision = self.edited(Edit::Code);
+        self.write_project(revision)?;
+
+        // A fault may interrupt the initialization of the copy's database, so each attempt starts anew.
+        self.insist(&format!("{remove} >/dev/null 2>&1 || true; cd app; shoal deploy {flags}"))?;
+
+        let request = format!("wget -qO- http://127.0.0.1:8000/add/{COPY_ROW}$((RANDOM % 1000))");
+        let page = self.insist(&format!("shoal exec {name}_{} {request}", revision.web))?;
+        Rule::Truth.require(page.contains(&revision.version()), || format!("the copy serves {page:?}"))?;
+
+        self.insist_until(remove, |operator| Ok(!operator.execute("shoal stack ls")?.text().contains(name)))?;
+        self.await_health()?;
+
+        let has_leaked = self.stored_rows()?.iter().flatten().any(|&row| row >= COPY_ROW);
+        Rule::Data.require(!has_leaked, || "the copy has written to the original's data".to_owned())
+    }
+}

@@ -1,0 +1,107 @@
+//! Fails each SSH session of the commands that manage hosts, in turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::plan::{Fault, FaultKind, Operation, Plan, Step, Target, variant_name};
+use super::project::{Dialect, Mount, Project, Store};
+use super::run::Outcome;
+
+const OPERATIONS: [Operation; 5] = [
+    Operation::AddHost,
+    Operation::RemoveHost(Target::Data),
+    Operation::ReplaceHost(Target::Data),
+    Operation::RebootHost(Target::Data),
+    Operation::Upgrade,
+];
+const FAULTS: [fn(usize) -> FaultKind; 2] = [FaultKind::SshCut, FaultKind::SshRefusal];
+
+const PROJECT: Project = Project {
+    dialect: Dialect::Stack,
+    store: Store::Files,
+    mount: Mount::Named,
+    replicas: 1,
+    has_health_check: false,
+    has_migration: false,
+    has_uploads: false,
+    has_secret: false,
+    has_volume_replicas: false,
+};
+
+/// The progress of the sweep, which may consist of many runs of the program.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct SessionSweep {
+    /// The last session that a plan has been started for, by the kinds of operation and fault.
+    started: BTreeMap<String, usize>,
+    /// The series whose command has ended before it opened that session.
+    complete: BTreeSet<String>,
+    violations: Vec<String>,
+}
+
+impl SessionSweep {
+    /// Returns the next plan, and a name for it.
+    pub fn take_plan(&mut self) -> Option<(String, Plan)> {
+        let (operation, fault) =
+            all_series().find(|&(operation, fault)| !self.is_done(operation, fault(0)))?;
+        let series = series_name(operation, fault(0));
+
+        let session = self.started.entry(series.clone()).or_default();
+        *session += 1;
+
+        let fault = Fault { kind: fault(*session), target: Target::Data, after_ms: 0, lasts_ms: 0 };
+        let plan = Plan {
+            hosts: 3,
+            starts_from_earlier_release: operation == Operation::Upgrade,
+            project: PROJECT,
+            steps: vec![Step { operation, meanwhile: None, fault: Some(fault) }],
+        };
+        Some((format!("{series}-{session}"), plan))
+    }
+
+    pub fn add(&mut self, name: &str, plan: &Plan, outcome: &Outcome) {
+        if let Some(finding) = &outcome.finding {
+            self.violations.push(format!("{name}: {finding}"));
+        } else if outcome.landed_faults == 0 {
+            let series =
+                plan.steps.iter().filter_map(|step| Some(series_name(step.operation, step.fault?.kind)));
+            self.complete.extend(series);
+        }
+    }
+
+    pub fn violations(&self) -> usize {
+        self.violations.len()
+    }
+
+    pub fn is_complete(&self) -> bool {
+        all_series().all(|(operation, fault)| self.is_done(operation, fault(0)))
+    }
+
+    fn is_done(&self, operation: Operation, fault: FaultKind) -> bool {
+        self.complete.contains(&series_name(operation, fault))
+    }
+}
+
+fn all_series() -> impl Iterator<Item = (Operation, fn(usize) -> FaultKind)> {
+    FAULTS.into_iter().flat_map(|fault| OPERATIONS.map(|operation| (operation, fault)))
+}
+
+fn series_name(operation: Operation, fault: FaultKind) -> String {
+    format!("{}-{}", operation.kind(), variant_name(&fault))
+}
+
+impl fmt::Display for SessionSweep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sessions: usize = self.started.values().sum();
+
+        writeln!(
+            f,
+            "{sessions} sessions; {} of {} series are complete",
+            self.complete.len(),
+            all_series().count()
+        )?;
+        self.violations.iter().try_for_each(|violation| writeln!(f, "{violation}"))?;
+        write!(f, "{} violations", self.violations())
+    }
+}
