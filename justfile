@@ -35,8 +35,7 @@ bench *ARGS:
 
 # Run one fuzz target, starting from the saved corpus: `just fuzz wire 60`.
 fuzz TARGET SECONDS="60":
-    mkdir -p tests/fuzz/corpus && tar --skip-old-files -xJf tests/fuzz/corpus.tar.xz -C tests/fuzz/corpus
-    cargo +nightly fuzz run --fuzz-dir tests/fuzz {{TARGET}} -- -max_total_time={{SECONDS}}
+    tests/fuzz/run {{SECONDS}} {{TARGET}}
 
 # Run the cluster simulator: `just sim run --seed 7`, `just sim check --seeds 20`.
 sim *ARGS:
@@ -51,7 +50,7 @@ upgrade-test *EARLIER:
     cargo build --workspace --bin node --bin shoal --locked
     tests/upgrade-test {{EARLIER}}
 
-# Run the long tests, as root: 100 faults against PostgreSQL, upgrade, 10,000 simulator seeds.
+# Run the long tests, as root: all scenarios, the upgrade, and the searches for faults.
 pre-release *STAGES:
     tests/pre-release {{STAGES}}
 

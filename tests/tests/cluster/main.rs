@@ -17,7 +17,6 @@ mod corruption;
 mod daemon_downtime;
 mod dashboard;
 mod dashboard_stacks;
-mod database;
 mod datacenters;
 mod deploy;
 mod differential;
@@ -75,6 +74,7 @@ mod runtime;
 mod scale;
 mod scaling;
 mod schedules;
+mod search;
 mod services;
 mod stacks;
 mod streams;
@@ -111,7 +111,6 @@ fn main() -> ExitCode {
         traefik::SCENARIOS,
         ingress::SCENARIOS,
         migration::SCENARIOS,
-        database::SCENARIOS,
         deploy::SCENARIOS,
         releases::SCENARIOS,
         port_forward::SCENARIOS,
@@ -176,6 +175,7 @@ fn main() -> ExitCode {
         schedules::SCENARIOS,
         autolock::SCENARIOS,
         form::SCENARIOS,
+        search::SCENARIOS,
         services::SCENARIOS,
         placement::SCENARIOS,
         plans::SCENARIOS,

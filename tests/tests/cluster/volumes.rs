@@ -27,7 +27,7 @@ pub(super) fn hosts_with_volume(lab: &Lab, name: &str) -> BTreeSet<usize> {
 }
 
 /// Runs the service `ballast` on a host, so that the scheduler prefers other hosts.
-pub(super) fn make_busiest(cluster: &Cluster<'_>, host: usize) -> Result<()> {
+fn make_busiest(cluster: &Cluster<'_>, host: usize) -> Result<()> {
     let constraint = format!("node.hostname==h{host}");
     cluster.create(1, "ballast", 1, &["--constraint", &constraint, "--restart-delay", "0s"])?;
     cluster.await_running("ballast", 1, &[], START_MAX).map(drop)

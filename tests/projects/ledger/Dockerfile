@@ -1,2 +1,0 @@
-FROM busybox:latest
-COPY release /etc/release
