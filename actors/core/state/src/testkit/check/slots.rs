@@ -61,7 +61,10 @@ pub(super) fn check_no_duplicate_slots(state: &State, found: &mut Vec<Violation>
     for task in state.tasks().filter(|task| runs_on_live_node(state, task)) {
         // Runs of a scheduled job may overlap, so count each run's tasks separately. Runs that have
         // ended without a node's task are no longer recorded, but no two have the same version.
-        let run = state.schedule(task.service_id).map(|_| state.run_of(task).unwrap_or(task.spec_version));
+        // The same goes for a job that has just been removed, together with its schedule.
+        let may_have_runs =
+            state.schedule(task.service_id).is_some() || state.service(task.service_id).is_none();
+        let run = may_have_runs.then(|| state.run_of(task).unwrap_or(task.spec_version));
         slots.entry((task.service_id, task.slot, run)).or_default().push(task);
     }
     for ((service, slot, _), tasks) in slots {

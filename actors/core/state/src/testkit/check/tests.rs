@@ -91,6 +91,18 @@ fn duplicate_task_in_slot_is_detected() {
 }
 
 #[test]
+fn overlapping_runs_of_a_removed_job_are_not_duplicates() {
+    let mut state = state(TaskSpec::default(), 1);
+    let service = state.services().next().unwrap().id;
+    for run in 1..=3 {
+        state = create(&state, Task { spec_version: run, ..task(&state, run.into(), 1) });
+    }
+
+    assert_eq!(check(&state).len(), 1);
+    assert_eq!(check(&with(&state, Write::ServiceRemove(service))), []);
+}
+
+#[test]
 fn creating_excess_replica_is_a_violation_but_scaling_down_is_not() {
     let one = state(TaskSpec::default(), 1);
     let full = create(&one, task(&one, 1, 1));
