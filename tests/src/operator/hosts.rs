@@ -8,6 +8,9 @@ use super::run::Operator;
 use super::violation::Rule;
 use crate::life::{INSTALL, SERVERS, logins, until};
 
+/// The images that every host has, each with the name of a job that runs it.
+const BASE_IMAGES: [(&str, &str); 2] = [("run-postgres", "postgres:17"), ("run-app", "app:base")];
+
 impl Operator<'_> {
     pub(super) fn spare_hosts(&self) -> Vec<usize> {
         SERVERS.into_iter().filter(|host| !self.members.contains(host)).collect()
@@ -60,6 +63,12 @@ impl Operator<'_> {
         if self.revision.project.has_volume_replicas {
             self.await_replicas(host)?;
         }
+
+        // The lab has no registry, so the cluster counts on an image only where it has run.
+        for (job, image) in BASE_IMAGES {
+            self.execute(&format!("shoal service create --mode global-job --name {job} {image} true"))?;
+        }
+
         self.stage.cut_power(host)?;
         self.await_loss(host)?;
 
@@ -77,6 +86,9 @@ impl Operator<'_> {
             }
         }
 
+        for (job, _) in BASE_IMAGES {
+            self.insist(&format!("shoal service rm {job}"))?;
+        }
         self.stage.reinstall(host)
     }
 

@@ -5,18 +5,26 @@ const DESTRUCTIVE: [&str; 8] = ["--force", "rm", "leave", "restore", "failover",
 /// Arguments that undo what the operator is trying to do.
 const UNDOING: [&str; 1] = ["rollback"];
 
-/// Returns the `shoal` commands in backticks that can be pasted as they are, without repetitions.
-pub(super) fn pasteable(message: &str) -> Vec<&str> {
+/// Parts of the names under which Shoal sets earlier data aside. The operator needs none of it.
+const SET_ASIDE: [&str; 3] = [".moved-", ".replaced-", ".replica-"];
+
+/// Returns the `shoal` commands in backticks that can be pasted, without repetitions.
+pub(super) fn pasteable(message: &str) -> Vec<String> {
+    let is_usable = |word: &str| !DESTRUCTIVE.contains(&word) && !UNDOING.contains(&word);
+    let is_placeholder = |word: &str| word.len() > 1 && word.chars().all(|it| it.is_ascii_uppercase());
+
     let mut commands = Vec::new();
+    for quoted in message.split('`').skip(1).step_by(2).filter(|it| it.starts_with("shoal ")) {
+        let command =
+            if quoted.starts_with("shoal volume rm ") && SET_ASIDE.iter().any(|it| quoted.contains(it)) {
+                format!("{quoted} --yes")
+            } else if quoted.split([' ', '=']).all(|word| is_usable(word) && !is_placeholder(word)) {
+                quoted.to_owned()
+            } else {
+                continue;
+            };
 
-    for command in message.split('`').skip(1).step_by(2) {
-        let is_usable = |word: &str| !DESTRUCTIVE.contains(&word) && !UNDOING.contains(&word);
-        let is_placeholder = |word: &str| word.len() > 1 && word.chars().all(|it| it.is_ascii_uppercase());
-
-        if command.starts_with("shoal ")
-            && command.split([' ', '=']).all(|word| is_usable(word) && !is_placeholder(word))
-            && !commands.contains(&command)
-        {
+        if !commands.contains(&command) {
             commands.push(command);
         }
     }
@@ -33,5 +41,12 @@ mod tests {
             See `shoal service ps SERVICE`, and repeat `shoal volume cancel app_data`.";
 
         assert_eq!(pasteable(message), ["shoal volume cancel app_data"]);
+    }
+
+    #[test]
+    fn only_data_that_was_set_aside_is_deleted() {
+        let message = "Run `shoal volume rm app_data`, and `shoal volume rm app_data.moved-1 --node h2`.";
+
+        assert_eq!(pasteable(message), ["shoal volume rm app_data.moved-1 --node h2 --yes"]);
     }
 }

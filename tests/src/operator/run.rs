@@ -362,7 +362,7 @@ impl<'a> Operator<'a> {
             self.await_nodes();
             if seconds > 0 {
                 thread::sleep(Duration::from_secs(seconds));
-                self.run_remedies(&last_lines(&output))?;
+                self.run_remedies(&output.text())?;
             }
 
             output = self.execute(script)?;
