@@ -123,12 +123,14 @@ pub fn await_replica(cluster: &Cluster<'_>, name: &str, after: &Value) -> Result
     Ok(wait::until(&format!("a replica of {name}"), TIMEOUT / 3, POLL, find)?.0)
 }
 
+/// Returns the number of the host with this name, such as 2 for `h2`.
+pub(crate) fn host_number(name: &str) -> Option<usize> {
+    name.strip_prefix('h')?.parse().ok()
+}
+
 /// Returns the number of the host in a `Node` field.
 pub fn host_of(object: &Value) -> Result<usize> {
-    object["Node"]
-        .as_str()
-        .and_then(|name| name.strip_prefix('h')?.parse().ok())
-        .with_context(|| format!("no host in {object}"))
+    object["Node"].as_str().and_then(host_number).with_context(|| format!("no host in {object}"))
 }
 
 /// Copies the replicas of `volumes` on `host` into `to`, and returns the content of their `point`

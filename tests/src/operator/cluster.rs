@@ -1,4 +1,4 @@
-//! What the cluster reports about itself through its API.
+//! A client for the cluster's API, and its response types.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::project::STACK;
 use crate::life::{Site, until};
+use crate::protection::host_number;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -116,11 +117,6 @@ impl Volume {
         let remote = self.replicas.iter().filter(|it| !it.is_local && host_number(&it.node) != Some(lost));
         remote.filter_map(|replica| replica.status.succeeded_at).max().map(|time| time.0)
     }
-}
-
-/// Returns 2 for `h2`.
-pub(super) fn host_number(name: &str) -> Option<usize> {
-    name.strip_prefix('h')?.parse().ok()
 }
 
 /// A client that asks any of these hosts.

@@ -23,7 +23,7 @@ const REMEDY_ROUNDS: usize = 2;
 /// The period whose requests must all have succeeded. It includes some to each task.
 const OBSERVATION: Duration = Duration::from_secs(3);
 
-/// What [`Operator::check_availability`] compares with.
+/// The state before a step, for [`Operator::check_availability`].
 pub(super) struct Before {
     time: SystemTime,
     was_highly_available: bool,

@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
 
+use super::cluster::Api;
 use super::run::Operator;
 use super::violation::Rule;
 use crate::life::{INSTALL, SERVERS, logins, until};
@@ -97,19 +98,19 @@ impl Operator<'_> {
         let mut remaining = self.members.clone();
         remaining.remove(&host);
         self.visitors.set_hosts(&remaining);
+        remaining.extend(new);
 
         let script = match new {
             Some(new) => format!("shoal node replace {INSTALL} h{host} {}", logins(&[new])),
             None => format!("shoal node rm --yes h{host}"),
         };
         let is_gone = |operator: &Self| {
-            let mut api = operator.api();
-            api.hosts = remaining.iter().copied().chain(new).collect();
+            let api = Api { hosts: remaining.clone(), ..operator.api() };
             Ok(api.overview()?.state_of(host).is_none())
         };
         let printed = self.insist_until(&script, is_gone)?;
 
-        self.members = remaining.iter().copied().chain(new).collect();
+        self.members = remaining;
         self.absent = None;
         self.check_members()?;
         Ok(printed)

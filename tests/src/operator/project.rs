@@ -102,7 +102,7 @@ impl Project {
         self.store == Store::Postgres || self.mount != Mount::Anonymous
     }
 
-    /// Returns whether the web service can run on any host, and tells when it is ready.
+    /// Returns whether the web service can run on any host, and has several tasks and a health check.
     pub(super) fn is_highly_available(&self) -> bool {
         self.store == Store::Postgres && !self.has_uploads && self.has_health_check && self.replicas > 1
     }
@@ -146,7 +146,7 @@ impl Revision {
         Self { mistake: Some(mistake), ..self }
     }
 
-    /// Returns the text by which the application tells its revision.
+    /// Returns the version string that the application serves.
     pub(super) fn version(&self) -> String {
         let Self { code, settings, environment, schema, .. } = self;
         format!("code={code} settings={settings} environment={environment} schema={schema}")

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{Api, host_number};
+use super::cluster::Api;
 use super::faults::Aimed;
 use super::ledger::Ledger;
 use super::plan::{Edit, Operation, Overlap, Plan, Step, Target};
@@ -20,6 +20,7 @@ use super::violation::Rule;
 use super::visitors::Visitors;
 use super::{known, remedies};
 use crate::life::{INSTALL, LAPTOP, logins};
+use crate::protection::host_number;
 use crate::sh::Output;
 
 /// A command that is still running after this time hangs.

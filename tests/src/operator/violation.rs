@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub enum Rule {
     /// Every acknowledged row and file exists, unless a command has announced its loss.
     Data,
-    /// What a command has reported is so. A lasting outage has a problem, and a healthy site has no
+    /// The result of each command is true. A lasting outage has a problem, and a healthy site has no
     /// critical one.
     Truth,
     /// Every backup that is listed as consistent restores the rows of its time.

@@ -1,4 +1,4 @@
-//! What the searches share: a summary on disk, and labs that work in parallel.
+//! Saves the summary of a search, and runs labs in parallel.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
