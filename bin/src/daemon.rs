@@ -62,6 +62,8 @@ const PROCESS_MARKER: &str = "containers-visible";
 const FETCHED_IMAGES: &str = "fetched-images.json";
 /// The file in the data directory that records which tenants may use each image.
 const IMAGE_OWNERS: &str = "image-owners.json";
+/// The file in the data directory that lists the loaded images that may not be on disk yet.
+const IMAGE_LOADS: &str = "image-loads.json";
 /// Subdirectory of the data directory for the uploads that a manager holds.
 const UPLOADS: &str = "uploads";
 /// File in the data directory that lists the cgroups of the containers that are paused.
@@ -351,6 +353,7 @@ async fn controller(
             let marker = config.data_dir.join(PROCESS_MARKER);
             let (fetched, threshold) = (config.data_dir.join(FETCHED_IMAGES), config.image_cleanup);
             let (uploads, owners) = (config.data_dir.join(UPLOADS), config.data_dir.join(IMAGE_OWNERS));
+            let loads = config.data_dir.join(IMAGE_LOADS);
             let freezer =
                 Arc::new(Freezer::new(config.data_dir.join(PAUSED_CONTAINERS), "/proc/self/exe".into()));
             Ok(Arc::new(move |node| -> Arc<dyn Controller> {
@@ -358,6 +361,7 @@ async fn controller(
                 let runtime = runtime
                     .with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space)
                     .with_image_owners(owners.clone())
+                    .with_image_loads(loads.clone())
                     .with_upload_store(uploads.clone());
                 let runtime = match &logs {
                     Some((store, thread)) => runtime.with_logs(store.clone(), thread.runtime().clone()),

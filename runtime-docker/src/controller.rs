@@ -34,7 +34,7 @@ use crate::freezer::Freezer;
 use crate::gate::{Approved, FilesImage, Gate};
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
-use crate::images::{self, Cleanup, Images, MeasureDisk, Owners, UploadStore};
+use crate::images::{self, Cleanup, Images, Loads, MeasureDisk, Owners, UploadStore};
 use crate::log_limit::EngineDefaults;
 use crate::logs::Collector;
 use crate::mounts::{self, EngineDirectory};
@@ -187,6 +187,13 @@ impl DockerController {
     #[must_use]
     pub fn with_image_owners(mut self, file: PathBuf) -> Self {
         self.images.owners = Owners::open(file);
+        self
+    }
+
+    /// Records in `file` which images are being loaded, because a power loss can damage those.
+    #[must_use]
+    pub fn with_image_loads(mut self, file: PathBuf) -> Self {
+        self.images.loads = Loads::open(file);
         self
     }
 

@@ -24,7 +24,7 @@ use tokio::sync::RwLock;
 use super::id_of;
 use super::upload_store::UploadStore;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
-use crate::durable::replace_file;
+use crate::durable::Stored;
 
 /// How often a node with uploads asks a manager which of them have expired.
 const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,18 +33,14 @@ const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub type MeasureDisk = fn(&Path) -> io::Result<DiskSpace>;
 
 pub(crate) struct Cleanup {
-    /// The file that stores `fetched`.
-    file: PathBuf,
     /// If `None`, only uploads are removed.
     threshold: Option<CleanupThreshold>,
     measure: MeasureDisk,
     engine_directory: OnceLock<PathBuf>,
-    fetched: Mutex<FetchedImages>,
+    fetched: Stored<FetchedImages>,
     uploads_checked_at: Mutex<Instant>,
     /// Held exclusively during a removal, so that no task selects an image that is being removed.
     removing: RwLock<()>,
-    /// Keeps the writes of `file` in order.
-    saving: tokio::sync::Mutex<()>,
 }
 
 pub(super) fn now() -> Timestamp {
@@ -54,24 +50,13 @@ pub(super) fn now() -> Timestamp {
 impl Cleanup {
     /// Loads `file`. If it is unusable, the images that it listed count as the user's own.
     pub(crate) fn open(file: PathBuf, threshold: Option<CleanupThreshold>, measure: MeasureDisk) -> Self {
-        let fetched = match std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Ok(fetched) => fetched,
-            Err(error) => {
-                if error.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(%error, file = %file.display(), "failed to read the list of fetched images");
-                }
-                FetchedImages::default()
-            }
-        };
         Self {
-            file,
             threshold,
             measure,
             engine_directory: OnceLock::new(),
-            fetched: Mutex::new(fetched),
+            fetched: Stored::open(file),
             uploads_checked_at: Mutex::new(Instant::now()),
             removing: RwLock::default(),
-            saving: tokio::sync::Mutex::default(),
         }
     }
 
@@ -136,12 +121,8 @@ impl Cleanup {
     }
 
     async fn save(&self) {
-        let _saving = self.saving.lock().await;
-        let file = self.file.clone();
-        let content = serde_json::to_vec(&*self.fetched.lock());
-        let write = move || replace_file(&file, &content?);
-        if let Err(error) = tokio::task::spawn_blocking(write).await.map_err(io::Error::other).flatten() {
-            tracing::warn!(%error, file = %self.file.display(), "failed to write the list of fetched images");
+        if let Err(error) = self.fetched.save().await {
+            tracing::warn!(%error, "failed to write the list of fetched images");
         }
     }
 
@@ -308,20 +289,4 @@ pub(super) async fn list_images(docker: &Docker) -> Result<StoredImages, Failure
         (image.id, stored)
     });
     Ok(entries.collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn write_replaces_the_draft_of_a_crashed_daemon() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("images.json");
-        std::fs::write(dir.path().join("images.json.new"), "an interrupted write").unwrap();
-
-        replace_file(&file, b"{}").unwrap();
-        assert_eq!(std::fs::read(&file).unwrap(), b"{}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
-    }
 }

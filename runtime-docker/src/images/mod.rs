@@ -6,6 +6,7 @@ mod cleanup;
 mod compression;
 mod export;
 mod layer;
+mod loads;
 mod owners;
 mod progress;
 mod pull;
@@ -41,6 +42,7 @@ use self::archive::{ArchiveError, Wanted};
 pub(crate) use self::cleanup::Cleanup;
 pub use self::cleanup::MeasureDisk;
 use self::export::Exports;
+pub(crate) use self::loads::Loads;
 pub(crate) use self::owners::Owners;
 use self::progress::ReceivedBytes;
 use self::pull::PullError;
@@ -114,6 +116,7 @@ pub(crate) struct Images {
     /// `None` if fetched images are neither recorded nor removed.
     pub(crate) cleanup: Option<Cleanup>,
     pub(crate) owners: Owners,
+    pub(crate) loads: Loads,
     /// `None` if this node cannot be a holder of uploads.
     pub(crate) store: Option<UploadStore>,
     /// Local IDs of received images, keyed by the requested immutable reference. IDs differ between
@@ -132,6 +135,7 @@ impl Default for Images {
             source: OnceLock::new(),
             cleanup: None,
             owners: Owners::default(),
+            loads: Loads::default(),
             store: None,
             aliases: Mutex::default(),
             receiving: Mutex::default(),
@@ -276,13 +280,25 @@ impl Images {
     ) -> Result<Option<String>, ControllerError> {
         let alias = self.aliases.lock().get(&reference).cloned();
         for candidate in alias.into_iter().chain([reference]) {
-            if let Some(image) = inspect(docker, &candidate).await?
+            if let Some(image) = self.select(docker, &candidate).await?
                 && Box::pin(self.permits(docker, &image, user)).await?
             {
                 return Ok(Some(candidate));
             }
         }
         Ok(None)
+    }
+
+    /// Like [`inspect`], for an image that a container is about to use. That image is on disk.
+    async fn select(&self, docker: &Docker, reference: &str) -> Result<Option<Inspected>, ControllerError> {
+        // In the other order, a load could begin and end between the two checks.
+        let image = inspect(docker, reference).await?;
+        if image.is_none() || self.loads.is_settled() {
+            return Ok(image);
+        }
+
+        Box::pin(self.loads.settle(docker)).await?;
+        inspect(docker, reference).await
     }
 
     /// Returns the local ID of the received image, or `None` if no node is known to have it.
@@ -440,7 +456,7 @@ impl Images {
     ) -> Result<String, TransferError> {
         let limits = limits_for(docker, size).await;
         let reception = Reception::read(docker, Wanted::Image(id), limits, archive).await?;
-        let local = reception.load(present).await?;
+        let local = Box::pin(self.loads.run(docker, &[id], reception.load(present))).await?;
 
         self.remember(std::iter::once(id.to_string()), &local);
         Ok(local)

@@ -1,7 +1,6 @@
 //! Stores for whom this node has added each image to its engine. [`shoal_agent::image::owners`] has
 //! the rules.
 
-use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,7 @@ use super::cleanup::{list_images, now};
 use super::pull::{self, PullError};
 use super::{Images, Inspected, id_of, inspect};
 use crate::call::{Failure, INSPECT_TIMEOUT, within};
-use crate::durable::replace_file;
+use crate::durable::Stored;
 use crate::labels;
 
 /// How often the records of removed images are dropped.
@@ -24,44 +23,25 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 pub(crate) struct Owners {
-    /// If `None`, the records last only as long as this process.
-    file: Option<PathBuf>,
-    records: Mutex<ImageOwners>,
+    records: Stored<ImageOwners>,
     /// The unfinished pulls that this process is still waiting for.
     running: Mutex<Vec<Pull>>,
     pruned_at: Mutex<Option<Instant>>,
-    /// The content of `file`. It is locked during a write, which keeps the writes in order.
-    saved: tokio::sync::Mutex<ImageOwners>,
 }
 
 impl Owners {
     /// Loads `file`. If it is unusable, tenants prove their access to fetched images again.
     pub(crate) fn open(file: PathBuf) -> Self {
-        let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let records: ImageOwners = read.unwrap_or_else(|error| {
-            if error.kind() != ErrorKind::NotFound {
-                tracing::warn!(%error, file = %file.display(), "failed to read the owners of images");
-            }
-            ImageOwners::default()
-        });
-
-        Self { file: Some(file), saved: records.clone().into(), records: records.into(), ..Self::default() }
+        Self { records: Stored::open(file), ..Self::default() }
     }
 
     /// Changes the records, and returns once they are durable.
     pub(super) async fn change(&self, change: impl FnOnce(&mut ImageOwners)) -> Result<(), ControllerError> {
         change(&mut self.records.lock());
 
-        let mut saved = self.saved.lock().await;
-        let records = self.records.lock().clone();
-        let Some(file) = self.file.clone().filter(|_| *saved != records) else { return Ok(()) };
-
-        let write = move || replace_file(&file, &serde_json::to_vec(&records)?).map(|()| records);
-        let written = tokio::task::spawn_blocking(write).await.map_err(io::Error::other).flatten();
-        *saved = written.map_err(|error| {
+        self.records.save().await.map_err(|error| {
             ControllerError::Unavailable(format!("failed to record the owner of an image: {error}"))
-        })?;
-        Ok(())
+        })
     }
 
     /// Drops the records of removed images. Does nothing if called too soon.

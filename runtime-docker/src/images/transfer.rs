@@ -1,6 +1,5 @@
 //! Streams an archive from another node or a client through the [`ArchiveFilter`] into the engine.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -129,17 +128,6 @@ async fn available_bytes(docker: &Docker) -> u64 {
     measured.ok().flatten().unwrap_or(u64::MAX)
 }
 
-/// Writes the engine's layers to disk, if this process can access them. The engine syncs only its
-/// record of a layer, and after a power loss would use the empty files for good.
-async fn sync_layers(docker: &Docker) {
-    let Some(directory) = engine_directory(docker).await else { return };
-    let sync = move || File::open(directory).ok().map(rustix::fs::syncfs);
-
-    if let Ok(Some(Err(error))) = tokio::task::spawn_blocking(sync).await {
-        tracing::warn!(%error, "failed to write an image to disk");
-    }
-}
-
 /// Returns the limits for an image from another node.
 pub(super) async fn limits_for(docker: &Docker, size: Option<u64>) -> TransferLimits {
     TransferLimits::for_size(size).within(size, available_bytes(docker).await)
@@ -188,10 +176,7 @@ async fn load(docker: Docker, mut archive: mpsc::Receiver<Bytes>) -> Result<Stri
     }
 
     let id = id.ok_or_else(|| TransferError::Load("the engine reported no image ID".to_owned()))?;
-    let Some(failure) = failure else {
-        sync_layers(&docker).await;
-        return Ok(id);
-    };
+    let Some(failure) = failure else { return Ok(id) };
 
     // The unusable image would otherwise count as a copy.
     let options = RemoveImageOptionsBuilder::default().noprune(true).build();

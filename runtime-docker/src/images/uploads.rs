@@ -74,7 +74,9 @@ impl Images {
         if let Some(cleanup) = &self.cleanup {
             cleanup.touch_upload(image).await;
         }
-        find_upload(docker, image).await
+
+        let Some(id) = find_upload(docker, image).await? else { return Ok(None) };
+        Ok(self.select(docker, &id).await?.map(|image| image.id))
     }
 
     async fn fetch_upload(
@@ -91,6 +93,8 @@ impl Images {
         let failure = match Box::pin(self.load_stored(docker, image)).await {
             Ok(Some(id)) => return Ok(id),
             Ok(None) => None,
+            // The task is tried again, whereas the failure of other nodes would end it.
+            Err(error @ TransferError::Unavailable(_)) => return Err(error),
             Err(error) => Some(error),
         };
         let received = Box::pin(self.receive_from_any(docker, Purpose::Upload(image), offers)).await?;
@@ -132,11 +136,13 @@ impl Images {
 
         // An image that the engine has without a record belongs to the user.
         let is_new = self.select_upload(docker, image).await?.is_none();
+        let ids = [image.id, image.manifest];
         if is_new {
-            let ids = [image.id, image.manifest].map(|id| id.to_string());
-            self.owners.change(|it| ids.iter().for_each(|id| it.record_upload(id, now()))).await?;
+            self.owners
+                .change(|it| ids.iter().for_each(|id| it.record_upload(&id.to_string(), now())))
+                .await?;
         }
-        let id = reception.load(present).await?;
+        let id = Box::pin(self.loads.run(docker, &ids, reception.load(present))).await?;
 
         if let Some(cleanup) = self.cleanup.as_ref().filter(|_| is_new) {
             cleanup.record_upload(&id, &content).await;
