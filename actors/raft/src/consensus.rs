@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_faults::{Bug, is_injected};
 use shoal_model::NodeId;
 use shoal_net::limits::LogLimit;
 use tokio::sync::{Semaphore, watch};
@@ -87,8 +88,14 @@ impl Consensus {
 
     /// Returns whether this node may vote for a candidate whose log ends at `theirs`, given the log
     /// it had before an earlier demotion. See [`RetainedVote`].
-    pub(super) fn retained_vote_allows(&self, theirs: Option<LogId>) -> bool {
-        self.retained_vote.allows(theirs, self.is_voter(self.me))
+    ///
+    /// A node becomes a voter only after it has caught up. If it is asked although its log is
+    /// empty, it has lost entries on whose majority the cluster relies.
+    pub(super) fn may_vote_for(&self, theirs: Option<LogId>) -> bool {
+        let has_log = self.raft.data_metrics().borrow().last_log.is_some();
+
+        is_injected(Bug::ReaddedVoterIgnoresLostLog)
+            || has_log && self.retained_vote.allows(theirs, self.is_voter(self.me))
     }
 
     /// Returns the address of a voter or learner.

@@ -119,7 +119,7 @@ impl Consensus {
                 if let Some(full) = self.health.full() {
                     return Err(full);
                 }
-                if !self.retained_vote_allows(request.last_log_id) {
+                if !self.may_vote_for(request.last_log_id) {
                     return Err("the candidate is missing entries that this manager previously stored".into());
                 }
                 request.last_log_id = last_log_to_compare(self, request.last_log_id).await;

@@ -98,7 +98,7 @@ pub(crate) async fn would_grant_pre_vote(
         return false;
     }
     (leads || consensus.reachability.leader_silence() >= consensus.timing.lease)
-        && consensus.retained_vote_allows(their_last)
+        && consensus.may_vote_for(their_last)
         && is_eligible(
             consensus.is_voter(from),
             last_log(consensus),

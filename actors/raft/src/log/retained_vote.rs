@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
-use shoal_faults::{Bug, is_injected};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, UnlockKey};
 use shoal_wire::codec;
@@ -87,7 +86,7 @@ impl RetainedVote {
     /// Returns whether this node may vote for a candidate whose log ends at `theirs`. `is_voter` is
     /// whether this node is a voter according to its own log.
     pub(crate) fn allows(&self, theirs: Option<LogId>, is_voter: bool) -> bool {
-        is_injected(Bug::ReaddedVoterIgnoresLostLog) || theirs >= self.last && (is_voter || !self.unknown)
+        theirs >= self.last && (is_voter || !self.unknown)
     }
 }
 

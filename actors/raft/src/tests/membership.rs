@@ -184,3 +184,28 @@ async fn retained_vote_prevents_election_of_stale_manager() {
     cluster.write_at(forgetful, 3).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manager_that_has_lost_its_directory_does_not_elect_a_stale_one() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let [emptied, stale] = cluster.followers(leader)[..] else { panic!("expected two followers") };
+    cluster.write_at(leader, 1).await;
+    cluster.wait_for_markers(stale, [1]).await;
+
+    cluster.kill(stale).await;
+    cluster.write_at(leader, 2).await;
+    cluster.kill(leader).await;
+    cluster.kill(emptied).await;
+    std::fs::remove_dir_all(cluster.dir.path().join(emptied.to_string())).unwrap();
+
+    cluster.start(emptied).await;
+    cluster.start(stale).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(!cluster.nodes[&stale].leadership().borrow().is_me);
+
+    cluster.start(leader).await;
+    cluster.wait_for_markers(stale, [1, 2]).await;
+    cluster.wait_for_markers(emptied, [1, 2]).await;
+    cluster.stop().await;
+}
