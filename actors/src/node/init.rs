@@ -6,8 +6,8 @@ use std::time::Duration;
 use shoal_model::labels::MIN_VERSION;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec, NodeState,
-    NodeStatus, ObjectId, Role,
+    Availability, Cluster, ClusterId, ClusterSpec, JoinTokens, ManagerStatus, Node as NodeObject, NodeId,
+    NodeSpec, NodeState, NodeStatus, ObjectId, Role,
 };
 use shoal_net::Identity;
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken, ROOT_VALIDITY};
@@ -16,9 +16,10 @@ use shoal_raft::RaftHandle;
 use shoal_state::store::{Command, Expect, Write};
 use shoal_wire::v1::ManagerAddr;
 
+use super::address::PORT_DEFAULT;
 use super::join::FIRST_SESSION_TIMEOUT;
 use super::lifecycle_loop::SETTLE;
-use super::{Member, Node, internal, propose_error};
+use super::{Member, Node, address, internal, propose_error};
 use crate::api::{ApiError, InitOptions};
 use crate::files::{FORCED, Saved};
 
@@ -27,7 +28,7 @@ impl Node {
         self.0.resumption.check_disk_space()?;
         let _guard = self.0.lifecycle.lock().await;
         if options.force_new_cluster {
-            return self.force_new_cluster_now().await;
+            return self.force_new_cluster_now(options).await;
         }
         self.begin_membership("create a cluster").await?;
         let result = self.create_cluster(options).await;
@@ -118,15 +119,62 @@ impl Node {
     }
 
     /// Handles `--force-new-cluster` when requested through the API.
-    async fn force_new_cluster_now(&self) -> Result<NodeId, ApiError> {
-        let member = self.member().ok_or_else(|| {
-            ApiError::Invalid("ForceNewCluster: this node is not a member of a cluster".into())
+    async fn force_new_cluster_now(&self, options: InitOptions) -> Result<NodeId, ApiError> {
+        let member = self.require_member().map_err(|error| match error {
+            ApiError::Locked => error,
+            _ => ApiError::Invalid("ForceNewCluster: this node is not a member of a cluster".into()),
         })?;
-        member.take_role().ok_or(ApiError::NotManager)?.stop().await;
-        let raft = self.open_raft(&member, true).await.map_err(internal)?;
-        self.start_manager(&member, raft);
+        if member.identity().role != Role::Manager || member.is_fenced() {
+            return Err(ApiError::NotManager);
+        }
+        self.check_settings_are_kept(&member, &options)?;
+
+        // After a failed attempt, Raft stays stopped until the lifecycle loop has started it again.
+        if let Some(role) = member.take_role() {
+            role.stop().await;
+        }
+        let raft = self.open_raft(&member, true).await.map_err(|error| {
+            member.lifecycle_inputs.changed.notify_one();
+            internal(error)
+        })?;
+        self.start_manager(&member, raft.clone());
         self.forget_other_managers(&member).await?;
+
+        if let Some(key) = options.unlock_key.filter(|_| raft.state().unlock_key().is_none()) {
+            let writes = vec![Write::UnlockKey(Some(key))];
+            let command = Command { at: (self.0.clock)(), writes, ..Command::default() };
+            raft.propose(command).await.map_err(propose_error)?;
+        }
         Ok(member.node_id())
+    }
+
+    /// Rejects the options that a forced cluster would ignore, because it keeps its settings.
+    fn check_settings_are_kept(&self, member: &Member, options: &InitOptions) -> Result<(), ApiError> {
+        let state = member.manager().map(|manager| manager.raft.state()).unwrap_or_default();
+        let own = state.node(member.node_id()).map(|node| node.spec.availability);
+
+        let listen =
+            options.listen.as_deref().map(|given| address::of_host(given, PORT_DEFAULT)).transpose()?;
+        let advertise =
+            options.advertise.as_deref().map(|given| self.advertise(Some(given), None)).transpose()?;
+
+        let (field, remedy) = if listen.is_some_and(|addr| addr != *self.0.listen.lock()) {
+            ("ListenAddr", "restart the daemon with --listen")
+        } else if advertise.is_some_and(|addr| addr != member.addr()) {
+            ("AdvertiseAddr", "restart the daemon with --advertise")
+        } else if options.availability != Availability::Active && Some(options.availability) != own {
+            ("Availability", "run `shoal node update`")
+        } else if options.spec != ClusterSpec::default()
+            && state.cluster().is_none_or(|cluster| cluster.spec != options.spec)
+        {
+            ("Spec", "run `shoal cluster update`")
+        } else {
+            return Ok(());
+        };
+
+        Err(ApiError::Invalid(format!(
+            "{field}: a forced cluster keeps its present setting: omit the option, and {remedy} afterwards"
+        )))
     }
 
     pub(super) async fn forget_other_managers(&self, member: &Arc<Member>) -> Result<(), ApiError> {

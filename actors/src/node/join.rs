@@ -134,15 +134,26 @@ impl Node {
 
     /// Switches to the listen address given at init or join, if any, and persists it.
     pub(super) async fn listen(&self, given: Option<&str>) -> Result<(), ApiError> {
-        let Some(given) = given else { return Ok(()) };
+        let (at_start, before) = (self.0.listen_at_start, *self.0.listen.lock());
+
+        let Some(given) = given else {
+            // The transport keeps its previous socket for a while, and cannot return to that address.
+            let after_restart = self.0.data.listen(at_start).await.map_err(internal)?;
+            return (before == after_restart).then_some(()).ok_or_else(|| {
+                ApiError::Conflict(format!(
+                    "this node listens on {before} since an earlier init or join: pass --listen-addr \
+                     {before} again, or restart the daemon to return to {after_restart}"
+                ))
+            });
+        };
+
         let addr = address::of_host(given, PORT_DEFAULT)?;
-        let before = *self.0.listen.lock();
         if addr != before {
             self.0.endpoint.listen_at(addr).map_err(|error| ApiError::Invalid(error.to_string()))?;
             *self.0.listen.lock() = addr;
             tracing::info!(%addr, %before, "listen address changed");
         }
-        self.0.data.save_listen(self.0.listen_at_start, addr).await.map_err(internal)
+        self.0.data.save_listen(at_start, addr).await.map_err(internal)
     }
 
     pub(super) fn advertise(

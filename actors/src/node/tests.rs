@@ -189,6 +189,77 @@ fn force_new_cluster_setting_applies_once_until_it_is_removed() {
     });
 }
 
+fn forced() -> InitOptions {
+    InitOptions { force_new_cluster: true, ..init() }
+}
+
+#[test]
+fn forced_cluster_applies_autolock_and_rejects_other_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = Machine::new(dir.path());
+    actix_rt::System::new().block_on(async {
+        let node = machine.start().await;
+        node.init(init()).await.unwrap();
+
+        let spec = ClusterSpec { task_history_limit: 77, ..ClusterSpec::default() };
+        for (field, options) in [
+            ("ListenAddr", InitOptions { listen: Some("127.0.0.1:1".into()), ..forced() }),
+            ("AdvertiseAddr", InitOptions { advertise: Some("127.0.0.1:1".into()), ..forced() }),
+            ("Availability", InitOptions { availability: Availability::Drain, ..forced() }),
+            ("Spec", InitOptions { spec, ..forced() }),
+        ] {
+            let error = node.init(options).await.unwrap_err().to_string();
+            assert!(error.contains(field), "{error}");
+        }
+
+        let key = UnlockKey::new([1; 32]);
+        let advertise = Some("127.0.0.1".into());
+        node.init(InitOptions { advertise, unlock_key: Some(key), ..forced() }).await.unwrap();
+        until("the keys to be sealed", || locks(dir.path()) == [true, true]).await;
+        node.stop().await;
+        drop(node);
+
+        let node = machine.start().await;
+        assert!(matches!(node.init(forced()).await, Err(ApiError::Locked)));
+        node.stop().await;
+    });
+}
+
+#[test]
+fn forced_cluster_succeeds_after_a_failed_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = Machine::new(dir.path());
+    actix_rt::System::new().block_on(async {
+        let node = machine.start().await;
+        let id = node.init(init()).await.unwrap();
+
+        machine.raft.full.store(true, SeqCst);
+        node.init(forced()).await.unwrap_err();
+        machine.raft.full.store(false, SeqCst);
+
+        assert_eq!(node.init(forced()).await.unwrap(), id);
+        node.stop().await;
+    });
+}
+
+#[test]
+fn listen_address_of_a_failed_init_is_not_used_silently() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = Machine::new(dir.path());
+    actix_rt::System::new().block_on(async {
+        let node = machine.start().await;
+        let other = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+
+        let (listen, advertise) = (Some(other.to_string()), Some("no address".into()));
+        node.init(InitOptions { listen: listen.clone(), advertise, ..init() }).await.unwrap_err();
+
+        let error = node.init(init()).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("--listen-addr {other}")), "{error}");
+        node.init(InitOptions { listen, ..init() }).await.unwrap();
+        node.stop().await;
+    });
+}
+
 /// Returns whether the data keys and the node's private key are encrypted.
 fn locks(dir: &Path) -> [bool; 2] {
     ["raft/key", "identity/node.key"]

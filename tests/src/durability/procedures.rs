@@ -30,6 +30,7 @@ pub const PROCEDURES: &[Procedure] = &[
     on_two_hosts("worker-leave", "worker-leave", 2),
     on_two_hosts("promotion", "promotion", 2),
     on_two_hosts("demotion", "demotion", 2),
+    Procedure { hosts: 1, ..on_two_hosts("forced-cluster", "forced-cluster", 1) },
     on_two_hosts("manager-ca-rotation", "ca-rotation", 1),
     on_two_hosts("worker-ca-rotation", "ca-rotation", 2),
     on_one_host("autolock"),

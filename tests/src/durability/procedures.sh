@@ -89,6 +89,11 @@ demotion::prepare() { create; join manager; }
 demotion::run() { h1 node demote h2; }
 demotion::check() { has_nodes 2 && works h1 && on 2 '! ls node/raft/log-* 2>/dev/null'; }
 
+forced-cluster::prepare() { create; join manager; }
+forced-cluster::ready() { :; }
+forced-cluster::run() { h1 cluster init --force-new-cluster; }
+forced-cluster::check() { works h1; }
+
 ca-rotation::prepare() { create; join worker; h1 cluster ca >root.pem; }
 ca-rotation::run() { h1 cluster ca --rotate; }
 ca-rotation::check() { has_nodes 2 && works h1 && h1 cluster ca >new.pem && ! cmp root.pem new.pem; }
