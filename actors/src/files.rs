@@ -307,11 +307,13 @@ impl Files {
     /// Loads the node's certificate and key, if it has them.
     pub(crate) async fn identity(&self) -> io::Result<Option<StoredIdentity>> {
         let name = in_identity(KEY_FILE);
-        let (Some(key_and_cert), Some(root)) =
-            (self.read(&name).await?, self.read(&in_identity(CA_FILE)).await?)
-        else {
-            return Ok(None);
-        };
+        let Some(key_and_cert) = self.read(&name).await? else { return Ok(None) };
+
+        // The key file is written last and removed first, so no crash leaves it without this one.
+        let ca_name = in_identity(CA_FILE);
+        let root = self.read(&ca_name).await?;
+        let root = root.ok_or_else(|| self.corrupt(&ca_name, &"the file is missing", CA_REMEDY))?;
+
         Ok(Some(StoredIdentity { path: self.root.join(name), key_and_cert, root }))
     }
 
@@ -467,6 +469,17 @@ mod tests {
             let error = stored.open(None).unwrap_err();
             assert!(error.contains(KEY_FILE) && error.contains(IDENTITY_REMEDY), "{offset}: {error}");
         }
+    }
+
+    #[tokio::test]
+    async fn missing_root_certificate_is_an_error_with_a_remedy() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = Files::new(dir.path(), None).unwrap();
+        files.store(&credentials(), None).await.unwrap();
+        std::fs::remove_file(dir.path().join(in_identity(CA_FILE))).unwrap();
+
+        let error = files.identity().await.err().unwrap().to_string();
+        assert!(error.contains(CA_REMEDY), "{error}");
     }
 
     #[tokio::test]

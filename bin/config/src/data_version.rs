@@ -17,6 +17,11 @@ const CLUSTER_FILES: [&str; 4] = ["node.bin", "identity/node.key", "raft/key", "
 pub enum DataVersionError {
     #[error("it was written by Shoal 0.1 or 0.2; {UNSUPPORTED_REMEDY}")]
     Unsupported,
+    #[error(
+        "the file `{FILE}` is missing. If Shoal 0.3 or later has run here, copy it from another node. \
+         Otherwise, the directory was written by Shoal 0.1 or 0.2; {UNSUPPORTED_REMEDY}"
+    )]
+    Missing,
     #[error("it requires {0}, but this is {current}: start the required version or a later one", current = ShoalVersion::CURRENT)]
     TooNew(ShoalVersion),
     #[error(
@@ -35,7 +40,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), DataVersionError> {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_member = CLUSTER_FILES.iter().any(|name| dir.join(name).exists());
-            return if is_member { Err(DataVersionError::Unsupported) } else { Ok(()) };
+            return if is_member { Err(DataVersionError::Missing) } else { Ok(()) };
         }
         // Opening the directory reports these cases with their remedy.
         Err(_) if !dir.is_dir() || dir.read_dir().is_err() => return Ok(()),
@@ -115,7 +120,8 @@ mod tests {
         for name in ["node.bin", "reset.key", "tasks.redb", "identity/node.key", "identity/ca.crt"] {
             std::fs::write(dir.path().join(name), name).unwrap();
         }
-        assert!(rejection(dir.path()).contains("was written by Shoal 0.1 or 0.2"));
+        let error = rejection(dir.path());
+        assert!(error.contains("was written by Shoal 0.1 or 0.2") && error.contains("copy it"), "{error}");
     }
 
     #[test]
