@@ -197,9 +197,11 @@ impl DispatcherActor {
         if state.is_removed(node) {
             return SessionReply::Removed;
         }
-        let Some(leading) = self.leading.as_mut().filter(|leading| Some(leading.term) == confirmed) else {
+        let Some(leading) = &mut self.leading else { return SessionReply::Elsewhere(hint) };
+        if Some(leading.term) != confirmed {
+            leading.dispatcher.keep_waiting_for(node, now);
             return SessionReply::Elsewhere(hint);
-        };
+        }
         let Ok(SessionRequest { description, incarnation }) = storable(request, state.needs()) else {
             return SessionReply::Elsewhere(None);
         };

@@ -25,6 +25,12 @@ impl Dispatcher {
         self.detector.stops(node);
     }
 
+    /// Records that a node has asked for a session, and that no quorum has confirmed the leader in
+    /// time. The silence that follows is not the node's fault.
+    pub fn keep_waiting_for(&mut self, node: NodeId, now: Timestamp) {
+        self.detector.keep_waiting_for(node, now);
+    }
+
     /// Names the leader's own node, and its predecessor. That one is probed at once, because its
     /// silence has probably caused the election.
     pub fn set_leaders(&mut self, own: Option<NodeId>, former: Option<NodeId>) {

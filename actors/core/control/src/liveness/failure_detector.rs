@@ -271,6 +271,14 @@ impl Detector {
         self.watch(node, now, Duration::ZERO).stopped = false;
     }
 
+    /// Restarts the timeouts of a node that has asked for its first session, while the leader was
+    /// too slow to open it.
+    pub fn keep_waiting_for(&mut self, node: NodeId, now: Timestamp) {
+        if let Some(watched) = self.nodes.get_mut(&node).filter(|watched| !watched.grace.is_zero()) {
+            watched.last_seen = watched.last_seen.max(now);
+        }
+    }
+
     /// Records that a node announced a shutdown. Its containers keep running, and a few more
     /// heartbeats may arrive.
     pub fn stops(&mut self, node: NodeId) {

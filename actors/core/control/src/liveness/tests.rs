@@ -187,6 +187,22 @@ fn cpu_starved_leader_does_not_mark_nodes_down() {
 }
 
 #[test]
+fn node_that_waits_for_a_slow_leader_is_not_down() {
+    let mut detector = detector();
+    detector.forget(NODE);
+    detector.expect(NODE, at(0));
+
+    for ms in (1_000..=30_000).step_by(1_000) {
+        heartbeat_others(&mut detector, ms);
+        detector.keep_waiting_for(NODE, at(ms));
+        assert_eq!(verdict(&mut detector, ms + 400), None, "after {ms} ms");
+    }
+
+    heartbeat_others(&mut detector, 35_000);
+    assert_eq!(verdict(&mut detector, 35_000), Some(Verdict::Down));
+}
+
+#[test]
 fn new_leader_gives_nodes_grace_period_to_connect() {
     let mut detector =
         Detector::new(DetectorConfig::for_heartbeat(Duration::from_millis(300), TimeScale::DEFAULT));
