@@ -277,6 +277,8 @@ impl Scaler {
         self.burst = since.map(|since| (since, burst.map_or(0.0, |(_, need)| need).max(newest.low)));
         let (low, high) = match self.burst {
             Some((_, need)) => (need, need.max(there)),
+            // The first samples of a new leader may be a peak that the average would hide.
+            None if self.has_just_shrunk(now) && !self.has_full_average(now) => (there, there),
             // Do not grow for a load that has already passed.
             None => (average.low.min(newest.low), average.high),
         };
@@ -298,6 +300,10 @@ impl Scaler {
             count += 1.0;
         }
         TaskRequirement { low: sum.low / count, high: sum.high / count }
+    }
+
+    fn has_full_average(&self, now: Timestamp) -> bool {
+        self.past.front().is_some_and(|oldest| now.since(oldest.at) + SAMPLE_INTERVAL >= AVERAGING_WINDOW)
     }
 
     fn has_just_shrunk(&self, now: Timestamp) -> bool {

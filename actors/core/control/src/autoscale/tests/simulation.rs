@@ -54,6 +54,30 @@ fn turns(mut pass: impl FnMut(f64) -> Decision) -> Vec<u64> {
     turns
 }
 
+/// Like [`turns`], for a load over time. The leader changes after every `reign` samples.
+fn turns_with_leader_changes(replicas: u64, reign: u64, load: impl Fn(f64) -> f64) -> Vec<u64> {
+    let (mut web, mut newest) = (Simulated::new(replicas, &BY_CONNECTIONS), None);
+
+    turns(|seconds| {
+        if (seconds as u64).is_multiple_of(reign * 15) {
+            web.scaler = Scaler::from_status(newest.as_ref());
+        }
+
+        let decision = web.pass(load(seconds));
+        if let Some(to) = decision.replicas {
+            newest = Some(ScaleStatus { at: web.now, from: decision.from, to, why: String::new() });
+        }
+        decision
+    })
+}
+
+#[test]
+fn first_sample_of_new_leader_does_not_reverse_a_scale_down() {
+    let turns = turns_with_leader_changes(1, 61, |seconds| 10.0 * (1.0 + 0.42 * wave(seconds, 1.0)));
+
+    assert!(turns.iter().all(|seconds| *seconds >= 600), "{turns:?}");
+}
+
 fn wave(seconds: f64, minutes: f64) -> f64 {
     (seconds / (minutes * 60.0) * std::f64::consts::TAU).sin()
 }
@@ -248,17 +272,8 @@ proptest! {
         replicas in 1u64..200,
         reign in 10u64..1000,
     ) {
-        let (mut web, mut newest) = (Simulated::new(replicas, &BY_CONNECTIONS), None);
-        let turns = turns(|seconds| {
-            if (seconds as u64).is_multiple_of(reign * 15) {
-                web.scaler = Scaler::from_status(newest.as_ref());
-            }
-            let decision = web.pass(level * (1.0 + height * wave(seconds + phase, minutes)));
-            if let Some(to) = decision.replicas {
-                newest = Some(ScaleStatus { at: web.now, from: decision.from, to, why: String::new() });
-            }
-            decision
-        });
+        let load = |seconds| level * (1.0 + height * wave(seconds + phase, minutes));
+        let turns = turns_with_leader_changes(replicas, reign, load);
         prop_assert!(turns.iter().all(|seconds| *seconds >= 600), "{turns:?}");
     }
 
