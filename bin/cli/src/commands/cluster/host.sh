@@ -24,6 +24,12 @@ engine() {
   timeout 10 docker --host "unix://$socket" info --format "$1" 2>/dev/null || true
 }
 
+# Calls a function, and returns once its changes would survive a power loss.
+durably() {
+  "$@"
+  sync --file-system /etc /var/lib
+}
+
 # Prints a command's output only if it fails. A lost connection therefore cannot interrupt it.
 quietly() {
   output=$("$@" 2>&1) || { printf '%s\n' "$output" | tail -n 8 >&2; return 1; }
@@ -117,7 +123,6 @@ record_reboot() {
   if is_command_running; then fail "the command of another reboot is running"; fi
 
   (umask 077 && echo "$(digest "$2") $1" >"$reboot_record")
-  sync "$reboot_record"
 }
 
 # Reports a failure as a fact, which distinguishes it from a connection that the shutdown has ended.

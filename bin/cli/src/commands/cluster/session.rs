@@ -94,10 +94,15 @@ impl Session {
         Ok(())
     }
 
-    /// Reports a change and makes it. Returns the facts that the function prints.
+    /// Reports a change and makes it durably. Returns the facts that the function prints.
     pub(super) async fn change(&self, what: impl Display, call: &[&str]) -> Outcome<Facts> {
         print_status!("{}: {what}", self.host);
-        self.call(call, CHANGE_TIMEOUT).await.map_err(|error| self.failed(what, &error))
+        self.call_durably(call).await.map_err(|error| self.failed(what, &error))
+    }
+
+    /// Calls a function that changes the host, and then syncs the host's settings and data.
+    pub(super) async fn call_durably(&self, call: &[&str]) -> Checked<Facts> {
+        self.call(&[&["durably"], call].concat(), CHANGE_TIMEOUT).await
     }
 
     /// Calls a function with arguments, which appear on no command line.

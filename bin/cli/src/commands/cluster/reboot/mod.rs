@@ -347,7 +347,7 @@ impl Run<'_> {
 /// A failure is only a warning, because repeating the command would reboot the other hosts again.
 async fn forget_reboots(sessions: &[Session]) {
     for session in sessions {
-        if let Err(error) = session.query(&["forget_reboot"]).await {
+        if let Err(error) = session.call_durably(&["forget_reboot"]).await {
             let error = session.failed("remove /var/lib/shoal-reboot", &error);
             print_status!("Warning: {error}. For a day, the same command skips this host.");
         }
