@@ -133,7 +133,9 @@ impl Policies {
         let is_newest = |task: &Task| task.spec_version >= service.task_spec_version;
         let waits = state.tasks_of_service(service.id).filter(|task| {
             let of_slot = || state.tasks_of_service(service.id).filter(|other| other.slot == task.slot);
-            let participates = of_slot().any(|other| !is_newest(other));
+            // A slot that has never had a node takes no capacity away.
+            let was_scheduled = of_slot().any(|other| other.node_id.is_some() || other.attempts > 0);
+            let participates = was_scheduled && of_slot().any(|other| !is_newest(other));
             // An update does not wait for tasks that failed, or are unhealthy.
             let has_failed = |task: &Task| task.status.state.is_terminal() || task.is_unhealthy();
             let fails = of_slot().any(|other| is_newest(other) && has_failed(other));
