@@ -45,8 +45,12 @@ fn starts_first(service: &Service) -> bool {
 /// Returns whether a drain stops a task although its `replacement`, which may date from a failure of
 /// the node, is not running. Only a start-first service waits until a node fits.
 pub(super) fn gives_up_on(service: &Service, replacement: &Task) -> bool {
-    let status = &replacement.status;
-    status.state == TaskState::Pending && !status.error.is_empty() && !starts_first(service)
+    is_unschedulable(replacement) && !starts_first(service)
+}
+
+/// Returns whether the scheduler has found no node for the task.
+fn is_unschedulable(task: &Task) -> bool {
+    task.status.state == TaskState::Pending && !task.status.error.is_empty()
 }
 
 /// Returns how many more tasks may start moving: the update parallelism minus the number of slots
@@ -76,7 +80,7 @@ pub(super) fn is_evicted_by_drain(state: &State, task: &Task) -> bool {
 /// so a drain finishes even without capacity, as in Swarm.
 fn is_starting(state: &State, service: &Service, slot: &SlotTasks<'_>) -> bool {
     slot.holders().any(|task| match task.status.state {
-        TaskState::Pending if task.desired == TaskState::Running => task.status.error.is_empty(),
+        TaskState::Pending if task.desired == TaskState::Running => !is_unschedulable(task),
         ended if ended.is_terminal() => restart(service, &own_history(state, slot), task) != Restart::Never,
         _ => !task.is_running_healthy(),
     })
