@@ -81,7 +81,7 @@ impl Dice {
             replicas: self.pick(&[1, 1, 2, 3]),
             has_health_check: self.0.random_ratio(2, 3),
             has_migration: is_postgres && dialect == Dialect::Compose && self.0.random(),
-            has_uploads: is_postgres && self.0.random_ratio(1, 3),
+            has_uploads: mount != Mount::Project && self.0.random_ratio(1, 3),
             has_secret: self.0.random(),
             has_volume_replicas: self.0.random(),
         };

@@ -88,8 +88,6 @@ pub(super) struct Operator<'a> {
     pub(super) members: BTreeSet<usize>,
     /// The member that the present step has disconnected or destroyed.
     pub(super) absent: Option<usize>,
-    /// When that happened.
-    pub(super) lost_at: SystemTime,
     /// The revision that the last successful command has made live.
     pub(super) revision: Revision,
     /// The successful releases, by their numbers, oldest first.
@@ -121,7 +119,6 @@ impl<'a> Operator<'a> {
             outcome: Outcome::default(),
             members: (1..=plan.hosts).collect(),
             absent: None,
-            lost_at: SystemTime::now(),
             revision: Revision::first(plan.project),
             releases: Vec::new(),
             secret: None,

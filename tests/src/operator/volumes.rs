@@ -61,6 +61,7 @@ impl Operator<'_> {
         self.await_replicas(host)?;
 
         self.stage.site.lab.cut(host)?;
+        let lost_at = SystemTime::now();
         self.await_loss(host)?;
 
         for volume in self.volumes_on(host)? {
@@ -71,7 +72,7 @@ impl Operator<'_> {
             if !has_left(self)? {
                 self.insist_until(&format!("shoal volume failover --yes {}", volume.name), has_left)?;
             }
-            self.ledger.announce_loss(copied_at, self.lost_at);
+            self.ledger.announce_loss(copied_at, lost_at);
         }
         self.await_health()?;
         self.check_data()?;
@@ -104,7 +105,6 @@ impl Operator<'_> {
     pub(super) fn await_loss(&mut self, host: usize) -> Result<()> {
         let notifications = self.critical_notifications().len();
         self.absent = Some(host);
-        self.lost_at = SystemTime::now();
         self.visitors.set_hosts(&self.present());
 
         let is_reported = || {
