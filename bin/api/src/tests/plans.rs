@@ -36,6 +36,18 @@ fn create(spec: Value) -> Value {
 }
 
 #[tokio::test]
+async fn plan_without_changes_adds_no_log_entry() {
+    let (fake, server) = two_nodes().await;
+    let kept = plan(&server, json!([]), &json!({})).await.json()["Plan"].to_string();
+    let before = fake.now().applied();
+
+    let applied = server.call("POST", "/shoal/v1/apply", &kept).await;
+
+    assert_eq!(applied.status, 200, "{applied:?}");
+    assert_eq!(fake.now().applied(), before);
+}
+
+#[tokio::test]
 async fn plan_predicts_changes_and_commits_only_on_apply() {
     let (fake, server) = two_nodes().await;
     let before = fake.now();

@@ -79,6 +79,15 @@ fn peer_is_lost_only_if_all_reporting_managers_agree() {
 }
 
 #[test]
+fn inconsistent_state_of_one_manager_is_reported() {
+    let mut cache = MetricsCache::default();
+    report(&mut cache, 1, &[]);
+    report(&mut cache, 2, &[Problem::local(ProblemKind::StateInconsistent, "a task has no service")]);
+
+    assert_eq!(sentences(&cluster(3), &cache), ["node h2: a task has no service"]);
+}
+
+#[test]
 fn disk_has_the_same_severity_on_its_node_and_on_the_managers() {
     let cluster = cluster(1);
     let expected = [
