@@ -80,8 +80,13 @@ impl Node {
 
     /// Handles this node's removal from the cluster. Stops the node's tasks, and reports an error
     /// status until the node is told to leave the cluster.
-    pub(super) async fn removed(&self, why: &str) {
+    pub(super) async fn removed(&self, member: &Member, why: &str) {
         let _guard = self.0.lifecycle.lock().await;
+        // The node may have left, and even joined again, while this call waited for the lock.
+        if member.is_stopped() {
+            return;
+        }
+
         tracing::error!(why, "this node is no longer a cluster member");
         // Set the status first, because stopping the tasks may take their whole grace period.
         self.set_status(LocalState::Error, why);

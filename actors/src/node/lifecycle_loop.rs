@@ -114,7 +114,7 @@ impl Node {
                 )
             }
             Step::Leave => {
-                self.removed(REMOVED).await;
+                self.removed(member, REMOVED).await;
                 Ok(())
             }
         }

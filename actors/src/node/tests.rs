@@ -189,6 +189,23 @@ fn force_new_cluster_setting_applies_once_until_it_is_removed() {
     });
 }
 
+#[test]
+fn late_notice_of_a_removal_does_not_undo_a_leave() {
+    let dir = tempfile::tempdir().unwrap();
+    let machine = Machine::new(dir.path());
+    actix_rt::System::new().block_on(async {
+        let node = machine.start().await;
+        node.init(init()).await.unwrap();
+        let member = node.member().unwrap();
+
+        node.leave(true).await.unwrap();
+        node.removed(&member, "removed").await;
+
+        assert_eq!(node.local().state, LocalState::Inactive);
+        node.stop().await;
+    });
+}
+
 fn forced() -> InitOptions {
     InitOptions { force_new_cluster: true, ..init() }
 }
