@@ -6,8 +6,8 @@ use std::time::Duration;
 use shoal_model::labels::MIN_VERSION;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    Availability, Cluster, ClusterId, ClusterSpec, JoinTokens, ManagerStatus, Node as NodeObject, NodeId,
-    NodeSpec, NodeState, NodeStatus, ObjectId, Role,
+    Availability, Cluster, ClusterId, JoinTokens, ManagerStatus, Node as NodeObject, NodeId, NodeSpec,
+    NodeState, NodeStatus, ObjectId, Role,
 };
 use shoal_net::Identity;
 use shoal_net::pki::ca::{CertificateAuthority, JoinToken, ROOT_VALIDITY};
@@ -125,7 +125,11 @@ impl Node {
             _ => ApiError::Invalid("ForceNewCluster: this node is not a member of a cluster".into()),
         })?;
         if member.identity().role != Role::Manager || member.is_fenced() {
-            return Err(ApiError::NotManager);
+            return Err(ApiError::Invalid(
+                "ForceNewCluster: this node is a worker: run the command on a surviving manager, or \
+                 restore a backup with `shoal cluster backup restore`"
+                    .into(),
+            ));
         }
         self.check_settings_are_kept(&member, &options)?;
 
@@ -148,7 +152,8 @@ impl Node {
         Ok(member.node_id())
     }
 
-    /// Rejects the options that a forced cluster would ignore, because it keeps its settings.
+    /// Rejects the options that a forced cluster would ignore, because it keeps its settings. The
+    /// API checks those of the spec, because only it knows which of them were given.
     fn check_settings_are_kept(&self, member: &Member, options: &InitOptions) -> Result<(), ApiError> {
         let state = member.manager().map(|manager| manager.raft.state()).unwrap_or_default();
         let own = state.node(member.node_id()).map(|node| node.spec.availability);
@@ -164,10 +169,6 @@ impl Node {
             ("AdvertiseAddr", "restart the daemon with --advertise")
         } else if options.availability != Availability::Active && Some(options.availability) != own {
             ("Availability", "run `shoal node update`")
-        } else if options.spec != ClusterSpec::default()
-            && state.cluster().is_none_or(|cluster| cluster.spec != options.spec)
-        {
-            ("Spec", "run `shoal cluster update`")
         } else {
             return Ok(());
         };

@@ -218,12 +218,10 @@ fn forced_cluster_applies_autolock_and_rejects_other_changes() {
         let node = machine.start().await;
         node.init(init()).await.unwrap();
 
-        let spec = ClusterSpec { task_history_limit: 77, ..ClusterSpec::default() };
         for (field, options) in [
             ("ListenAddr", InitOptions { listen: Some("127.0.0.1:1".into()), ..forced() }),
             ("AdvertiseAddr", InitOptions { advertise: Some("127.0.0.1:1".into()), ..forced() }),
             ("Availability", InitOptions { availability: Availability::Drain, ..forced() }),
-            ("Spec", InitOptions { spec, ..forced() }),
         ] {
             let error = node.init(options).await.unwrap_err().to_string();
             assert!(error.contains(field), "{error}");

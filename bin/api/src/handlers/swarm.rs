@@ -6,7 +6,7 @@ use shoal_api_types::JoinTokens;
 use shoal_api_types::v1::operations::SetManagers;
 use shoal_model::labels::{DATACENTER, MIN_VERSION};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
+use shoal_model::{AddressPools, Cluster, ClusterSpec, ContentId, ObjectId, UnlockKey};
 use shoal_state::auth::{HIDDEN, Permission};
 use shoal_state::catalog;
 use shoal_state::store::{Expect, Write};
@@ -47,6 +47,11 @@ pub(crate) async fn init(context: &Context, bytes: &[u8]) -> Result<HttpResponse
     let spec = request.spec.unwrap_or_default();
     reject_custom_ca(spec.ca_config.as_ref())?;
     let autolock = request.auto_lock_managers == Some(true) || autolock(&spec) == Some(true);
+    let force_new_cluster = request.force_new_cluster.unwrap_or_default();
+    if force_new_cluster {
+        check_settings_are_kept(context, &spec, &address_pools)?;
+    }
+
     let mut spec = swarm_spec(spec, &ClusterSpec::default())?;
     set_data_path_port(&mut spec, request.data_path_port)?;
     check_minimum_version(ShoalVersion::EARLIEST, None, &spec)?;
@@ -55,11 +60,36 @@ pub(crate) async fn init(context: &Context, bytes: &[u8]) -> Result<HttpResponse
         advertise: advertise(request.advertise_addr),
         spec: ClusterSpec { address_pools, ..spec },
         availability: availability("Availability", request.availability.as_deref())?,
-        force_new_cluster: request.force_new_cluster.unwrap_or_default(),
+        force_new_cluster,
         unlock_key: autolock.then(|| fresh_key(context)),
     };
     let id = context.api.init(options).await?;
     Ok(body::json(StatusCode::OK, &id.to_string()))
+}
+
+/// Rejects the changes that a forced cluster would ignore, because it keeps its settings.
+fn check_settings_are_kept(
+    context: &Context,
+    json: &SwarmSpec,
+    pools: &AddressPools,
+) -> Result<(), HttpError> {
+    let state = context.api.state().unwrap_or_default();
+    let present = state.cluster().map(|cluster| cluster.spec.clone()).unwrap_or_default();
+
+    if *pools != AddressPools::default() && *pools != present.address_pools {
+        return Err(HttpError::field("DefaultAddrPool", "a forced cluster keeps its pools: omit the option"));
+    }
+
+    let labels =
+        json.labels.clone().filter(|labels| !labels.is_empty()).unwrap_or_else(|| present.labels.clone());
+    if swarm_spec(SwarmSpec { labels: Some(labels), ..json.clone() }, &present)? != present {
+        return Err(HttpError::field(
+            "ForceNewCluster",
+            "a forced cluster keeps its settings: omit the others, and pass them to `shoal cluster update` \
+             afterwards",
+        ));
+    }
+    Ok(())
 }
 
 /// `POST /swarm/join`

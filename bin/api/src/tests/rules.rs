@@ -609,3 +609,21 @@ async fn options_may_be_in_both_the_query_and_the_body() {
     let listed = server.call("GET", r#"/services?filters={"label":["a=b"]}"#, "").await.json();
     assert_eq!(listed[0]["Spec"]["Name"], "web");
 }
+
+#[tokio::test]
+async fn forced_cluster_rejects_only_settings_that_differ_from_the_present_ones() {
+    let server = Server::start(&Fake::inactive(), None).await;
+    let limit = |limit: u32| json!({ "Orchestration": { "TaskHistoryRetentionLimit": limit } });
+    let init = async |body: Value| server.call("POST", "/swarm/init", &body.to_string()).await;
+    assert_eq!(init(json!({ "Spec": limit(9) })).await.status, 200);
+
+    for (body, is_rejected) in [
+        (json!({ "ForceNewCluster": true, "Spec": limit(5) }), true),
+        (json!({ "ForceNewCluster": true, "DefaultAddrPool": ["10.9.0.0/16"] }), true),
+        (json!({ "ForceNewCluster": true, "Spec": limit(9) }), false),
+        (json!({ "ForceNewCluster": true, "Spec": { "Labels": null }, "SubnetSize": 24 }), false),
+    ] {
+        let reply = init(body.clone()).await;
+        assert_eq!(reply.status == 400, is_rejected, "{body}: {reply:?}");
+    }
+}

@@ -177,6 +177,7 @@ pub struct InitArgs {
     #[arg(long, default_value = "active", value_name = "WORD")]
     pub availability: super::node::Availability,
     /// Create a single-manager cluster from this node's state after quorum is permanently lost.
+    /// It keeps all settings, and only --autolock can be added.
     #[arg(long)]
     pub force_new_cluster: bool,
     /// Address pool for network subnets (repeatable) [default: 10.128.0.0/9].
