@@ -373,17 +373,21 @@ impl VolumeData {
         self.rename(None, data, name, header, lock).await
     }
 
-    /// Settles the anonymous volumes that the engine would remove together with a container.
-    pub(crate) async fn release(&self, container: &str) -> Result<(), VolumeError> {
+    /// Settles the anonymous volumes that the engine would remove together with a container. Returns
+    /// their names in the engine, under which no data remains.
+    pub(crate) async fn release(&self, container: &str) -> Result<Vec<String>, VolumeError> {
+        let mut emptied = Vec::new();
+
         for (name, link) in self.links().await? {
             let Some(anonymous) = link.anonymous() else { continue };
-            let users = self.containers("volume", anonymous, true).await?;
+            let users = self.containers("volume", anonymous.clone(), true).await?;
             if users.iter().any(|user| user.id.as_deref() == Some(container)) {
                 self.settle(&name).await?;
                 blocking("unlink", &name, move || link.remove()).await?;
+                emptied.push(anonymous);
             }
         }
-        Ok(())
+        Ok(emptied)
     }
 
     /// Leaves only the engine's own volume, if any, under a name. Deletes no data.

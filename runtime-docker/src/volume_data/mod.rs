@@ -346,8 +346,8 @@ impl VolumeData {
             return Err(in_use(volume, other));
         }
         for id in users.iter().filter_map(|container| container.id.as_deref()) {
-            // Its anonymous volumes stay, because they may have data that no backup has.
-            self.release(id).await?;
+            // Its other anonymous volumes stay, because they may have data that no backup has.
+            let emptied = self.release(id).await?;
             let options = RemoveContainerOptionsBuilder::default().v(false).build();
             match within(CHANGE_TIMEOUT, self.docker.remove_container(id, Some(options))).await {
                 // A conflict means that the task runner is already removing the container.
@@ -355,6 +355,12 @@ impl VolumeData {
                     return Err(VolumeError::Unavailable(failure.message()));
                 }
                 _ => {}
+            }
+
+            for name in emptied {
+                if let Err(error) = self.remove_from_engine(&name).await {
+                    tracing::warn!(volume = name, %error, "failed to remove an emptied anonymous volume");
+                }
             }
         }
         Ok(())
