@@ -83,6 +83,14 @@ fn resumed_search_continues_with_new_seeds_and_adds_to_its_summary() {
     let summary: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
     let numbers = [&summary["totals"]["seeds"], &summary["totals"]["failed"], &summary["next"]];
     assert_eq!(numbers, [4, 0, 5]);
+
+    let mut interrupted = summary;
+    (interrupted["unfinished"], interrupted["code"]) = (serde_json::json!([3]), 3.into());
+    std::fs::write(&file, interrupted.to_string()).unwrap();
+
+    let output = search("5");
+    assert!(text(&output).contains("7 seeds"), "{}", text(&output));
+    assert_eq!(output.status.code(), Some(3), "an earlier failure should still fail the search");
 }
 
 #[test]

@@ -173,7 +173,7 @@ pub(crate) struct Run {
     /// Stop at the first failure.
     #[arg(long)]
     pub(crate) fail_fast: bool,
-    /// Write a JSON summary to this file after each seed (multiple seeds only).
+    /// Write a JSON summary to this file after each seed.
     #[arg(long, value_name = "FILE")]
     pub(crate) summary: Option<PathBuf>,
     /// If the summary file exists, continue with its next seed and add to its totals.

@@ -1,5 +1,6 @@
 //! `sim run` and `sim check`: run a range of seeds in child processes.
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::Range;
 use std::path::Path;
@@ -53,13 +54,16 @@ struct Summary {
     kind: Vec<String>,
     /// The first seed that has not been started.
     next: u64,
+    /// The seeds that have been started and have no result. A resumed search repeats them first.
+    #[serde(default)]
+    unfinished: BTreeSet<u64>,
     /// The totals of this search, including those that it has resumed.
     totals: Totals,
     /// The virtual seconds of the seeds that have passed since the last failure.
     passing_virtual_s: f64,
     failures: Vec<Failure>,
-    /// The highest exit code of this invocation.
-    #[serde(skip)]
+    /// The highest exit code of all seeds.
+    #[serde(default)]
     code: u8,
 }
 
@@ -71,8 +75,9 @@ impl Summary {
         };
 
         let name = || format!("failed to read summary file {}", file.display());
+        let invalid = || format!("invalid summary file {}: delete it to start again", file.display());
         let summary: Self =
-            serde_json::from_slice(&std::fs::read(file).with_context(name)?).with_context(name)?;
+            serde_json::from_slice(&std::fs::read(file).with_context(name)?).with_context(invalid)?;
         if summary.kind != kind {
             bail!(
                 "failed to resume {}: its search has the options {}",
@@ -161,7 +166,7 @@ fn seeds(first: u64, count: u64) -> anyhow::Result<Range<u64>> {
 /// Runs `sim run`.
 pub(crate) fn run(args: &cli::Run) -> anyhow::Result<ExitCode> {
     let kind = &args.kind;
-    if args.seeds == 1 && args.time.is_none() && !args.resume {
+    if args.seeds == 1 && args.time.is_none() && args.summary.is_none() {
         shoal_faults::set(kind.bug)?;
         let plan = Plan::generated(kind.options(args.seed));
         return one::run(&plan, args.events.as_deref(), args.json, &again(args.seed, kind));
@@ -193,16 +198,18 @@ fn many(run: &cli::Run) -> anyhow::Result<Summary> {
         seeds.end = u64::MAX;
     }
 
+    let mut interrupted = summary.unfinished.clone();
     let mut progress = Progress::new();
     let (mut open, mut stop) = (Vec::new(), false);
     loop {
         let over = stop || run.time.is_some_and(|time| progress.started_at.elapsed() >= time);
         if !over
             && open.len() < processes
-            && let Some(seed) = seeds.next()
+            && let Some(seed) = interrupted.pop_first().or_else(|| seeds.next())
         {
             open.push(jobs::start(seed, &run_args(seed, &run.kind))?);
             summary.next = seeds.start;
+            summary.unfinished.insert(seed);
             continue;
         }
 
@@ -228,6 +235,8 @@ fn many(run: &cli::Run) -> anyhow::Result<Summary> {
 /// Adds a finished run to `summary` and prints any failure. Returns whether the run failed.
 fn take(summary: &mut Summary, ended: Ended<u64>, kind: &Kind, progress: &Progress) -> bool {
     let Ended { tag: seed, outcome, stderr } = ended;
+    summary.unfinished.remove(&seed);
+
     let totals = &mut summary.totals;
     totals.seeds += 1;
     totals.virtual_s += outcome.virtual_s;
