@@ -247,8 +247,8 @@ kinds! {
         check: "cluster",
         severity: Critical,
         condition: "A manager's copy of the cluster state differs from another's, and no majority shares it",
-        remedy: "Run `shoal cluster backup create` on each manager. Then replace this copy with \
-                 `shoal node demote NODE` and `shoal node promote NODE`",
+        remedy: "Run `shoal cluster backup create` on each manager. Then run `shoal node demote NODE`, \
+                 wait until `shoal info` on that node shows a worker, and run `shoal node promote NODE`",
         source: Source::Node,
     }
     FrequentElections = "frequent-elections" {
