@@ -19,8 +19,8 @@ use super::link::Link;
 use super::record::Header;
 use super::writers::is_running;
 use super::{
-    DEVICE, Labels, StoredVolume, VolumeData, blocking, check_name, directory, engine_error, find, io_error,
-    received, stamp,
+    DEVICE, Labels, Root, StoredVolume, VolumeData, blocking, check_name, directory, engine_error, find,
+    io_error, received, stamp,
 };
 use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
 use crate::labels;
@@ -55,7 +55,14 @@ impl VolumeData {
         let root = match link.anonymous() {
             Some(anonymous) => {
                 let root = find(&self.docker, &anonymous).await?.and_then(|it| directory(&it).ok());
-                root.filter(|root| root.open().is_ok())
+
+                // The engine may delete an anonymous volume that has no data, so an error must not
+                // pass for that.
+                match root.as_ref().map(Root::open) {
+                    Some(Err(error)) if error.kind() == ErrorKind::NotFound => None,
+                    Some(Err(error)) => return Err(io_error("open", name, error)),
+                    Some(Ok(_)) | None => root,
+                }
             }
             None => link.data(),
         };
@@ -433,7 +440,31 @@ fn with_name(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use super::super::fake_engine;
     use super::*;
+
+    #[tokio::test]
+    async fn anonymous_volume_that_cannot_be_opened_is_not_released() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, engine) = (fake_engine::start(dir.path()), dir.path().join("engine"));
+        fs::write(engine.join("listed.json"), r#"[{"Id": "a", "Mounts": [{"Name": "0123"}]}]"#).unwrap();
+
+        data.create("0123", Labels::new()).await.unwrap();
+        Link::new(&engine, "kept").set_anonymous("0123").unwrap();
+
+        let (directory, hidden) = (engine.join("volumes/0123/_data"), engine.join("hidden"));
+        fs::write(directory.join("rows"), "1").unwrap();
+        fs::rename(&directory, &hidden).unwrap();
+        std::os::unix::fs::symlink("_data", &directory).unwrap();
+        data.release("a").await.unwrap_err();
+
+        fs::remove_file(&directory).unwrap();
+        fs::rename(&hidden, &directory).unwrap();
+        assert_eq!(data.release("a").await.unwrap(), ["0123"]);
+        assert!(engine.join("volumes/kept/_data/rows").exists());
+    }
 
     #[test]
     fn mount_of_a_parent_is_paused_unless_it_is_a_system_directory() {
