@@ -762,9 +762,9 @@ impl Controller for DockerController {
     fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
         Box::pin(async {
             if let Some((data, _)) = self.volume_stores()
-                && let Err(error) = data.sweep_files().await
+                && let Err(error) = data.sweep_files().await.and(data.end_abandoned_imports().await)
             {
-                tracing::info!(%error, "postponed the removal of unused project files");
+                tracing::info!(%error, "postponed the removal of unused project files and imports");
             }
 
             if let Err(error) = self.images.owners.prune(self.docker()?).await {

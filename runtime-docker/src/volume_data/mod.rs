@@ -29,6 +29,7 @@ mod host_path;
 #[cfg(test)]
 mod hostile_tests;
 mod implicit;
+mod imports;
 mod index;
 mod index_cache;
 mod ioctl;
@@ -104,8 +105,6 @@ pub(crate) const STAGING_PREFIX: &str = "shoal-staging-";
 const DEVICE: &str = "device";
 /// Time after its last pass at which the source frees the indexes of a move that did not complete.
 const INDEX_LIFETIME: Duration = Duration::from_secs(3600);
-/// Time that the threads of a cancelled operation get to stop writing.
-const CANCEL_TIME: Duration = Duration::from_secs(5);
 
 type Labels = BTreeMap<String, String>;
 
@@ -158,6 +157,7 @@ pub(crate) struct VolumeData {
     /// Held while the content of a host directory is replaced.
     refilling: Arc<Mutex<()>>,
     series: Arc<parking_lot::Mutex<SeriesLocks>>,
+    imports: Arc<imports::Imports>,
 }
 
 pub(crate) fn engine_error(failure: &Failure) -> VolumeError {
@@ -186,7 +186,15 @@ fn io_error(action: &str, volume: &str, error: io::Error) -> VolumeError {
 }
 
 fn staging_name(id: MoveId, volume: &str) -> String {
-    format!("{STAGING_PREFIX}{id}-{:016x}", fingerprint(&[volume.as_bytes()]) as u64)
+    format!("{STAGING_PREFIX}{id}{}", staging_suffix(volume))
+}
+
+fn staging_suffix(volume: &str) -> String {
+    format!("-{:016x}", fingerprint(&[volume.as_bytes()]) as u64)
+}
+
+fn already_exists(volume: &str) -> VolumeError {
+    VolumeError::Conflict(format!("volume {volume} already exists"))
 }
 
 /// Returns the directory of a volume whose data the engine stores itself.
@@ -223,8 +231,17 @@ fn check_name(name: &str) -> Result<(), VolumeError> {
     Ok(())
 }
 
-/// Returns a volume, or `None` if it does not exist.
+/// Returns a volume, or `None` if it does not exist. An imported volume then has its data.
 pub(crate) async fn find(docker: &Docker, name: &str) -> Result<Option<Volume>, VolumeError> {
+    let found = inspect_volume(docker, name).await?;
+
+    if let Some(volume) = &found {
+        Box::pin(imports::finish(docker, volume)).await?;
+    }
+    Ok(found)
+}
+
+async fn inspect_volume(docker: &Docker, name: &str) -> Result<Option<Volume>, VolumeError> {
     check_name(name)?;
     match within(CHANGE_TIMEOUT, docker.inspect_volume(name)).await {
         Ok(volume) => Ok(Some(volume)),
@@ -258,6 +275,7 @@ impl VolumeData {
             linking: Arc::default(),
             refilling: Arc::default(),
             series: Arc::default(),
+            imports: Arc::new(imports::Imports::new(node, std::time::SystemTime::now())),
         }
     }
 
@@ -288,8 +306,7 @@ impl VolumeData {
     }
 
     async fn require_absent(&self, name: &str) -> Result<(), VolumeError> {
-        let exists = || VolumeError::Conflict(format!("volume {name} already exists"));
-        self.find(name).await?.map_or(Ok(()), |_| Err(exists()))
+        self.find(name).await?.map_or(Ok(()), |_| Err(already_exists(name)))
     }
 
     /// Creates a volume unless it exists, and returns its directory.
@@ -451,21 +468,6 @@ impl VolumeData {
         });
         sent.map_err(|error| io_error("read", volume, error))?;
         self.require_unused(volume, !is_final).await
-    }
-
-    async fn unpack(
-        &self,
-        staging: &str,
-        volume: &str,
-        labels: Labels,
-        reader: &mut dyn DataReader,
-    ) -> Result<(), VolumeError> {
-        let root = self.create(staging, Labels::new()).await?;
-        let (data, ids) = (root.clone(), self.ids().await?);
-        let unpacked = pipe::run(Some(reader), None, move |pipe| archive::import(&root, &ids, pipe)).await;
-        unpacked.map_err(|error| io_error("import", volume, error))?;
-        self.require_absent(volume).await?;
-        self.rename(Some(staging), data, volume, Header { labels, stamp: None }, ()).await
     }
 }
 
@@ -641,30 +643,6 @@ impl VolumeStore for VolumeData {
         labels: Labels,
         reader: &'a mut dyn DataReader,
     ) -> VolumeFuture<'a> {
-        Box::pin(async move {
-            self.require_absent(volume).await?;
-            let staging = staging_name(id, volume);
-            let mut cleanup = StagingCleanup(Some((self.clone(), staging.clone())));
-            let result = self.unpack(&staging, volume, labels, reader).await;
-            if result.is_err() {
-                self.remove_staging(&staging).await;
-            }
-            cleanup.0 = None;
-            result
-        })
-    }
-}
-
-/// Removes the staging volume of an import that is cancelled.
-struct StagingCleanup(Option<(VolumeData, String)>);
-
-impl Drop for StagingCleanup {
-    fn drop(&mut self) {
-        if let (Some((data, staging)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(async move {
-                tokio::time::sleep(CANCEL_TIME).await;
-                data.remove_staging(&staging).await;
-            });
-        }
+        Box::pin(self.import_archive(id, volume, labels, reader))
     }
 }

@@ -475,6 +475,9 @@ registry! {
         /// The name by which the cluster knows a node's copy of project files.
         VOLUME_FILES: String = "shoal.volume.files",
             Engine, text("a volume's name");
+        /// The temporary volume in which an imported or restored volume was unpacked.
+        VOLUME_IMPORT: String = "shoal.volume.import",
+            Engine, text("a volume's name");
         /// The move that has created a volume.
         VOLUME_MOVE: String = "shoal.volume.move",
             Engine, text("a move ID");

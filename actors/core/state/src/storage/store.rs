@@ -173,8 +173,8 @@ pub trait VolumeStore: Send + Sync + 'static {
         writer: &'a mut dyn DataWriter,
     ) -> VolumeFuture<'a>;
 
-    /// Creates a volume from a tar archive. `id` must be new. After a failure, the volume does not
-    /// exist.
+    /// Creates a volume from a tar archive. `id` must be new. After a failure or a crash, the volume
+    /// has all of the data or does not exist.
     fn import<'a>(
         &'a self,
         id: MoveId,
