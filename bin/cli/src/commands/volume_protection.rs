@@ -97,14 +97,14 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
         plan.replicated_at,
         format_duration(Duration::try_from_secs_f64(plan.lost_seconds).unwrap_or_default())
     );
+    print_status!(
+        "If the old node still runs, its later writes are lost too. It keeps its data under another name."
+    );
     for warning in &plan.warnings {
         print_status!("warning: {warning}");
     }
     if !flags.yes {
-        output::confirm(
-            "Its services will continue from there. If the old node still runs, its later writes are lost too. \
-             It keeps its data under another name.",
-        )?;
+        output::confirm("The volume's services will continue from the replica.")?;
     }
 
     let slow = client.clone().with_timeout(PROMOTE_TIMEOUT);
