@@ -140,9 +140,10 @@ cluster-restore::check() { works h1 && [ "$(h1 node ls | grep -cw ready)" = 1 ];
 
 # Volumes
 
-# Creates the service `db` on the node in the first argument, with these flags.
+# Creates the service `db` on the node in the first argument, with these flags. SOURCE can replace
+# its volume.
 create_db() {
-  h1 service create --name db --mount source=data,target=/data --constraint "node.hostname==$1" \
+  h1 service create --name db --mount "${SOURCE:-source=data},target=/data" --constraint "node.hostname==$1" \
     --stop-signal KILL --restart-delay 0s "${@:2}" busybox sleep 1d
   h1 service update --constraint-rm "node.hostname==$1" db
   write_data
@@ -180,11 +181,14 @@ move::ready() { settled && has_data; }
 move::run() { h1 volume move data h2; }
 move::check() { db_is_on h2 && has_data; }
 
+# Prints the name under which the cluster knows the data of `db`.
+db_volume() { h1 volume ls | awk '$3 == "pinned" { print $1 }'; }
+
 volume-backup::prepare() {
   create
   set_destination
   create_db h1 --label shoal.volume.backup=daily --label shoal.volume.pause=10s
-  h1 volume backup data
+  h1 volume backup "$(db_volume)"
   write_data
 }
 volume-backup::ready() { move::ready; }
@@ -198,16 +202,36 @@ volume-backup::check() {
 # The data that the restore replaces must remain in another volume.
 volume-restore::prepare() {
   volume-backup::prepare
-  h1 volume backup data
+  h1 volume backup "$(db_volume)"
   cp sums backed-up
   write_data
   cp sums replaced
 }
 volume-restore::ready() { move::ready; }
-volume-restore::run() { h1 volume restore data --replace --yes; }
-volume-restore::check() {
-  cp backed-up sums && has_data &&
-    on 1 "for dir in engine/volumes/*/_data; do (cd \$dir; $SUMS); done" >all && ! grep -vxFf all replaced
+volume-restore::run() { h1 volume restore "$(db_volume)" --replace --yes; }
+volume-restore::check() { cp backed-up sums && has_data && volumes_have <replaced; }
+
+# Succeeds if each of the files in the input is in one of the volumes that the cluster lists.
+volumes_have() {
+  local listed
+  listed=$(h1 volume ls --quiet | xargs) &&
+    on 1 "for name in $listed; do (cd engine/volumes/\$name/_data 2>/dev/null || exit 0; $SUMS); done" >all </dev/null &&
+    ! grep -vxFf all
+}
+
+directory-restore::prepare() {
+  on 1 'mkdir disk/files'
+  SOURCE=type=bind,source=$LAB/h1/disk/files volume-restore::prepare
+}
+directory-restore::ready() { move::ready; }
+directory-restore::run() { volume-restore::run; }
+directory-restore::check() { volume-restore::check; }
+
+path-restore::prepare() { volume-restore::prepare; }
+path-restore::ready() { move::ready; }
+path-restore::run() { h1 volume restore data --path dir --replace --yes; }
+path-restore::check() {
+  { grep /dir/ backed-up; grep /one replaced; } >sums && has_data && volumes_have <replaced
 }
 
 REPLICAS=(--label shoal.volume.replicas=1 --label shoal.volume.replicas.interval=10s --label shoal.volume.pause=10s)
@@ -250,6 +274,16 @@ project-files::prepare() { create; create_project 'image: busybox, volumes: ["./
 project-files::ready() { upload::ready; }
 project-files::run() { upload::run; }
 project-files::check() { upload::check; }
+
+# A project's first deployment copies its data into a volume.
+volume-import::prepare() {
+  create
+  mkdir -p app/files
+  echo 'services: {web: {image: busybox, command: [sleep, 1d], restart: always, volumes: ["./files:/files"]}}' >app/compose.yaml
+  echo imported >app/files/row
+}
+volume-import::run() { (cd app && h1 deploy --path ./files=import); }
+volume-import::check() { serves imported && on 1 '! ls -d engine/volumes/shoal-staging-* 2>/dev/null'; }
 
 # The Docker socket
 
