@@ -42,6 +42,8 @@ prepare_root() {
   # None of the machine's services may start. Only the units of a shutdown remain.
   chroot "$root" find /etc/systemd/system /lib/systemd/system /lib/systemd/system-generators -mindepth 1 \
     -regextype egrep ! -regex '.*/system/((shutdown|umount|final|reboot).target|systemd-reboot.service)' -delete
+  # Indexing the manual pages would take most of the time of an installation.
+  rm -f "$root/var/lib/man-db/auto-update"
   rm -f "$root/etc/hostname"
   uname -n >"$root/etc/hostname"
 }

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::project::Project;
+use crate::life::SERVERS;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -24,7 +25,16 @@ impl Plan {
     /// Reads a plan from a JSON file.
     pub fn load(path: &Path) -> Result<Self> {
         let context = || format!("failed to read the plan {}", path.display());
-        serde_json::from_slice(&std::fs::read(path).with_context(context)?).with_context(context)
+        let plan: Self =
+            serde_json::from_slice(&std::fs::read(path).with_context(context)?).with_context(context)?;
+
+        ensure!(
+            SERVERS.contains(&plan.hosts),
+            "invalid hosts {}: expected 1 to {}",
+            plan.hosts,
+            SERVERS.len()
+        );
+        Ok(plan)
     }
 
     pub fn save(&self, path: &Path) -> Result<()> {

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser};
 
 /// Search for faults in the real programs
@@ -39,7 +40,7 @@ struct Common {
     #[arg(long, default_value_t = 40)]
     minutes: u64,
     /// Number of labs that run at the same time
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=16))]
     jobs: usize,
 }
 
@@ -54,6 +55,8 @@ impl Common {
 enum End {
     Passed = 0,
     Violated = 1,
+    /// The search has not been able to run. Invalid arguments have the same code.
+    Failed = 2,
     /// The time is over. The same command continues.
     Unfinished = 3,
 }
@@ -68,8 +71,16 @@ impl End {
     }
 }
 
-fn main() -> Result<ExitCode> {
-    let end = match Command::parse() {
+fn main() -> ExitCode {
+    let end = run(Command::parse()).unwrap_or_else(|error| {
+        eprintln!("search: {error:#}");
+        End::Failed
+    });
+    ExitCode::from(end as u8)
+}
+
+fn run(command: Command) -> Result<End> {
+    Ok(match command {
         Command::Operator(search) => search.run()?,
         Command::Plan { seed } => {
             println!("{}", serde_json::to_string_pretty(&shoal_tests::operator::generate(seed))?);
@@ -79,6 +90,5 @@ fn main() -> Result<ExitCode> {
         Command::Reduce(reduce) => reduce.run()?,
         Command::Steps(sweep) => sweep.run()?,
         Command::Sessions(sessions) => sessions.run()?,
-    };
-    Ok(ExitCode::from(end as u8))
+    })
 }

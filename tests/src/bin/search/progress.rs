@@ -19,9 +19,10 @@ pub(crate) struct Saved<T> {
 impl<T: Default + Serialize + DeserializeOwned> Saved<T> {
     pub(crate) fn open(path: PathBuf) -> Result<Self> {
         let context = || format!("failed to read {}", path.display());
+        let invalid = || format!("invalid summary {}: delete its directory to start again", path.display());
         let value = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => T::default(),
-            bytes => serde_json::from_slice(&bytes.with_context(context)?).with_context(context)?,
+            bytes => serde_json::from_slice(&bytes.with_context(context)?).with_context(invalid)?,
         };
 
         path.parent().map(fs::create_dir_all).transpose()?;

@@ -3,7 +3,8 @@
 use std::num::NonZeroUsize;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum as _};
 use parking_lot::Mutex;
 use shoal_tests::durability::{Bench, Failure, HOSTS, PROCEDURES, Procedure, Summary};
@@ -22,6 +23,7 @@ pub(crate) struct Sweep {
     #[arg(long, value_name = "N", default_value = "1")]
     every: NonZeroUsize,
     /// Procedures to run [default: all]
+    #[arg(value_parser = PossibleValuesParser::new(PROCEDURES.iter().map(|procedure| procedure.name)))]
     procedures: Vec<String>,
 }
 
@@ -30,7 +32,7 @@ impl Sweep {
         let (dir, deadline) = (self.common.dir.join("steps"), self.common.deadline());
         let summary = Saved::<Summary>::open(dir.join("summary.json"))?;
 
-        let queue = Mutex::new(self.series()?.into_iter());
+        let queue = Mutex::new(self.series().into_iter());
         let next_series = || queue.lock().next();
 
         on_labs(self.common.jobs, HOSTS, |lab| {
@@ -56,18 +58,13 @@ impl Sweep {
         })?;
 
         let summary = summary.into_inner();
-        let is_finished = self.series()?.iter().all(|(name, ..)| summary.next_point(name).is_none());
+        let is_finished = self.series().iter().all(|(name, ..)| summary.next_point(name).is_none());
         println!("{summary}");
         Ok(End::new(summary.violations(), is_finished))
     }
 
     /// Returns the selected pairs of a procedure and a failure, with their names.
-    fn series(&self) -> Result<Vec<(String, &'static Procedure, Failure)>> {
-        let names: Vec<_> = PROCEDURES.iter().map(|procedure| procedure.name).collect();
-        for name in &self.procedures {
-            ensure!(names.contains(&name.as_str()), "invalid procedure {name:?}: expected one of {names:?}");
-        }
-
+    fn series(&self) -> Vec<(String, &'static Procedure, Failure)> {
         let failures = if self.failure.is_empty() { Failure::value_variants() } else { &self.failure };
         let is_selected =
             |name: &str| self.procedures.is_empty() || self.procedures.iter().any(|it| it == name);
@@ -78,6 +75,6 @@ impl Sweep {
                 series.push((format!("{}-{failure:?}", procedure.name), procedure, failure));
             }
         }
-        Ok(series)
+        series
     }
 }
