@@ -42,15 +42,17 @@ pub(super) struct Volume {
     pub(super) name: String,
     #[serde(default)]
     pub(super) services: Vec<String>,
+    /// The nodes whose engines have a volume of this name.
+    pub(super) copies: Vec<Place>,
     #[serde(default)]
-    pub(super) pins: Vec<Pin>,
+    pub(super) pins: Vec<Place>,
     #[serde(default)]
     pub(super) replicas: Vec<Replica>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Pin {
+pub(super) struct Place {
     pub(super) node: String,
 }
 

@@ -51,13 +51,13 @@ impl Operator<'_> {
 
     pub(super) fn replace_host(&mut self, host: usize) -> Result<()> {
         let new = *self.spare_hosts().first().context("no spare host is left")?;
-        self.retire(host, Some(new))?;
-        self.check_uninstalled(host)
+        let printed = self.retire(host, Some(new))?;
+        self.check_uninstalled(host, &printed)
     }
 
     pub(super) fn remove_host(&mut self, host: usize) -> Result<()> {
-        self.retire(host, None)?;
-        self.check_uninstalled(host)
+        let printed = self.retire(host, None)?;
+        self.check_uninstalled(host, &printed)
     }
 
     pub(super) fn lose_host(&mut self, host: usize) -> Result<()> {
@@ -106,7 +106,8 @@ impl Operator<'_> {
         };
         let is_gone = |operator: &Self| {
             let api = Api { hosts: remaining.clone(), ..operator.api() };
-            Ok(api.overview()?.state_of(host).is_none())
+            let is_uninstalled = || operator.absent == Some(host) || operator.installation(host).is_empty();
+            Ok(api.overview()?.state_of(host).is_none() && is_uninstalled())
         };
         let printed = self.insist_until(&script, is_gone)?;
 
@@ -128,19 +129,26 @@ impl Operator<'_> {
             .require(listed == expected, || format!("the nodes are {listed:?} instead of {expected:?}"))
     }
 
-    /// If a fault has kept the command from the host, the operator installs the host anew.
-    fn check_uninstalled(&self, host: usize) -> Result<()> {
+    /// Lists what a host has of Shoal and its tasks.
+    fn installation(&self, host: usize) -> String {
         let list = format!(
             "docker ps --quiet; cd {}/engine
             ls -d /usr/lib/shoal /var/lib/shoal shoal-replicas volumes/shoal-* 2>/dev/null || true",
             self.stage.site.lab.host(host).dir().display()
         );
-        let left = self.stage.site.on(host, &list).unwrap_or_else(|error| format!("{error:#}"));
+        self.stage.site.on(host, &list).unwrap_or_else(|error| format!("{error:#}"))
+    }
 
+    /// If a fault has kept the command from the host, the command must have said so. The operator
+    /// then installs the host anew.
+    fn check_uninstalled(&self, host: usize, printed: &str) -> Result<()> {
+        let left = self.installation(host);
         if left.is_empty() {
             return Ok(());
         }
-        Rule::Leftovers.require(!self.is_undisturbed, || format!("h{host} still has: {left}"))?;
+
+        let is_announced = !self.is_undisturbed && printed.contains("leave the host as it is");
+        Rule::Leftovers.require(is_announced, || format!("h{host} still has: {left}"))?;
 
         self.note(&format!("reinstalling h{host}, which still has: {left}"));
         until("the host to lose power", || self.stage.cut_power(host))?;

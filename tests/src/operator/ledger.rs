@@ -12,21 +12,38 @@ const PRECISION: Duration = Duration::from_secs(1);
 /// The periods whose writes were lost, according to the commands.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    losses: Vec<Range<SystemTime>>,
+    losses: Vec<Loss>,
+}
+
+#[derive(Debug)]
+struct Loss {
+    period: Range<SystemTime>,
+    /// If set, the writes through other hosts are not affected.
+    host: Option<usize>,
+}
+
+impl Loss {
+    fn covers(&self, visit: &Visit) -> bool {
+        self.period.start <= visit.ended
+            && visit.began < self.period.end
+            && self.host.is_none_or(|host| host == visit.host)
+    }
 }
 
 impl Ledger {
     /// Records that a command which ended at `until` returned to a copy from `copied_at`.
     pub(super) fn announce_loss(&mut self, copied_at: SystemTime, until: SystemTime) {
-        self.losses.push(copied_at - PRECISION..until);
+        self.losses.push(Loss { period: copied_at - PRECISION..until, host: None });
+    }
+
+    /// Records that a host kept serving a copy that a command had given up.
+    pub(super) fn announce_loss_at(&mut self, host: usize, period: Range<SystemTime>) {
+        self.losses.push(Loss { period, host: Some(host) });
     }
 
     /// Returns the acknowledged rows whose loss no command has announced.
     pub(super) fn required(&self, visits: &[Visit]) -> BTreeSet<u64> {
-        let is_lost = |visit: &Visit| {
-            self.losses.iter().any(|loss| loss.start <= visit.ended && visit.began < loss.end)
-        };
-        acknowledged(visits, |visit| !is_lost(visit))
+        acknowledged(visits, |visit| !self.losses.iter().any(|loss| loss.covers(visit)))
     }
 
     /// Returns the rows that a copy from this time must have.
@@ -88,6 +105,17 @@ mod tests {
         ledger.announce_loss(at(20), at(30));
 
         assert_eq!(ledger.required(&writes(&[17, 18, 25, 29, 30])), [17, 30].into());
+    }
+
+    #[test]
+    fn loss_at_a_host_does_not_cover_the_writes_through_others() {
+        let mut ledger = Ledger::default();
+        ledger.announce_loss_at(1, at(20)..at(30));
+
+        let mut visits = writes(&[22, 25, 30]);
+        visits[1].host = 2;
+
+        assert_eq!(ledger.required(&visits), [25, 30].into());
     }
 
     #[test]

@@ -137,7 +137,9 @@ impl Operator<'_> {
 
         let request = format!("wget -qO- http://127.0.0.1:8000/add/{COPY_ROW}$((RANDOM % 1000))");
         let page = self.insist(&format!("shoal exec {name}_{} {request}", revision.web))?;
-        Rule::Truth.require(page.contains(&revision.version()), || format!("the copy serves {page:?}"))?;
+        let secret = if revision.project.has_secret { "\ncopy" } else { "" };
+        let is_own = page.contains(&format!("{}{secret}", revision.version()));
+        Rule::Truth.require(is_own, || format!("the copy serves {page:?}"))?;
 
         self.insist_until(remove, |operator| Ok(!operator.execute("shoal stack ls")?.text().contains(name)))?;
         self.await_health()?;

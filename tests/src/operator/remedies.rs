@@ -12,13 +12,16 @@ const SET_ASIDE: [&str; 3] = [".moved-", ".replaced-", ".replica-"];
 pub(super) fn pasteable(message: &str) -> Vec<String> {
     let is_usable = |word: &str| !DESTRUCTIVE.contains(&word) && !UNDOING.contains(&word);
     let is_placeholder = |word: &str| word.len() > 1 && word.chars().all(|it| it.is_ascii_uppercase());
+    let keeps_data = |command: &str| message.contains(&format!("`{command}`, which keeps that data"));
 
     let mut commands = Vec::new();
     for quoted in message.split('`').skip(1).step_by(2).filter(|it| it.starts_with("shoal ")) {
         let command =
             if quoted.starts_with("shoal volume rm ") && SET_ASIDE.iter().any(|it| quoted.contains(it)) {
                 format!("{quoted} --yes")
-            } else if quoted.split([' ', '=']).all(|word| is_usable(word) && !is_placeholder(word)) {
+            } else if keeps_data(quoted)
+                || quoted.split([' ', '=']).all(|word| is_usable(word) && !is_placeholder(word))
+            {
                 quoted.to_owned()
             } else {
                 continue;
@@ -41,6 +44,12 @@ mod tests {
             See `shoal service ps SERVICE`, and repeat `shoal volume cancel app_data`.";
 
         assert_eq!(pasteable(message), ["shoal volume cancel app_data"]);
+    }
+
+    #[test]
+    fn service_is_removed_only_if_its_data_is_said_to_stay() {
+        assert!(pasteable("run `shoal service rm web`").is_empty());
+        assert_eq!(pasteable("run `shoal service rm web`, which keeps that data"), ["shoal service rm web"]);
     }
 
     #[test]

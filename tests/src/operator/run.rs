@@ -188,15 +188,18 @@ impl<'a> Operator<'a> {
 
     fn applies(&self, operation: Operation) -> Result<bool> {
         let (members, has_spare) = (self.members.len(), !self.spare_hosts().is_empty());
+        // A removal can leave three members with two managers, and warns that it needs both.
+        let survives_a_loss = || self.api().overview().map(|overview| overview.managers() > 2);
 
         let has_prerequisites = match operation {
             Operation::Rollback(_) => self.releases.len() > 1,
             Operation::Backup | Operation::Drill | Operation::Restore(_) => self.data_volume()?.is_some(),
             Operation::Move => members > 1 && self.data_volume()?.is_some(),
-            Operation::Failover => members > 2 && self.data_volume()?.is_some(),
+            Operation::Failover => survives_a_loss()? && self.data_volume()?.is_some(),
             Operation::Drain(_) => members > 1,
             Operation::AddHost | Operation::ReplaceHost(_) => has_spare,
-            Operation::RemoveHost(_) | Operation::LoseHost(_) => members > 2,
+            Operation::RemoveHost(_) => members > 2,
+            Operation::LoseHost(_) => survives_a_loss()?,
             _ => true,
         };
         Ok(has_prerequisites && self.revision.project.supports(operation))

@@ -9,6 +9,7 @@ use super::project::STACK;
 use super::run::Operator;
 use super::violation::Rule;
 use crate::life::until;
+use crate::protection::host_number;
 
 impl Operator<'_> {
     /// Returns the volume of the store. It is `None` if the cluster does not list it as pinned.
@@ -64,13 +65,15 @@ impl Operator<'_> {
         let lost_at = SystemTime::now();
         self.await_loss(host)?;
 
-        for volume in self.volumes_on(host)? {
+        let (volumes, mut printed) = (self.volumes_on(host)?, String::new());
+        for volume in &volumes {
             let has_left =
                 |operator: &Self| Ok(operator.volumes_on(host)?.iter().all(|it| it.name != volume.name));
             let copied_at = volume.replicated_at(host).context("the replica is gone")?;
 
             if !has_left(self)? {
-                self.insist_until(&format!("shoal volume failover --yes {}", volume.name), has_left)?;
+                let script = format!("shoal volume failover --yes {}", volume.name);
+                printed += &self.insist_until(&script, has_left)?;
             }
             self.ledger.announce_loss(copied_at, lost_at);
         }
@@ -80,7 +83,30 @@ impl Operator<'_> {
         // The host returns with the old database still running.
         self.absent = None;
         self.visitors.set_hosts(&self.members);
-        self.stage.site.lab.heal(host)
+        self.stage.site.lab.heal(host)?;
+
+        self.await_set_aside(host, &volumes)?;
+        if printed.contains("its later writes are lost") {
+            self.ledger.announce_loss_at(host, lost_at..SystemTime::now());
+        }
+        Ok(())
+    }
+
+    /// Waits until a host that has returned no longer has these volumes under their names.
+    fn await_set_aside(&self, host: usize, volumes: &[Volume]) -> Result<()> {
+        let are_set_aside = || {
+            let mut listed = self.api().all_volumes()?;
+            listed.retain(|it| it.copies.iter().any(|copy| host_number(&copy.node) == Some(host)));
+
+            for Volume { name, .. } in volumes {
+                let is_copy = |it: &Volume| it.name.starts_with(&format!("{name}.replaced-"));
+                ensure!(listed.iter().any(is_copy) && listed.iter().all(|it| it.name != *name), "{listed:?}");
+            }
+            Ok(())
+        };
+
+        until("the old copies to be set aside", are_set_aside)
+            .map_err(|error| Rule::NoDeadEnd.violated(format!("{error:#}")))
     }
 
     pub(super) fn volumes_on(&self, host: usize) -> Result<Vec<Volume>> {
