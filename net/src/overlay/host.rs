@@ -73,9 +73,15 @@ pub(crate) fn prepare() -> io::Result<()> {
 
 /// Creates the tunnel device if necessary, and gives it the address of `node`.
 pub(crate) fn prepare_tunnel(node: NodeId) -> io::Result<()> {
-    if links::index(TUNNEL_DEVICE).is_none() {
-        device::attach()?;
+    // The daemon may be creating the device too, because it has the namespace from an earlier proxy.
+    let is_missing = || links::index(TUNNEL_DEVICE).is_none();
+    if is_missing()
+        && let Err(error) = device::attach()
+        && is_missing()
+    {
+        return Err(error);
     }
+
     let kernel = Rtnetlink::open()?;
     let own = IpNet::new(node.tunnel_address().into(), NodeId::TUNNEL_RANGE.1).map_err(io::Error::other)?;
     for former in networks_of(TUNNEL_DEVICE)?.into_iter().filter(|address| *address != own) {
@@ -253,6 +259,24 @@ mod tests {
             Ok(())
         };
         namespace.enter(test).unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn tunnel_is_prepared_while_the_daemon_opens_its_device() {
+        for _ in 0..100 {
+            let namespace = Namespace::create().expect("creating a network namespace needs root");
+            let start = std::sync::Barrier::new(2);
+
+            std::thread::scope(|scope| {
+                let daemon =
+                    scope.spawn(|| namespace.enter(|| Ok(start.wait()).and_then(|_| device::attach())));
+                namespace
+                    .enter(|| Ok(start.wait()).and_then(|_| prepare_tunnel(NodeId::from_u128(1))))
+                    .unwrap();
+                drop(daemon.join());
+            });
+        }
     }
 
     #[test]

@@ -113,6 +113,15 @@ fn take_over(mut predecessor: &std::os::unix::net::UnixStream) {
     }
 }
 
+fn describe_failure(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        return format!("failed to create the overlay namespace ({error}): the daemon must run as root");
+    }
+
+    tracing::error!(%error, "failed to create the overlay namespace");
+    format!("failed to create the overlay namespace: {error}")
+}
+
 struct Server {
     fingerprint: Vec<u8>,
     shares_host: bool,
@@ -137,9 +146,7 @@ impl Server {
             Some(config) if config.shares_host() && !config.settings.has_engine => {
                 Err("this node has no engine".into())
             }
-            _ => Namespaces::open(config).map_err(|error| {
-                format!("failed to create the overlay namespace ({error}): the daemon must run as root")
-            }),
+            _ => Namespaces::open(config).map_err(|error| describe_failure(&error)),
         };
         let available = namespaces.as_ref().ok();
         let overlay = available.map(|namespaces| namespaces.overlay.clone());

@@ -29,8 +29,11 @@ fn targets(host: &Host, node: NodeId, addr: SocketAddr) -> io::Result<Vec<Target
     if host.addr.ip().is_loopback() && addr.ip().is_loopback() {
         return Ok(vec![Target { addr, namespace: None }]);
     }
-    let no_tunnel =
-        || io::Error::other("the routing mesh needs a daemon that runs as root to reach other hosts");
+    let no_tunnel = || {
+        io::Error::other(
+            "the overlay namespace is missing: run the daemon as root, or see its log for the cause",
+        )
+    };
     let namespace = Some(host.overlay.clone().ok_or_else(no_tunnel)?);
     let target = |port| Target { addr: (node.tunnel_address(), port).into(), namespace: namespace.clone() };
     Ok(PORTS.map(target).into())
