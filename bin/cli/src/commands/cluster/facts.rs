@@ -32,7 +32,7 @@ pub(super) struct Facts {
     /// Docker's version. `None` if it is not installed, and empty if it does not respond.
     pub(super) engine: Option<String>,
     pub(super) is_in_swarm: bool,
-    /// The version of the installed programs.
+    /// The version of the installed programs. Empty if their installation was interrupted.
     pub(super) installed: String,
     /// The version of the running daemon.
     pub(super) running: String,

@@ -54,8 +54,16 @@ address() {
   esac
 }
 
+# After an interruption, the programs can have the new version although the rest is missing.
+is_partly_installed() {
+  case $(dpkg-query --show --showformat '${db:Status-Status}' shoal 2>/dev/null) in
+    half-* | unpacked | triggers-*) ;;
+    *) return 1 ;;
+  esac
+}
+
 node_facts() {
-  fact installed "$("$programs/shoal" --version | cut -d ' ' -f 2)"
+  is_partly_installed || fact installed "$("$programs/shoal" --version | cut -d ' ' -f 2)"
   fact version "$(json version)"
   fact info "$(json info)"
 }
@@ -142,11 +150,16 @@ apt_update() {
   done
 }
 
+# apt refuses to run after dpkg was interrupted. It repairs by itself what this cannot configure.
+resume_dpkg() {
+  [ -z "$(ls /var/lib/dpkg/updates)" ] || dpkg --force-confdef --force-confold --configure --pending || true
+}
+
 apt_install() {
   set -- apt-get install --yes --no-remove -o DPkg::Lock::Timeout=300 \
     -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "$@"
   # A new host's package lists can be outdated. An offline host cannot get recommended packages.
-  "$@" || { apt_update; "$@"; } || "$@" --no-install-recommends
+  "$@" || { resume_dpkg; apt_update; "$@"; } || "$@" --no-install-recommends
 }
 
 add_package() {

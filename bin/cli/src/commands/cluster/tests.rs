@@ -302,3 +302,20 @@ async fn package_is_not_purged_with_a_mount_in_its_directories() {
         assert_eq!(output.ok().as_deref(), expected.map(str::as_bytes), "{mount}");
     }
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn package_whose_installation_was_interrupted_does_not_count_as_installed() {
+    for (status, is_installed) in
+        [("installed", true), ("", true), ("unpacked", false), ("half-installed", false)]
+    {
+        let script = format!(
+            "alias dpkg-query=status\n{}\nstatus() {{ echo {status}; }}\nnode_facts\n",
+            include_str!("host.sh")
+        );
+
+        let (mut shell, limit) = (Command::new("sh"), Duration::from_secs(50));
+        let output = process::run(&mut shell, script.as_bytes(), 65_536, limit).await.unwrap();
+        assert_eq!(output.starts_with(b"installed="), is_installed, "{status}");
+    }
+}
