@@ -44,6 +44,8 @@ prepare_root() {
     -regextype egrep ! -regex '.*/system/((shutdown|umount|final|reboot).target|systemd-reboot.service)' -delete
   # Indexing the manual pages would take most of the time of an installation.
   rm -f "$root/var/lib/man-db/auto-update"
+  # The images of containers tell dpkg not to sync, unlike the hosts that this one stands for.
+  chroot "$root" find /etc/dpkg -type f -exec sed -i '/^force-unsafe-io/d' {} +
   rm -f "$root/etc/hostname"
   uname -n >"$root/etc/hostname"
 }

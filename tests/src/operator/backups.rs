@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use super::cluster::Backup;
 use super::health::parse_rows;
 use super::ledger::{acknowledged, describe_missing};
+use super::project::MISTAKEN_NAME;
 use super::run::Operator;
 use super::violation::Rule;
 use crate::sh;
@@ -59,14 +60,23 @@ impl Operator<'_> {
     }
 
     pub(super) fn check_backups(&mut self) -> Result<()> {
-        for volume in self.api().volumes()? {
+        // The volume of a mistake has never had the rows, and perhaps not even a database.
+        for volume in self.api().volumes()?.into_iter().filter(|it| !it.name.ends_with(MISTAKEN_NAME)) {
             for backup in self.good_backups(&volume.name)? {
-                if !self.checked_backups.contains(&backup_key(&backup)) {
+                if !self.checked_backups.contains(&backup_key(&backup)) && !self.has_expired(&backup)? {
                     self.check_backup(&backup, backup.created_at.0)?;
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the retention has replaced a backup with a newer one since it was listed.
+    fn has_expired(&self, backup: &Backup) -> Result<bool> {
+        let listed = self.good_backups(&backup.volume)?;
+
+        Ok(listed.iter().all(|it| it.id != backup.id)
+            && listed.iter().any(|it| it.created_at > backup.created_at))
     }
 
     /// Checks that a backup has the rows that were acknowledged before `time`.

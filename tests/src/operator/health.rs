@@ -205,9 +205,16 @@ impl Operator<'_> {
             && step.meanwhile.is_none()
             && step.fault.is_none_or(|fault| is_harmless(fault.kind));
 
+        // These commands start the replacement of a task before they stop it.
+        let moves_tasks_first = matches!(
+            step.operation,
+            Operation::RebootHost(_) | Operation::ReplaceHost(_) | Operation::RemoveHost(_)
+        );
+        let keeps_a_task = project.replicas > 1 || moves_tasks_first;
+
         Ok(Before {
             time: SystemTime::now(),
-            was_highly_available: project.is_highly_available() && self.members.len() > 2,
+            was_highly_available: project.can_move_without_outage() && keeps_a_task && self.members.len() > 2,
             notifications: self.critical_notifications().len(),
             started: if keeps_running { self.get_everywhere("/started")?.pop() } else { None },
         })

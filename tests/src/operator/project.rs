@@ -11,6 +11,8 @@ use super::plan::{Edit, Mistake, Operation, variant_name};
 pub(super) const STACK: &str = "app";
 pub(super) const SECRET: &str = "token";
 pub(super) const PUBLISHED_PORT: u16 = 8080;
+/// What [`Mistake::RenamedVolume`] calls the data's volume or directory.
+pub(super) const MISTAKEN_NAME: &str = "storage";
 
 const APP: &str = include_str!("app/app.py");
 const DOCKERFILE: &str = "FROM app:base\nWORKDIR /app\nCOPY app.py code schema ./\n";
@@ -97,14 +99,18 @@ impl Project {
         }
     }
 
-    /// Each container has its own anonymous volumes.
+    /// Each container has its own anonymous volumes. In a stack file, each node has its own named
+    /// ones too, as in Swarm.
     pub(super) fn can_scale(&self) -> bool {
-        self.store == Store::Postgres || self.mount != Mount::Anonymous
+        match self.dialect {
+            Dialect::Compose => self.store == Store::Postgres || self.mount != Mount::Anonymous,
+            Dialect::Stack => self.store == Store::Postgres && !self.has_uploads,
+        }
     }
 
-    /// Returns whether the web service can run on any host, and has several tasks and a health check.
-    pub(super) fn is_highly_available(&self) -> bool {
-        self.store == Store::Postgres && !self.has_uploads && self.has_health_check && self.replicas > 1
+    /// Returns whether the web service can run on any host, and reports when a new task is ready.
+    pub(super) fn can_move_without_outage(&self) -> bool {
+        self.store == Store::Postgres && !self.has_uploads && self.has_health_check
     }
 }
 
@@ -313,7 +319,7 @@ impl Revision {
     }
 
     fn data_name(&self) -> &'static str {
-        if self.mistake == Some(Mistake::RenamedVolume) { "storage" } else { "data" }
+        if self.mistake == Some(Mistake::RenamedVolume) { MISTAKEN_NAME } else { "data" }
     }
 
     fn data_mount(&self, target: &str) -> String {

@@ -162,6 +162,11 @@ impl<'a> Operator<'a> {
         let hosts = logins(&Vec::from_iter(self.members.clone()));
         self.insist(&format!("env -u SHOAL_CONTEXT shoal cluster create {packages} {hosts}"))?;
 
+        // The earlier release does not sync what it installs.
+        for &host in self.members.iter().filter(|_| earlier.is_some()) {
+            site.on(host, "sync --file-system /etc")?;
+        }
+
         // The backup key must not reach the transcript.
         site.run("shoal backup key")?;
         let path = self.path.clone();
@@ -281,6 +286,14 @@ impl<'a> Operator<'a> {
 
         for command in commands.into_iter().chain(about_stack.iter().map(String::as_str)) {
             self.execute(&format!("timeout 20 shoal {command}")).ok();
+        }
+
+        for host in self.present() {
+            let units = self.stage.site.on(host, "systemctl status --no-pager 'shoal-*' docker || true");
+            self.note(&format!(
+                "the units of h{host}: {}",
+                units.unwrap_or_else(|error| format!("{error:#}"))
+            ));
         }
     }
 
