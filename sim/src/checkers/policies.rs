@@ -149,9 +149,12 @@ impl Policies {
     }
 
     /// Reports healthy tasks of start-first services that are stopped before their replacement is
-    /// running.
+    /// running. The inactive tasks of a blue-green update have no traffic, and stop after a set time.
     fn stopped_too_early(&self, before: &State, after: &State) -> Vec<String> {
-        let stopped = before.tasks().filter(|old| stops(after, old) && self.is_healthy(before, after, old));
+        let is_inactive = |task: &Task| before.rollout(task.service_id).is_some_and(|it| it.withholds(task));
+        let stopped = before
+            .tasks()
+            .filter(|old| stops(after, old) && self.is_healthy(before, after, old) && !is_inactive(old));
         let alone = stopped.filter(|old| {
             let Some(service) = after.service(old.service_id) else { return false };
             let has_port = service.spec.endpoint.ports_in(PortMode::Host).next().is_some();
