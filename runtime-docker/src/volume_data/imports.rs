@@ -7,6 +7,7 @@
 //! The leader discards the staging volumes of moves, but only the daemon knows about an import.
 //! The name of its staging volume therefore tells which node has created it, and in which run.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
@@ -14,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use bollard::Docker;
 use bollard::models::Volume;
 use bollard::query_parameters::ListVolumesOptions;
+use parking_lot::Mutex;
 use shoal_model::labels::VOLUME_IMPORT;
 use shoal_model::{MoveId, NodeId};
 use shoal_state::storage::{DataReader, VolumeError};
@@ -33,6 +35,8 @@ pub(super) struct Imports {
     node_prefix: String,
     run_prefix: String,
     is_swept: AtomicBool,
+    /// The staging volumes that imports of this run have failed to remove.
+    leftovers: Mutex<BTreeSet<String>>,
 }
 
 impl Imports {
@@ -40,7 +44,12 @@ impl Imports {
         let node_prefix = format!("{STAGING_PREFIX}import-{node}-");
         let run = started_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos();
 
-        Self { run_prefix: format!("{node_prefix}{run:x}-"), node_prefix, is_swept: AtomicBool::default() }
+        Self {
+            run_prefix: format!("{node_prefix}{run:x}-"),
+            node_prefix,
+            is_swept: AtomicBool::default(),
+            leftovers: Mutex::default(),
+        }
     }
 
     fn staging_name(&self, id: MoveId, volume: &str) -> String {
@@ -165,29 +174,37 @@ impl VolumeData {
 
     /// Removes a staging volume, unless it has data that its volume still lacks.
     async fn end_import(&self, volume: &str, staging: &str) {
-        match find(&self.docker, volume).await {
-            Ok(_) => self.remove_staging(staging).await,
-            Err(error) => tracing::warn!(volume, %error, "failed to finish an import"),
+        let ending = async {
+            find(&self.docker, volume).await?;
+            self.remove(staging).await
+        };
+
+        if let Err(error) = ending.await {
+            tracing::warn!(volume, %error, "postponed the cleanup after an import");
+            self.imports.leftovers.lock().insert(staging.to_owned());
         }
     }
 
-    /// Finishes or undoes the imports that an earlier daemon has left. Does nothing once it has
-    /// succeeded.
+    /// Finishes or undoes the imports that an earlier daemon or a failure of the engine has left.
     pub(crate) async fn end_abandoned_imports(&self) -> Result<(), VolumeError> {
-        if self.imports.is_swept.load(Ordering::Relaxed) {
+        // An import that ends after this point may still commit after the volumes have been listed.
+        let leftovers = self.imports.leftovers.lock().clone();
+        if leftovers.is_empty() && self.imports.is_swept.load(Ordering::Relaxed) {
             return Ok(());
         }
 
         let listed = within(CHANGE_TIMEOUT, self.docker.list_volumes(None::<ListVolumesOptions>)).await;
         let volumes = listed.map_err(|failure| engine_error(&failure))?.volumes.unwrap_or_default();
 
-        for staging in volumes.iter().filter(|volume| self.imports.is_abandoned(&volume.name)) {
+        let has_ended = |name| self.imports.is_abandoned(name) || leftovers.contains(name);
+        for staging in volumes.iter().filter(|volume| has_ended(volume.name.as_str())) {
             if let Some(volume) = volumes.iter().find(|volume| staging_of(volume) == Some(&staging.name)) {
                 finish(&self.docker, volume).await?;
             }
             self.remove_from_engine(&staging.name).await?;
         }
 
+        self.imports.leftovers.lock().retain(|name| !leftovers.contains(name));
         self.imports.is_swept.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -293,6 +310,24 @@ mod tests {
 
         assert_eq!((committed.volumes(), committed.rows()), (vec!["data".to_owned()], "1".to_owned()));
         assert!(uncommitted.volumes().is_empty());
+    }
+
+    #[tokio::test]
+    async fn import_that_the_engine_has_interrupted_is_undone_once_it_is_back() {
+        let node = Node::new();
+        node.store.end_abandoned_imports().await.unwrap();
+        let staging = node.store.imports.staging_name(MoveId::default(), "data");
+        node.store.create(&staging, Labels::new()).await.unwrap();
+
+        let (socket, hidden) = (node.dir.path().join("socket"), node.dir.path().join("hidden"));
+        fs::rename(&socket, &hidden).unwrap();
+        node.store.end_import("data", &staging).await;
+        node.store.end_abandoned_imports().await.unwrap_err();
+        assert_eq!(node.volumes(), [staging]);
+
+        fs::rename(&hidden, &socket).unwrap();
+        node.store.end_abandoned_imports().await.unwrap();
+        assert!(node.volumes().is_empty());
     }
 
     fn imports(node: u128, second: u64) -> Imports {
