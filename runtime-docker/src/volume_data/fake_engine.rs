@@ -14,8 +14,10 @@ use crate::socket::EngineClient;
 
 const LABELS_FILE: &str = "labels.json";
 /// Files in the data directory, with the list of containers and the details of any one.
-const LISTED_FILE: &str = "listed.json";
-const INSPECTED_FILE: &str = "inspected.json";
+pub(super) const LISTED_FILE: &str = "listed.json";
+pub(super) const INSPECTED_FILE: &str = "inspected.json";
+/// A file with the number of requests until the one that fails. It is then deleted.
+pub(super) const COUNTDOWN_FILE: &str = "countdown";
 
 /// Starts an engine whose data directory is `engine` in `dir`.
 pub(super) fn start(dir: &Path) -> VolumeData {
@@ -64,6 +66,17 @@ fn respond(engine: &Path, method: &str, path: &str, body: &Value) -> (u16, Value
     (200, describe(&volume))
 }
 
+fn fails_now(engine: &Path) -> bool {
+    let file = engine.join(COUNTDOWN_FILE);
+    let Ok(count) = fs::read_to_string(&file) else { return false };
+
+    match count.parse::<usize>().unwrap().checked_sub(1) {
+        Some(left) => fs::write(file, left.to_string()).unwrap(),
+        None => fs::remove_file(file).unwrap(),
+    }
+    count == "0"
+}
+
 async fn serve(listener: UnixListener, engine: PathBuf) {
     while let Ok((stream, _)) = listener.accept().await {
         let (mut stream, mut head) = (BufReader::new(stream), String::new());
@@ -74,7 +87,11 @@ async fn serve(listener: UnixListener, engine: PathBuf) {
 
         let words: Vec<_> = head.split([' ', '?']).collect();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let (status, body) = respond(&engine, words[0], words[1], &body);
+        let (status, body) = if fails_now(&engine) {
+            (500, json!({"message": "injected failure"}))
+        } else {
+            respond(&engine, words[0], words[1], &body)
+        };
         let response = format!("HTTP/1.1 {status} Status\r\nConnection: close\r\n\r\n{body}");
         stream.write_all(response.as_bytes()).await.unwrap();
     }

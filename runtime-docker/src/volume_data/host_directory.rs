@@ -12,12 +12,14 @@ use shoal_state::protection::Takeover;
 use shoal_state::storage::{VolumeError, VolumeFuture, dated_name};
 
 use super::host_path::{DataDirectories, Resolved, UntrustedLink, resolve, resolve_real};
+use super::index::summarize;
 use super::link::Link;
 use super::receive::{copy_tree, copy_tree_except};
 use super::record::Header;
 use super::root::Root;
 use super::{
-    DEVICE, Labels, VolumeData, blocking, check_name, directory, find, in_use, received, staging_name, stamp,
+    DEVICE, IdMap, Labels, VolumeData, blocking, check_name, directory, find, in_use, received, staging_name,
+    stamp,
 };
 use crate::mounts::{backing, is_system};
 
@@ -308,15 +310,18 @@ impl Refill {
 
     /// Copies the present content to its new volume, and returns that volume's directory.
     async fn save(&self, data: &VolumeData, real: &Path) -> Result<Root, VolumeError> {
-        // After an interrupted attempt, only that volume has the content.
+        let staging = self.staging();
+        data.remove_from_engine(&staging).await?;
+
+        // An interrupted attempt may have saved the content, and begun to overwrite the directory.
         if let Some(found) = data.find(&self.replaced_name).await? {
             let saved = found.root()?;
-            if self.link.directory().is_none() && !is_empty(&saved).is_ok_and(|is_empty| is_empty) {
+            let has_files = !is_empty(&saved).is_ok_and(|is_empty| is_empty);
+            if has_files && (self.link.directory().is_none() || self.has_files_of(&saved, real).await?) {
                 return Ok(saved);
             }
         }
 
-        let staging = self.staging();
         let copy = data.create(&staging, Labels::new()).await?;
         let (real, from, to) = (real.to_owned(), self.link.root(real.to_owned()), copy.clone());
         let saving = move || resolve_real(&real)?.create().and_then(|()| copy_tree(&from, &to, || Ok(())));
@@ -332,6 +337,13 @@ impl Refill {
     /// Copies `from` into the directory, whose path leads to `real`. The link is retired meanwhile,
     /// so that no task starts on a part of the data, even after a crash. Without `stamp`, the
     /// directory keeps its own.
+    async fn has_files_of(&self, other: &Root, real: &Path) -> Result<bool, VolumeError> {
+        let (own, other) = (self.link.root(real.to_owned()), other.clone());
+        let listing = |root: &Root| summarize(root, &IdMap::default()).map(|summary| summary.listing);
+
+        blocking("compare", &self.volume, move || Ok(listing(&own)? == listing(&other)?)).await
+    }
+
     async fn write(
         &self,
         from: Root,

@@ -21,6 +21,8 @@ mod emptied;
 mod entry;
 mod extents;
 #[cfg(test)]
+mod failure_tests;
+#[cfg(test)]
 mod fake_engine;
 mod host_directory;
 #[cfg(test)]
