@@ -73,6 +73,7 @@ impl StoredMember {
             // Catch up with the leader first. After a restart, the stale local state could restore
             // an old unlock key or disable autolock.
             raft.read_index().await?;
+            self.lock.wait_for_key_reader().await;
         }
         let _writing = self.writing.lock().await;
         // Never enable autolock on a demoted node, because its Raft log is about to be deleted.

@@ -97,6 +97,12 @@ impl NodeApi for Node {
         })
     }
 
+    fn set_unlock_key_unread(&self, is_unread: bool) {
+        if let Some(member) = self.member() {
+            member.stored.lock.set_key_unread(is_unread);
+        }
+    }
+
     fn set_managers(
         &self,
         remotes: Vec<String>,

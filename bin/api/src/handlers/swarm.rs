@@ -232,6 +232,7 @@ pub(crate) async fn update(
     }
     let mut writes = vec![Write::Cluster(Box::new(next))];
     if next_key.as_ref() != key {
+        context.api.set_unlock_key_unread(next_key.is_some());
         writes.push(Write::UnlockKey(next_key));
     }
     writes.extend(root.map(|change| Write::RootRotate(Box::new(change))));
@@ -279,6 +280,7 @@ fn rotated(context: &Context, token: &str) -> String {
 pub(crate) async fn unlock_key(context: &Context) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let unlock_key = snapshot.state.unlock_key().map(unlock_key_text).unwrap_or_default();
+    context.api.set_unlock_key_unread(false);
     Ok(snapshot.mark(body::json(StatusCode::OK, &types::UnlockKey { unlock_key })))
 }
 

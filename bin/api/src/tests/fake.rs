@@ -75,6 +75,7 @@ struct Inner {
     images: BTreeMap<(NodeId, String), EngineImage>,
     /// While locked, the unlock key and the local state to restore.
     locked: Option<(UnlockKey, Local)>,
+    is_unlock_key_unread: bool,
     /// Replaced when the node leaves, which ends the event streams.
     role: watch::Sender<()>,
 }
@@ -98,6 +99,10 @@ fn description(hostname: &str) -> NodeDescription {
 }
 
 impl Fake {
+    pub(super) fn is_unlock_key_unread(&self) -> bool {
+        self.inner.lock().is_unlock_key_unread
+    }
+
     /// Creates a node that is not part of a cluster.
     pub(super) fn inactive() -> Arc<Self> {
         let local = Local { description: Some(description("host1")), ..Local::default() };
@@ -112,6 +117,7 @@ impl Fake {
             engines: BTreeMap::new(),
             images: BTreeMap::new(),
             locked: None,
+            is_unlock_key_unread: false,
             role: watch::Sender::default(),
         };
         Arc::new(Self { inner: Mutex::new(inner), uploads: Arc::default(), events: broadcast::channel(64).0 })
@@ -375,6 +381,10 @@ impl NodeApi for Fake {
 
     fn set_managers(&self, _: Vec<String>) -> BoxFuture<'_, Result<Vec<(NodeId, SocketAddr)>, ApiError>> {
         Box::pin(async move { Err(ApiError::NotInCluster) })
+    }
+
+    fn set_unlock_key_unread(&self, is_unread: bool) {
+        self.inner.lock().is_unlock_key_unread = is_unread;
     }
 
     fn unlock(&self, key: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>> {

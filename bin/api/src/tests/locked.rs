@@ -32,6 +32,23 @@ async fn unlock(server: &Server, key: &str) -> (u16, String) {
 }
 
 #[tokio::test]
+async fn node_knows_whether_a_new_unlock_key_has_been_read() {
+    let node = Fake::manager();
+    let server = Server::start(&node, None).await;
+
+    for flags in ["", "&rotateManagerUnlockKey=true"] {
+        assert_eq!(update(&server, flags, autolock(true)).await, 200);
+        assert!(node.is_unlock_key_unread());
+
+        key(&server).await;
+        assert!(!node.is_unlock_key_unread());
+    }
+
+    assert_eq!(update(&server, "", autolock(false)).await, 200);
+    assert!(!node.is_unlock_key_unread());
+}
+
+#[tokio::test]
 async fn unlock_key_persists_until_rotated_or_disabled() {
     let server = Server::start(&Fake::manager(), None).await;
     assert_eq!(key(&server).await, "");

@@ -239,9 +239,19 @@ async fn update(client: &Client, flags: &SwarmUpdate) -> Outcome {
         output::print("The cluster already has these settings.");
         return Ok(());
     }
-    let version = cluster.version_index();
-    client.post(&format!("/swarm/update?version={version}"), &spec).await?;
-    output::print("Cluster settings updated.");
-    let was_enabled = cluster.spec.has_autolock();
-    if flags.autolock == Some(true) && !was_enabled { unlock::show(client).await } else { Ok(()) }
+
+    let updating = async {
+        client.post(&format!("/swarm/update?version={}", cluster.version_index()), &spec).await?;
+        output::print("Cluster settings updated.");
+        Ok(())
+    };
+    if flags.autolock != Some(true) || cluster.spec.has_autolock() {
+        return updating.await;
+    }
+
+    let locking = async {
+        updating.await?;
+        unlock::show(client).await
+    };
+    locking.await.inspect_err(unlock::warn_of_unseen_key)
 }

@@ -48,7 +48,22 @@ fn is_unreachable_manager(node: &Node) -> bool {
     node.is_manager() && node.state() != "ready"
 }
 
+/// Warns if a command that creates an unlock key was interrupted before it could print the key.
+pub(crate) fn warn_of_unseen_key(error: &CliError) {
+    if error.is_temporary() {
+        print_status!(
+            "warning: the cluster may have a new unlock key: run `shoal cluster unlock-key` before a \
+             manager restarts, and keep any previous key"
+        );
+    }
+}
+
 pub(crate) async fn unlock_key(client: &Client, rotate: bool, quiet: bool, format: Format) -> Outcome {
+    let result = print_key(client, rotate, quiet, format).await;
+    if rotate { result.inspect_err(warn_of_unseen_key) } else { result }
+}
+
+async fn print_key(client: &Client, rotate: bool, quiet: bool, format: Format) -> Outcome {
     if rotate {
         let cluster: WithJson<Swarm> = client.get_as("/swarm").await?;
         if !cluster.spec.has_autolock() {
