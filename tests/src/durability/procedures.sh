@@ -47,7 +47,7 @@ works() {
 # Succeeds if h1 lists exactly this many nodes, all of which are ready.
 has_nodes() {
   local nodes
-  nodes=$(h1 node ls | tail -n +2) && echo "$nodes"
+  nodes=$(h1 node ls | sed '1d; /^warning: /d') && echo "$nodes"
   [ "$(wc -l <<<"$nodes")" = "$1" ] && [ "$(grep -cw ready <<<"$nodes")" = "$1" ]
 }
 

@@ -21,6 +21,11 @@ const KNOWN_FAILURES: &[(&str, Matches)] = &[
     ("writes to a mounted project are lost", |case| {
         case.project.mount == Mount::Project && case.rule == Rule::Data
     }),
+    ("the writes to a mounted project cannot leave their host", |case| {
+        case.project.mount == Mount::Project
+            && case.rule == Rule::NoDeadEnd
+            && case.message.contains("project files that the service has changed")
+    }),
     ("a renamed mount starts empty without a warning", |case| {
         case.last() == Some(Operation::Mistake(Mistake::RenamedVolume))
             && case.message.contains("without a warning")

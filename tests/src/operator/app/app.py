@@ -4,7 +4,7 @@ GET /add/ID and /version return the revision, /list returns the IDs, and /starte
 process that has the data started. The argument `migrate` creates the tables instead.
 """
 
-import contextlib, os, signal, socketserver, sqlite3, sys, time
+import contextlib, fcntl, os, signal, socketserver, sqlite3, sys, time
 
 STORE, DATA, UPLOADS = (os.environ.get(name) for name in ("STORE", "DATA", "UPLOADS"))
 STARTED = time.time()
@@ -67,9 +67,28 @@ def list_files(folder):
     return os.listdir(f"{folder}/rows") if os.path.isdir(f"{folder}/rows") else []
 
 
+def read_ledger():
+    with contextlib.suppress(FileNotFoundError), open(f"{DATA}/ledger.txt") as ledger:
+        return ledger.read().split()
+    return []
+
+
+def add_line(id):
+    """Replaces the whole file by renaming, as the stores that keep a JSON document do."""
+    os.makedirs(DATA, exist_ok=True)
+    with open(f"{DATA}/lock", "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with open(f"{DATA}/ledger.new", "w") as ledger:
+            print(*read_ledger(), id, sep="\n", file=ledger)
+
+        sync(f"{DATA}/ledger.new")
+        os.rename(f"{DATA}/ledger.new", f"{DATA}/ledger.txt")
+        sync(DATA)
+
+
 def add(id):
     if STORE == "files":
-        add_file(DATA, id)
+        add_line(id)
     else:
         needs = [f"table schema_{SCHEMA}"] if os.environ.get("HAS_MIGRATION") else []
         query(*needs, f"insert into ledger values ({id})")
@@ -78,7 +97,7 @@ def add(id):
 
 
 def list_ids():
-    ids = set(list_files(DATA) if STORE == "files" else query("select id from ledger"))
+    ids = set(read_ledger() if STORE == "files" else query("select id from ledger"))
     return ids & set(list_files(UPLOADS)) if UPLOADS else ids
 
 

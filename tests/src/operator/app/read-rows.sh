@@ -25,4 +25,5 @@ print(*(id for id, in database.execute("select id from ledger")), sep="\n")
 PYTHON
 done
 
+find . -name ledger.txt -exec cat {} +
 find . -path '*/rows/*' -printf '%f\n'
