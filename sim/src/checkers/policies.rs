@@ -244,8 +244,8 @@ mod tests {
     use std::time::Duration;
 
     use shoal_model::{
-        EndpointSpec, Node, NodeId, RestartPolicy, ServiceMode, ServiceSpec, TaskId, TaskSpec, TaskStatus,
-        Timestamp,
+        EndpointSpec, Node, NodeId, NodeStatus, RestartPolicy, Rollout, RolloutStage, ServiceMode,
+        ServiceSpec, TaskId, TaskSpec, TaskStatus, Timestamp,
     };
     use shoal_state::store::{Command, Write};
 
@@ -322,6 +322,35 @@ mod tests {
         let writes = replacement_task(state, number, at);
         apply(state, writes);
         policies.observe(state)
+    }
+
+    #[test]
+    fn old_task_may_stop_before_its_replacement_runs_only_if_it_has_no_traffic() {
+        let green_live = RolloutStage::GreenLive { since: Timestamp(0) };
+
+        for (stage, violations) in [(RolloutStage::BlueLive { promoted: false }, 1), (green_live, 0)] {
+            let (mut state, _, mut spec) = restarting();
+            let node = NodeId::from_u128(2);
+            let status = NodeStatus { state: NodeState::Ready, ..NodeStatus::default() };
+            let ready = Node { id: node, status, ..Node::default() };
+            let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+            let old = Task { node_id: Some(node), status, ..sample::task(2) };
+            let stop = Write::TaskDesired(old.id, TaskState::Shutdown);
+
+            spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+            Arc::make_mut(&mut spec.task).container.image = "other".into();
+            apply(&mut state, vec![Write::NodeCreate(Box::new(ready)), Write::TaskCreate(old.into())]);
+            apply(&mut state, vec![Write::ServiceSpec(S, spec)]);
+
+            let revision = state.applied();
+            let rollout = Rollout { old_from: 0, old_until: revision, revision, stage };
+            let new = task(&state, 3, None);
+            apply(&mut state, vec![new, Write::Rollout(S, Some(rollout))]);
+
+            let before = state.clone();
+            apply(&mut state, vec![stop]);
+            assert_eq!(Policies::default().stopped_too_early(&before, &state).len(), violations);
+        }
     }
 
     #[test]
