@@ -9,11 +9,14 @@ use super::plan::{Fault, FaultKind, Operation, Plan, Step, Target, variant_name}
 use super::project::{Dialect, Mount, Project, Store};
 use super::run::Outcome;
 
+/// The host that the CLI is connected to. The number of sessions depends on the host, so a series
+/// with changing hosts would skip some.
+const HOST: Target = Target::Member(0);
 const OPERATIONS: [Operation; 5] = [
     Operation::AddHost,
-    Operation::RemoveHost(Target::Data),
-    Operation::ReplaceHost(Target::Data),
-    Operation::RebootHost(Target::Data),
+    Operation::RemoveHost(HOST),
+    Operation::ReplaceHost(HOST),
+    Operation::RebootHost(HOST),
     Operation::Upgrade,
 ];
 const FAULTS: [fn(usize) -> FaultKind; 2] = [FaultKind::SshCut, FaultKind::SshRefusal];
@@ -50,7 +53,7 @@ impl SessionSweep {
         let session = self.started.entry(series.clone()).or_default();
         *session += 1;
 
-        let fault = Fault { kind: fault(*session), target: Target::Data, after_ms: 0, lasts_ms: 0 };
+        let fault = Fault { kind: fault(*session), target: HOST, after_ms: 0, lasts_ms: 0 };
         let plan = Plan {
             hosts: 3,
             starts_from_earlier_release: operation == Operation::Upgrade,
