@@ -185,8 +185,8 @@ pub trait NodeApi: ContainerApi + EngineApi + PeeringApi + BackupApi + Monitorin
     fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>>;
     /// Unlocks a locked manager so that it can finish starting.
     fn unlock(&self, key: UnlockKey) -> BoxFuture<'_, Result<(), ApiError>>;
-    /// Tells whether a client still has to read the unlock key that it is creating. Until it has,
-    /// or for a few seconds, this node's data keeps its previous key.
+    /// Marks a new unlock key as unread or read. This node keeps using the previous key until the
+    /// new one is read, or for at most 5 seconds.
     fn set_unlock_key_unread(&self, _is_unread: bool) {}
     /// Gives this node new manager addresses. Returns the ID of the manager found at each address.
     fn set_managers(

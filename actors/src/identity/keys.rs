@@ -43,8 +43,8 @@ impl DataDirLock {
         self.is_key_unread.send_replace(is_unread);
     }
 
-    /// Waits until the client has the new unlock key. A manager that crashed after locking its data
-    /// with a key that nobody has seen could never be unlocked.
+    /// Waits until the client has retrieved the new unlock key, or the timeout has elapsed. Data
+    /// that is encrypted with an unretrieved key cannot be unlocked after a crash.
     pub(crate) async fn wait_for_key_reader(&self) {
         let mut is_unread = self.is_key_unread.subscribe();
         let is_late = tokio::time::timeout(KEY_READ_TIMEOUT, is_unread.wait_for(|it| !it)).await.is_err();

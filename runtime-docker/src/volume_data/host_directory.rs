@@ -334,9 +334,7 @@ impl Refill {
         data.require(&self.replaced_name).await?.root()
     }
 
-    /// Copies `from` into the directory, whose path leads to `real`. The link is retired meanwhile,
-    /// so that no task starts on a part of the data, even after a crash. Without `stamp`, the
-    /// directory keeps its own.
+    /// Returns whether the directory and `other` have the same entries. Only metadata is compared.
     async fn has_files_of(&self, other: &Root, real: &Path) -> Result<bool, VolumeError> {
         let (own, other) = (self.link.root(real.to_owned()), other.clone());
         let listing = |root: &Root| summarize(root, &IdMap::default()).map(|summary| summary.listing);
@@ -344,6 +342,9 @@ impl Refill {
         blocking("compare", &self.volume, move || Ok(listing(&own)? == listing(&other)?)).await
     }
 
+    /// Copies `from` into the directory, whose path leads to `real`. The link is retired meanwhile,
+    /// so that no task starts on a part of the data, even after a crash. Without `stamp`, the
+    /// directory keeps its own.
     async fn write(
         &self,
         from: Root,

@@ -11,7 +11,7 @@ use super::plan::{Edit, Mistake, Operation, variant_name};
 pub(super) const STACK: &str = "app";
 pub(super) const SECRET: &str = "token";
 pub(super) const PUBLISHED_PORT: u16 = 8080;
-/// What [`Mistake::RenamedVolume`] calls the data's volume or directory.
+/// The name of the data volume or directory after [`Mistake::RenamedVolume`].
 pub(super) const MISTAKEN_NAME: &str = "storage";
 
 const APP: &str = include_str!("app/app.py");

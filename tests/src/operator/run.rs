@@ -162,7 +162,7 @@ impl<'a> Operator<'a> {
         let hosts = logins(&Vec::from_iter(self.members.clone()));
         self.insist(&format!("env -u SHOAL_CONTEXT shoal cluster create {packages} {hosts}"))?;
 
-        // The earlier release does not sync what it installs.
+        // The previous release does not flush the installed files to disk.
         for &host in self.members.iter().filter(|_| earlier.is_some()) {
             site.on(host, "sync --file-system /etc")?;
         }
