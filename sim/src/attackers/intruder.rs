@@ -11,7 +11,7 @@ use shoal_actors::node::Node;
 use shoal_model::{Availability, Cluster, NodeId, ObjectId};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::{Kind, Peer};
-use shoal_state::store::{Command, Expect, Write};
+use shoal_state::store::{Command, Expect, State, Write};
 use shoal_wire::v1::SessionRequest;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,6 +35,35 @@ const GONE_WITHIN: Duration = Duration::from_secs(60);
 const RECONNECT_ATTEMPTS: usize = 3;
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A time limit that counts only the time in which the cluster has a quorum. Random faults can
+/// follow each other so closely that it has none for minutes.
+struct Patience {
+    left: Duration,
+    counted_until: Instant,
+    /// Ends the wait if the quorum never returns.
+    deadline: Instant,
+}
+
+impl Patience {
+    fn new(limit: Duration) -> Self {
+        let now = Instant::now();
+        Self { left: limit, counted_until: now, deadline: now + limit * 30 }
+    }
+
+    /// Counts the time since the last call, and returns whether any is left.
+    fn remains(&mut self) -> bool {
+        self.left = self.left.saturating_sub(self.counted_until.elapsed());
+        self.skip();
+
+        !self.left.is_zero() && Instant::now() < self.deadline
+    }
+
+    /// Does not count the time since the last call.
+    fn skip(&mut self) {
+        self.counted_until = Instant::now();
+    }
+}
 
 /// An attacker that joins the cluster with a real node.
 pub struct Intruder {
@@ -168,11 +197,13 @@ impl Intruder {
     /// Removes the intruder's node, and any node created by a join that was committed after it
     /// timed out. Repeats until a linearizable read shows that no such node remains.
     async fn remove(&mut self, id: Option<NodeId>, nodes: &Nodes) {
-        let give_up = Instant::now() + self.at_time_scale(GONE_WITHIN) * 3;
-        while Instant::now() < give_up {
+        let mut patience = Patience::new(self.at_time_scale(GONE_WITHIN) * 3);
+        while patience.remains() {
             sleep(self.at_time_scale(POLL_INTERVAL)).await;
-            let Some((_, manager)) = self.manager(nodes) else { continue };
-            let Ok((state, Freshness::Fresh)) = manager.read().await else { continue };
+            let Some((manager, state)) = self.read(nodes).await else {
+                patience.skip();
+                continue;
+            };
             let is_usual = |node: &shoal_model::Node| {
                 Some(node.id) != id && host_number(node.hostname()).is_some_and(|host| host <= self.hosts)
             };
@@ -185,6 +216,14 @@ impl Intruder {
             let _ = timeout(self.at_time_scale(CALL_TIMEOUT), manager.propose(command)).await;
         }
         self.found.push("failed to remove the intruder".into());
+    }
+
+    /// Returns a random manager and its state, if a quorum confirms that the state is current.
+    async fn read(&mut self, nodes: &Nodes) -> Option<(Node, State)> {
+        let (_, manager) = self.manager(nodes)?;
+        let Ok((state, Freshness::Fresh)) = manager.read().await else { return None };
+
+        Some((manager, state))
     }
 
     /// Starts a new host with the removed node's certificate and checks that its sessions are
