@@ -2,6 +2,7 @@
 //! joint consensus.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use openraft::{ChangeMembers, ServerState};
@@ -41,8 +42,9 @@ pub(crate) async fn compact(consensus: Arc<Consensus>) {
         let is_held = bytes < HELD_LOG_BYTES_MAX
             && consensus.log.is_encrypted_with(key)
             && consensus.net.last_chunk_at.lock().is_some_and(|at| at.elapsed() < TRANSFER_HOLD);
-        let due =
-            !is_held && (applied >= snapshot + interval || (large && applied > snapshot)) || is_outdated;
+        let is_wanted = (snapshot + 1..=applied).contains(&consensus.snapshot_wanted.load(Relaxed));
+        let is_long = applied >= snapshot + interval || (large && applied > snapshot);
+        let due = (is_long && !is_held) || is_outdated || is_wanted;
         // openraft builds one snapshot at a time, and a second request for the same state would
         // only repeat it.
         if due && (requested != Some((applied, key)) || requested_at.elapsed() >= SNAPSHOT_RETRY) {
@@ -74,6 +76,15 @@ pub(crate) async fn compact(consensus: Arc<Consensus>) {
 }
 
 impl Consensus {
+    /// Requests a snapshot that includes the entry at `index`, and waits until it is on disk.
+    pub(crate) async fn save_state(&self, index: u64) {
+        self.snapshot_wanted.fetch_max(index, Relaxed);
+
+        while self.snapshots.newest().map_or(0, |last| last.index) < index {
+            tokio::time::sleep(self.timing.time_scale.of(TICK)).await;
+        }
+    }
+
     fn log_settings(&self) -> (u64, u64) {
         let state = self.view.state();
         state.cluster().map_or((self.snapshot_interval, self.log_keep), |cluster| {

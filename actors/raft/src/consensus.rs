@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use shoal_faults::{Bug, is_injected};
 use shoal_model::NodeId;
@@ -53,6 +54,8 @@ pub(super) struct Consensus {
     pub(super) keys: Arc<KeyRing>,
     pub(super) log: Arc<LogShared>,
     pub(super) snapshots: Arc<SnapshotStore>,
+    /// A log index that the snapshot must include as soon as it has been applied.
+    pub(super) snapshot_wanted: AtomicU64,
     pub(super) incoming_snapshot: IncomingSnapshot,
     pub(super) retained_vote: RetainedVote,
     pub(super) net: Arc<Net>,

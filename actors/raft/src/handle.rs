@@ -135,6 +135,16 @@ impl RaftHandle {
         self.consensus.view.state()
     }
 
+    /// Waits until the local state includes the committed entry at `index`, and will still include
+    /// it when this manager starts without a leader after a power loss. The log alone does not
+    /// ensure that, because the commit index is not synced. This writes a snapshot, so it is for
+    /// rare changes.
+    ///
+    /// Returns `false` if that takes longer than `timeout`.
+    pub async fn save_state(&self, index: u64, timeout: Duration) -> bool {
+        tokio::time::timeout(timeout, self.consensus.save_state(index)).await.is_ok()
+    }
+
     /// Waits for the next marker, and returns the state at its log index, which must be the same on
     /// all managers. A marker is a command without writes and without a term, which every version
     /// can apply.

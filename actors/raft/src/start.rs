@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use shoal_net::limits::LogLimit;
 use tokio::sync::{Semaphore, watch};
@@ -88,6 +89,7 @@ impl Consensus {
             keys,
             log: log_shared,
             snapshots,
+            snapshot_wanted: AtomicU64::new(0),
             incoming_snapshot: IncomingSnapshot::default(),
             retained_vote,
             net,

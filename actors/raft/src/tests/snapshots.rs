@@ -184,6 +184,25 @@ async fn cluster_restarts_from_snapshots_and_logs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn saved_state_survives_the_loss_of_the_commit_index() {
+    let mut cluster = small(3).await;
+    let index = cluster.nodes[&1].propose(marker(0)).await.unwrap();
+    assert!(cluster.nodes[&2].save_state(index, Duration::from_secs(60)).await);
+    assert!(!cluster.nodes[&3].save_state(index + 1_000, Duration::from_millis(10)).await);
+
+    for n in 1..=3 {
+        cluster.kill(n).await;
+        std::fs::remove_file(cluster.dir.path().join(format!("{n}/committed"))).unwrap();
+    }
+
+    for (n, is_saved) in [(2, true), (3, false)] {
+        cluster.start(n).await;
+        assert_eq!(cluster.nodes[&n].state().applied() >= index, is_saved, "manager {n}");
+        cluster.kill(n).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_or_missing_snapshot_fails_startup() {
     let mut cluster = small(1).await;
     for n in 0..300 {
