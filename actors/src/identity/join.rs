@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_agent::doctor::BlockedPath;
-use shoal_model::{Availability, NodeId, Timestamp};
+use shoal_model::{Availability, NodeId, RootDigest, Timestamp};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::identity::{Credentials, NodeKey};
 use shoal_net::{CallError, Endpoint, Peer};
@@ -109,9 +109,13 @@ pub(super) fn extend(state: &State, current: &Credentials, now: Timestamp) -> Op
     let joined = sign_as(state, state.cluster()?, *current.identity(), &key.csr().ok()?, now).ok()?;
     let (extended, joined) = accept(key, joined, now).and_then(|new| follows(current, new)).ok()?;
 
-    let issuer = |credentials: &Credentials| credentials.trust().map(|trust| trust.issuer);
     let is_state_current = state.applied() >= current.identity().as_of;
     (is_state_current || issuer(&extended) == issuer(current)).then_some((extended, joined))
+}
+
+/// Returns the digest of the trusted root that has issued the certificate.
+pub(super) fn issuer(credentials: &Credentials) -> Option<RootDigest> {
+    credentials.trust().map(|trust| trust.issuer)
 }
 
 /// Renews the certificate, authenticating with the current one, or with its key if it has expired.
@@ -128,8 +132,17 @@ pub async fn renew(
     clock: &Clock,
 ) -> Result<(Credentials, Joined), JoinError> {
     let mut failures = Vec::new();
-    let pin = current.trust().map(|trust| trust.issuer).filter(|_| !current.is_valid_at(clock()));
-    for peer in managers {
+
+    // Without a valid certificate, the node verifies a manager by the digest of one root. That can
+    // be any of its roots, because a later rotation may have abandoned the certificate's issuer.
+    let pins = match current.trust().filter(|_| !current.is_valid_at(clock())) {
+        Some(trust) => trust.roots.into_iter().map(Some).collect(),
+        None => vec![None],
+    };
+    let attempts: Vec<_> =
+        pins.into_iter().flat_map(|pin| managers.iter().map(move |peer| (pin, peer))).collect();
+
+    for (pin, peer) in attempts {
         let key = if keep_key || pin.is_some() { current.node_key() } else { NodeKey::generate() };
         let key = key.map_err(|error| JoinError::InvalidResponse(error.to_string()))?;
         let csr_der = key.csr().map_err(|error| JoinError::InvalidResponse(error.to_string()))?;

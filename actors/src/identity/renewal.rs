@@ -7,11 +7,12 @@ use std::time::Duration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Backoff, Role};
 use shoal_net::gossip::Membership;
+use shoal_net::pki::identity::Credentials;
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use tokio::sync::{Notify, watch};
 
-use super::join::{JoinError, extend, renew};
+use super::join::{JoinError, extend, issuer, renew};
 use super::keys::Installed;
 use super::stored::StoredMember;
 use crate::agent_status::AgentStatus;
@@ -20,6 +21,7 @@ use crate::peer_addresses::PeerAddresses;
 use crate::role::WhileManager;
 
 const RENEW_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 
 pub(crate) struct Renewal {
@@ -54,6 +56,8 @@ impl Renewal {
             Some(extended) => extended,
             None => renew(endpoint, &managers, &current, keep_key, &self.clock).await?,
         };
+        self.save_issuer(&current, &credentials).await;
+
         let writing = self.stored.writing.lock().await;
         let written = self.stored.store_identity(&credentials).await;
         *self.stored.installed.lock() = Installed { is_written: written.is_ok(), is_shown: false };
@@ -74,6 +78,22 @@ impl Renewal {
         }
         self.stored.installed(|installed| installed.is_shown = true);
         Ok(())
+    }
+
+    /// Makes a manager's state durable before it uses a certificate from another root. If the
+    /// certificate expires during an outage, the manager needs that root's key to [`extend`] it.
+    async fn save_issuer(&self, current: &Credentials, new: &Credentials) {
+        let Some(raft) = self.raft.get().filter(|_| new.identity().role == Role::Manager) else { return };
+
+        // A manager with an expired certificate cannot receive the log.
+        if issuer(new) == issuer(current) || !current.is_valid_at((self.clock)()) {
+            return;
+        }
+
+        // Other managers can still reissue the certificate, so a slow disk must not block a rotation.
+        if !raft.save_state(new.identity().as_of, SAVE_TIMEOUT).await {
+            tracing::warn!("failed to write a snapshot with the new root CA in time; continuing without it");
+        }
     }
 
     /// Returns whether this manager's node spec changed after its certificate was issued. If so,

@@ -15,6 +15,7 @@ use shoal_net::{
 use shoal_sim::address::address;
 use shoal_sim::faults::{Fault, ScheduledFault};
 use shoal_sim::hooks::clock;
+use shoal_sim::report::trace::Trace;
 use shoal_sim::world::World;
 use shoal_state::store::{Command, State, Write};
 use shoal_wire::v1::{
@@ -246,6 +247,66 @@ fn cluster_returns_after_all_certificates_have_expired() {
         world.run_scenario(&outage, tokio::time::Instant::now(), &std::cell::Cell::new(false)).await.unwrap();
         assert_recovers(&world).await;
         assert_eq!(ids(&world), before);
+        world.end().await.unwrap();
+    });
+}
+
+#[test]
+fn cluster_returns_after_a_power_loss_during_a_rotation_and_a_long_outage() {
+    run(async || {
+        let mut world = world(3, Duration::from_secs(10));
+        (world.options.power_cuts, world.options.files) = (true, true);
+        world = World::new(world.options.clone(), Trace::new(false));
+        world.form().await.unwrap();
+        let old_root = endpoint(&world, 1).credentials().unwrap().trust().unwrap().issuer;
+
+        replace_root(&world).await;
+        for host in 1..=3 {
+            let shown = || endpoint(&world, host).credentials().unwrap();
+            let renewed = async {
+                while shown().trust().unwrap().issuer == old_root {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(60), renewed).await.unwrap();
+
+            let raft = world.hosts[host - 1].node().unwrap().raft().unwrap();
+            assert!(raft.metrics().snapshot_index >= shown().identity().as_of, "h{host}");
+        }
+
+        world.hosts.iter().for_each(|host| host.clock.set_offset(200 * 86_400_000));
+        let fault = Fault::Blackout([1, 2, 3].into());
+        let outage = [ScheduledFault { at: Duration::ZERO, duration: Duration::from_secs(2), fault }];
+        world.run_scenario(&outage, tokio::time::Instant::now(), &std::cell::Cell::new(false)).await.unwrap();
+
+        assert_recovers(&world).await;
+        world.end().await.unwrap();
+    });
+}
+
+#[test]
+fn expired_certificate_from_an_abandoned_root_is_reissued() {
+    run(async || {
+        let (mut world, _) = rotating().await;
+        let abandoned = endpoint(&world, WORKER).credentials().unwrap().trust().unwrap().issuer;
+        world.hosts[WORKER - 1].kill().await;
+
+        replace_root(&world).await;
+        sleep(Duration::from_secs(15)).await;
+        for host in 1..=3 {
+            let trust = endpoint(&world, host).credentials().unwrap().trust().unwrap();
+            assert!(!trust.roots.contains(&abandoned), "h{host}");
+        }
+
+        world.hosts.iter().for_each(|host| host.clock.set_offset(200 * 86_400_000));
+        for host in &mut world.hosts[..3] {
+            host.kill().await;
+        }
+        for host in &mut world.hosts {
+            host.start().await.unwrap();
+        }
+
+        assert_recovers(&world).await;
         world.end().await.unwrap();
     });
 }
