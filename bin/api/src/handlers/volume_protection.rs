@@ -115,8 +115,9 @@ pub(crate) async fn promote(
             replica: state.protection().replica(volume, chosen.node.id).and_then(|it| Some(it.point?.stamp)),
             accepts_inconsistent: force,
         };
-        let replacements = chosen.group.volumes.iter().map(replacement).collect();
-        preflight(context, chosen.node, replacements).await?;
+        if !chosen.is_under_way(&state) {
+            preflight(context, chosen.node, chosen.group.volumes.iter().map(replacement).collect()).await?;
+        }
 
         let description =
             format!("promoted the replica of volume {} on {}", chosen.group.name(), response.node);

@@ -59,6 +59,18 @@ pub struct Promotion<'a> {
     pub at: Timestamp,
 }
 
+impl Promotion<'_> {
+    /// Returns whether this promotion has been committed before, and has not ended. Its node may
+    /// already have turned the replica into the volume.
+    #[must_use]
+    pub fn is_under_way(&self, state: &State) -> bool {
+        self.group.volumes.iter().all(|volume| {
+            let takeover = state.protection().takeover(volume);
+            takeover.is_some_and(|it| it.node == self.node.id && matches!(it.data, TakeoverData::Replica(_)))
+        })
+    }
+}
+
 /// Returns whether the replica of any of a group's volumes on `node` is inconsistent.
 #[must_use]
 pub fn has_inconsistent_replica(state: &State, group: &Group<'_>, node: NodeId) -> bool {
@@ -165,9 +177,16 @@ pub fn check_replaceable(state: &State, volume: &str, node: &Node) -> Result<(),
     }
 }
 
-/// Returns the step that pins the volumes to a replica, and restarts their tasks there.
+/// Returns the step that pins the volumes to a replica, and restarts their tasks there. If that is
+/// already under way, the step only requests another attempt, because a replica can be promoted once.
 #[must_use]
-pub fn promote(state: &State, Promotion { group, node, at }: &Promotion<'_>, now: Timestamp) -> Step {
+pub fn promote(state: &State, promotion: &Promotion<'_>, now: Timestamp) -> Step {
+    let Promotion { group, node, at } = promotion;
+    if promotion.is_under_way(state) {
+        let retry = |volume: &String| Work::Takeover(volume.clone()).write(WorkChange::Requested);
+        return Step { writes: group.volumes.iter().map(retry).collect(), ..Step::default() };
+    }
+
     let mut new_data = BTreeMap::new();
     for volume in &group.volumes {
         if let Some(point) = state.protection().replica(volume, node.id).and_then(|replica| replica.point) {

@@ -415,6 +415,20 @@ fn failed_promotion_returns_to_the_source_and_keeps_the_lineage() {
 }
 
 #[test]
+fn repeated_promotion_continues_the_first() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    world.node_state(n(1), NodeState::Down);
+    world.force_promotion();
+    let first = world.state.protection().takeover("data").cloned().unwrap();
+
+    world.force_promotion();
+    assert_eq!(world.state.protection().takeover("data"), Some(&first));
+
+    world.run_jobs();
+    assert_eq!(world.placement(S), [2]);
+}
+
+#[test]
 fn failed_takeover_does_not_return_to_a_volume_without_its_data() {
     let mut world = protected(&[("volume.replicas", "1")]);
     let stamp = world.found(n(1), "data").stamp().unwrap();
