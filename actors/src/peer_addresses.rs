@@ -13,6 +13,10 @@ use shoal_net::{Endpoint, Peer};
 use shoal_wire::v1::ManagerAddr;
 use tokio::sync::Notify;
 
+/// Maximum number of unresponsive managers from gossip in one list of candidates. Gossip remembers
+/// former managers for long, and each of them delays the next attempt at a current one.
+const SILENT_CANDIDATES_MAX: usize = 3;
+
 #[derive(Default)]
 struct PeerAddressesState {
     managers: BTreeMap<NodeId, String>,
@@ -27,6 +31,8 @@ struct PeerAddressesState {
     ignores_gossip: bool,
     /// Lookup counter, used to alternate between a node's two candidate addresses.
     turn: usize,
+    /// Number of candidate lists so far, used to rotate through the unresponsive managers.
+    lists: usize,
 }
 
 /// A node's address book. Cheap to clone.
@@ -161,23 +167,31 @@ impl PeerAddresses {
     }
 
     /// Returns managers in the order to try them: the leader, then the listed managers, then gossip
-    /// members with a manager certificate, whether alive or not. The last group is the fallback if
-    /// all listed managers are gone.
+    /// members with a manager certificate. The last group is the fallback if all listed managers are
+    /// gone. It has all that are alive, and a few of the others, which differ between calls.
     #[must_use]
     pub fn candidates(&self) -> Vec<(NodeId, SocketAddr)> {
-        let (membership, listed, leader) = {
-            let inner = self.lock();
+        let (membership, listed, leader, lists) = {
+            let mut inner = self.lock();
+            inner.lists = inner.lists.wrapping_add(1);
+
             let listed = inner.managers.keys().copied().filter(|_| !is_injected(Bug::ManagerRoleNotVerified));
             let membership = inner.membership.clone().filter(|_| !inner.ignores_gossip);
-            (membership, listed.collect::<Vec<_>>(), inner.leader)
+            (membership, listed.collect::<Vec<_>>(), inner.leader, inner.lists)
         };
         let view = membership.map(|membership| membership.view());
         let is_manager =
             |member: &&Member| member.role == Role::Manager || is_injected(Bug::ManagerRoleNotVerified);
         let managers = || view.iter().flat_map(|view| view.iter()).filter(is_manager);
-        let (alive, silent) =
-            (managers().filter(|member| member.alive), managers().filter(|member| !member.alive));
-        let gossiped = alive.chain(silent).map(|member| member.node_id);
+
+        let mut silent: Vec<_> = managers().filter(|member| !member.alive).collect();
+        if silent.len() > SILENT_CANDIDATES_MAX {
+            let first = lists % silent.len();
+            silent.rotate_left(first);
+            silent.truncate(SILENT_CANDIDATES_MAX);
+        }
+        let gossiped = managers().filter(|member| member.alive).chain(silent).map(|member| member.node_id);
+
         let mut seen = BTreeSet::new();
         leader
             .into_iter()
@@ -230,6 +244,31 @@ mod tests {
         addresses.set_leader(Some(NodeId::from_u128(7)));
         let asked: Vec<u128> = addresses.candidates().iter().map(|(id, _)| id.as_u128()).collect();
         assert_eq!(asked, [7, 5, 6, 1]);
+    }
+
+    #[test]
+    fn former_managers_are_tried_a_few_at_a_time() {
+        let addr = SocketAddr::from(([10, 0, 0, 1], 2377));
+        let former = |number| Member {
+            node_id: NodeId::from_u128(number),
+            incarnation: 1,
+            addr,
+            alive: false,
+            forgotten: false,
+            role: Role::Manager,
+        };
+        let current = NodeId::from_u128(100);
+        let addresses = PeerAddresses::default();
+        addresses.set_managers(&[ManagerAddr { node_id: current, addr: addr.to_string() }]);
+        addresses.set_membership(Arc::new(Gossip((1..=20).map(former).collect())));
+
+        let mut tried = BTreeSet::new();
+        for _ in 0..20 {
+            let candidates = addresses.candidates();
+            assert_eq!((candidates[0].0, candidates.len()), (current, 1 + SILENT_CANDIDATES_MAX));
+            tried.extend(candidates);
+        }
+        assert_eq!(tried.len(), 21);
     }
 
     #[test]
