@@ -32,15 +32,29 @@ fn stops(after: &State, task: &Task) -> bool {
     after.task(task.id).is_some_and(|now| now.desired > TaskState::Running)
 }
 
+/// Returns whether the task's node exists, and is neither down nor drained.
+fn has_usable_node(state: &State, task: &Task) -> bool {
+    task.node_id.and_then(|id| state.node(id)).is_some_and(|node| {
+        node.status.state != NodeState::Down && node.spec.availability != Availability::Drain
+    })
+}
+
 /// Returns the predecessor of `new`, if the predecessor exited on its own.
 fn followed<'a>(before: &'a State, after: &State, new: &Task) -> Option<&'a Task> {
-    let mut of_slot = before.tasks_of_service(new.service_id).filter(|task| task.slot == new.slot);
-    let old = of_slot.find(|old| {
-        old.desired <= TaskState::Running && (after.task(old.id).is_none() || stops(after, old))
-    })?;
-    let here = old.node_id.and_then(|id| before.node(id)).is_some_and(|node| {
-        node.status.state != NodeState::Down && node.spec.availability != Availability::Drain
-    });
+    let of_slot = before.tasks_of_service(new.service_id).filter(|task| task.slot == new.slot);
+    let stopped: Vec<_> = of_slot
+        .filter(|old| old.desired <= TaskState::Running)
+        .filter(|old| after.task(old.id).is_none() || stops(after, old))
+        .collect();
+
+    // A slot can have a task on a lost node next to a failed replacement. The former is replaced.
+    let is_lost = |task: &Task| task.node_id.is_some() && !has_usable_node(before, task);
+    if stopped.iter().any(|task| is_lost(task) && !exited_on_its_own(task)) {
+        return None;
+    }
+
+    let old = *stopped.first()?;
+    let here = has_usable_node(before, old);
     // An update starts a new run of a job, even if the task spec stays the same.
     let is_new_run = before.service(new.service_id).is_some_and(|service| {
         service.spec.mode.is_job() && !has_latest_spec(service, old) && has_latest_spec(service, new)
@@ -350,6 +364,25 @@ mod tests {
             let before = state.clone();
             apply(&mut state, vec![stop]);
             assert_eq!(Policies::default().stopped_too_early(&before, &state).len(), violations);
+        }
+    }
+
+    #[test]
+    fn replacement_of_a_lost_task_is_not_a_restart_of_another() {
+        for (node_state, violations) in [(NodeState::Ready, 1), (NodeState::Down, 0)] {
+            let (mut state, mut policies, _) = restarting();
+            let status = NodeStatus { state: node_state, ..NodeStatus::default() };
+            let node = Node { id: NodeId::from_u128(2), status, ..Node::default() };
+            let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+            let other = Task { service_id: S, node_id: Some(node.id), status, ..sample::task(9) };
+            let stop = Write::TaskDesired(other.id, TaskState::Shutdown);
+            apply(&mut state, vec![Write::NodeCreate(Box::new(node)), Write::TaskCreate(other.into())]);
+            wait(&mut state, &mut policies);
+
+            let mut writes = replacement_task(&state, 2, None);
+            writes.push(stop);
+            apply(&mut state, writes);
+            assert_eq!(policies.observe(&state).len(), violations);
         }
     }
 
