@@ -28,13 +28,7 @@ impl Node {
         }
         if let Some(member) = self.take_member() {
             let _ = member.runtime.runner.leave().await;
-            tokio::select! {
-                biased;
-                () = self.wait_for_stop() => {}
-                () = member.wait_for_tasks_removed() => {}
-            }
-            member.leave_host().await;
-            member.stop().await;
+            self.dismantle(&member).await;
         }
         if self.0.locked_start.lock().is_some()
             && let Some(id) = self.certified_id().await
@@ -93,30 +87,28 @@ impl Node {
         if let Some(member) = self.take_member() {
             let _ = member.runtime.runner.leave().await;
             member.stored.remember(|saved| saved.error = Some(why.to_owned())).await;
-            member.wait_for_tasks_removed().await;
-            member.leave_host().await;
-            member.stop().await;
+            self.dismantle(&member).await;
         }
         self.0.endpoint.set_credentials(None);
     }
-}
 
-impl Member {
-    /// Removes the cluster's networks from this host. Called when the node leaves, after its tasks
-    /// have been removed.
-    async fn leave_host(&self) {
-        if let Err(error) = self.runtime.controller.leave_networks().await {
+    /// Waits for the stopping tasks of a former member, removes the cluster's networks from this
+    /// host, and stops the member. A daemon that is stopping does not wait for the engine, which
+    /// may hang.
+    async fn dismantle(&self, member: &Member) {
+        let clear_engine = async {
+            wait_for_tasks_removed(&member.runtime.runner).await;
+            member.runtime.controller.leave_networks().await.map_err(internal)
+        };
+        if let Err(error) = self.unless_stopping(clear_engine).await.flatten() {
             tracing::warn!(%error, "failed to remove cluster networks from the container engine; they will be removed \
                  when this node next joins a cluster");
         }
-        if let Some(mesh) = &self.data_plane.mesh {
+
+        if let Some(mesh) = &member.data_plane.mesh {
             mesh.leave().await;
         }
-    }
-
-    /// Waits up to a minute for the stopping tasks to be removed.
-    async fn wait_for_tasks_removed(&self) {
-        wait_for_tasks_removed(&self.runtime.runner).await;
+        member.stop().await;
     }
 }
 
