@@ -240,18 +240,13 @@ async fn update(client: &Client, flags: &SwarmUpdate) -> Outcome {
         return Ok(());
     }
 
+    let creates_key = flags.autolock == Some(true) && !cluster.spec.has_autolock();
     let updating = async {
         client.post(&format!("/swarm/update?version={}", cluster.version_index()), &spec).await?;
         output::print("Cluster settings updated.");
-        Ok(())
+        if creates_key { unlock::show(client).await } else { Ok(()) }
     };
-    if flags.autolock != Some(true) || cluster.spec.has_autolock() {
-        return updating.await;
-    }
 
-    let locking = async {
-        updating.await?;
-        unlock::show(client).await
-    };
-    locking.await.inspect_err(unlock::warn_of_unseen_key)
+    let result = updating.await;
+    if creates_key { result.inspect_err(unlock::warn_of_unseen_key) } else { result }
 }
