@@ -71,9 +71,11 @@ impl FailureDetectionChecker {
             if by_this_leader
                 && now == NodeState::Down
                 && before.is_some_and(|before| before != NodeState::Down)
+                && history.certified(host, reached)
                 && let Some(witness) = (1..=hosts).find(|witness| {
                     *witness != host
                         && *witness != leader
+                        && history.certified(*witness, reached)
                         && history.healthy_link(*witness, host, reached)
                         && history.linked(*witness, leader, reached)
                 })
@@ -181,5 +183,24 @@ mod tests {
             found.len() == 1 && found[0].contains("h1 was marked down by h2, but h3 can reach it"),
             "{found:?}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_is_unreachable_only_while_its_certificate_is_expired() {
+        let (mut verdicts, mut state) = (FailureDetectionChecker::default(), State::default());
+        let mut history = WorldHistory::of(&[1, 2, 3], &[]);
+        let mut violations = |life, history: &WorldHistory| {
+            set_state(&mut state, life);
+            verdicts.observe((2, 1), &[1, 2, 3].into(), &state, history, 3).len()
+        };
+
+        assert_eq!(violations(NodeState::Ready, &history), 0);
+        tokio::time::advance(REACHED).await;
+        history.record_expired_certificate(1);
+        assert_eq!(violations(NodeState::Down, &history), 0);
+
+        assert_eq!(violations(NodeState::Ready, &history), 0);
+        tokio::time::advance(REACHED).await;
+        assert_eq!(violations(NodeState::Down, &history), 1);
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::address::host_number;
 use crate::faults::{Fault, MembershipChurn};
+use crate::hooks;
 
 /// The simulated cluster at one moment.
 pub struct WorldSnapshot<'a> {
@@ -42,6 +43,8 @@ pub(super) struct WorldHistory {
     gone: BTreeMap<usize, Instant>,
     linked: BTreeMap<(usize, usize), Instant>,
     apart: BTreeMap<(usize, usize), Instant>,
+    /// When each host last had an expired certificate.
+    expired: BTreeMap<usize, Instant>,
     /// Whether network faults have overlapped. Ending one fault may also have undone the effect of
     /// another fault, so the partitions are unknown until all network faults have ended.
     unsure: bool,
@@ -143,6 +146,13 @@ impl WorldHistory {
     }
 
     pub(super) fn observe(&mut self, snapshot: &WorldSnapshot<'_>) {
+        let now = hooks::clock()();
+        for (host, node) in snapshot.nodes {
+            if node.endpoint().credentials().is_some_and(|credentials| !credentials.is_valid_at(now)) {
+                self.record_expired_certificate(*host);
+            }
+        }
+
         if let Some((up, turning, faults)) = &self.seen
             && snapshot.nodes.keys().eq(up)
             && turning == snapshot.turning
@@ -168,6 +178,10 @@ impl WorldHistory {
         }
     }
 
+    pub(super) fn record_expired_certificate(&mut self, host: usize) {
+        self.expired.insert(host, Instant::now());
+    }
+
     /// Creates a history in which the `up` hosts are healthy and connected and the `gone` hosts are
     /// down.
     #[cfg(test)]
@@ -187,6 +201,13 @@ impl WorldHistory {
     #[must_use]
     pub(super) fn healthy(&self, host: usize, time: Duration) -> bool {
         self.long(&self.up, &host, time)
+    }
+
+    /// Returns whether the host has had no expired certificate for at least `time`. Peers refuse
+    /// connections with such a certificate.
+    #[must_use]
+    pub(super) fn certified(&self, host: usize, time: Duration) -> bool {
+        !self.expired.contains_key(&host) || self.long(&self.expired, &host, time)
     }
 
     /// Returns whether the host has had no node process for at least `time`.
