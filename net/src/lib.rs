@@ -78,7 +78,7 @@ pub use transport::endpoint::{
 };
 pub use transport::frame::{Frame, FrameError, FrameReceiver, FrameSender};
 pub use transport::keep_alive::KeepAlive;
-pub use transport::manager_keys::KeyCheck;
+pub use transport::manager_keys::{DISTRUST_TIME, KeyCheck};
 pub use transport::pool::PacketWatch;
 pub use transport::server::{Caller, Handler, Rejection};
 pub use transport::stats::Stats;

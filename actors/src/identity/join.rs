@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use shoal_agent::doctor::BlockedPath;
-use shoal_model::{Availability, NodeId, RootDigest, Timestamp};
+use shoal_model::{Availability, NodeId, NodeTrust, RootDigest, Timestamp};
 use shoal_net::pki::ca::JoinToken;
 use shoal_net::pki::identity::{Credentials, NodeKey};
-use shoal_net::{CallError, Endpoint, Peer};
+use shoal_net::{CallError, DISTRUST_TIME, Endpoint, Peer};
 use shoal_state::store::State;
 use shoal_wire::v1::{JoinRejection, JoinRequest, JoinResponse, Joined, ReissueRequest, RenewRequest};
 use shoal_wire::{Kind, Payload};
@@ -118,9 +118,19 @@ pub(super) fn issuer(credentials: &Credentials) -> Option<RootDigest> {
     credentials.trust().map(|trust| trust.issuer)
 }
 
+/// Returns the roots by which a node with an expired certificate verifies a manager, in order.
+///
+/// Whoever has the key of a root that is being replaced could take over the node. Such a root
+/// counts only once the issuer has failed for a while, because a later rotation may have abandoned it.
+fn pins(trust: &NodeTrust, failing_for: Duration) -> Vec<RootDigest> {
+    let others = trust.roots.iter().filter(|root| **root != trust.issuer && failing_for >= DISTRUST_TIME);
+    [trust.issuer].into_iter().chain(others.copied()).collect()
+}
+
 /// Renews the certificate, authenticating with the current one, or with its key if it has expired.
 /// Generates a new key unless it has expired or `keep_key` is set. A manager that returns an unusable
 /// certificate is skipped, so that this node keeps a certificate that its peers accept.
+/// `failing_for` is the time since the first attempt with the expired certificate.
 ///
 /// # Errors
 /// See [`JoinError`].
@@ -129,14 +139,13 @@ pub async fn renew(
     managers: &[Peer],
     current: &Credentials,
     keep_key: bool,
+    failing_for: Duration,
     clock: &Clock,
 ) -> Result<(Credentials, Joined), JoinError> {
     let mut failures = Vec::new();
 
-    // Without a valid certificate, the node verifies a manager by the digest of one root. That can
-    // be any of its roots, because a later rotation may have abandoned the certificate's issuer.
     let pins = match current.trust().filter(|_| !current.is_valid_at(clock())) {
-        Some(trust) => trust.roots.into_iter().map(Some).collect(),
+        Some(trust) => pins(&trust, failing_for).into_iter().map(Some).collect(),
         None => vec![None],
     };
     let attempts: Vec<_> =
@@ -228,6 +237,15 @@ mod tests {
 
     const NOW: Timestamp = Timestamp(1_800_000_000_000);
     const DAY: Duration = Duration::from_secs(24 * 3600);
+
+    #[test]
+    fn expired_node_trusts_a_replaced_root_only_after_its_issuer_has_failed() {
+        let (old, new) = ([1; 32], [2; 32]);
+        let trust = NodeTrust { issuer: new, roots: vec![old, new] };
+
+        assert_eq!(pins(&trust, DISTRUST_TIME / 2), [new]);
+        assert_eq!(pins(&trust, DISTRUST_TIME), [new, old]);
+    }
 
     /// Returns a key and the join response of a manager whose clock reads `at`.
     fn signed(ca: &CertificateAuthority, node: u128, cluster: u128, at: Timestamp) -> (NodeKey, Joined) {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Backoff, Role};
 use shoal_net::gossip::Membership;
@@ -11,6 +12,7 @@ use shoal_net::pki::identity::Credentials;
 use shoal_net::{Endpoint, Peer};
 use shoal_raft::RaftHandle;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::join::{JoinError, extend, issuer, renew};
 use super::keys::Installed;
@@ -34,6 +36,8 @@ pub(crate) struct Renewal {
     pub(crate) clock: Clock,
     /// Serializes renewals, so that an older certificate never replaces a newer one.
     pub(crate) renewing: tokio::sync::Mutex<()>,
+    /// The time of the first attempt to replace the current certificate since it has expired.
+    pub(crate) expired_since: Mutex<Option<Instant>>,
     /// Notified when the leader requests a renewal.
     pub(crate) requested: Notify,
 }
@@ -51,11 +55,15 @@ impl Renewal {
         let managers = self.addresses.candidates().into_iter();
         let managers: Vec<_> = managers.map(|(id, addr)| Peer { node_id: Some(id), addr }).collect();
         let now = (self.clock)();
-        let raft = self.raft.get().filter(|_| !current.is_valid_at(now));
+        let is_expired = !current.is_valid_at(now);
+        let failing_for = self.record_attempt(is_expired);
+
+        let raft = self.raft.get().filter(|_| is_expired);
         let (credentials, joined) = match raft.and_then(|raft| extend(&raft.state(), &current, now)) {
             Some(extended) => extended,
-            None => renew(endpoint, &managers, &current, keep_key, &self.clock).await?,
+            None => renew(endpoint, &managers, &current, keep_key, failing_for, &self.clock).await?,
         };
+        *self.expired_since.lock() = None;
         self.save_issuer(&current, &credentials).await;
 
         let writing = self.stored.writing.lock().await;
@@ -78,6 +86,13 @@ impl Renewal {
         }
         self.stored.installed(|installed| installed.is_shown = true);
         Ok(())
+    }
+
+    /// Returns for how long this node has tried to replace an expired certificate.
+    fn record_attempt(&self, is_expired: bool) -> Duration {
+        let mut since = self.expired_since.lock();
+        *since = is_expired.then(|| since.unwrap_or_else(Instant::now));
+        since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Makes a manager's state durable before it uses a certificate from another root. If the

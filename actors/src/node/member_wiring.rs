@@ -454,6 +454,7 @@ impl<'a> Wiring<'a> {
             raft: self.raft(),
             clock: self.parts.clock.clone(),
             renewing: tokio::sync::Mutex::default(),
+            expired_since: parking_lot::Mutex::default(),
             requested: Notify::new(),
         });
         self.scope.spawn(Arc::clone(&renewal).run());

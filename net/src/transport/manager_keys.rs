@@ -15,7 +15,7 @@ use crate::transport::server::Caller;
 /// How long a node without a leader rejects unrecorded manager keys whose certificate was issued by
 /// the root CA that is being replaced. The node cannot reject these keys permanently, because it
 /// may have missed a restart or revert of the CA rotation.
-const DISTRUST_TIME: Duration = Duration::from_secs(60);
+pub const DISTRUST_TIME: Duration = Duration::from_secs(60);
 /// Maximum pause between connection attempts with an unrecorded key. After a longer pause, the wait
 /// for [`DISTRUST_TIME`] starts again.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
