@@ -50,6 +50,8 @@ pub(crate) const FORCED: &str = "forced";
 pub(crate) const UNFINISHED: &str = "unfinished";
 /// Marker: a restore may have left a Raft log behind.
 pub(crate) const RESTORING: &str = "restoring";
+/// Marker: the node has lost its membership, and its containers must not keep running.
+pub(crate) const EXPELLED: &str = "expelled";
 /// The ID and key with which the node has asked to join, until it is a member.
 const CANDIDATE: &str = "identity/candidate.key";
 const LISTEN_REMEDY: &str = "to recover, delete the file and set the address with --listen";
@@ -351,6 +353,7 @@ impl Files {
         self.disk.remove(RIVAL).await?;
         self.disk.remove(ADDRESS).await?;
         self.disk.remove(LISTEN).await?;
+        self.disk.remove(EXPELLED).await?;
         self.disk.remove(NODE).await
     }
 }

@@ -1,12 +1,17 @@
 //! Leaves the cluster, on request or after removal, and deletes the node's cluster data.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+
+use shoal_agent::task::Controller;
+use shoal_model::NodeId;
 
 use super::manager::Manager;
 use super::{Member, Node, internal};
 use crate::api::{ApiError, LocalState};
-use crate::task_runner::TaskRunnerHandle;
+use crate::files::EXPELLED;
+use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
 /// How long a leaving node waits for its tasks to stop.
 const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,15 +31,18 @@ impl Node {
             let may = self.unless_stopping(self.check_can_leave(&manager, force)).await.flatten();
             may.inspect_err(|_| member.lifecycle_inputs.set_leaving(false))?;
         }
+
+        // A leave that the daemon's stop interrupts keeps the membership and the records of its tasks.
         if let Some(member) = self.take_member() {
             let _ = member.runtime.runner.leave().await;
-            self.dismantle(&member).await;
+            self.dismantle(&member).await?;
         }
         if self.0.locked_start.lock().is_some()
             && let Some(id) = self.certified_id().await
         {
-            self.end_tasks(id, self.open_tasks().map_err(internal)?).await;
+            self.end_tasks(id, self.open_tasks().map_err(internal)?).await?;
         }
+
         self.0.endpoint.set_credentials(None);
         *self.0.locked_start.lock() = None;
 
@@ -86,34 +94,88 @@ impl Node {
         self.set_status(LocalState::Error, why);
         if let Some(member) = self.take_member() {
             let _ = member.runtime.runner.leave().await;
+            self.mark_expelled().await;
             member.stored.remember(|saved| saved.error = Some(why.to_owned())).await;
-            self.dismantle(&member).await;
+
+            // The next start continues after an interruption.
+            let _ = self.dismantle(&member).await;
         }
         self.0.endpoint.set_credentials(None);
     }
 
-    /// Waits for the stopping tasks of a former member, removes the cluster's networks from this
-    /// host, and stops the member. A daemon that is stopping does not wait for the engine, which
-    /// may hang.
-    async fn dismantle(&self, member: &Member) {
-        let clear_engine = async {
-            wait_for_tasks_removed(&member.runtime.runner).await;
-            member.runtime.controller.leave_networks().await.map_err(internal)
-        };
-        if let Err(error) = self.unless_stopping(clear_engine).await.flatten() {
-            tracing::warn!(%error, "failed to remove cluster networks from the container engine; they will be removed \
-                 when this node next joins a cluster");
+    /// Makes later starts remove this node's tasks, for as long as its membership has an error.
+    pub(super) async fn mark_expelled(&self) {
+        if let Err(error) = self.0.data.set_marker(EXPELLED, true).await {
+            tracing::warn!(%error, "failed to record that this node's tasks must be removed");
         }
+    }
+
+    /// Removes the tasks that an earlier daemon has left after it lost its membership.
+    pub(super) async fn resume_expulsion(&self) -> io::Result<()> {
+        let is_expelled = self.0.data.has_marker(EXPELLED).await?;
+        let Some(id) = self.certified_id().await.filter(|_| is_expelled) else { return Ok(()) };
+
+        // A leave must wait, because it deletes the records of the tasks.
+        let guard = Arc::clone(&self.0.lifecycle).lock_owned().await;
+        let (node, tasks) = (self.clone(), self.open_tasks()?);
+        self.spawn_on_actor_thread(async move {
+            let _guard = guard;
+            let _ = node.end_tasks(id, tasks).await;
+        });
+        Ok(())
+    }
+
+    /// Removes a former member's tasks and networks from this host, and stops the member.
+    async fn dismantle(&self, member: &Member) -> Result<(), ApiError> {
+        let cleared = self.clear_engine(&member.runtime.runner, member.runtime.controller.as_ref()).await;
 
         if let Some(mesh) = &member.data_plane.mesh {
             mesh.leave().await;
         }
         member.stop().await;
+        cleared
+    }
+
+    /// Removes the tasks of a node that will not resume its membership. Such a node has been
+    /// removed, is a clone of another node, or is locked and leaving the cluster.
+    pub(super) async fn end_tasks(&self, node: NodeId, store: Arc<dyn TaskStore>) -> Result<(), ApiError> {
+        let controller = (self.0.controller)(node);
+        let runner = TaskRunnerHandle::start(controller.clone(), store, self.0.clock.clone(), self.0.limits);
+
+        let _ = runner.leave().await;
+        let cleared = self.clear_engine(&runner, controller.as_ref()).await;
+        runner.shutdown().await;
+        cleared
+    }
+
+    /// Waits until `runner` has removed its stopping tasks, and removes the cluster's networks from
+    /// this host.
+    ///
+    /// # Errors
+    /// Returns an error once the daemon is stopping. It does not wait for the engine, which may hang.
+    async fn clear_engine(
+        &self,
+        runner: &TaskRunnerHandle,
+        controller: &dyn Controller,
+    ) -> Result<(), ApiError> {
+        let clear = async {
+            wait_for_tasks_removed(runner).await;
+            controller.leave_networks().await
+        };
+
+        if let Err(error) = self.unless_stopping(clear).await? {
+            tracing::warn!(
+                %error,
+                "failed to remove cluster networks from the container engine; they will be removed when this \
+                 node next joins a cluster"
+            );
+        }
+        Ok(())
     }
 }
 
 /// Waits up to a minute for a runner's stopping tasks to be removed.
-pub(super) async fn wait_for_tasks_removed(runner: &TaskRunnerHandle) {
+async fn wait_for_tasks_removed(runner: &TaskRunnerHandle) {
     let idle = async {
         while runner.stats().tasks > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;

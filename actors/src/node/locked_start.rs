@@ -10,11 +10,9 @@ use shoal_net::pki::identity::Credentials;
 use shoal_raft::{KeyError, KeyId, KeyRing, OpenError};
 use tokio::time::Instant;
 
-use super::leave::wait_for_tasks_removed;
 use super::state::LockedStart;
 use super::{Node, internal};
 use crate::api::{ApiError, LocalState};
-use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
 /// Rate limit for unlock attempts, as (window, count). A 256-bit key cannot be guessed, so the
 /// limit is not needed against guessing. It only bounds the work that the attempts cause.
@@ -113,24 +111,6 @@ impl Node {
             self.0.resumption.fail(error.to_string());
         }
         resumed
-    }
-
-    /// Removes the tasks of a node that will not resume its membership. Such a node is either a
-    /// clone of another node, or a locked node that is leaving the cluster.
-    pub(super) async fn end_tasks(&self, node: NodeId, store: Arc<dyn TaskStore>) {
-        let controller = (self.0.controller)(node);
-        let clock = self.0.clock.clone();
-        let runner = TaskRunnerHandle::start(controller.clone(), store, clock, self.0.limits);
-        let _ = runner.leave().await;
-        tokio::select! {
-            biased;
-            () = self.wait_for_stop() => {}
-            () = wait_for_tasks_removed(&runner) => {}
-        }
-        if let Err(error) = controller.leave_networks().await {
-            tracing::warn!(%error, "failed to remove cluster networks from the container engine");
-        }
-        runner.shutdown().await;
     }
 
     /// Returns the node ID from the certificate, which is readable even while the key is encrypted.

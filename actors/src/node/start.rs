@@ -105,6 +105,9 @@ impl Node {
         }
         if let Some(error) = saved.error.clone() {
             node.set_status(LocalState::Error, &error);
+            if let Err(error) = node.resume_expulsion().await {
+                tracing::warn!(%error, "failed to remove the tasks of this former member");
+            }
             return Ok(node);
         }
         let Found::Opened(opened) = found else {

@@ -1,10 +1,10 @@
-//! Tests for a single host with a faulty disk.
+//! Tests for a single host with a faulty disk or engine.
 
 use std::time::Duration;
 
-use shoal_actors::api::{Freshness, InitOptions, NodeApi as _};
+use shoal_actors::api::{Freshness, InitOptions, LocalState, NodeApi as _};
 use shoal_model::time_scale::TimeScale;
-use shoal_model::{Availability, ClusterSpec};
+use shoal_model::{Availability, ClusterSpec, UnlockKey};
 use shoal_sim::hooks;
 use shoal_sim::report::trace::Trace;
 use shoal_sim::storage::disk::SimDisk;
@@ -14,33 +14,75 @@ use tokio::time::sleep;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const KEY: &str = "identity/node.key";
+const SYNC: (Duration, Duration) = (Duration::from_micros(50), Duration::from_micros(200));
+
+fn host() -> Host {
+    let trace = Trace::new(false);
+    let fabric = Fabric::new(Depth::Fast, 1, TimeScale::DEFAULT, trace.clone());
+    Host::new(1, 1, SYNC, fabric, trace)
+}
+
+fn init_options(spec: ClusterSpec) -> InitOptions {
+    InitOptions {
+        listen: None,
+        advertise: None,
+        spec,
+        availability: Availability::Active,
+        force_new_cluster: false,
+        unlock_key: None,
+    }
+}
+
+#[test]
+fn daemon_stops_while_its_leave_waits_for_a_hung_engine() {
+    for (unlock_key, state) in
+        [(None, LocalState::Active), (Some(UnlockKey::new([7; 32])), LocalState::Locked)]
+    {
+        let result = hooks::pinned(1, move || {
+            hooks::in_virtual_time(async move {
+                let mut host = host();
+                host.start().await.unwrap();
+                let options = InitOptions { unlock_key, ..init_options(ClusterSpec::default()) };
+                host.node().unwrap().init(options).await.unwrap();
+
+                host.stop().await.unwrap();
+                host.start().await.unwrap();
+                sleep(Duration::from_secs(5)).await;
+                let node = host.node().unwrap().clone();
+                assert_eq!(node.local().state, state);
+
+                host.engine.set_hung(true);
+                let leave = actix_rt::spawn(async move { node.leave(true).await });
+                sleep(Duration::from_secs(5)).await;
+                assert!(!leave.is_finished(), "the leave should wait for the engine");
+
+                host.stop().await.unwrap();
+                assert!(leave.await.unwrap().is_err(), "the interrupted leave should fail");
+
+                host.engine.set_hung(false);
+                host.start().await.unwrap();
+                host.node().unwrap().leave(true).await.unwrap();
+                host.stop().await.unwrap();
+            });
+        });
+        assert!(result.is_ok(), "{state:?}");
+    }
+}
 
 #[test]
 #[ignore = "long simulation"]
 fn renewed_certificate_is_saved_once_disk_has_space() {
     let result = hooks::pinned(1, move || {
         hooks::in_virtual_time(async move {
-            let trace = Trace::new(false);
-            let fabric = Fabric::new(Depth::Fast, 1, TimeScale::DEFAULT, trace.clone());
-            let sync = (Duration::from_micros(50), Duration::from_micros(200));
-            let mut host = Host::new(1, 1, sync, fabric, trace);
+            let mut host = host();
             // Use a separate disk for the certificate, so that Raft keeps working while that disk
             // is full.
-            let disk = SimDisk::new(1, sync);
+            let disk = SimDisk::new(1, SYNC);
             host.files = disk.clone();
             host.start().await.unwrap();
             let mut spec = ClusterSpec::default();
             spec.ca.node_cert_expiry = 60 * MINUTE;
-            let availability = Availability::Active;
-            let init = InitOptions {
-                listen: None,
-                advertise: None,
-                spec,
-                availability,
-                force_new_cluster: false,
-                unlock_key: None,
-            };
-            host.node().unwrap().init(init).await.unwrap();
+            host.node().unwrap().init(init_options(spec)).await.unwrap();
             let first = disk.copy()[KEY].clone();
 
             disk.set_full(true);

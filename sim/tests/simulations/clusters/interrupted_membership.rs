@@ -1,15 +1,18 @@
-//! Cuts the power of a host at every moment of an init, a join and a leave.
+//! Cuts the power of a host at every moment of an init, a join and a leave, and interrupts a
+//! removal.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_actors::api::{ApiError, InitOptions, LocalState, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_model::{Availability, ClusterSpec, Role};
+use shoal_model::{Availability, ClusterSpec, Role, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
+use shoal_sim::hooks::clock;
 use shoal_sim::options::{Options, Profile};
 use shoal_sim::report::trace::Trace;
 use shoal_sim::transport::fabric::Depth;
 use shoal_sim::world::{World, joining};
-use shoal_state::store::Command;
+use shoal_state::store::{Command, Write};
 use tokio::time::{sleep, timeout};
 
 use super::run;
@@ -154,5 +157,54 @@ fn joins_that_reach_no_manager_do_not_delay_a_stop() {
         sleep(Duration::from_secs(1)).await;
 
         world.hosts[1].stop().await.unwrap();
+    });
+}
+
+fn global_service() -> Service {
+    let mut task = TaskSpec::default();
+    task.container.image = "web:1".into();
+
+    let spec = ServiceSpec {
+        name: "web".into(),
+        labels: Default::default(),
+        mode: ServiceMode::Global,
+        task: Arc::new(task),
+        update: None,
+        rollback: None,
+        endpoint: Default::default(),
+    };
+    Service::new(ServiceId::from_u128(1), spec)
+}
+
+#[test]
+fn removed_node_ends_its_tasks_after_a_restart_of_its_daemon() {
+    run(async || {
+        let join = Change::Join(Role::Worker);
+        let mut world = join.prepare(1).await;
+        join.make(&world).await.unwrap();
+
+        let manager = node(&world, 1);
+        let write = async |write| {
+            manager
+                .propose(Command { at: clock()(), writes: vec![write], ..Command::default() })
+                .await
+                .unwrap();
+            sleep(Duration::from_secs(10)).await;
+        };
+        write(Write::ServiceCreate(Box::new(global_service()))).await;
+
+        world.hosts[1].engine.set_hung(true);
+        write(Write::NodeRemove(node(&world, 2).local().node_id.unwrap())).await;
+        assert_eq!(node(&world, 2).local().state, LocalState::Error);
+
+        world.hosts[1].stop().await.unwrap();
+        world.hosts[1].engine.set_hung(false);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(world.hosts[1].engine.running().len(), 1);
+
+        world.hosts[1].start().await.unwrap();
+        node(&world, 2).leave(false).await.unwrap();
+        assert_eq!(world.hosts[1].engine.all(), []);
+        world.end().await.unwrap();
     });
 }
