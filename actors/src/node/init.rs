@@ -145,6 +145,8 @@ impl Node {
         self.forget_other_managers(&member).await?;
 
         if let Some(key) = options.unlock_key.filter(|_| raft.state().unlock_key().is_none()) {
+            member.stored.lock.set_key_unread(true);
+
             let writes = vec![Write::UnlockKey(Some(key))];
             let command = Command { at: (self.0.clock)(), writes, ..Command::default() };
             raft.propose(command).await.map_err(propose_error)?;

@@ -139,6 +139,18 @@ fn set_label(spec: &mut Value, name: &str, value: &str) {
 }
 
 async fn init(client: &Client, flags: &InitArgs) -> Outcome {
+    if flags.settings.autolock != Some(true) {
+        return create(client, flags).await;
+    }
+
+    let locking = async {
+        create(client, flags).await?;
+        unlock::show(client).await
+    };
+    locking.await.inspect_err(unlock::warn_of_unseen_key)
+}
+
+async fn create(client: &Client, flags: &InitArgs) -> Outcome {
     let id = client.post("/swarm/init", &init_body(flags)).await?;
     if flags.data_path_port.is_some() {
         print_status!(
@@ -156,7 +168,7 @@ async fn init(client: &Client, flags: &InitArgs) -> Outcome {
     output::print(&format!("Cluster initialized: this node ({id}) is now a manager.\n"));
     show_join(client, TokenRole::Worker).await?;
     output::print("\nTo add a manager, run: shoal cluster join-token manager");
-    if flags.settings.autolock == Some(true) { unlock::show(client).await } else { Ok(()) }
+    Ok(())
 }
 
 async fn join(client: &Client, flags: &JoinArgs) -> Outcome {
