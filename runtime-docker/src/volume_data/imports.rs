@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
@@ -117,6 +118,9 @@ impl Import {
     async fn commit(&self, data: Root, mut labels: Labels) -> Result<(), VolumeError> {
         self.store.require_absent(&self.volume).await?;
 
+        // Anyone can prune the staging volume. While its directory is open, no other gets its inode.
+        let unpacked = data.open().map_err(|error| io_error("import", &self.volume, error))?;
+
         labels.insert(VOLUME_IMPORT.key.to_owned(), self.staging.clone());
         let target = self.store.create(&self.volume, labels).await?;
 
@@ -126,7 +130,16 @@ impl Import {
             return Err(already_exists(&self.volume));
         }
 
-        blocking("create", &self.volume, move || move_data(&data, &target)).await
+        let has_data = blocking("create", &self.volume, move || {
+            move_data(&data, &target)?;
+            Ok(unpacked.0.metadata()?.ino() == target.open()?.0.metadata()?.ino())
+        });
+        if has_data.await? {
+            return Ok(());
+        }
+
+        self.store.remove(&self.volume).await?;
+        Err(io_error("import", &self.volume, io::Error::other("its temporary volume was removed")))
     }
 
     async fn end(mut self) {
@@ -282,6 +295,18 @@ mod tests {
         node.import("2", usize::MAX).await.unwrap();
         node.import("3", usize::MAX).await.unwrap_err();
         assert_eq!((node.volumes(), node.rows()), (vec!["data".to_owned()], "2".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn import_fails_if_its_staging_volume_was_pruned() {
+        let node = Node::new();
+        let staging = node.store.imports.staging_name(MoveId::default(), "data");
+        let data = node.store.create(&staging, Labels::new()).await.unwrap();
+        node.store.remove_from_engine(&staging).await.unwrap();
+
+        let import = Import { store: node.store.clone(), volume: "data".into(), staging, has_ended: true };
+        import.commit(data, Labels::new()).await.unwrap_err();
+        assert!(node.volumes().is_empty());
     }
 
     #[tokio::test]
