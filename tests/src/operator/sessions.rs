@@ -36,24 +36,28 @@ const PROJECT: Project = Project {
 /// The progress of the sweep, which may consist of many runs of the program.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SessionSweep {
-    /// The last session that a plan has been started for, by the kinds of operation and fault.
-    started: BTreeMap<String, usize>,
+    /// The last session whose plan has ended, by the kinds of operation and fault.
+    finished: BTreeMap<String, usize>,
+    /// The series that have a running plan. It is not saved, so a later run repeats such a plan.
+    #[serde(skip)]
+    running: BTreeSet<String>,
     /// The series whose command has ended before it opened that session.
     complete: BTreeSet<String>,
     violations: Vec<String>,
 }
 
 impl SessionSweep {
-    /// Returns the next plan, and a name for it.
+    /// Returns the next plan of a series that has no running one, and a name for it.
     pub fn take_plan(&mut self) -> Option<(String, Plan)> {
-        let (operation, fault) =
-            all_series().find(|&(operation, fault)| !self.is_done(operation, fault(0)))?;
+        let (operation, fault) = all_series().find(|&(operation, fault)| {
+            !self.is_done(operation, fault(0)) && !self.running.contains(&series_name(operation, fault(0)))
+        })?;
         let series = series_name(operation, fault(0));
 
-        let session = self.started.entry(series.clone()).or_default();
-        *session += 1;
+        let session = self.finished.get(&series).map_or(1, |last| last + 1);
+        self.running.insert(series.clone());
 
-        let fault = Fault { kind: fault(*session), target: HOST, after_ms: 0, lasts_ms: 0 };
+        let fault = Fault { kind: fault(session), target: HOST, after_ms: 0, lasts_ms: 0 };
         let plan = Plan {
             hosts: 3,
             starts_from_earlier_release: operation == Operation::Upgrade,
@@ -66,10 +70,16 @@ impl SessionSweep {
     pub fn add(&mut self, name: &str, plan: &Plan, outcome: &Outcome) {
         if let Some(finding) = &outcome.finding {
             self.violations.push(format!("{name}: {finding}"));
-        } else if outcome.landed_faults == 0 {
-            let series =
-                plan.steps.iter().filter_map(|step| Some(series_name(step.operation, step.fault?.kind)));
-            self.complete.extend(series);
+        }
+
+        for series in plan.steps.iter().filter_map(|step| Some(series_name(step.operation, step.fault?.kind)))
+        {
+            self.running.remove(&series);
+            *self.finished.entry(series.clone()).or_default() += 1;
+
+            if outcome.finding.is_none() && outcome.landed_faults == 0 {
+                self.complete.insert(series);
+            }
         }
     }
 
@@ -96,7 +106,7 @@ fn series_name(operation: Operation, fault: FaultKind) -> String {
 
 impl fmt::Display for SessionSweep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let sessions: usize = self.started.values().sum();
+        let sessions: usize = self.finished.values().sum();
 
         writeln!(
             f,
@@ -106,5 +116,24 @@ impl fmt::Display for SessionSweep {
         )?;
         self.violations.iter().try_for_each(|violation| writeln!(f, "{violation}"))?;
         write!(f, "{} violations", self.violations())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resumed_sweep_repeats_the_plans_that_were_running() {
+        let mut sweep = SessionSweep::default();
+        let (ended, plan) = sweep.take_plan().unwrap();
+        let (interrupted, _) = sweep.take_plan().unwrap();
+        sweep.add(&ended, &plan, &Outcome { landed_faults: 1, ..Outcome::default() });
+
+        let mut resumed: SessionSweep =
+            serde_json::from_value(serde_json::to_value(&sweep).unwrap()).unwrap();
+
+        assert_eq!(resumed.take_plan().unwrap().0, ended.replace("-1", "-2"));
+        assert_eq!(resumed.take_plan().unwrap().0, interrupted);
     }
 }
