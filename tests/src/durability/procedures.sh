@@ -125,7 +125,11 @@ create_configs() {
 
 # The preparation fills most of the interval.
 snapshot::prepare() { create; h1 cluster update --snapshot-interval 100; create_configs 70; }
-snapshot::run() { create_configs 25; on 1 'ls node/raft/snapshot*'; }
+snapshot::run() {
+  create_configs 25
+  # The daemon writes the snapshot in the background.
+  on 1 'for _ in 1 2 3 4 5; do ls node/raft/snapshot* && exit; sleep 1; done; false'
+}
 snapshot::check() { [ "$(wc -l <acknowledged)" -ge 95 ] && works h1 && h1 config inspect $(<acknowledged) >/dev/null; }
 
 cluster-restore::prepare() {
