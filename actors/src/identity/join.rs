@@ -120,8 +120,9 @@ pub(super) fn issuer(credentials: &Credentials) -> Option<RootDigest> {
 
 /// Returns the roots by which a node with an expired certificate verifies a manager, in order.
 ///
-/// Whoever has the key of a root that is being replaced could take over the node. Such a root
-/// counts only once the issuer has failed for a while, because a later rotation may have abandoned it.
+/// An attacker with the key of an old root CA could impersonate a manager, so only the issuer is
+/// returned until renewal has failed for [`DISTRUST_TIME`]. The other roots are then included,
+/// because a later rotation may have abandoned the issuer.
 fn pins(trust: &NodeTrust, failing_for: Duration) -> Vec<RootDigest> {
     let others = trust.roots.iter().filter(|root| **root != trust.issuer && failing_for >= DISTRUST_TIME);
     [trust.issuer].into_iter().chain(others.copied()).collect()
