@@ -50,7 +50,7 @@ pub(crate) const FORCED: &str = "forced";
 pub(crate) const UNFINISHED: &str = "unfinished";
 /// Marker: a restore may have left a Raft log behind.
 pub(crate) const RESTORING: &str = "restoring";
-/// Marker: the node has lost its membership, and its containers must not keep running.
+/// Marker: the node has lost its membership, and still has to remove its containers.
 pub(crate) const EXPELLED: &str = "expelled";
 /// The ID and key with which the node has asked to join, until it is a member.
 const CANDIDATE: &str = "identity/candidate.key";

@@ -70,12 +70,12 @@ impl Node {
         // Remove the tasks only if the original node runs on another host. If both run on the same
         // host, the containers with this node ID belong to the original.
         if !is_local(original.ip()) {
-            self.mark_expelled().await;
+            self.set_expelled(true).await;
 
             let node = self.clone();
             self.spawn_on_actor_thread(async move {
                 let _guard = node.0.lifecycle.lock().await;
-                let _ = node.end_tasks(id, tasks).await;
+                node.expel(id, tasks).await;
             });
         }
         self.0.data.save(&Saved { error: Some(error), ..saved }).await.map_err(internal)

@@ -8,13 +8,24 @@ use shoal_agent::task::Controller;
 use shoal_model::NodeId;
 
 use super::manager::Manager;
-use super::{Member, Node, internal};
+use super::{Member, Node};
 use crate::api::{ApiError, LocalState};
-use crate::files::EXPELLED;
+use crate::files::{EXPELLED, Saved};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
 
 /// How long a leaving node waits for its tasks to stop.
 const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Why containers of a former member may remain on its host.
+#[derive(Debug, thiserror::Error)]
+enum RemovalError {
+    #[error(transparent)]
+    Interrupted(ApiError),
+    #[error("{0} of them did not stop within {TASKS_STOP_TIMEOUT:?}")]
+    TasksRemain(u64),
+    #[error("failed to read their records: {0}")]
+    Records(#[from] io::Error),
+}
 
 impl Node {
     pub(super) async fn leave_inner(&self, force: bool) -> Result<(), ApiError> {
@@ -32,15 +43,12 @@ impl Node {
             may.inspect_err(|_| member.lifecycle_inputs.set_leaving(false))?;
         }
 
-        // A leave that the daemon's stop interrupts keeps the membership and the records of its tasks.
-        if let Some(member) = self.take_member() {
-            let _ = member.runtime.runner.leave().await;
-            self.dismantle(&member).await?;
-        }
-        if self.0.locked_start.lock().is_some()
-            && let Some(id) = self.certified_id().await
-        {
-            self.end_tasks(id, self.open_tasks().map_err(internal)?).await?;
+        match self.remove_own_tasks().await {
+            Ok(()) => {}
+            // The node keeps its membership and the records of its tasks.
+            Err(RemovalError::Interrupted(error)) => return Err(error),
+            Err(error) if force => tracing::warn!(%error, "failed to remove all tasks; leaving anyway"),
+            Err(error) => return Err(self.postpone_leave(&error).await),
         }
 
         self.0.endpoint.set_credentials(None);
@@ -80,6 +88,41 @@ impl Node {
         Ok(())
     }
 
+    /// Removes the tasks of a leaving node, which may be a member, locked, or already expelled.
+    async fn remove_own_tasks(&self) -> Result<(), RemovalError> {
+        if let Some(member) = self.take_member() {
+            let _ = member.runtime.runner.leave().await;
+            return self.dismantle(&member).await;
+        }
+
+        let is_locked = self.0.locked_start.lock().is_some();
+        let has_tasks = is_locked || self.0.data.has_marker(EXPELLED).await?;
+        match self.certified_id().await.filter(|_| has_tasks) {
+            Some(id) => self.end_tasks(id, self.open_tasks()?).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Keeps the records of the remaining tasks, so that the next leave or start can remove them.
+    async fn postpone_leave(&self, cause: &RemovalError) -> ApiError {
+        let why = format!(
+            "failed to remove this node's tasks: {cause}; check that the container engine is running and \
+             run `shoal cluster leave` again, or add `--force` to keep their containers"
+        );
+        self.0.endpoint.set_credentials(None);
+        self.set_status(LocalState::Error, &why);
+        self.set_expelled(true).await;
+
+        let saving = async {
+            let saved = self.0.data.load().await?;
+            self.0.data.save(&Saved { error: Some(why.clone()), ..saved }).await
+        };
+        if let Err(error) = saving.await {
+            tracing::warn!(%error, "failed to record that this node is leaving");
+        }
+        ApiError::Internal(why)
+    }
+
     /// Handles this node's removal from the cluster. Stops the node's tasks, and reports an error
     /// status until the node is told to leave the cluster.
     pub(super) async fn removed(&self, member: &Member, why: &str) {
@@ -94,19 +137,18 @@ impl Node {
         self.set_status(LocalState::Error, why);
         if let Some(member) = self.take_member() {
             let _ = member.runtime.runner.leave().await;
-            self.mark_expelled().await;
+            self.set_expelled(true).await;
             member.stored.remember(|saved| saved.error = Some(why.to_owned())).await;
 
-            // The next start continues after an interruption.
-            let _ = self.dismantle(&member).await;
+            self.end_expulsion(self.dismantle(&member).await).await;
         }
         self.0.endpoint.set_credentials(None);
     }
 
-    /// Makes later starts remove this node's tasks, for as long as its membership has an error.
-    pub(super) async fn mark_expelled(&self) {
-        if let Err(error) = self.0.data.set_marker(EXPELLED, true).await {
-            tracing::warn!(%error, "failed to record that this node's tasks must be removed");
+    /// Records whether tasks remain that a leave, or a start with a failed membership, must remove.
+    pub(super) async fn set_expelled(&self, has_tasks: bool) {
+        if let Err(error) = self.0.data.set_marker(EXPELLED, has_tasks).await {
+            tracing::warn!(%error, "failed to record whether this node's tasks must be removed");
         }
     }
 
@@ -120,13 +162,25 @@ impl Node {
         let (node, tasks) = (self.clone(), self.open_tasks()?);
         self.spawn_on_actor_thread(async move {
             let _guard = guard;
-            let _ = node.end_tasks(id, tasks).await;
+            node.expel(id, tasks).await;
         });
         Ok(())
     }
 
+    /// Removes the tasks of an expelled node. The caller holds the lifecycle lock.
+    pub(super) async fn expel(&self, id: NodeId, tasks: Arc<dyn TaskStore>) {
+        self.end_expulsion(self.end_tasks(id, tasks).await).await;
+    }
+
+    async fn end_expulsion(&self, removal: Result<(), RemovalError>) {
+        match removal {
+            Ok(()) => self.set_expelled(false).await,
+            Err(error) => tracing::warn!(%error, "postponed the removal of this node's tasks"),
+        }
+    }
+
     /// Removes a former member's tasks and networks from this host, and stops the member.
-    async fn dismantle(&self, member: &Member) -> Result<(), ApiError> {
+    async fn dismantle(&self, member: &Member) -> Result<(), RemovalError> {
         let cleared = self.clear_engine(&member.runtime.runner, member.runtime.controller.as_ref()).await;
 
         if let Some(mesh) = &member.data_plane.mesh {
@@ -137,8 +191,8 @@ impl Node {
     }
 
     /// Removes the tasks of a node that will not resume its membership. Such a node has been
-    /// removed, is a clone of another node, or is locked and leaving the cluster.
-    pub(super) async fn end_tasks(&self, node: NodeId, store: Arc<dyn TaskStore>) -> Result<(), ApiError> {
+    /// removed, is a clone of another node, or is leaving the cluster.
+    async fn end_tasks(&self, node: NodeId, store: Arc<dyn TaskStore>) -> Result<(), RemovalError> {
         let controller = (self.0.controller)(node);
         let runner = TaskRunnerHandle::start(controller.clone(), store, self.0.clock.clone(), self.0.limits);
 
@@ -149,39 +203,36 @@ impl Node {
     }
 
     /// Waits until `runner` has removed its stopping tasks, and removes the cluster's networks from
-    /// this host.
-    ///
-    /// # Errors
-    /// Returns an error once the daemon is stopping. It does not wait for the engine, which may hang.
+    /// this host. A stop of the daemon ends the wait, because the engine may hang.
     async fn clear_engine(
         &self,
         runner: &TaskRunnerHandle,
         controller: &dyn Controller,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), RemovalError> {
         let clear = async {
-            wait_for_tasks_removed(runner).await;
-            controller.leave_networks().await
-        };
+            let removal = wait_for_tasks_removed(runner).await;
 
-        if let Err(error) = self.unless_stopping(clear).await? {
-            tracing::warn!(
-                %error,
-                "failed to remove cluster networks from the container engine; they will be removed when this \
-                 node next joins a cluster"
-            );
-        }
-        Ok(())
+            if let Err(error) = controller.leave_networks().await {
+                tracing::warn!(
+                    %error,
+                    "failed to remove cluster networks from the container engine; they will be removed when \
+                     this node next joins a cluster"
+                );
+            }
+            removal
+        };
+        self.unless_stopping(clear).await.map_err(RemovalError::Interrupted)?
     }
 }
 
 /// Waits up to a minute for a runner's stopping tasks to be removed.
-async fn wait_for_tasks_removed(runner: &TaskRunnerHandle) {
+async fn wait_for_tasks_removed(runner: &TaskRunnerHandle) -> Result<(), RemovalError> {
     let idle = async {
         while runner.stats().tasks > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    if tokio::time::timeout(TASKS_STOP_TIMEOUT, idle).await.is_err() {
-        tracing::warn!("timed out waiting for tasks to stop");
-    }
+
+    let waited = tokio::time::timeout(TASKS_STOP_TIMEOUT, idle).await;
+    waited.map_err(|_| RemovalError::TasksRemain(runner.stats().tasks))
 }

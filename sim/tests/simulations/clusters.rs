@@ -20,7 +20,6 @@ use shoal_net::pki::next_root::next_root;
 use shoal_sim::attackers::imposter::Imposter;
 use shoal_sim::checkers::healed;
 use shoal_sim::faults::{Fault, ScheduledFault};
-use shoal_sim::hooks;
 use shoal_sim::hooks::clock;
 use shoal_sim::options::{Options, Profile};
 use shoal_sim::report::trace::Trace;
@@ -32,6 +31,8 @@ use shoal_sim::world::World;
 use shoal_state::store::{Command, State, Write};
 use tokio::time::{Instant, sleep};
 
+use crate::run;
+
 const HOUR_MS: i64 = 3_600_000;
 
 /// Creates a world with three managers, `hosts - 3` workers and no random faults.
@@ -39,11 +40,6 @@ fn world(hosts: usize, duration: Duration) -> World {
     let calm = Options::generated(1, Profile::Calm, Depth::Fast, duration);
     let cert_life = Duration::from_secs(90 * 24 * 3_600);
     World::new(Options { hosts, managers: 3, cert_life, ..calm }, Trace::new(false))
-}
-
-fn run<T: Send + 'static, F: Future<Output = T>>(scenario: impl FnOnce() -> F + Send + 'static) -> T {
-    let result = hooks::pinned(1, move || hooks::in_virtual_time(async move { scenario().await }));
-    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn leader(world: &World) -> Option<usize> {

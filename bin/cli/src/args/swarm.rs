@@ -36,7 +36,7 @@ pub enum SwarmCommand {
     },
     /// Leave the cluster.
     Leave {
-        /// Leave even if the cluster may lose its quorum or its last manager.
+        /// Leave even if the cluster may lose its quorum or its last manager, or containers remain.
         #[arg(long, short)]
         force: bool,
     },

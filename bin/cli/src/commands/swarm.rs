@@ -1,5 +1,7 @@
 //! The `shoal cluster` commands.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use shoal_api_types::v1::ManagersRequest;
 use shoal_api_types::v1::operations::SetManagers;
@@ -17,6 +19,10 @@ use crate::objects::WithJson;
 use crate::output::{self, Format};
 use crate::spec::json::{object, put_if_some};
 
+/// Timeout for a node to leave the cluster. Exceeds the time that the node waits to be removed and
+/// for its containers to stop.
+pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
+
 pub(crate) async fn run(client: &Client, subcommand: SwarmCommand) -> Outcome {
     match subcommand {
         SwarmCommand::Init(flags) => init(client, &flags).await,
@@ -33,6 +39,7 @@ pub(crate) async fn run(client: &Client, subcommand: SwarmCommand) -> Outcome {
             Ok(())
         }
         SwarmCommand::Leave { force } => {
+            let client = client.clone().with_timeout(LEAVE_TIMEOUT);
             client.post(&format!("/swarm/leave?force={force}"), &Value::Null).await?;
             output::print("This node has left the cluster.");
             Ok(())
@@ -139,15 +146,13 @@ fn set_label(spec: &mut Value, name: &str, value: &str) {
 }
 
 async fn init(client: &Client, flags: &InitArgs) -> Outcome {
-    if flags.settings.autolock != Some(true) {
-        return create(client, flags).await;
-    }
-
-    let locking = async {
+    let creates_key = flags.settings.autolock == Some(true);
+    let creating = async {
         create(client, flags).await?;
-        unlock::show(client).await
+        if creates_key { unlock::show(client).await } else { Ok(()) }
     };
-    locking.await.inspect_err(unlock::warn_of_unseen_key)
+
+    unlock::warn_of_unseen_key(creates_key, creating).await
 }
 
 async fn create(client: &Client, flags: &InitArgs) -> Outcome {
@@ -259,6 +264,5 @@ async fn update(client: &Client, flags: &SwarmUpdate) -> Outcome {
         if creates_key { unlock::show(client).await } else { Ok(()) }
     };
 
-    let result = updating.await;
-    if creates_key { result.inspect_err(unlock::warn_of_unseen_key) } else { result }
+    unlock::warn_of_unseen_key(creates_key, updating).await
 }

@@ -48,19 +48,21 @@ fn is_unreachable_manager(node: &Node) -> bool {
     node.is_manager() && node.state() != "ready"
 }
 
-/// Warns if a command that creates an unlock key was interrupted before it could print the key.
-pub(crate) fn warn_of_unseen_key(error: &CliError) {
-    if error.is_temporary() {
+/// Runs a command, and warns if it was interrupted before it could print the unlock key that it creates.
+pub(crate) async fn warn_of_unseen_key(creates_key: bool, command: impl Future<Output = Outcome>) -> Outcome {
+    let result = command.await;
+
+    if creates_key && result.as_ref().is_err_and(CliError::is_temporary) {
         print_status!(
             "warning: the cluster may have a new unlock key: run `shoal cluster unlock-key` before a \
              manager restarts, and keep any previous key"
         );
     }
+    result
 }
 
 pub(crate) async fn unlock_key(client: &Client, rotate: bool, quiet: bool, format: Format) -> Outcome {
-    let result = print_key(client, rotate, quiet, format).await;
-    if rotate { result.inspect_err(warn_of_unseen_key) } else { result }
+    warn_of_unseen_key(rotate, print_key(client, rotate, quiet, format)).await
 }
 
 async fn print_key(client: &Client, rotate: bool, quiet: bool, format: Format) -> Outcome {

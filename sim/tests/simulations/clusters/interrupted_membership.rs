@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_actors::api::{ApiError, InitOptions, LocalState, NodeApi as _};
+use shoal_actors::api::{ApiError, LocalState, NodeApi as _};
 use shoal_actors::node::Node;
-use shoal_model::{Availability, ClusterSpec, Role, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
+use shoal_model::{Role, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
 use shoal_sim::hooks::clock;
 use shoal_sim::options::{Options, Profile};
 use shoal_sim::report::trace::Trace;
@@ -15,7 +15,7 @@ use shoal_sim::world::{World, joining};
 use shoal_state::store::{Command, Write};
 use tokio::time::{sleep, timeout};
 
-use super::run;
+use crate::{init_options, run};
 
 /// The time of each durable write. It is also the distance between two power cuts.
 const SYNC: Duration = Duration::from_millis(2);
@@ -25,17 +25,6 @@ enum Change {
     Init,
     Join(Role),
     Leave,
-}
-
-fn init_options() -> InitOptions {
-    InitOptions {
-        listen: None,
-        advertise: None,
-        spec: ClusterSpec::default(),
-        availability: Availability::Active,
-        force_new_cluster: false,
-        unlock_key: None,
-    }
 }
 
 fn node(world: &World, host: usize) -> Node {
@@ -176,26 +165,33 @@ fn global_service() -> Service {
     Service::new(ServiceId::from_u128(1), spec)
 }
 
+async fn write(world: &World, write: Write) {
+    let command = Command { at: clock()(), writes: vec![write], ..Command::default() };
+    node(world, 1).propose(command).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+}
+
+/// Starts a manager and a worker, each with one task.
+async fn cluster_with_tasks() -> World {
+    let join = Change::Join(Role::Worker);
+    let world = join.prepare(1).await;
+    join.make(&world).await.unwrap();
+
+    write(&world, Write::ServiceCreate(Box::new(global_service()))).await;
+    world
+}
+
+async fn remove_worker(world: &World) {
+    write(world, Write::NodeRemove(node(world, 2).local().node_id.unwrap())).await;
+    assert_eq!(node(world, 2).local().state, LocalState::Error);
+}
+
 #[test]
 fn removed_node_ends_its_tasks_after_a_restart_of_its_daemon() {
     run(async || {
-        let join = Change::Join(Role::Worker);
-        let mut world = join.prepare(1).await;
-        join.make(&world).await.unwrap();
-
-        let manager = node(&world, 1);
-        let write = async |write| {
-            manager
-                .propose(Command { at: clock()(), writes: vec![write], ..Command::default() })
-                .await
-                .unwrap();
-            sleep(Duration::from_secs(10)).await;
-        };
-        write(Write::ServiceCreate(Box::new(global_service()))).await;
-
+        let mut world = cluster_with_tasks().await;
         world.hosts[1].engine.set_hung(true);
-        write(Write::NodeRemove(node(&world, 2).local().node_id.unwrap())).await;
-        assert_eq!(node(&world, 2).local().state, LocalState::Error);
+        remove_worker(&world).await;
 
         world.hosts[1].stop().await.unwrap();
         world.hosts[1].engine.set_hung(false);
@@ -203,8 +199,48 @@ fn removed_node_ends_its_tasks_after_a_restart_of_its_daemon() {
         assert_eq!(world.hosts[1].engine.running().len(), 1);
 
         world.hosts[1].start().await.unwrap();
-        node(&world, 2).leave(false).await.unwrap();
+        sleep(Duration::from_secs(30)).await;
         assert_eq!(world.hosts[1].engine.all(), []);
+
+        node(&world, 2).leave(false).await.unwrap();
         world.end().await.unwrap();
+    });
+}
+
+#[test]
+fn leave_fails_until_its_containers_are_removed() {
+    for (is_removed, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+        run(async move || {
+            let mut world = cluster_with_tasks().await;
+            world.hosts[1].engine.set_dead(true);
+            if is_removed {
+                remove_worker(&world).await;
+            }
+
+            let error = node(&world, 2).leave(false).await.unwrap_err().to_string();
+            assert!(error.contains("1 of them did not stop"), "{error}");
+
+            if restarts {
+                world.hosts[1].kill().await;
+                world.hosts[1].start().await.unwrap();
+            }
+            assert_eq!(node(&world, 2).local().state, LocalState::Error);
+
+            world.hosts[1].engine.set_dead(false);
+            node(&world, 2).leave(false).await.unwrap();
+            assert_eq!(world.hosts[1].engine.all(), []);
+            world.end().await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn forced_leave_succeeds_without_an_engine() {
+    run(async || {
+        let world = cluster_with_tasks().await;
+        world.hosts[1].engine.set_dead(true);
+
+        node(&world, 2).leave(true).await.unwrap();
+        assert_eq!(node(&world, 2).local().state, LocalState::Inactive);
     });
 }

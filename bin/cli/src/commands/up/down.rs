@@ -11,6 +11,7 @@ use super::layout::{ClusterRecord, Layout, ProcessId};
 use super::{daemon, demo, engine, proxies, start};
 use crate::args::{ConvergeArgs, DownArgs};
 use crate::client::{Client, encode, filters};
+use crate::commands::swarm::LEAVE_TIMEOUT;
 use crate::compose::STACK_LABEL;
 use crate::error::{CliError, Outcome};
 use crate::local_dir::{self, NODES};
@@ -22,9 +23,6 @@ use crate::progress::{Goal, Watch};
 const REMOVAL_TIMEOUT_NANOS: i64 = 30_000_000_000;
 /// Timeout for a node's API to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a node to leave the cluster. Exceeds the time that the node waits to be removed and
-/// for its containers to stop.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 const NODE_GRACE: Duration = Duration::from_secs(15);
 const TASK_GRACE: Duration = Duration::from_secs(3);
 
