@@ -117,11 +117,32 @@ async fn replaced_host_directory_keeps_its_data_whichever_request_fails() {
 #[tokio::test]
 async fn host_directory_gets_its_data_back_if_it_cannot_be_filled() {
     let host = Host::new().await;
+    let before = host.data.inspect("directory").await.unwrap();
     fs::remove_dir_all(host.engine("volumes/restored/_data")).unwrap();
 
     host.replace("directory").await.unwrap_err();
     assert_eq!(fs::read_to_string(host.directory().join("rows")).unwrap(), "present");
+    assert_eq!(host.data.inspect("directory").await.unwrap(), before);
     assert_eq!(host.rows("replaced"), None);
+}
+
+#[tokio::test]
+async fn earlier_data_of_a_host_directory_never_keeps_the_new_stamp() {
+    let host = Host::new().await;
+    let link = host.data.require_link("directory").await.unwrap();
+    let directory = link.data().unwrap();
+
+    // An attempt has written the data and its stamp, and has failed to activate the link.
+    host.replace("directory").await.unwrap();
+    link.retire().unwrap();
+    assert!(stamp::read(&directory).is_some());
+
+    host.data.create("restored", Labels::new()).await.unwrap();
+    fs::remove_dir_all(host.engine("volumes/restored/_data")).unwrap();
+
+    host.replace("directory").await.unwrap_err();
+    assert_eq!(fs::read_to_string(host.directory().join("rows")).unwrap(), "present");
+    assert_eq!(stamp::read(&directory), None);
 }
 
 #[tokio::test]

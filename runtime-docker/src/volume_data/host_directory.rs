@@ -283,7 +283,8 @@ impl Refill {
         data.remove_from_engine(&staging).await
     }
 
-    /// Gives the directory the content of `source`. After a failure, it has its earlier content.
+    /// Gives the directory the content of `source`. After a failure, it has its earlier content
+    /// and stamp.
     pub(super) async fn copy(&self, data: &VolumeData, source: Root) -> Result<(), VolumeError> {
         let Self { volume, link, path, replaced_name, .. } = self;
         let real = data.check_directory(volume, path).await?;
@@ -293,8 +294,10 @@ impl Refill {
 
         let saved = self.save(data, &real).await?;
         let was_active = link.directory().is_some();
+        let earlier_stamp = link.data().and_then(|present| stamp::read(&present));
+
         if let Err(error) = self.write(source, &real, self.stamp, true).await {
-            self.write(saved, &real, None, was_active).await?;
+            self.write(saved, &real, earlier_stamp, was_active).await?;
             data.remove_from_engine(replaced_name).await?;
             return Err(error);
         }
@@ -343,8 +346,8 @@ impl Refill {
     }
 
     /// Copies `from` into the directory, whose path leads to `real`. The link is retired meanwhile,
-    /// so that no task starts on a part of the data, even after a crash. Without `stamp`, the
-    /// directory keeps its own.
+    /// so that no task starts on a part of the data, even after a crash. It also has no stamp
+    /// meanwhile, so a stamp never describes other content than that with which it was written.
     async fn write(
         &self,
         from: Root,
@@ -356,6 +359,8 @@ impl Refill {
         let (real, to) = (real.to_owned(), link.root(real.to_owned()));
         let writing = move || {
             link.set_retired(&path, &real)?;
+            stamp::clear(&to)?;
+
             copy_tree_except(&from, &to, &nested, || Ok(()))?;
             if let Some(stamp) = stamp {
                 stamp::write(&to, stamp)?;

@@ -141,6 +141,26 @@ pub(super) fn write(data: &Root, stamp: VolumeStamp) -> io::Result<()> {
     }
 }
 
+/// Durably removes the stamp of a directory whose content is about to be replaced.
+pub(super) fn clear(data: &Root) -> io::Result<()> {
+    let _lock = LOCK.lock();
+    if read_locked(data).is_none() {
+        return Ok(());
+    }
+
+    match fs::remove_file(file_of(data)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        removed => removed.and_then(|()| sync_path(data.home()))?,
+    }
+
+    let directory = open(data)?;
+    if attribute(&directory).is_some() {
+        rustix::fs::fremovexattr(&directory, XATTR)?;
+        directory.sync_all()?;
+    }
+    Ok(())
+}
+
 /// Removes the attribute from a directory that is about to get another name.
 pub(super) fn remove(data: &Root) {
     let _ = open(data).map(|directory| rustix::fs::fremovexattr(directory, XATTR));
@@ -205,6 +225,13 @@ mod tests {
         assert_eq!(read(&Root::private(&data)), Some(stamp));
         fs::remove_file(data.join("rows")).unwrap();
         assert_eq!(read(&Root::private(&data)), Some(stamp));
+    }
+
+    #[test]
+    fn cleared_stamp_does_not_return_from_its_file() {
+        let (_dir, data, _) = volume();
+        clear(&Root::private(&data)).unwrap();
+        assert_eq!(read(&Root::private(&data)), None);
     }
 
     #[test]
