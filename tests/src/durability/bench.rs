@@ -59,6 +59,7 @@ struct Trigger {
     failure: Failure,
     /// The calls that remain until the failure, or `None` while none are counted.
     countdown: Option<usize>,
+    has_counted: bool,
     program: PathBuf,
     /// The PID of a process on the host.
     host: u32,
@@ -71,6 +72,7 @@ impl Trigger {
         let Some(countdown) = self.countdown.filter(|_| self.is_victim(call.thread())) else {
             return Verdict::Continue;
         };
+        self.has_counted = true;
         self.countdown = Some(countdown - 1).filter(|&left| left > 0);
         if self.countdown.is_some() {
             return Verdict::Continue;
@@ -132,7 +134,8 @@ impl<'lab> Bench<'lab> {
     /// Runs the procedure, and fails its call with this number, counted from 1.
     ///
     /// # Errors
-    /// Returns an error if the procedure cannot be prepared. A violation is part of the result.
+    /// Returns an error if the procedure cannot be prepared or observed. A violation is part of the
+    /// result.
     pub fn run(&mut self, procedure: &Procedure, failure: Failure, call: usize) -> Result<Point> {
         self.prepare(procedure).with_context(|| format!("failed to prepare {}", procedure.name))?;
         self.restore("prepared", procedure.hosts)?;
@@ -141,6 +144,7 @@ impl<'lab> Bench<'lab> {
         let trigger = Arc::new(Mutex::new(Trigger {
             failure,
             countdown: None,
+            has_counted: false,
             program: binary("node")?.canonicalize()?,
             host: victim.inside().pid(),
             disk: victim.dir().join("disk"),
@@ -157,6 +161,13 @@ impl<'lab> Bench<'lab> {
                 Ok(self.run_and_check(procedure, &trigger))
             },
         )?;
+
+        // Such a run would pass for the end of the series.
+        ensure!(
+            result.is_err() || trigger.lock().has_counted,
+            "failed to see any call of the daemon during {}: do not rebuild it during a search",
+            procedure.name
+        );
 
         let prefix = format!("{}/h{}/", self.lab.dir().display(), procedure.victim);
         let call = trigger.lock().failed_call.as_ref().map(|call| call.replace(&prefix, ""));

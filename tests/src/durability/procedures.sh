@@ -208,11 +208,13 @@ volume-restore::prepare() {
   volume-backup::prepare
   h1 volume backup "$(db_volume)"
   cp sums backed-up
+  # A scheduled backup can follow at any time, so the newest one may have other data.
+  h1 volume backups "$(db_volume)" | sed 1d | sort --key 3,3 | awk 'END { print $1 }' >backup-id
   write_data
   cp sums replaced
 }
 volume-restore::ready() { move::ready; }
-volume-restore::run() { h1 volume restore "$(db_volume)" --replace --yes; }
+volume-restore::run() { h1 volume restore "$(db_volume)" "$(<backup-id)" --replace --yes; }
 volume-restore::check() { cp backed-up sums && has_data && volumes_have <replaced; }
 
 # Succeeds if each of the files in the input is in one of the volumes that the cluster lists.
@@ -233,7 +235,7 @@ directory-restore::check() { volume-restore::check; }
 
 path-restore::prepare() { volume-restore::prepare; }
 path-restore::ready() { move::ready; }
-path-restore::run() { h1 volume restore data --path dir --replace --yes; }
+path-restore::run() { h1 volume restore data "$(<backup-id)" --path dir --replace --yes; }
 path-restore::check() {
   { grep /dir/ backed-up; grep /one replaced; } >sums && has_data && volumes_have <replaced
 }
