@@ -89,6 +89,10 @@ pub(super) fn read(bytes: &[u8], from: SocketAddr, transport: Transport) -> Read
     let Ok(request) = Request::from_bytes(bytes.to_vec(), from, protocol) else { return Read::Malformed };
     let Some(query) = request.queries.queries().first() else { return Read::Malformed };
     let (name, kind, class) = (query.original().name().clone(), query.query_type(), query.query_class());
+    if is_compressed(&name, request.queries.as_bytes()) {
+        return Read::Malformed;
+    }
+
     let question = Question { request, transport, name, kind };
     if question.request.version() > 0 {
         return Read::Refused(question.failure(ResponseCode::BADVERS));
@@ -98,6 +102,15 @@ pub(super) fn read(bytes: &[u8], from: SocketAddr, transport: Transport) -> Read
         return Read::Refused(question.failure(ResponseCode::NotImp));
     }
     Read::Question(Box::new(question))
+}
+
+/// Returns whether the encoded `question` has a compression pointer in its name. That can only point
+/// into the header, so the name would change when a response repeats the question.
+fn is_compressed(name: &Name, question: &[u8]) -> bool {
+    const ROOT_TYPE_AND_CLASS_BYTES: usize = 5;
+
+    let label_bytes: usize = name.iter().map(|label| 1 + label.len()).sum();
+    question.len() != label_bytes + ROOT_TYPE_AND_CLASS_BYTES
 }
 
 impl Question {

@@ -726,6 +726,13 @@ proptest! {
     }
 }
 
+#[test]
+fn query_whose_name_points_into_its_header_is_dropped() {
+    let query = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 0xc0, 2, 0, 1, 0, 1];
+    let read = message::read(&query, (Ipv4Addr::LOCALHOST, 1).into(), Transport::Udp);
+    assert!(matches!(read, Read::Malformed));
+}
+
 /// Creates the namespace of a container with the given engine resolver.
 fn container(engine: Upstream) -> Namespace {
     let namespace = Namespace::create().expect("creating a network namespace needs root");
