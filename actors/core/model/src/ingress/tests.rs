@@ -67,9 +67,16 @@ fn native_route_matches_whole_segments() {
         ["/api", "/api/x", "/apiary"].map(|path| matches(rule, "app.test", path)),
         [true, true, false]
     );
-    for text in
-        ["a.test", "a.test:0", "a.test:80/tcp", "https://a.test:80", "80:80/https", "a.*.test:80", "a/*:80"]
-    {
+    for text in [
+        "a.test",
+        "a.test:0",
+        "a.test:80/tcp",
+        "https://a.test:80",
+        "80:80/https",
+        "80.:80",
+        "a.*.test:80",
+        "a/*:80",
+    ] {
         assert!(text.parse::<PublishedHost>().is_err(), "{text}");
     }
 }
