@@ -126,7 +126,7 @@ impl FromStr for PublishedHost {
         let (address, target) = text.rsplit_once(':').ok_or_else(syntax_error)?;
         let (port, scheme) = target.split_once('/').unwrap_or((target, "https"));
         let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
-        // The normal form has no final dot, and must be accepted too.
+        // `80.` is refused like `80`, because a host is stored without its final dot.
         let is_number = host.strip_suffix('.').unwrap_or(host).bytes().all(|byte| byte.is_ascii_digit());
         let is_port_mapping = host.contains(':') || is_number;
         let scheme = RouteScheme::named(scheme).filter(|_| !is_port_mapping).ok_or_else(syntax_error)?;
