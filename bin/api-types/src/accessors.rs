@@ -6,9 +6,9 @@
 use std::sync::LazyLock;
 
 use super::{
-    Content, ContentSpec, ExecCreated, ExecInspect, IpamConfig, Map, Mount, Network, NetworkService,
-    NetworkTarget, NetworkTask, NetworksPruned, Node, NodeCondition, Peer, Port, Service, ServiceSpec, Swarm,
-    SwarmSpec, SystemInfo, SystemVersion, Task, TlsInfo, VirtualIp,
+    ContainerSpec, Content, ContentSpec, ExecCreated, ExecInspect, GrantedFile, Healthcheck, IpamConfig, Map,
+    Mount, Network, NetworkService, NetworkTarget, NetworkTask, NetworksPruned, Node, NodeCondition, Peer,
+    Port, Service, ServiceSpec, Swarm, SwarmSpec, SystemInfo, SystemVersion, Task, TlsInfo, VirtualIp,
 };
 
 /// Converts an optional field of type `T` to the return type of its accessor.
@@ -110,7 +110,13 @@ accessors! {
         job_iteration: u64 = job_status.job_iteration.index;
     }
     ServiceSpec {
+        name: &str = name;
         labels: &Map = labels;
+        container_labels: &Map = task_template.container_spec.labels;
+        env: &[String] = task_template.container_spec.env;
+        healthcheck: Option<&Healthcheck> = task_template.container_spec.healthcheck;
+        ports: &[Port] = endpoint_spec.ports;
+        max_replicas: Option<u64> = task_template.placement.max_replicas;
         replicas: Option<u64> = mode.replicated.replicas;
         total_completions: Option<u64> = mode.replicated_job.total_completions;
         image: &str = task_template.container_spec.image;
@@ -138,6 +144,13 @@ accessors! {
         kind: &str = kind;
         source: &str = source;
         target: &str = target;
+        is_read_only: bool = read_only;
+    }
+    GrantedFile {
+        name: &str = name;
+    }
+    Healthcheck {
+        test: &[String] = test;
     }
     NetworkTarget {
         target: &str = target;
@@ -281,6 +294,27 @@ impl Service {
 }
 
 impl ServiceSpec {
+    /// Returns the value of a label.
+    #[must_use]
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.labels().get(key).map(String::as_str)
+    }
+
+    /// Returns the labels, which it creates if they are absent.
+    pub fn labels_mut(&mut self) -> &mut Map {
+        self.labels.get_or_insert_default()
+    }
+
+    /// Returns the container's settings, which it creates if they are absent.
+    pub fn container_mut(&mut self) -> &mut ContainerSpec {
+        self.task_template.get_or_insert_default().container_spec.get_or_insert_default()
+    }
+
+    /// Returns the existing mounts.
+    pub fn mounts_mut(&mut self) -> &mut [Mount] {
+        self.container_mut().mounts.as_deref_mut().unwrap_or_default()
+    }
+
     /// Returns whether the service keeps a fixed number of tasks running.
     #[must_use]
     pub fn is_replicated(&self) -> bool {

@@ -31,9 +31,12 @@ pub fn of<'a>(spec: &'a ServiceSpec, port: &Port) -> &'a str {
     keys.iter().flatten().find_map(|key| spec.labels().get(key)).map_or("", String::as_str)
 }
 
-/// Like [`of`], for a specification in JSON.
-pub(crate) fn addresses<'a>(spec: &'a Value, port: &Value) -> &'a str {
-    labels(port).iter().flatten().find_map(|key| spec["Labels"][key].as_str()).unwrap_or_default()
+/// Removes the labels with a port's addresses.
+pub(crate) fn unbind(spec: &mut ServiceSpec, port: &Port) {
+    let keys = port.published_port().map(|published| label_keys(published, port.protocol.as_deref()));
+    for key in keys.iter().flatten() {
+        spec.labels_mut().remove(key);
+    }
 }
 
 /// Moves the ports' addresses into labels. Removes the old labels of `changed`, the ports that were

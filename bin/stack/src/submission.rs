@@ -2,20 +2,18 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_api_types::v1::operations::SubmitRelease;
 use shoal_api_types::v1::{
     ErrorResponse, PlanResponse, ProjectSettings, Rejection, ReleaseRequest, ReleaseService,
 };
-use shoal_api_types::{self as types, ContentSpec, Swarm};
+use shoal_api_types::{self as types, ContentSpec, GrantedConfig, GrantedSecret, Swarm};
 use shoal_model::labels::ALLOW;
 
 use crate::api::{Request, Transport, decode, encode, forecast, get, outcome, plain, warnings};
 use crate::compose::{ComposeError, Content, ContentSource, Kind, Location, Network, Project, Service};
-use crate::json::edit_list;
 use crate::objects::list_in_stack;
-use crate::{Cause, Error, Result, references, versions};
+use crate::{Cause, Error, Result, versions};
 
 /// The parts of a release that do not come from the project.
 #[derive(Clone, Default)]
@@ -115,11 +113,10 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
     let Options { prune, source, commit, settings, change_dialect, expected_release, keep_images } = options;
 
     let services = project.services.iter().map(|service| release_service(service, &project.contents));
-    let networks = project.networks.iter().filter_map(|it| Some(decode_at(it.body.as_ref()?, &it.location)));
     Ok(ReleaseRequest {
         request_id: Some(rand::random()),
-        services: Some(services.collect::<Result<_>>()?),
-        networks: Some(networks.collect::<Result<_>>()?),
+        services: Some(services.collect()),
+        networks: Some(project.networks.iter().filter_map(|it| it.body.clone()).collect()),
         secrets: Some(content_specs(project, Kind::Secret)?),
         configs: Some(content_specs(project, Kind::Config)?),
         prune: Some(prune),
@@ -133,27 +130,34 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
 }
 
 /// Refers to secrets and configs by name, because the cluster chooses their versions.
-fn release_service(service: &Service, contents: &[Content]) -> Result<ReleaseService> {
+fn release_service(service: &Service, contents: &[Content]) -> ReleaseService {
     let mut spec = service.spec.clone();
-    for kind in [Kind::Secret, Kind::Config] {
-        let names = references::names(kind.noun());
-        let grants = service.grants.iter().filter(|grant| grant.kind == kind).filter_map(|grant| {
-            let content = contents.iter().find(|it| it.kind == kind && it.key == grant.key)?;
-            Some(json!({(names.name): content.name, "File": grant.file}))
-        });
-        edit_list(&mut spec, names.list, |list| list.extend(grants));
+    let container = spec.container_mut();
+
+    for grant in &service.grants {
+        let Some(content) = contents.iter().find(|it| it.is_granted_by(grant)) else { continue };
+        let (name, file) = (Some(content.name.clone()), Some(grant.file.clone()));
+
+        match grant.kind {
+            Kind::Secret => {
+                let secret = GrantedSecret { secret_name: name, file, ..GrantedSecret::default() };
+                container.secrets.get_or_insert_default().push(secret);
+            }
+            Kind::Config => {
+                let config = GrantedConfig { config_name: name, file, ..GrantedConfig::default() };
+                container.configs.get_or_insert_default().push(config);
+            }
+        }
     }
 
-    let spec = serde_path_to_error::deserialize(&spec)
-        .map_err(|error| service.rejection(&format!("Spec.{}: {}", error.path(), error.inner())))?;
     let needs = service.needs.iter().map(|(key, condition)| (key.clone(), condition.as_str().to_owned()));
-    Ok(ReleaseService {
+    ReleaseService {
         key: Some(service.key.clone()),
         spec: Some(spec),
         registry_auth: service.registry_auth.clone(),
         depends_on: Some(needs.collect()),
         pre_start: Some(service.pre_start.clone()),
-    })
+    }
 }
 
 /// Returns the project's own secrets or configs, with their data.
@@ -171,14 +175,10 @@ fn content_specs(project: &Project, kind: Kind) -> Result<Vec<ContentSpec>> {
         specs.push(ContentSpec {
             name: Some(content.name.clone()),
             data: Some(STANDARD.encode(data)),
-            ..decode_at(&content.body, &content.location)?
+            ..content.body.clone()
         });
     }
     Ok(specs)
-}
-
-fn decode_at<T: DeserializeOwned>(body: &Value, location: &Location) -> Result<T> {
-    T::deserialize(body).map_err(|error| location.error(error).into())
 }
 
 /// Removes host access such as `privileged` from the services, with a warning, unless the cluster
@@ -208,7 +208,7 @@ async fn check_networks(api: &dyn Transport, stack: &str, wanted: &[Network]) ->
     for network in wanted {
         let name = &network.name;
         match (&network.body, existing.iter().find(|it| it.name() == name)) {
-            (Some(body), Some(existing)) if network_differs(&decode(body)?, existing) => {
+            (Some(body), Some(existing)) if network_differs(&decode(&json!(body))?, existing) => {
                 let problem = "the existing network has other settings and is kept: remove the stack \
                                and deploy it again to apply them";
                 api.warn(network.location.error(problem).to_string());
@@ -315,6 +315,6 @@ configs:
     fn negative_file_mode_is_rejected_at_its_key() {
         let error =
             submission(&FILE.replace("[conf]", "[{source: conf, mode: -1}]")).err().unwrap().to_string();
-        assert!(error.starts_with("stack.yml:6: services.web.configs: mode: "), "{error}");
+        assert!(error.starts_with("stack.yml:6: services.web.configs[0]: mode: "), "{error}");
     }
 }

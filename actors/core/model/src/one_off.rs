@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::labels::{
-    FAILURE_DELAY, IMAGE_SOURCE, LABEL_PREFIX, PLACEMENT_OVERCOMMIT, PRIORITY, PRIVILEGED, PROGRESS_DEADLINE,
-    VOLUME_DISPOSABLE, stack_of,
-};
+use crate::labels::{JobRule, LABEL_PREFIX, Labels, PLACEMENT_AFFINITY, PRIVILEGED, Rules, stack_of};
 use crate::objects::{
     ContainerSpec, EndpointMode, EndpointSpec, HealthConfig, Notation, Reference, RegistryAuth,
     ResolvedImage, RestartCondition, RestartPolicy, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec,
@@ -19,16 +16,6 @@ pub use crate::objects::{OneOff, Purpose};
 
 /// How long the job of `shoal run` outlives its client or, if it is detached, its command.
 pub const RUN_LINGER: Duration = Duration::from_secs(60);
-
-/// Shoal's service labels that also apply to a one-off job.
-const INHERITED_LABELS: [&str; 6] = [
-    FAILURE_DELAY.key,
-    IMAGE_SOURCE.key,
-    PLACEMENT_OVERCOMMIT.key,
-    PRIORITY.key,
-    PROGRESS_DEADLINE.key,
-    VOLUME_DISPOSABLE.key,
-];
 
 /// How a one-off container differs from its service's. Empty fields keep the service's values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,15 +96,9 @@ pub fn derive(id: ServiceId, parent: &ServiceSpec, purpose: Purpose, overrides: 
         task.container.command.clear();
     }
 
-    // Other labels stay, because templates can refer to them.
-    let mut labels = parent.labels.clone();
-    labels.retain(|key, _| {
-        INHERITED_LABELS.contains(&key.as_str()) || !(key.starts_with(LABEL_PREFIX) || is_for_tool(key))
-    });
-
     let spec = ServiceSpec {
         name: name(id, parent, purpose),
-        labels,
+        labels: inherited_labels(parent),
         mode: ServiceMode::ReplicatedJob { completions: 1, concurrent: 1 },
         task: Arc::new(task),
         update: None,
@@ -125,6 +106,22 @@ pub fn derive(id: ServiceId, parent: &ServiceSpec, purpose: Purpose, overrides: 
         endpoint: EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() },
     };
     Service { one_off: Some(OneOff { parent: parent.name.clone(), purpose }), ..Service::new(id, spec) }
+}
+
+fn inherited_labels(parent: &ServiceSpec) -> Labels {
+    let mut labels = parent.labels.clone();
+    labels.retain(|key, _| match Rules::of(key) {
+        Some(rules) => rules.jobs == JobRule::Keep,
+        // Other labels stay, because templates can refer to them.
+        None => !key.starts_with(LABEL_PREFIX) && !is_for_tool(key),
+    });
+
+    // The replicas can occupy every node that avoids them, and do not exist yet for a migration.
+    let applies = |item: &&str| item.split_once("==").is_some_and(|(_, value)| value != parent.name);
+    let affinities = Vec::from_iter(PLACEMENT_AFFINITY.items(&labels).filter(applies)).join(",");
+    labels.remove(PLACEMENT_AFFINITY.key);
+    labels.extend((!affinities.is_empty()).then(|| (PLACEMENT_AFFINITY.key.to_owned(), affinities)));
+    labels
 }
 
 fn isolated(parent: &TaskSpec) -> TaskSpec {
@@ -174,7 +171,7 @@ pub fn is_job_name_of(name: &str, parent: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::labels::{ROUTE, STACK_LABEL, VOLUME_BACKUP};
+    use crate::labels::{PLACEMENT_CONSTRAINT, ROUTE, STACK_LABEL, VOLUME_BACKUP};
     use crate::objects::{NetworkAttachment, NetworkId, PortConfig, Secret};
 
     fn derived(purpose: Purpose, overrides: &Overrides) -> ServiceSpec {
@@ -211,6 +208,19 @@ mod tests {
         assert_eq!(Vec::from_iter(job.labels.keys()), [STACK_LABEL, "team"]);
         assert!(job.endpoint.ports.is_empty() && job.task.networks[0].aliases.is_empty());
         assert!(job.task.container.labels.is_empty() && job.task.container.hostname.is_empty());
+    }
+
+    #[test]
+    fn job_runs_where_its_service_must_but_need_not_avoid_it() {
+        let mut parent = derived(Purpose::Attached, &Overrides::default());
+        parent.name = "shop_web".into();
+        parent.labels.insert(PLACEMENT_CONSTRAINT.key.into(), "node==n3".into());
+        parent.labels.insert(PLACEMENT_AFFINITY.key.into(), "service!=shop_web,service==shop_db".into());
+
+        let job = derive(ServiceId::from_u128(2), &parent, Purpose::PreStart, &Overrides::default()).spec;
+
+        assert_eq!(job.labels[PLACEMENT_CONSTRAINT.key], "node==n3");
+        assert_eq!(job.labels[PLACEMENT_AFFINITY.key], "service==shop_db");
     }
 
     #[test]

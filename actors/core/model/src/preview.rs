@@ -1,18 +1,7 @@
-//! The names and restrictions of previews, which are temporary copies of a stack.
-
-use crate::labels::{SCHEDULE, VOLUME_BACKUP, VOLUME_DRILL, VOLUME_REPLICAS};
+//! The names of previews, which are temporary copies of a stack.
 
 /// Maximum length of a DNS label.
 const NAME_BYTES_MAX: usize = 63;
-/// The labels that a preview may not have. Each includes the labels below it.
-const PRODUCTION_LABELS: [&str; 6] = [
-    SCHEDULE.key,
-    VOLUME_BACKUP.key,
-    VOLUME_DRILL.key,
-    VOLUME_REPLICAS.key,
-    "shoal.publish",
-    "shoal.image.update",
-];
 /// Follows the name of a stack in that of its previews' tenant.
 const TENANT_SUFFIX: &str = "-preview";
 
@@ -35,12 +24,4 @@ pub fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.trim_matches('-') == name
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
-}
-
-/// Returns whether a service label configures schedules, ports, image updates or copies of volumes,
-/// which a preview may not have.
-#[must_use]
-pub fn is_production_label(key: &str) -> bool {
-    let mut rests = PRODUCTION_LABELS.iter().filter_map(|label| key.strip_prefix(*label));
-    rests.any(|rest| rest.is_empty() || rest.starts_with('.'))
 }

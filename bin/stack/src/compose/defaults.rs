@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use shoal_api_types::{Mount, ServiceSpec};
 use shoal_model::labels::{
     AT_MOST_ONE, DEVICES, DNS_OWN_ADDRESS, GPUS, PLACEMENT_AFFINITY, VOLUME_SINGLE_HOST,
 };
 
-use super::project::{Project, Service};
-use crate::json::{items, object, put, text};
+use super::project::{Draft, Project, Service};
+use crate::json::{object, put};
 
-const HEALTHCHECK: &str = "TaskTemplate/ContainerSpec/Healthcheck";
 /// The engine's default is 5 s, for which an update waits with each replica in turn.
 const START_INTERVAL_NANOS: i64 = 1_000_000_000;
 
@@ -31,11 +31,13 @@ impl Project {
         }
 
         let unknown = ImageFacts::default();
-        for service in self.services.iter_mut().filter(|service| has_default_updates(service)) {
+        for service in self.services.iter_mut().filter(|it| !it.spec.is_job() && !it.has_update_config()) {
             let (spec, image) = (&mut service.spec, images.get(&service.key).unwrap_or(&unknown));
             let can_overlap =
                 has_healthcheck(spec, image) && !writes_data(spec, image) && !is_exclusive(spec);
-            put(spec, "UpdateConfig/Order", if can_overlap { "start-first" } else { "stop-first" });
+
+            let order = if can_overlap { "start-first" } else { "stop-first" };
+            spec.update_config.get_or_insert_default().order = Some(order.to_owned());
             set_start_interval(service, can_overlap);
         }
     }
@@ -49,17 +51,12 @@ fn set_start_interval(service: &mut Service, can_overlap: bool) {
         return;
     }
 
-    let check = object(&mut service.spec, HEALTHCHECK);
-    if can_overlap {
-        let interval = check.get("Interval").and_then(Value::as_i64);
-        let shorter = interval.filter(|nanos| (1..START_INTERVAL_NANOS).contains(nanos));
-        check.insert("StartInterval".to_owned(), shorter.unwrap_or(START_INTERVAL_NANOS).into());
-    } else {
-        check.remove("StartInterval");
-    }
+    let check = service.spec.container_mut().healthcheck.get_or_insert_default();
+    let shorter = check.interval.filter(|nanos| (1..START_INTERVAL_NANOS).contains(nanos));
+    check.start_interval = can_overlap.then(|| shorter.unwrap_or(START_INTERVAL_NANOS));
 }
 
-pub(super) fn set_policies(service: &mut Service) {
+pub(super) fn set_policies(service: &mut Draft) {
     object(&mut service.spec, "Labels").entry(DNS_OWN_ADDRESS.key).or_insert_with(|| "true".into());
     if !is_global(&service.spec) {
         object(&mut service.spec, "Labels").entry(VOLUME_SINGLE_HOST.key).or_insert_with(|| "true".into());
@@ -67,7 +64,7 @@ pub(super) fn set_policies(service: &mut Service) {
     if !is_job(&service.spec) && service.spec["TaskTemplate"].get("RestartPolicy").is_none() {
         put(&mut service.spec, "TaskTemplate/RestartPolicy/Condition", "on-failure");
     }
-    if has_default_updates(service) {
+    if !is_job(&service.spec) && !service.has_update_config() {
         put(&mut service.spec, "UpdateConfig", json!({"Parallelism": 1, "FailureAction": "rollback"}));
     }
 }
@@ -76,36 +73,37 @@ pub(super) fn is_global(spec: &Value) -> bool {
     ["Global", "GlobalJob"].into_iter().any(|mode| spec["Mode"].get(mode).is_some())
 }
 
-pub(crate) fn is_job(spec: &Value) -> bool {
+fn is_job(spec: &Value) -> bool {
     ["ReplicatedJob", "GlobalJob"].into_iter().any(|mode| spec["Mode"].get(mode).is_some())
 }
 
-fn has_default_updates(service: &Service) -> bool {
-    !is_job(&service.spec) && service.source.get("deploy").and_then(|it| it.get("update_config")).is_none()
+impl<Spec> Service<Spec> {
+    fn has_update_config(&self) -> bool {
+        self.source.get("deploy").and_then(|it| it.get("update_config")).is_some()
+    }
 }
 
-fn has_healthcheck(spec: &Value, image: &ImageFacts) -> bool {
-    match text(spec, "/TaskTemplate/ContainerSpec/Healthcheck/Test/0") {
+fn has_healthcheck(spec: &ServiceSpec, image: &ImageFacts) -> bool {
+    match spec.healthcheck().and_then(|check| check.test().first()).map_or("", String::as_str) {
         "" => image.has_healthcheck,
         kind => kind != "NONE",
     }
 }
 
-fn writes_data(spec: &Value, image: &ImageFacts) -> bool {
-    let mounts = items(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"]);
-    let is_data =
-        |mount: &Value| mount["Type"] != "tmpfs" && mount["ReadOnly"] != true && mount.get("Files").is_none();
-    let is_mounted = |path: &String| mounts.iter().any(|mount| mount["Target"] == path.trim_end_matches('/'));
+fn writes_data(spec: &ServiceSpec, image: &ImageFacts) -> bool {
+    let mounts = spec.mounts();
+    let is_data = |mount: &Mount| mount.kind() != "tmpfs" && !mount.is_read_only() && mount.files.is_none();
+    let is_mounted = |path: &String| mounts.iter().any(|mount| mount.target() == path.trim_end_matches('/'));
     mounts.iter().any(is_data) || !image.volumes.iter().all(is_mounted)
 }
 
 /// Returns whether a new task may be unable to start beside the old one.
-fn is_exclusive(spec: &Value) -> bool {
-    let task = &spec["TaskTemplate"];
-    items(&task["Networks"]).iter().any(|network| network["Target"] == "host")
-        || items(&spec["EndpointSpec"]["Ports"]).iter().any(|port| port["PublishMode"] == "host")
-        || task["Placement"].get("MaxReplicas").is_some()
-        || [DEVICES.key, GPUS.key].into_iter().any(|key| task["ContainerSpec"]["Labels"].get(key).is_some())
-        || spec["Labels"][AT_MOST_ONE.key] == "true"
-        || spec["Labels"][PLACEMENT_AFFINITY.key].as_str().is_some_and(|list| list.contains("!="))
+fn is_exclusive(spec: &ServiceSpec) -> bool {
+    spec.networks().iter().any(|network| network.target() == "host")
+        || spec.ports().iter().any(|port| port.publish_mode() == "host")
+        || spec.max_replicas().is_some()
+        || DEVICES.is_set(spec.container_labels())
+        || GPUS.is_set(spec.container_labels())
+        || spec.label(AT_MOST_ONE.key) == Some("true")
+        || spec.label(PLACEMENT_AFFINITY.key).is_some_and(|list| list.contains("!="))
 }

@@ -8,7 +8,7 @@ use shoal_model::suggest::did_you_mean;
 
 use super::error::Result;
 use super::fields::At;
-use super::project::{Condition, Context, EXTENSION, Service};
+use super::project::{Condition, Context, Draft, EXTENSION};
 use crate::json::{number, object, put, text};
 
 const RESTART_CONDITION: &str = "/TaskTemplate/RestartPolicy/Condition";
@@ -18,7 +18,7 @@ const RESTART_CONDITION: &str = "/TaskTemplate/RestartPolicy/Condition";
 /// profiles are not active.
 pub(super) fn resolve(
     context: &mut Context<'_>,
-    services: &mut [Service],
+    services: &mut [Draft],
     inactive: &BTreeSet<&str>,
 ) -> Result<()> {
     drop_missing(context, services, inactive)?;
@@ -35,11 +35,7 @@ pub(super) fn resolve(
     Ok(())
 }
 
-fn drop_missing(
-    context: &mut Context<'_>,
-    services: &mut [Service],
-    inactive: &BTreeSet<&str>,
-) -> Result<()> {
+fn drop_missing(context: &mut Context<'_>, services: &mut [Draft], inactive: &BTreeSet<&str>) -> Result<()> {
     let keys: BTreeSet<String> = services.iter().map(|service| service.key.clone()).collect();
     for service in services {
         let Some(needs) = service.source.get("depends_on") else { continue };
@@ -76,7 +72,7 @@ fn undefined(needed: &str, keys: &BTreeSet<String>) -> String {
 }
 
 /// Drops the dependencies among the services of each cycle. Other services still wait for them.
-fn drop_cycles(services: &mut [Service], warnings: &mut Vec<String>) {
+fn drop_cycles(services: &mut [Draft], warnings: &mut Vec<String>) {
     let reaches = reachability(services);
     for first in 0..services.len() {
         let cycle: Vec<usize> =
@@ -95,7 +91,7 @@ fn drop_cycles(services: &mut [Service], warnings: &mut Vec<String>) {
 }
 
 /// Returns, by index, whether one service depends on another directly or indirectly.
-fn reachability(services: &[Service]) -> Vec<Vec<bool>> {
+fn reachability(services: &[Draft]) -> Vec<Vec<bool>> {
     let indexes: BTreeMap<&String, usize> = services.iter().map(|service| &service.key).zip(0..).collect();
     let edges: Vec<Vec<usize>> = services
         .iter()
@@ -116,7 +112,7 @@ fn reachability(services: &[Service]) -> Vec<Vec<bool>> {
 }
 
 /// Makes an awaited service a job. It gets one attempt, unless the file asks for retries.
-fn run_once(service: &mut Service, warnings: &mut Vec<String>) {
+fn run_once(service: &mut Draft, warnings: &mut Vec<String>) {
     if service.spec["Labels"].get(SCHEDULE.key).is_some() {
         return;
     }

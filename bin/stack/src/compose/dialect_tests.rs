@@ -26,12 +26,16 @@ fn named<'a>(project: &'a Project, key: &str) -> &'a Service {
     project.services.iter().find(|service| service.key == key).unwrap()
 }
 
-fn task<'a>(project: &'a Project, key: &str) -> &'a Value {
-    &named(project, key).spec["TaskTemplate"]
+fn spec(project: &Project, key: &str) -> Value {
+    json!(named(project, key).spec)
 }
 
-fn container<'a>(project: &'a Project, key: &str) -> &'a Value {
-    &task(project, key)["ContainerSpec"]
+fn task(project: &Project, key: &str) -> Value {
+    spec(project, key)["TaskTemplate"].take()
+}
+
+fn container(project: &Project, key: &str) -> Value {
+    task(project, key)["ContainerSpec"].take()
 }
 
 #[test]
@@ -96,10 +100,10 @@ networks: {default: {attachable: true}}";
 
     let (web, network) = (named(&project, "web"), project.networks[0].body.as_ref().unwrap());
     assert_eq!(Path::new(&web.build.as_ref().unwrap().context), dir.path().join("web"));
-    assert_eq!(web.spec["Labels"]["shoal.publish.80/tcp"], "127.0.0.1,::1");
+    assert_eq!(web.spec.labels()["shoal.publish.80/tcp"], "127.0.0.1,::1");
     assert_eq!(container(&project, "web")["Args"], Value::Null);
     assert_eq!(container(&project, "web")["Hosts"], json!(["10.0.0.1 a", "10.0.0.2 b"]));
-    assert_eq!((&network["Driver"], &network["Internal"]), (&json!("overlay"), &json!(true)));
+    assert_eq!((network.driver.as_deref(), network.internal), (Some("overlay"), Some(true)));
 }
 
 #[test]
@@ -183,7 +187,7 @@ fn container_names_and_links_become_aliases() {
     assert_eq!(task(&project, "db")["Networks"][0]["Aliases"], json!(["db", "main", "mysql"]));
     assert_eq!(task(&project, "web")["Networks"][0]["Aliases"], json!(["web", "app-web-1"]));
     assert_eq!(named(&project, "web").needs["db"], Condition::Started);
-    assert_eq!(named(&project, "db").spec["Labels"]["shoal.dns.own-address"], "true");
+    assert_eq!(spec(&project, "db")["Labels"]["shoal.dns.own-address"], "true");
 
     let ambiguous = "services: {a: {image: a, links: ['b:peer']}, b: {image: a, links: ['a:peer']}}";
     assert!(errors(ambiguous)[0].problem.starts_with("peer is also a name of service b"));
@@ -198,7 +202,7 @@ services:
   db: {image: a, container_name: main}",
     );
 
-    let labels = &named(&project, "web").spec["Labels"];
+    let labels = &spec(&project, "web")["Labels"];
     assert_eq!(labels["shoal.placement.constraint"], "disk==~ssd*");
     assert_eq!(labels["shoal.placement.affinity"], "service==app_db");
     assert_eq!(container(&project, "web")["Env"], json!(["A=1"]));
@@ -207,7 +211,7 @@ services:
 #[test]
 fn loopback_port_never_becomes_public() {
     let project = read("services: {web: {image: a, ports: ['127.0.0.1::80', {target: 81, host_ip: '::1'}]}}");
-    assert_eq!(named(&project, "web").spec["EndpointSpec"], json!({}));
+    assert_eq!(spec(&project, "web")["EndpointSpec"], json!({}));
     assert_eq!(project.warnings.len(), 2);
 
     let by_network = "services: {web: {image: a, ports: ['80:80']}}
@@ -245,9 +249,9 @@ services:
         ("data-in-image".into(), ImageFacts { has_healthcheck: true, volumes: vec!["/data".into()] }),
     ]));
 
-    let first = project.services.iter().filter(|it| it.spec["UpdateConfig"]["Order"] == "start-first");
+    let first = project.services.iter().filter(|it| json!(it.spec)["UpdateConfig"]["Order"] == "start-first");
     assert_eq!(first.map(|it| it.key.as_str()).collect::<Vec<_>>(), ["web", "checked-by-image"]);
-    assert_eq!(named(&project, "web").spec["UpdateConfig"]["FailureAction"], "rollback");
+    assert_eq!(spec(&project, "web")["UpdateConfig"]["FailureAction"], "rollback");
     assert_eq!(task(&project, "web")["RestartPolicy"]["Condition"], "on-failure");
     assert_eq!(task(&project, "job")["RestartPolicy"]["Condition"], "none");
 }

@@ -10,12 +10,12 @@ use shoal_model::{Expression, ExpressionKind};
 use super::aliases::container_name;
 use super::defaults::is_global;
 use super::error::Result;
-use super::project::{Context, Service};
+use super::project::{Context, Draft};
 use crate::json::{edit_list, items, object};
 
 const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
 
-pub(super) fn resolve(context: &mut Context<'_>, services: &mut [Service]) {
+pub(super) fn resolve(context: &mut Context<'_>, services: &mut [Draft]) {
     let mut names = BTreeMap::new();
     for service in services.iter() {
         let legacy = format!("{}_{}_1", context.stack, service.key);
@@ -35,7 +35,7 @@ pub(super) fn resolve(context: &mut Context<'_>, services: &mut [Service]) {
 }
 
 /// Removes the directives from the environment, and returns them with those in labels.
-fn extract(service: &mut Service) -> Result<Vec<Expression>> {
+fn extract(service: &mut Draft) -> Result<Vec<Expression>> {
     let container = &service.spec["TaskTemplate"]["ContainerSpec"];
     let mut lines: Vec<String> =
         items(&container["Env"]).iter().filter_map(Value::as_str).map(str::to_owned).collect();
@@ -67,7 +67,7 @@ fn for_tasks(expression: Expression, names: &BTreeMap<String, String>) -> Expres
     }
 }
 
-fn place(context: &mut Context<'_>, service: &mut Service, expression: Expression) {
+fn place(context: &mut Context<'_>, service: &mut Draft, expression: Expression) {
     if expression.is_image_affinity() {
         let problem = format!("affinity:{expression} has no effect, because every node fetches its images");
         return context.warn(&service.at_key("environment"), &problem);

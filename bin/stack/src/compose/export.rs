@@ -120,7 +120,7 @@ pub fn export(stack: &str, specs: &[Value], networks: &[Network]) -> Result<Expo
     specs.iter().for_each(|spec| file.add_service(spec));
     let yaml = write::write(&node(&file.root));
     let loaded = project(&mut load_untrusted(&yaml)?, stack, &BTreeSet::new())?.services;
-    let loaded: BTreeMap<&str, &Value> = loaded.iter().map(|it| (it.name.as_str(), &it.spec)).collect();
+    let loaded: BTreeMap<&str, Value> = loaded.iter().map(|it| (it.name.as_str(), json!(it.spec))).collect();
     let mut omitted = Vec::new();
     for spec in &specs {
         let name = text(spec, "/Name");
@@ -371,7 +371,7 @@ mod tests {
 
     fn specs(text: &str) -> Vec<Value> {
         let project = project(&mut load_untrusted(text).unwrap(), "app", &BTreeSet::new()).unwrap();
-        project.services.into_iter().map(|service| service.spec).collect()
+        project.services.into_iter().map(|service| json!(service.spec)).collect()
     }
 
     #[test]

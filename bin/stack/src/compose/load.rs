@@ -577,7 +577,7 @@ secrets: {key: {file: own}}";
         let project = project(&mut loaded, "a", &BTreeSet::new()).unwrap();
 
         assert!(project.services[0].image().starts_with("test"));
-        assert!(project.services[0].spec.to_string().contains("B=test"));
+        assert!(project.services[0].spec.env().contains(&"B=test".to_owned()));
         assert_eq!(project.contents[0].source, ContentSource::File(dir.path().join("own.preview")));
         assert!(matches!(&loaded.warnings()[..], [only] if only.contains("shared.preview")));
     }

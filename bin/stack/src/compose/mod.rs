@@ -91,7 +91,6 @@ pub fn fuzz(directory: &std::path::Path, text: &str) {
 
 pub use build::{Build, BuildSecret};
 pub use defaults::ImageFacts;
-pub(crate) use defaults::is_job;
 pub use dialect::Dialect;
 pub use error::{ComposeError, ComposeErrors, Location, SourcePosition};
 pub use export::{Export, export};

@@ -6,13 +6,12 @@ use std::path::MAIN_SEPARATOR;
 use shoal_model::ContentKind;
 
 use super::mounts::ProjectMount;
-use super::project::{Content, ContentSource, Context, Grant, Kind, Service};
-use crate::json::text;
+use super::project::{Content, ContentSource, Context, Draft, Grant, Kind};
 
-pub(super) fn resolve(context: &Context<'_>, services: &mut [Service], contents: &[Content]) {
+pub(super) fn resolve(context: &Context<'_>, services: &mut [Draft], contents: &[Content]) {
     for content in contents {
         let Some(mount) = mount(context, content) else { continue };
-        let is_use = |grant: &Grant| grant.kind == content.kind && grant.key == content.key;
+        let is_use = |grant: &Grant| content.is_granted_by(grant);
 
         for service in services.iter_mut() {
             let uses = service.grants.iter().filter(|grant| is_use(grant));
@@ -30,7 +29,7 @@ fn mount(context: &Context<'_>, content: &Content) -> Option<ProjectMount> {
     let path = local.strip_prefix(context.directory).ok()?.to_str()?;
     let file = context.host.inspect(local)?;
 
-    let is_plain_config = content.kind == Kind::Config && content.body.get("Templating").is_none();
+    let is_plain_config = content.kind == Kind::Config && content.body.templating.is_none();
     let is_storable =
         !file.is_executable && file.bytes.is_some_and(|it| it < ContentKind::Config.bytes_max() as u64);
     (file.bytes == Some(0) || is_plain_config && !is_storable).then(|| ProjectMount {
@@ -43,7 +42,7 @@ fn mount(context: &Context<'_>, content: &Content) -> Option<ProjectMount> {
 }
 
 fn target(grant: &Grant) -> String {
-    let name = text(&grant.file, "/Name").trim_end_matches('/');
+    let name = grant.file.name().trim_end_matches('/');
     match grant.kind {
         _ if name.starts_with('/') => name.to_owned(),
         Kind::Secret => format!("/run/secrets/{name}"),

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_api_types::v1::PreStart;
+use shoal_api_types::{ContentSpec, GrantedFile, NetworkCreate, ServiceSpec};
 pub use shoal_model::labels::STACK_LABEL;
 pub use shoal_model::release::Condition;
 
@@ -49,13 +51,13 @@ pub struct Project {
 }
 
 #[derive(Debug, Clone)]
-pub struct Service {
+pub struct Service<Spec = ServiceSpec> {
     /// Key in the Compose file.
     pub key: String,
     /// Service name in the cluster.
     pub name: String,
     /// API specification, without secrets and configs because their IDs are not known yet.
-    pub spec: Value,
+    pub spec: Spec,
     pub grants: Vec<Grant>,
     /// Set only in the Compose dialect.
     pub build: Option<Build>,
@@ -72,6 +74,37 @@ pub struct Service {
     pub registry_auth: Option<String>,
     /// The service's definition in the Compose file.
     pub(super) source: Node,
+}
+
+/// A service while it is loaded. Its spec is JSON, because the keys of a file are mapped by tables.
+pub(super) type Draft = Service<Value>;
+
+impl Draft {
+    fn finish(self) -> Result<Service> {
+        let spec = serde_path_to_error::deserialize(&self.spec)
+            .map_err(|error| self.rejection_in(&[], &format!("Spec.{}: {}", error.path(), error.inner())))?;
+
+        Ok(Service {
+            spec,
+            key: self.key,
+            name: self.name,
+            grants: self.grants,
+            build: self.build,
+            project_mounts: self.project_mounts,
+            extension: self.extension,
+            needs: self.needs,
+            pre_start: self.pre_start,
+            host_access: self.host_access,
+            registry_auth: self.registry_auth,
+            source: self.source,
+        })
+    }
+}
+
+/// Converts the JSON of an object that is defined at `at`.
+pub(super) fn typed<T: DeserializeOwned>(json: &Value, at: &At<'_>) -> Result<T> {
+    serde_path_to_error::deserialize(json)
+        .map_err(|error| at.error(format!("{}: {}", error.path().to_string().to_lowercase(), error.inner())))
 }
 
 /// The value of an `x-shoal` key.
@@ -109,7 +142,7 @@ pub struct NamedVolume {
     pub location: Location,
 }
 
-impl Service {
+impl<Spec> Service<Spec> {
     /// Returns the location of one of the service's keys, or of the service if the key is missing.
     pub fn location(&self, key: &str) -> Location {
         self.at_key(key).location()
@@ -151,21 +184,34 @@ impl Kind {
 }
 
 /// A service's reference to a secret or config.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Grant {
     pub kind: Kind,
     /// Key of the secret or config in the Compose file.
     pub key: String,
-    /// Target file in the container, in the API's format.
-    pub file: Value,
+    /// Target file in the container.
+    pub file: GrantedFile,
 }
 
 #[derive(Debug, Clone)]
 pub struct Network {
     pub name: String,
     /// Body of the create request, or `None` for an external network.
-    pub body: Option<Value>,
+    pub body: Option<NetworkCreate>,
     pub location: Location,
+}
+
+impl Network {
+    /// Returns the body that creates a stack's network with the default settings.
+    pub(crate) fn overlay(name: &str, stack: &str) -> NetworkCreate {
+        NetworkCreate {
+            name: Some(name.to_owned()),
+            driver: Some("overlay".to_owned()),
+            scope: Some("swarm".to_owned()),
+            labels: Some([(STACK_LABEL.to_owned(), stack.to_owned())].into()),
+            ..NetworkCreate::default()
+        }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -175,8 +221,14 @@ pub struct Content {
     pub name: String,
     pub source: ContentSource,
     /// Body of the create request, without the data.
-    pub body: Value,
+    pub body: ContentSpec,
     pub location: Location,
+}
+
+impl Content {
+    pub fn is_granted_by(&self, grant: &Grant) -> bool {
+        self.kind == grant.kind && self.key == grant.key
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -334,6 +386,11 @@ fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) 
     if context.dialect.is_compose() {
         mounted_contents::resolve(context, &mut services, &contents);
     }
+
+    let mut services = services.into_iter().map(Draft::finish).collect::<Result<Vec<_>>>()?;
+    if context.dialect.is_compose() {
+        build::share(context, &mut services)?;
+    }
     let networks = needed_networks(context, networks, &services, root)?;
 
     // A secret that only a build uses stays on this machine.
@@ -442,7 +499,7 @@ fn services<'a>(
     context: &mut Context<'_>,
     active: &[(&'a str, At<'_>)],
     mut skipped: BTreeSet<&'a str>,
-) -> Result<Vec<Service>> {
+) -> Result<Vec<Draft>> {
     let mut services = Vec::new();
     for (key, at) in active {
         match valid_part(context, at, |context, at| service(context, key, at))? {
@@ -456,7 +513,6 @@ fn services<'a>(
         aliases::resolve(context, &mut services, &skipped);
         directives::resolve(context, &mut services);
         volumes_from::resolve(context, &mut services);
-        build::share(context, &mut services)?;
     }
     dependencies::resolve(context, &mut services, &skipped)?;
     if is_compose {
@@ -500,10 +556,9 @@ fn needed_networks(
     root: &Node,
 ) -> Result<Vec<Network>> {
     declared.entry("default".to_owned()).or_insert_with(|| {
-        let (name, stack) = (context.own("default"), context.stack);
-        let body =
-            json!({"Name": name, "Driver": "overlay", "Scope": "swarm", "Labels": {STACK_LABEL: stack}});
-        Network { name, body: Some(body), location: At::new("networks.default", root).location() }
+        let name = context.own("default");
+        let body = Some(Network::overlay(&name, context.stack));
+        Network { name, body, location: At::new("networks.default", root).location() }
     });
 
     // Several keys can name the same network, which is created once.
@@ -530,9 +585,7 @@ fn check_name(name: &str, at: &At<'_>) -> Result<()> {
 }
 
 fn used_networks(services: &[Service]) -> BTreeSet<String> {
-    let targets = services.iter().filter_map(|service| service.spec.pointer("/TaskTemplate/Networks"));
-    let targets = targets.filter_map(Value::as_array).flatten();
-    targets.filter_map(|network| network["Target"].as_str().map(str::to_owned)).collect()
+    services.iter().flat_map(|it| it.spec.networks()).map(|it| it.target().to_owned()).collect()
 }
 
 /// Returns an object's name and whether it is external (`external: true`, or the legacy `external:
@@ -618,7 +671,9 @@ fn network(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Network>
         put(&mut body, "IPAM/Config", ranges);
     }
     fields.finish()?;
-    Ok(Network { name, body: (!is_external).then_some(body), location: at.location() })
+
+    let body = (!is_external).then(|| typed(&body, at)).transpose()?;
+    Ok(Network { name, body, location: at.location() })
 }
 
 /// Removes the options that an overlay network lacks. Those that restrict access are errors.
@@ -643,7 +698,7 @@ fn drop_bridge_options(context: &mut Context<'_>, body: &mut Value, options: &At
 
 /// Rejects a used network whose services could not resolve each other. The Docker CLI fails too.
 fn check_driver(network: &Network) -> Result<()> {
-    match network.body.as_ref().and_then(|body| body["Driver"].as_str()) {
+    match network.body.as_ref().and_then(|body| body.driver.as_deref()) {
         None | Some("overlay") => Ok(()),
         Some(driver) => Err(network.location.error(format!(
             "driver {driver:?} does not span nodes: use overlay, or create the network with \
@@ -710,9 +765,14 @@ fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Res
         sources = vec![ContentSource::External];
     }
     match (sources.pop(), sources.is_empty()) {
-        (Some(source), true) => {
-            Ok(Content { kind, key: key.to_owned(), name, source, body, location: at.location() })
-        }
+        (Some(source), true) => Ok(Content {
+            kind,
+            key: key.to_owned(),
+            name,
+            source,
+            body: typed(&body, at)?,
+            location: at.location(),
+        }),
         _ => Err(at.error("expected exactly one of file, environment, content or external")),
     }
 }

@@ -1,6 +1,6 @@
 //! Traces the node's rejection of a service spec back to a line of the stack file.
 
-use shoal_api_types::terms;
+use shoal_api_types::{Mount, terms};
 
 use super::error::ComposeError;
 use super::fields::At;
@@ -14,6 +14,13 @@ const ORDER_PRESERVING_KEYS: [&str; 2] = ["deploy.placement.constraints", "dns"]
 impl Service {
     /// Converts an API error message into an error with the file, line and key that caused it.
     pub(crate) fn rejection(&self, message: &str) -> ComposeError {
+        self.rejection_in(self.spec.mounts(), message)
+    }
+}
+
+impl<Spec> Service<Spec> {
+    /// Implements [`Service::rejection`] for a spec with these mounts.
+    pub(super) fn rejection_in(&self, mounts: &[Mount], message: &str) -> ComposeError {
         let (field, problem) = terms::split_field(message).unwrap_or_default();
         if field == "DependsOn" {
             return self.at_key("depends_on").error(problem);
@@ -36,24 +43,24 @@ impl Service {
         let found = key.strip_suffix(rest).unwrap_or_default().trim_end_matches('.');
         let index = field.split('.').find_map(|index| index.parse::<usize>().ok());
 
-        match index.and_then(|index| self.item(&at, found, index)) {
+        match index.and_then(|index| item(&at, found, index, mounts)) {
             Some(item) => item.error(problem),
             None if rest.is_empty() => at.error(problem),
             None => at.error(format!("{rest}: {problem}")),
         }
     }
+}
 
-    /// Returns the item of the list at `keys` that has `index` in the spec.
-    fn item<'a>(&self, list: &At<'a>, keys: &str, index: usize) -> Option<At<'a>> {
-        let mut items = list.items().ok()?.into_iter();
-        if keys != "volumes" {
-            return items.nth(index).filter(|_| ORDER_PRESERVING_KEYS.contains(&keys));
-        }
-
-        // Project mounts are added to the spec later, so the order differs.
-        let target = self.spec["TaskTemplate"]["ContainerSpec"]["Mounts"][index]["Target"].as_str()?;
-        items.rfind(|item| compose_subject(item.node, keys) == target.trim_end_matches('/'))
+/// Returns the item of the list at `keys` that has `index` in the spec.
+fn item<'a>(list: &At<'a>, keys: &str, index: usize, mounts: &[Mount]) -> Option<At<'a>> {
+    let mut items = list.items().ok()?.into_iter();
+    if keys != "volumes" {
+        return items.nth(index).filter(|_| ORDER_PRESERVING_KEYS.contains(&keys));
     }
+
+    // Project mounts are added to the spec later, so the order differs.
+    let target = mounts.get(index)?.target();
+    items.rfind(|item| compose_subject(item.node, keys) == target.trim_end_matches('/'))
 }
 
 /// Follows `path` as far as the file has it, and returns the remainder.

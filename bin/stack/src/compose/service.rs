@@ -13,7 +13,7 @@ use super::error::{ComposeError, Location, Result};
 use super::fields::{At, Fields};
 use super::mounts::{self, ProjectMount};
 use super::project::{
-    Condition, Context, EXTENSION, Extension, Grant, Kind, STACK_LABEL, Service, unreadable,
+    Condition, Context, Draft, EXTENSION, Extension, Grant, Kind, STACK_LABEL, Service, typed, unreadable,
 };
 use super::tree::Data;
 use super::unsupported::{self, NO_EFFECT};
@@ -46,7 +46,7 @@ const LIST_KEYS: [(&str, &str); 4] = [
     ("dns_opt", "DNSConfig/Options"),
 ];
 
-pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Service> {
+pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Result<Draft> {
     let mut fields = at.fields()?;
     let is_compose = context.dialect.is_compose();
     let image = fields.take("image").map(|at| at.text()).transpose()?;
@@ -108,7 +108,10 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
     for labels in ["Labels", CONTAINER_LABELS] {
         object(&mut spec, labels).insert(STACK_LABEL.to_owned(), context.stack.into());
     }
-    let mut service = Service {
+    put(&mut spec, &format!("{CONTAINER}/Image"), familiar_image(&image));
+    object(&mut spec, "Labels").insert(IMAGE_LABEL.to_owned(), image.into());
+
+    Ok(Draft {
         key: key.to_owned(),
         name: context.own(key),
         spec,
@@ -121,9 +124,7 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
         host_access,
         registry_auth: None,
         source: at.node.clone(),
-    };
-    service.set_image(&image);
-    Ok(service)
+    })
 }
 
 fn ports(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
@@ -488,12 +489,12 @@ fn host_access(
 
 impl Service {
     pub fn image(&self) -> &str {
-        crate::json::text(&self.spec, "/TaskTemplate/ContainerSpec/Image")
+        self.spec.image()
     }
 
     pub fn set_image(&mut self, image: &str) {
-        put(&mut self.spec, &format!("{CONTAINER}/Image"), familiar_image(image));
-        edit_map(&mut self.spec, "Labels", &[(IMAGE_LABEL.to_owned(), image.to_owned())], &[]);
+        self.spec.container_mut().image = Some(familiar_image(image));
+        self.spec.labels_mut().insert(IMAGE_LABEL.to_owned(), image.to_owned());
     }
 
     /// Returns an error for each kind of host access that is not in `allowed`.
@@ -514,7 +515,11 @@ impl Service {
             let problem = if allowed.contains(key) || allowed.contains(&"all") {
                 EXTENSION.to_owned()
             } else {
-                object(&mut self.spec, CONTAINER_LABELS).remove(&format!("{LABEL_PREFIX}{key}"));
+                self.spec
+                    .container_mut()
+                    .labels
+                    .get_or_insert_default()
+                    .remove(&format!("{LABEL_PREFIX}{key}"));
                 format!(
                     "ignored, as in the Docker CLI: run `shoal cluster update --allow {key}` to enable it"
                 )
@@ -710,7 +715,7 @@ fn granted(context: &mut Context<'_>, kind: Kind, at: Option<At<'_>>) -> Result<
         if file.get("Name").is_none() {
             put(&mut file, "Name", key.as_str());
         }
-        all.push(Grant { kind, key, file });
+        all.push(Grant { kind, key, file: typed(&file, &at)? });
     }
     all.sort_by_key(|grant| context.contents.get(&(kind, grant.key.clone())));
     Ok(all)

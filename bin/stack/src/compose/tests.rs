@@ -31,9 +31,9 @@ fn rejected(text: &str) -> String {
     try_read(&[("stack.yml", text)], &[]).map(|(project, _)| format!("{project:?}")).unwrap_err()
 }
 
-fn at<'a>(project: &'a Project, key: &str, pointer: &str) -> &'a Value {
+fn at(project: &Project, key: &str, pointer: &str) -> Value {
     let service = project.services.iter().find(|service| service.key == key).unwrap();
-    service.spec.pointer(pointer).unwrap_or(&Value::Null)
+    json!(service.spec).pointer(pointer).cloned().unwrap_or_default()
 }
 
 const CONTAINER: &str = "/TaskTemplate/ContainerSpec";
@@ -97,11 +97,11 @@ secrets: {key: {file: ./key.txt}}
     assert!(mounts[1]["Source"].as_str().unwrap().ends_with("/conf") && mounts[1]["ReadOnly"] == true);
     assert_eq!(mounts[2]["Type"], "bind");
     let grants = &project.services[0].grants;
-    assert_eq!((&grants[0].file["Name"], &grants[1].file["Mode"]), (&json!("key"), &json!(0o400)));
+    assert_eq!((grants[0].file.name(), grants[1].file.mode), ("key", Some(0o400)));
     let names: Vec<&str> = project.networks.iter().map(|network| network.name.as_str()).collect();
     assert_eq!(names, ["app_default", "app_front"]);
     assert_eq!(at(&project, "db", "/TaskTemplate/RestartPolicy/Condition"), "any");
-    assert_eq!(at(&project, "db", "/Mode"), &json!({"Replicated": {}}));
+    assert_eq!(at(&project, "db", "/Mode"), json!({"Replicated": {}}));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn include_and_extends_resolve_paths_and_reject_cycles() {
     let project = read(&files);
     assert_eq!(at(&project, "web", &format!("{CONTAINER}/User")), "me");
     assert_eq!(at(&project, "web", &format!("{CONTAINER}/Image")), "r:latest");
-    assert_eq!(at(&project, "web", &format!("{CONTAINER}/Env")), &json!(["B=yes"]));
+    assert_eq!(at(&project, "web", &format!("{CONTAINER}/Env")), json!(["B=yes"]));
     let source = at(&project, "db", &format!("{CONTAINER}/Mounts/0/Source"));
     assert!(source.as_str().unwrap().ends_with("/other/d"), "{source}");
     let endless = [("stack.yml", "include: [stack.yml]")];
@@ -239,7 +239,7 @@ fn awaited_service_is_a_job_with_one_attempt_unless_it_asks_for_restarts() {
         let project = read(&[("stack.yml", &format!("services: {{{web}, job: {{image: a, {keys}}}}}"))]);
 
         assert!(at(&project, "job", "/Mode")[mode].is_object(), "{keys}");
-        assert_eq!(at(&project, "job", "/TaskTemplate/RestartPolicy/Condition"), &condition, "{keys}");
+        assert_eq!(at(&project, "job", "/TaskTemplate/RestartPolicy/Condition"), condition, "{keys}");
         assert!(at(&project, "job", "/UpdateConfig").is_null(), "{keys}");
         assert!(at(&project, "web", "/Mode/Replicated").is_object(), "{keys}");
         assert_eq!(project.warnings.len(), warnings, "{keys}");
@@ -288,7 +288,7 @@ fn bind_source_is_created_only_with_create_host_path() {
     let project = read(&[("stack.yml", text)]);
     let creates =
         |index| at(&project, "a", &format!("{CONTAINER}/Mounts/{index}/BindOptions/CreateMountpoint"));
-    assert_eq!([0, 1, 2].map(creates), [&Value::Null, &Value::Null, &json!(true)]);
+    assert_eq!([0, 1, 2].map(creates), [Value::Null, Value::Null, json!(true)]);
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn env_files_do_not_leak_into_other_services() {
     let text = "services: {a: {image: a, env_file: [{path: a.env}]}, b: {image: b, environment: [TOKEN]}}";
     let project = read(&[("stack.yml", text), ("a.env", "TOKEN='x'")]);
     let env = |key| at(&project, key, &format!("{CONTAINER}/Env"));
-    assert_eq!([env("a"), env("b")], [&json!(["TOKEN=x"]), &json!(["TOKEN"])]);
+    assert_eq!([env("a"), env("b")], [json!(["TOKEN=x"]), json!(["TOKEN"])]);
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn invalid_yaml_that_docker_accepts_has_the_same_value() {
         ("command: a\n---\nother: [", json!(["a"])),
     ] {
         let project = read(&[("stack.yml", &format!("services:\n  a:\n    image: a\n    {lines}\n"))]);
-        assert_eq!(at(&project, "a", &format!("{CONTAINER}/Args")), &expected, "{lines}");
+        assert_eq!(at(&project, "a", &format!("{CONTAINER}/Args")), expected, "{lines}");
     }
     assert!(rejected("a: \"\\q\"").contains("stack.yml:1: while parsing a quoted scalar"));
     assert!(rejected("a:\n  b: \"c\nd: e\n").contains("stack.yml:2: "));

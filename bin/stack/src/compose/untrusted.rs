@@ -138,10 +138,7 @@ mod tests {
     fn defaults_and_empty_values_ignore_the_environment() {
         let text = "services: {web: {image: a, environment: {A: '${PATH:-none}', PATH: '', B: $$C}}}";
         let spec = &read(text).unwrap().services[0].spec;
-        assert_eq!(
-            spec["TaskTemplate"]["ContainerSpec"]["Env"],
-            serde_json::json!(["A=none", "B=$C", "PATH="])
-        );
+        assert_eq!(spec.env(), ["A=none", "B=$C", "PATH="]);
     }
 
     #[test]

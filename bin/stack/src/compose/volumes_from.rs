@@ -6,11 +6,11 @@ use serde_json::Value;
 
 use super::error::Result;
 use super::fields::At;
-use super::project::{Condition, Context, Service};
+use super::project::{Condition, Context, Draft};
 use super::unsupported;
 use crate::json::{edit_list, items, put, text};
 
-pub(super) fn resolve(context: &mut Context<'_>, services: &mut [Service]) {
+pub(super) fn resolve(context: &mut Context<'_>, services: &mut [Draft]) {
     for index in 0..services.len() {
         let Some(list) = services[index].source.get("volumes_from").cloned() else { continue };
         let entries = At::new(services[index].location("volumes_from").path, &list).items();
@@ -23,7 +23,7 @@ pub(super) fn resolve(context: &mut Context<'_>, services: &mut [Service]) {
     }
 }
 
-fn inherit(context: &mut Context<'_>, services: &mut [Service], heir: usize, at: &At<'_>) -> Result<()> {
+fn inherit(context: &mut Context<'_>, services: &mut [Draft], heir: usize, at: &At<'_>) -> Result<()> {
     let entry = at.text()?;
     let key = entry.trim_end_matches(":ro").trim_end_matches(":rw");
     let is_read_only = entry.ends_with(":ro");
@@ -56,17 +56,17 @@ fn inherit(context: &mut Context<'_>, services: &mut [Service], heir: usize, at:
     Ok(())
 }
 
-fn mounts(service: &Service) -> &[Value] {
+fn mounts(service: &Draft) -> &[Value] {
     items(&service.spec["TaskTemplate"]["ContainerSpec"]["Mounts"])
 }
 
-fn lasting_mounts(service: &Service) -> impl Iterator<Item = &Value> {
+fn lasting_mounts(service: &Draft) -> impl Iterator<Item = &Value> {
     mounts(service).iter().filter(|mount| mount["Type"] != "tmpfs")
 }
 
 /// An anonymous volume has no name by which to share it. A service without mounts has only such
 /// volumes, from its image.
-fn has_only_sharable_mounts(service: &Service) -> bool {
+fn has_only_sharable_mounts(service: &Draft) -> bool {
     service.source.get("volumes_from").is_none()
         && lasting_mounts(service).all(|mount| mount.get("Source").is_some())
         && (lasting_mounts(service).next().is_some() || !service.project_mounts.is_empty())

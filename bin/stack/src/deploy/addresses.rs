@@ -1,12 +1,10 @@
 //! Describes where a project can be reached.
 
-use serde_json::Value;
-use shoal_api_types::Service;
 use shoal_api_types::v1::HttpRoute;
+use shoal_api_types::{Port, Service, ServiceSpec};
 
 use super::spec::is_public;
 use crate::compose::Project;
-use crate::json::text;
 use crate::placement;
 
 /// The usual ports of SSH, mail, DNS, databases and message brokers, which get no URL.
@@ -14,30 +12,30 @@ const OTHER_PROTOCOLS: [u64; 14] =
     [22, 25, 53, 587, 993, 1433, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
 
 /// Lists the public ports of the project that its `deployed` specs do not have yet.
-pub fn new_ports(project: &Project, deployed: &[Value]) -> Vec<String> {
+pub fn new_ports(project: &Project, deployed: &[ServiceSpec]) -> Vec<String> {
     let mut lines = Vec::new();
     for service in &project.services {
         let open =
-            deployed.iter().find(|spec| spec["Name"] == service.name).map(public_ports).unwrap_or_default();
+            deployed.iter().find(|spec| spec.name() == service.name).map(public_ports).unwrap_or_default();
         let new = public_ports(&service.spec).into_iter().filter(|port| !open.contains(port));
         lines.extend(new.map(|port| format!("{}: {port}", service.key)));
     }
     lines
 }
 
-fn public_ports(spec: &Value) -> Vec<String> {
-    let describe = |port: &Value| {
-        let published = port["PublishedPort"].as_u64().filter(|number| *number != 0);
+fn public_ports(spec: &ServiceSpec) -> Vec<String> {
+    let describe = |port: &Port| {
+        let published = port.published_port().filter(|number| *number != 0);
         let published = published.map_or_else(|| "a free port".to_owned(), |number| number.to_string());
-        let place = match placement::addresses(spec, port) {
-            "" if port["PublishMode"] == "host" => "the hosts of its tasks",
+        let place = match placement::of(spec, port) {
+            "" if port.publish_mode() == "host" => "the hosts of its tasks",
             "" => "every host",
             addresses => addresses,
         };
-        format!("{published} -> {}/{} on {place}", port["TargetPort"], text(port, "/Protocol"))
+        format!("{published} -> {}/{} on {place}", port.target_port().unwrap_or_default(), port.protocol())
     };
 
-    placement::ports(spec).iter().filter(|port| is_public(spec, port)).map(describe).collect()
+    spec.ports().iter().filter(|port| is_public(spec, port)).map(describe).collect()
 }
 
 /// Returns the addresses of a deployed service. `host` is the name or address of a node.
@@ -100,7 +98,7 @@ mod tests {
     #[test]
     fn only_reachable_web_ports_get_a_plain_url() {
         let spec = project("'80:80', '127.0.0.1:81:81', '5432:5432'").services.remove(0).spec;
-        let service = decode(&json!({"Endpoint": {"Ports": placement::ports(&spec)}, "Spec": spec})).unwrap();
+        let service = decode(&json!({"Endpoint": {"Ports": spec.ports()}, "Spec": spec})).unwrap();
         let route = HttpRoute {
             service: "shop_web".into(),
             urls: vec!["https://a.test".into()],

@@ -9,7 +9,7 @@ use shoal_model::constraint::{Attribute, Constraint, normalize_arch};
 use shoal_model::labels::{BUILD_REPOSITORY, BUILD_STACK_LABEL};
 
 use crate::compose::{Build, ComposeError, ComposeErrors, ContentSource, Project, Service};
-use crate::json::{items, object, put};
+use crate::json::{object, put};
 
 /// The arguments that separate BuildKit's caches. The first is the prefix of every cache mount's
 /// ID. The second is part of the cache key of every `RUN` step, which secrets and cache mounts are
@@ -278,9 +278,8 @@ fn architecture(platform: &str) -> &str {
 
 /// Returns the platforms of the service's nodes. Unavailable ones count, because they can return.
 fn platforms(service: &Service, build: &Build, nodes: &[Node]) -> Result<BTreeSet<String>, ComposeError> {
-    let constraints = items(&service.spec["TaskTemplate"]["Placement"]["Constraints"]);
     let constraints: Vec<Constraint> =
-        constraints.iter().filter_map(|it| it.as_str()?.parse().ok()).collect();
+        service.spec.constraints().iter().filter_map(|it| it.parse().ok()).collect();
 
     let mut eligible: Vec<_> =
         nodes.iter().filter(|node| constraints.iter().all(|it| may_match(it, node))).collect();

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 
 use shoal_model::labels::{JOB_RERUN, SCHEDULE};
 
-use crate::compose::{Build, ComposeErrors, ContentSource, Host, Project, is_job};
-use crate::json::object;
+use crate::compose::{Build, ComposeErrors, ContentSource, Host, Project};
 
 /// The additional contexts that are not on this machine. Other schemes, such as `cwd://`, are.
 const REMOTE_CONTEXTS: [&str; 3] = ["service:", "docker-image://", "https://"];
@@ -70,8 +69,8 @@ fn move_build(build: &mut Build, checkout: &Host, original: &Path) -> Result<(),
 /// Makes jobs run only when they change. Otherwise, every unrelated commit would be a release.
 pub fn rerun_jobs_on_change(project: &mut Project) {
     for spec in project.services.iter_mut().map(|it| &mut it.spec) {
-        if is_job(spec) && spec["Labels"][SCHEDULE.key].is_null() {
-            object(spec, "Labels").entry(JOB_RERUN.key).or_insert_with(|| "on-change".into());
+        if spec.is_job() && !SCHEDULE.is_set(spec.labels()) {
+            spec.labels_mut().entry(JOB_RERUN.key.to_owned()).or_insert_with(|| "on-change".into());
         }
     }
 }
@@ -298,7 +297,7 @@ mod tests {
         let mut project = compose_project("shop", &[("compose.yaml", text)]).0;
         rerun_jobs_on_change(&mut project);
 
-        let values = project.services.iter().map(|it| it.spec["Labels"][JOB_RERUN.key].as_str());
+        let values = project.services.iter().map(|it| it.spec.label(JOB_RERUN.key));
         assert_eq!(Vec::from_iter(values), [None, Some("on-change"), Some("always")]);
     }
 }

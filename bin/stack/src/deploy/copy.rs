@@ -2,28 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use shoal_api_types::{Mount, ServiceSpec};
 use shoal_model::labels::{
-    ROUTE, ROUTE_MAX_BODY, ROUTE_MIDDLEWARES, ROUTE_RATE_LIMIT, ROUTE_STICKY, STACK_LABEL, VOLUME_AFTER,
-    VOLUME_BACKUP, VOLUME_BEFORE, VOLUME_COMMAND_TIMEOUT, VOLUME_DISPOSABLE, VOLUME_DRILL, VOLUME_PAUSE,
-    VOLUME_REPLICAS,
+    CopyRule, ROUTE, Rules, STACK_LABEL, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_REPLICAS, stack_of,
 };
 
-use super::spec::{MOUNTS, below, host_data, is_data_volume, mounts};
-use crate::compose::{ComposeErrors, Content, Project, Service};
-use crate::json::{edit_list, items, object, put, text};
+use super::spec::{below, host_data, is_data_volume};
+use crate::compose::{ComposeErrors, Content, Network, Project, Service};
 use crate::placement;
-
-/// Prefixes of the labels that claim a host name or write backups.
-const ORIGINAL_LABELS: [&str; 4] = [ROUTE.key, VOLUME_BACKUP.key, VOLUME_DRILL.key, "traefik."];
-const ROUTE_OPTIONS: [&str; 4] =
-    [ROUTE_MIDDLEWARES.key, ROUTE_MAX_BODY.key, ROUTE_RATE_LIMIT.key, ROUTE_STICKY.key];
-const RECOVERY_POINT_OPTIONS: [&str; 4] =
-    [VOLUME_PAUSE.key, VOLUME_BEFORE.key, VOLUME_AFTER.key, VOLUME_COMMAND_TIMEOUT.key];
 
 /// Replaces everything that the files name explicitly with the stack's own. Returns the differences
 /// from the files, as messages.
-pub fn isolate(project: &mut Project, stack: &str) -> Result<BTreeSet<String>, ComposeErrors> {
+pub(super) fn isolate(project: &mut Project, stack: &str) -> Result<BTreeSet<String>, ComposeErrors> {
     check_host_network(project)?;
 
     let mut isolation = Isolation { stack, notes: BTreeSet::new() };
@@ -46,8 +36,7 @@ pub(super) fn scope_contents(contents: &mut [Content], stack: &str) -> BTreeSet<
 }
 
 fn check_host_network(project: &Project) -> Result<(), ComposeErrors> {
-    let uses_host =
-        |it: &&Service| items(&it.spec["TaskTemplate"]["Networks"]).iter().any(|it| it["Target"] == "host");
+    let uses_host = |it: &&Service| it.spec.networks().iter().any(|it| it.target() == "host");
     let problem = "a copy cannot use the host's network, where it would take the original's ports: publish \
                    ports instead, or pass --copy=false";
 
@@ -91,52 +80,47 @@ impl Isolation<'_> {
         }
 
         for service in &mut project.services {
-            edit_list(&mut service.spec, MOUNTS, |mounts| {
-                for mount in mounts {
-                    if let Some(name) = names.get(text(mount, "/Source")) {
-                        self.mount_own_volume(mount, name);
-                    }
+            for mount in service.spec.mounts_mut() {
+                if let Some(name) = names.get(mount.source()) {
+                    self.mount_own_volume(mount, name);
                 }
-            });
+            }
 
-            if let Some(Value::String(list)) =
-                object(&mut service.spec, "Labels").get_mut(VOLUME_DISPOSABLE.key)
-            {
+            if let Some(list) = service.spec.labels_mut().get_mut(VOLUME_DISPOSABLE.key) {
                 let renamed = list.split(',').map(|name| names.get(name.trim()).map_or(name, String::as_str));
                 *list = Vec::from_iter(renamed).join(",");
             }
         }
     }
 
-    fn mount_own_volume(&mut self, mount: &mut Value, name: &str) {
-        put(mount, "Source", name);
-        object(mount, "VolumeOptions/Labels").insert(STACK_LABEL.to_owned(), self.stack.into());
+    fn mount_own_volume(&mut self, mount: &mut Mount, name: &str) {
+        mount.source = Some(name.to_owned());
+        let volume = mount.volume_options.get_or_insert_default();
+        volume.labels.get_or_insert_default().insert(STACK_LABEL.to_owned(), self.stack.to_owned());
 
         // The options name the original's storage, such as an NFS export.
-        let options = &mount["VolumeOptions"]["DriverConfig"]["Options"];
-        if !options.is_null() && options["type"] != "tmpfs" {
-            object(mount, "VolumeOptions").remove("DriverConfig");
+        let options = volume.driver_config.as_ref().and_then(|driver| driver.options.as_ref());
+        if options.is_some_and(|it| it.get("type").is_none_or(|kind| kind != "tmpfs")) {
+            volume.driver_config = None;
             self.notes.insert(format!("volume {name} is a local volume, without its driver_opts"));
         }
     }
 
     fn host_paths(&mut self, project: &mut Project) {
-        let all = project.services.iter().flat_map(|service| mounts(&service.spec));
+        let all = project.services.iter().flat_map(|service| service.spec.mounts());
         // A directory sorts before its contents, so nested paths keep their relation.
         let written: BTreeSet<String> = all.filter_map(host_data).map(str::to_owned).collect();
 
-        let mut redirect = |mount: &mut Value| {
-            let path = text(mount, "/Source");
+        for mount in project.services.iter_mut().flat_map(|service| service.spec.mounts_mut()) {
+            let path = mount.source();
             let own =
                 written.iter().find_map(|root| Some(format!("{root}-{}{}", self.stack, below(path, root)?)));
+
             if let Some(own) = own {
                 self.notes.insert(format!("host path {path} is replaced by {own}"));
-                put(mount, "Source", own);
-                put(mount, "BindOptions/CreateMountpoint", true);
+                mount.source = Some(own);
+                mount.bind_options.get_or_insert_default().create_mountpoint = Some(true);
             }
-        };
-        for service in &mut project.services {
-            edit_list(&mut service.spec, MOUNTS, |mounts| mounts.iter_mut().for_each(&mut redirect));
         }
     }
 
@@ -150,24 +134,19 @@ impl Isolation<'_> {
                 continue;
             }
 
-            let body = network.body.get_or_insert_with(
-                || json!({"Driver": "overlay", "Scope": "swarm", "Labels": {STACK_LABEL: self.stack}}),
-            );
-            put(body, "Name", own.as_str());
-            if object(body, "").remove("IPAM").is_some() {
+            let body = network.body.get_or_insert_with(|| Network::overlay(&own, self.stack));
+            body.name = Some(own.clone());
+            if body.ipam.take().is_some() {
                 self.notes.insert(format!("network {own} gets a subnet from the cluster"));
             }
             names.insert(std::mem::replace(&mut network.name, own.clone()), own);
         }
 
-        for service in &mut project.services {
-            edit_list(&mut service.spec, "TaskTemplate/Networks", |networks| {
-                for network in networks {
-                    if let Some(name) = names.get(text(network, "/Target")) {
-                        put(network, "Target", name.as_str());
-                    }
-                }
-            });
+        let tasks = project.services.iter_mut().filter_map(|service| service.spec.task_template.as_mut());
+        for network in tasks.flat_map(|task| task.networks.iter_mut().flatten()) {
+            if let Some(name) = names.get(network.target()) {
+                network.target = Some(name.clone());
+            }
         }
     }
 
@@ -181,11 +160,11 @@ impl Isolation<'_> {
 
     /// Lets the cluster choose the ports. It cannot bind those to an address, so bound ones are closed.
     fn ports(&mut self, Service { key, spec, .. }: &mut Service) {
-        let original = placement::ports(spec);
+        let original = spec.ports().to_vec();
         let mut kept = Vec::new();
         for mut port in original.iter().cloned() {
-            let is_bound = !placement::addresses(spec, &port).is_empty();
-            if let Some(number) = object(&mut port, "").remove("PublishedPort") {
+            let is_bound = !placement::of(spec, &port).is_empty();
+            if let Some(number) = port.published_port.take() {
                 let result = if is_bound {
                     "not published: use `shoal port-forward`"
                 } else {
@@ -198,20 +177,22 @@ impl Isolation<'_> {
             }
         }
 
-        edit_list(spec, "EndpointSpec/Ports", |ports| *ports = kept);
-        placement::into_labels(spec, &original);
+        original.iter().for_each(|port| placement::unbind(spec, port));
+        if let Some(endpoint) = &mut spec.endpoint_spec {
+            endpoint.ports = Some(kept).filter(|kept| !kept.is_empty());
+        }
     }
 
     fn labels(&mut self, Service { key, spec, extension, .. }: &mut Service) {
-        let mut has_omitted = extension.is_some();
-        for pointer in ["/Labels", "/TaskTemplate/ContainerSpec/Labels"] {
-            if let Some(Value::Object(labels)) = spec.pointer_mut(pointer) {
-                let count = labels.len();
-                labels.retain(|label, _| !is_for_original(label));
-                has_omitted |= labels.len() < count;
-            }
+        let count = |spec: &ServiceSpec| spec.labels().len() + spec.container_labels().len();
+        let before = count(spec);
+
+        spec.labels_mut().retain(|label, _| !is_for_original(label));
+        if let Some(labels) = &mut spec.container_mut().labels {
+            labels.retain(|label, _| !is_for_original(label));
         }
 
+        let has_omitted = extension.is_some() || count(spec) < before;
         if has_omitted {
             self.notes.insert(format!("{key} gets host names and backups only from --route and --backup"));
         }
@@ -220,24 +201,25 @@ impl Isolation<'_> {
 
 fn is_for_original(label: &str) -> bool {
     let label = label.to_ascii_lowercase();
-    ORIGINAL_LABELS.iter().any(|prefix| label.starts_with(prefix))
-        && !label.starts_with("traefik.http.middlewares.")
-        && !ROUTE_OPTIONS.contains(&label.as_str())
+    match Rules::of(&label) {
+        Some(rules) => rules.copies == CopyRule::Omit,
+        None => label.starts_with("traefik.") && !label.starts_with("traefik.http.middlewares."),
+    }
 }
 
 /// Removes the options of the original's routes and backups from services that have none of their own.
-/// The others keep them, because a middleware may restrict access.
-pub fn drop_unused_options(project: &mut Project) {
+pub(super) fn drop_unused_options(project: &mut Project) {
     for service in &mut project.services {
-        let labels = object(&mut service.spec, "Labels");
-        if !labels.contains_key(ROUTE.key) {
-            labels.retain(|label, _| !ROUTE_OPTIONS.contains(&label.as_str()));
-        }
-
+        let labels = service.spec.labels_mut();
+        let is_routed = ROUTE.is_set(labels);
         let has_replicas = labels.get(VOLUME_REPLICAS.key).is_some_and(|count| count != "0");
-        if !has_replicas && !labels.contains_key(VOLUME_BACKUP.key) {
-            labels.retain(|label, _| !RECOVERY_POINT_OPTIONS.contains(&label.as_str()));
-        }
+        let is_protected = has_replicas || VOLUME_BACKUP.is_set(labels);
+
+        labels.retain(|label, _| match Rules::of(label).map(|rules| rules.copies) {
+            Some(CopyRule::IfRouted) => is_routed,
+            Some(CopyRule::IfProtected) => is_protected,
+            Some(CopyRule::Keep | CopyRule::Omit) | None => true,
+        });
     }
 }
 
@@ -250,13 +232,13 @@ pub fn drop_unused_options(project: &mut Project) {
 pub fn check_takeover(
     project: &mut Project,
     stack: &str,
-    deployed: &[Value],
+    deployed: &[ServiceSpec],
     is_original: bool,
 ) -> Result<(), ComposeErrors> {
     let mut errors = Vec::new();
     for service in &project.services {
-        for mount in mounts(&service.spec) {
-            let source = text(mount, "/Source");
+        for mount in service.spec.mounts() {
+            let source = mount.source();
             let Some((owner, users)) = other_stack(deployed, stack, source) else { continue };
 
             let is_own_volume = project.volumes.iter().any(|it| it.name == source && !it.is_external);
@@ -279,13 +261,17 @@ pub fn check_takeover(
 }
 
 /// Returns a stack that mounts `source`, and all services that do, unless `stack` already mounts it.
-fn other_stack<'a>(deployed: &'a [Value], stack: &str, source: &str) -> Option<(&'a str, Vec<&'a str>)> {
+fn other_stack<'a>(
+    deployed: &'a [ServiceSpec],
+    stack: &str,
+    source: &str,
+) -> Option<(&'a str, Vec<&'a str>)> {
     let users: Vec<_> =
-        deployed.iter().filter(|spec| mounts(spec).iter().any(|it| it["Source"] == source)).collect();
-    let stacks: BTreeSet<_> = users.iter().filter_map(|spec| spec["Labels"][STACK_LABEL].as_str()).collect();
+        deployed.iter().filter(|spec| spec.mounts().iter().any(|it| it.source() == source)).collect();
+    let stacks: BTreeSet<_> = users.iter().filter_map(|spec| stack_of(spec.labels())).collect();
 
     let owner = stacks.first().filter(|_| !source.is_empty() && !stacks.contains(stack))?;
-    Some((owner, users.iter().map(|spec| text(spec, "/Name")).collect()))
+    Some((owner, users.iter().map(|spec| spec.name()).collect()))
 }
 
 #[cfg(test)]
@@ -318,20 +304,20 @@ configs: {conf: {name: conf, content: x}}
         isolate(&mut copy, "qa").unwrap();
 
         let spec = &copy.services[0].spec;
-        let sources = Vec::from_iter(mounts(spec).iter().map(|it| text(it, "/Source")));
+        let sources = Vec::from_iter(spec.mounts().iter().map(Mount::source));
         assert_eq!(
             sources,
             ["qa_data", "qa_old", "qa_nfs", "/srv/db-qa", "/srv/db-qa/logs", "/etc/localtime"]
         );
 
-        let networks = items(&spec["TaskTemplate"]["Networks"]).iter().map(|it| text(it, "/Target"));
+        let networks = spec.networks().iter().map(|it| it.target());
         assert_eq!(Vec::from_iter(networks), ["qa_back", "qa_proxy"]);
-        assert!(copy.networks.iter().all(|it| it.body.as_ref().unwrap()["Name"] == it.name));
+        assert!(copy.networks.iter().all(|it| it.body.as_ref().unwrap().name.as_ref() == Some(&it.name)));
         assert_eq!(copy.contents[0].name, "qa_conf");
-        assert_eq!(placement::ports(spec).len(), 1);
+        assert_eq!(spec.ports().len(), 1);
 
         for original in ["a.test", "daily", "5432", "8080", "export"] {
-            assert!(!spec.to_string().contains(original), "{original} is in {spec}");
+            assert!(!serde_json::json!(spec).to_string().contains(original), "{original} is in {spec:?}");
         }
     }
 
@@ -341,11 +327,11 @@ configs: {conf: {name: conf, content: x}}
             let mut copy = project("qa");
             isolate(&mut copy, "qa").unwrap();
             if has_route {
-                put(&mut copy.services[0].spec, "Labels/shoal.route", "qa.test:80");
+                copy.services[0].spec.labels_mut().insert(ROUTE.key.into(), "qa.test:80".into());
             }
             drop_unused_options(&mut copy);
 
-            assert_eq!(copy.services[0].spec["Labels"][ROUTE_MIDDLEWARES.key] == "auth", has_route);
+            assert_eq!(copy.services[0].spec.label("shoal.route.middlewares") == Some("auth"), has_route);
         }
     }
 
@@ -357,12 +343,12 @@ configs: {conf: {name: conf, content: x}}
             (VOLUME_REPLICAS.key, "0", false),
         ] {
             let mut copy = project("qa");
-            put(&mut copy.services[0].spec, "Labels/shoal.volume.pause", "2s");
+            copy.services[0].spec.labels_mut().insert("shoal.volume.pause".into(), "2s".into());
             isolate(&mut copy, "qa").unwrap();
-            put(&mut copy.services[0].spec, &format!("Labels/{label}"), value);
+            copy.services[0].spec.labels_mut().insert(label.into(), value.into());
             drop_unused_options(&mut copy);
 
-            assert_eq!(copy.services[0].spec["Labels"][VOLUME_PAUSE.key] == "2s", is_kept);
+            assert_eq!(copy.services[0].spec.label("shoal.volume.pause") == Some("2s"), is_kept);
         }
     }
 

@@ -2,17 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use shoal_api_types::{Mount, ServiceSpec};
 
-use super::spec::{is_data_volume, mounts};
+use super::spec::is_data_volume;
 use crate::compose::{ComposeErrors, Project, Service};
-use crate::json::{items, text};
 
 /// Rejects a deployment that erases values because variables are not set, as in a checkout without
 /// `.env`. `unset` has the variables that were replaced by an empty string.
 pub fn check_variables(
     project: &Project,
-    deployed: &[Value],
+    deployed: &[ServiceSpec],
     unset: &BTreeSet<String>,
 ) -> Result<(), ComposeErrors> {
     let unset = Vec::from_iter(unset.iter().map(String::as_str)).join(", ");
@@ -37,14 +36,14 @@ pub fn check_variables(
 }
 
 /// Returns a warning for each mount whose volume is replaced by another one.
-pub fn replaced_volumes(project: &Project, deployed: &[Value]) -> Vec<String> {
+pub fn replaced_volumes(project: &Project, deployed: &[ServiceSpec]) -> Vec<String> {
     let mut warnings = Vec::new();
     for (service, before) in redeployed(project, deployed) {
-        for old in mounts(before).iter().filter(|it| is_data_volume(it)) {
-            let (source, target) = (text(old, "/Source"), text(old, "/Target"));
-            let replaces = |new: &Value| new["Target"] == target && new["Source"] != source;
+        for old in before.mounts().iter().filter(|it| is_data_volume(it)) {
+            let (source, target) = (old.source(), old.target());
+            let replaces = |new: &Mount| new.target() == target && new.source() != source;
 
-            if !source.is_empty() && mounts(&service.spec).iter().any(replaces) {
+            if !source.is_empty() && service.spec.mounts().iter().any(replaces) {
                 warnings.push(format!(
                     "{} will no longer see its data in {target}, which stays in the volume {source}: restore \
                      the earlier mount to use it again",
@@ -57,15 +56,15 @@ pub fn replaced_volumes(project: &Project, deployed: &[Value]) -> Vec<String> {
 }
 
 /// Pairs the project's services with their deployed specs.
-fn redeployed<'a>(project: &'a Project, deployed: &'a [Value]) -> Vec<(&'a Service, &'a Value)> {
-    let pair = |service: &'a Service| Some((service, deployed.iter().find(|it| it["Name"] == service.name)?));
+fn redeployed<'a>(project: &'a Project, deployed: &'a [ServiceSpec]) -> Vec<(&'a Service, &'a ServiceSpec)> {
+    let pair = |service: &'a Service| Some((service, deployed.iter().find(|it| it.name() == service.name)?));
     project.services.iter().filter_map(pair).collect()
 }
 
-fn environment(spec: &Value) -> BTreeMap<&str, Option<&str>> {
-    items(&spec["TaskTemplate"]["ContainerSpec"]["Env"])
+fn environment(spec: &ServiceSpec) -> BTreeMap<&str, Option<&str>> {
+    spec.env()
         .iter()
-        .filter_map(Value::as_str)
+        .map(String::as_str)
         .map(|line| line.split_once('=').map_or((line, None), |(key, value)| (key, Some(value))))
         .collect()
 }

@@ -10,14 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use serde_json::{Value, json};
-use shoal_api_types::UploadRef;
+use shoal_api_types::{Mount, ProjectFiles, UploadRef, VolumeOptions};
 use shoal_model::labels::{STACK_LABEL, VOLUME_DISPOSABLE};
 use shoal_model::release::PathKind;
 use shoal_model::{is_same_path, path_checksum, path_slug};
 
 use crate::compose::{ComposeError, Location, Project, ProjectMount, Service};
-use crate::json::{edit_list, items, put, text};
 
 /// The user's decision for a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -369,13 +367,9 @@ pub fn is_mounted(project: &Project, path: &str) -> bool {
     all_mounts(project).any(|mount| mount.path == path)
 }
 
-fn spec_mounts(service: &Service) -> &[Value] {
-    items(&service.spec["TaskTemplate"]["ContainerSpec"]["Mounts"])
-}
-
 fn targets(service: &Service) -> impl Iterator<Item = &str> {
     let own = service.project_mounts.iter().map(|mount| mount.target.as_str());
-    own.chain(spec_mounts(service).iter().map(|mount| text(mount, "/Target")))
+    own.chain(service.spec.mounts().iter().map(Mount::target))
 }
 
 /// Returns the places within `path` at which services mount something else, and whether each is a
@@ -386,9 +380,9 @@ pub fn mount_points(project: &Project, path: &str, paths: &[(UsedPath, Found)]) 
     let mut points = BTreeMap::new();
     for service in &project.services {
         let own = service.project_mounts.iter().map(|it| (it.target.as_str(), is_file(&it.path)));
-        let volumes = spec_mounts(service).iter().filter(|it| it["Type"] != "bind");
-        let volumes = volumes.map(|it| (text(it, "/Target"), false));
-        let grants = service.grants.iter().map(|it| (text(&it.file, "/Name"), true));
+        let volumes = service.spec.mounts().iter().filter(|it| it.kind() != "bind");
+        let volumes = volumes.map(|it| (it.target(), false));
+        let grants = service.grants.iter().map(|it| (it.file.name(), true));
 
         for (target, is_file) in own.chain(volumes).chain(grants) {
             let outer = service.project_mounts.iter().filter(|it| it.path == path && it.read_only);
@@ -404,7 +398,7 @@ pub fn add_mounts(project: &mut Project, stack: &str, roles: &Roles, packed: &BT
     let added: Vec<_> = project.services.iter().map(|service| mounter.of_service(service)).collect();
 
     for (service, added) in project.services.iter_mut().zip(added).filter(|(_, added)| !added.is_empty()) {
-        edit_list(&mut service.spec, "TaskTemplate/ContainerSpec/Mounts", |mounts| mounts.extend(added));
+        service.spec.container_mut().mounts.get_or_insert_default().extend(added);
     }
 }
 
@@ -412,7 +406,7 @@ pub fn add_mounts(project: &mut Project, stack: &str, roles: &Roles, packed: &BT
 fn is_disposable(project: &Project, path: &str) -> bool {
     let mut is_written = false;
     for service in &project.services {
-        let listed = service.spec["Labels"][VOLUME_DISPOSABLE.key].as_str().unwrap_or_default();
+        let listed = service.spec.label(VOLUME_DISPOSABLE.key).unwrap_or_default();
 
         for mount in service.project_mounts.iter().filter(|it| it.path == path && !it.read_only) {
             let names_mount =
@@ -434,7 +428,7 @@ struct Mounter<'a> {
 }
 
 impl Mounter<'_> {
-    fn of_service(&self, service: &Service) -> Vec<Value> {
+    fn of_service(&self, service: &Service) -> Vec<Mount> {
         let mut mounts = Vec::new();
         for mount in service.project_mounts.iter().filter(|it| !self.is_implied(service, it)) {
             mounts.push(self.mount(&mount.path, &mount.target, mount.read_only));
@@ -471,33 +465,42 @@ impl Mounter<'_> {
         })
     }
 
-    fn mount(&self, path: &str, target: &str, read_only: bool) -> Value {
-        let mut mount = json!({"Type": "volume", "Target": target});
-        if read_only {
-            put(&mut mount, "ReadOnly", true);
-        }
+    fn mount(&self, path: &str, target: &str, read_only: bool) -> Mount {
+        let labels = Some([(STACK_LABEL.to_owned(), self.stack.to_owned())].into());
+        let mount = Mount {
+            kind: Some("volume".to_owned()),
+            target: Some(target.to_owned()),
+            read_only: read_only.then_some(true),
+            ..Mount::default()
+        };
 
         if let Some(Packed { upload, is_file }) = self.packed.get(path) {
-            put(&mut mount, "Source", name(self.stack, "files", path));
-            put(&mut mount, "Files", json!({"Upload": upload, "Path": path, "IsFile": is_file}));
-            put(&mut mount, "VolumeOptions/Labels", json!({STACK_LABEL: self.stack}));
-            if is_disposable(self.project, path) {
-                put(&mut mount, "Files/IsDisposable", true);
-            }
-            return mount;
+            let files = ProjectFiles {
+                upload: Some(upload.clone()),
+                path: Some(path.to_owned()),
+                is_file: Some(*is_file),
+                is_disposable: is_disposable(self.project, path).then_some(true),
+            };
+            return Mount {
+                source: Some(name(self.stack, "files", path)),
+                files: Some(files),
+                volume_options: Some(VolumeOptions { labels, ..VolumeOptions::default() }),
+                ..mount
+            };
         }
 
         let whole = match self.roles.get(path) {
             Some(Role::PartOf(whole)) => whole,
             _ => path,
         };
-        put(&mut mount, "Source", volume_name(self.stack, whole));
-        // A bind mount hides the image's files.
-        put(&mut mount, "VolumeOptions", json!({"NoCopy": true, "Labels": {STACK_LABEL: self.stack}}));
-        if let Some(rest) = below(whole, path) {
-            put(&mut mount, "VolumeOptions/Subpath", rest);
-        }
-        mount
+        let options = VolumeOptions {
+            // A bind mount hides the image's files.
+            no_copy: Some(true),
+            labels,
+            subpath: below(whole, path).map(str::to_owned),
+            driver_config: None,
+        };
+        Mount { source: Some(volume_name(self.stack, whole)), volume_options: Some(options), ..mount }
     }
 }
 

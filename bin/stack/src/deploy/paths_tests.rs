@@ -37,11 +37,12 @@ fn mounts(services: &[&str], known: &Known, found: &[Found]) -> Vec<String> {
         files.map(|(path, _)| (path.clone(), Packed { upload: UploadRef::pending(), is_file: false }));
     add_mounts(&mut project, "app", &roles, &packed.collect());
 
-    let one = |it: &Value| {
-        let source = if it["Files"].is_null() { text(it, "/Source") } else { "files" };
-        format!("{source}[{}]:{}", text(it, "/VolumeOptions/Subpath"), text(it, "/Target"))
+    let one = |it: &Mount| {
+        let source = if it.files.is_none() { it.source() } else { "files" };
+        let subpath = it.volume_options.as_ref().and_then(|options| options.subpath.as_deref());
+        format!("{source}[{}]:{}", subpath.unwrap_or_default(), it.target())
     };
-    project.services.iter().map(|it| Vec::from_iter(spec_mounts(it).iter().map(one)).join(" ")).collect()
+    project.services.iter().map(|it| Vec::from_iter(it.spec.mounts().iter().map(one)).join(" ")).collect()
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn files_are_disposable_only_if_all_writers_list_them() {
     let mut project = project(&["./www:/a", "./www:/b", "./www:/c:ro ./conf:/conf:ro"]);
 
     for (at, listed, expected) in [(0usize, "*", false), (1, "/a", false), (1, "/tmp, /b", true)] {
-        put(&mut project.services[at].spec, "Labels", json!({"shoal.volume.disposable": listed}));
+        project.services[at].spec.labels = Some([(VOLUME_DISPOSABLE.key.into(), listed.into())].into());
         assert_eq!(is_disposable(&project, "www"), expected, "{listed}");
     }
     assert!(!is_disposable(&project, "conf"));

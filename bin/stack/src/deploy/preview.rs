@@ -2,20 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
 use shoal_api_types::v1::{ProjectSettings, StackPreviews};
+use shoal_api_types::{Replicated, ReplicatedJob, ServiceMode, ServiceSpec};
 use shoal_model::labels::{
-    HEAL_WEBHOOK, ROUTE, ROUTE_MIDDLEWARES, ROUTE_SERVERS, SCALE, SCALE_HOLD, SCALE_REQUESTS, SCHEDULE,
-    UPDATE_PREFIX, VOLUME_SINGLE_HOST,
+    PreviewRule, ROUTE, ROUTE_MIDDLEWARES, ROUTE_SERVERS, Rules, SCALE, SCALE_HOLD, SCALE_REQUESTS, SCHEDULE,
+    VOLUME_SINGLE_HOST,
 };
-use shoal_model::preview::{is_name, is_production_label, stack_name, tenant_name};
+use shoal_model::preview::{is_name, stack_name, tenant_name};
 use shoal_model::{PublishedHost, RouteScheme, path_checksum};
 
-use super::spec::is_public;
+use super::spec::has_public_port;
 use super::{copy, settings};
 use crate::compose::{ComposeErrors, ContentSource, Project, Service};
-use crate::json::{object, put};
-use crate::placement::ports;
 
 /// Leaves 20 of the 63 bytes of a service's name for its key.
 const STACK_BYTES_MAX: usize = 42;
@@ -23,8 +21,6 @@ const STACK_BYTES_MAX: usize = 42;
 const CHECKSUM_BYTES: usize = 9;
 /// The length that a name may have even if its parent's is long.
 const NAME_BYTES_MIN: usize = 12;
-/// Prefixes of the labels that a preview omits, in addition to those that the cluster forbids.
-const OMITTED_LABELS: [&str; 3] = [SCALE.key, UPDATE_PREFIX, HEAL_WEBHOOK.key];
 
 /// Returns the name of a branch's preview. If it differs from the branch, it ends with a checksum,
 /// so that `fix/a` and `fix-a` stay apart.
@@ -77,7 +73,7 @@ impl Preview {
 
     /// Isolates and reduces the project, and returns the differences from the files as messages.
     /// `own_routes` come from the preview's `--route` flags.
-    pub fn convert(
+    pub(super) fn convert(
         &self,
         project: &mut Project,
         own_routes: &BTreeMap<String, String>,
@@ -87,7 +83,7 @@ impl Preview {
         for service in &mut project.services {
             if originals.iter().any(|(key, _)| *key == service.key) {
                 notes.extend(self.keep_restrictions(service)?);
-            } else if ports(&service.spec).iter().any(|port| is_public(&service.spec, port)) {
+            } else if has_public_port(&service.spec) {
                 // A firewall may protect the port, so it does not become a route by default.
                 notes.insert(format!(
                     "{0} has no address: to make it public, pass --route {0}={1}:PORT",
@@ -114,7 +110,7 @@ impl Preview {
                 continue;
             }
 
-            object(&mut service.spec, "Labels").insert(ROUTE.key.to_owned(), routes.join(",").into());
+            service.spec.labels_mut().insert(ROUTE.key.to_owned(), routes.join(","));
             if !needed.contains(&service.key) {
                 scale_to_zero(&mut service.spec);
             }
@@ -127,13 +123,15 @@ impl Preview {
     /// Keeps a routed service from losing production's access restrictions. Returns a note, if any.
     fn keep_restrictions(&self, service: &mut Service) -> Result<Option<String>, ComposeErrors> {
         if let Some(names) = self.parent_middlewares.get(&service.key) {
-            object(&mut service.spec, "Labels")
-                .entry(ROUTE_MIDDLEWARES.key)
-                .or_insert_with(|| names.as_str().into());
+            service
+                .spec
+                .labels_mut()
+                .entry(ROUTE_MIDDLEWARES.key.to_owned())
+                .or_insert_with(|| names.clone());
         }
 
         let Some(label) = router_restriction(&service.spec) else { return Ok(None) };
-        let Some(names) = service.spec["Labels"][ROUTE_MIDDLEWARES.key].as_str() else {
+        let Some(names) = service.spec.label(ROUTE_MIDDLEWARES.key) else {
             let problem = format!(
                 "the preview would be public, because it omits {label}: name its middlewares in the label \
                  {ROUTE_MIDDLEWARES}"
@@ -153,8 +151,7 @@ impl Preview {
         project: &Project,
         own_routes: &BTreeMap<String, String>,
     ) -> Result<Vec<(String, PublishedHost)>, ComposeErrors> {
-        let labeled =
-            |it: &Service| Some((it.key.clone(), it.spec["Labels"][ROUTE.key].as_str()?.to_owned()));
+        let labeled = |it: &Service| Some((it.key.clone(), it.spec.label(ROUTE.key)?.to_owned()));
         let mut all = ProjectSettings::default();
         all.routes.extend(project.services.iter().filter_map(labeled));
         all.routes.extend(settings::declared(project)?.routes);
@@ -162,7 +159,7 @@ impl Preview {
         all.routes.extend(own_routes.clone());
 
         let mut routes = Vec::new();
-        for service in project.services.iter().filter(|it| it.spec["Labels"][ROUTE_SERVERS.key].is_null()) {
+        for service in project.services.iter().filter(|it| !ROUTE_SERVERS.is_set(it.spec.labels())) {
             let Some(text) = all.routes.get(&service.key) else { continue };
             let parsed = ROUTE.parse(text).map_err(|error| service.location("deploy").error(error))?;
             routes.extend(parsed.into_iter().map(|route| (service.key.clone(), route)));
@@ -190,14 +187,11 @@ impl Preview {
 }
 
 /// Returns a label of a Traefik router that may restrict access.
-fn router_restriction(spec: &Value) -> Option<&str> {
-    let maps = [&spec["Labels"], &spec["TaskTemplate"]["ContainerSpec"]["Labels"]];
-
-    maps.into_iter().filter_map(Value::as_object).flatten().find_map(|(label, value)| {
+fn router_restriction(spec: &ServiceSpec) -> Option<&str> {
+    spec.labels().iter().chain(spec.container_labels()).find_map(|(label, value)| {
         let lowercase = label.to_ascii_lowercase();
         let (_, option) = lowercase.strip_prefix("traefik.http.routers.")?.split_once('.')?;
-        let restricts =
-            matches!(option, "middlewares" | "tls.options") || value.as_str()?.contains("ClientIP");
+        let restricts = matches!(option, "middlewares" | "tls.options") || value.contains("ClientIP");
         restricts.then_some(label.as_str())
     })
 }
@@ -205,7 +199,7 @@ fn router_restriction(spec: &Value) -> Option<&str> {
 /// Without its schedule, such a job would run with every release.
 fn omit_scheduled_jobs(project: &mut Project) -> BTreeSet<String> {
     let (kept, omitted): (Vec<_>, Vec<_>) =
-        project.services.drain(..).partition(|it| it.spec["Labels"][SCHEDULE.key].is_null());
+        project.services.drain(..).partition(|it| !SCHEDULE.is_set(it.spec.labels()));
 
     project.services = kept;
     for service in &mut project.services {
@@ -220,35 +214,37 @@ fn reduce(Service { spec, extension, build, .. }: &mut Service) {
     if let Some(build) = build {
         build.cache_to.clear();
     }
-    object(spec, "EndpointSpec").remove("Ports");
+    spec.endpoint_spec.get_or_insert_default().ports = None;
 
-    let is_stopped = spec["Mode"]["Replicated"]["Replicas"] == 0 && spec["Labels"][SCALE.key].is_null();
-    if spec["Mode"].get("GlobalJob").is_some() {
-        put(spec, "Mode", json!({"ReplicatedJob": {"TotalCompletions": 1, "MaxConcurrent": 1}}));
-    } else if spec["Mode"].get("ReplicatedJob").is_some() {
-        put(spec, "Mode/ReplicatedJob/MaxConcurrent", 1);
+    let is_stopped = spec.replicas() == Some(0) && !SCALE.is_set(spec.labels());
+    let mode = spec.mode.get_or_insert_default();
+    if mode.global_job.take().is_some() {
+        mode.replicated_job = Some(ReplicatedJob { total_completions: Some(1), max_concurrent: Some(1) });
+    } else if let Some(job) = &mut mode.replicated_job {
+        job.max_concurrent = Some(1);
     } else if !is_stopped {
-        put(spec, "Mode", json!({"Replicated": {"Replicas": 1}}));
+        *mode = replicated(Some(1));
     }
 
-    let labels = object(spec, "Labels");
-    labels.retain(|key, _| {
-        let is_unwanted = OMITTED_LABELS.iter().any(|it| key.starts_with(it));
-        !is_unwanted && !is_production_label(key) && key != ROUTE.key
-    });
-    labels.entry(VOLUME_SINGLE_HOST.key).or_insert_with(|| "true".into());
+    let labels = spec.labels_mut();
+    labels.retain(|key, _| Rules::of(key).is_none_or(|rules| rules.previews == PreviewRule::Keep));
+    labels.entry(VOLUME_SINGLE_HOST.key.to_owned()).or_insert_with(|| "true".into());
 }
 
-fn scale_to_zero(spec: &mut Value) {
-    if spec["Mode"]["Replicated"]["Replicas"] != 1 {
+fn replicated(replicas: Option<i64>) -> ServiceMode {
+    ServiceMode { replicated: Some(Replicated { replicas }), ..ServiceMode::default() }
+}
+
+fn scale_to_zero(spec: &mut ServiceSpec) {
+    if spec.replicas() != Some(1) {
         return;
     }
 
     // With a count, an unchanged project would differ from its idle preview.
-    object(spec, "Mode/Replicated").remove("Replicas");
+    spec.mode = Some(replicated(None));
     // Autoscaling requires a target, although it has no effect on one replica.
     for (key, value) in [(SCALE.key, "0..1"), (SCALE_REQUESTS.key, "100"), (SCALE_HOLD.key, "2m")] {
-        object(spec, "Labels").insert(key.to_owned(), value.into());
+        spec.labels_mut().insert(key.to_owned(), value.to_owned());
     }
 }
 
@@ -296,7 +292,7 @@ secrets: {pay: {external: true}}
     }
 
     fn labels<'a>(project: &'a Project, key: &str) -> Vec<&'a str> {
-        project.services.iter().map(|it| it.spec["Labels"][key].as_str().unwrap_or_default()).collect()
+        project.services.iter().map(|it| it.spec.label(key).unwrap_or_default()).collect()
     }
 
     #[test]
@@ -331,10 +327,10 @@ secrets: {pay: {external: true}}
 
         assert_eq!(project.contents[0].name, "shop-preview_pay");
         for Service { spec, .. } in &project.services {
-            assert_eq!(spec["Mode"], json!({"Replicated": {"Replicas": 1}}));
+            assert_eq!(spec.mode, Some(replicated(Some(1))));
             for original in ["shop.test", "shop_data", "Ports", "daily", "volume.replicas", "pause", "canary"]
             {
-                assert!(!spec.to_string().contains(original), "{original} is in {spec}");
+                assert!(!serde_json::json!(spec).to_string().contains(original), "{original} is in {spec:?}");
             }
         }
     }

@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use shoal_api_types::Port;
 use shoal_api_types::v1::{ProjectSettings, Release};
 use shoal_model::PublishedHost;
 use shoal_model::labels::{ROUTE, VOLUME_BACKUP};
 
-use super::spec::{is_data_volume, is_public, mounts};
+use super::spec::{has_public_port, is_data_volume};
 use crate::compose::{ComposeErrors, ENV_FILE_FLAG, Extension, Project, Service};
-use crate::json::object;
-use crate::placement::ports;
 
 /// The value of a flag that makes the stack forget a setting.
 const OFF: &str = "off";
@@ -109,17 +108,17 @@ pub fn declared(project: &Project) -> Result<ProjectSettings, ComposeErrors> {
 }
 
 /// Sets the labels, and warns of settings without an effect. The specs must have all their mounts.
-pub fn apply(project: &mut Project, settings: &ProjectSettings) {
-    let has_data = |service: &Service| mounts(&service.spec).iter().any(is_data_volume);
+pub(super) fn apply(project: &mut Project, settings: &ProjectSettings) {
+    let has_data = |service: &Service| service.spec.mounts().iter().any(is_data_volume);
 
     for service in &mut project.services {
-        let has_own = !service.spec["Labels"][VOLUME_BACKUP.key].is_null();
+        let has_own = VOLUME_BACKUP.is_set(service.spec.labels());
         let default = settings.backups.get(ALL).filter(|_| has_data(service) && !has_own);
         let backup = settings.backups.get(&service.key).or(default);
 
         for (label, value) in [(ROUTE.key, settings.routes.get(&service.key)), (VOLUME_BACKUP.key, backup)] {
             if let Some(value) = value {
-                object(&mut service.spec, "Labels").insert(label.to_owned(), value.as_str().into());
+                service.spec.labels_mut().insert(label.to_owned(), value.clone());
             }
         }
     }
@@ -196,10 +195,8 @@ fn find<'a>(project: &'a Project, key: &str) -> Result<&'a Service, String> {
 
 /// Returns the only service, or the only one with a public port.
 fn front_service(project: &Project) -> Result<&Service, String> {
-    let has_public_port =
-        |service: &Service| ports(&service.spec).iter().any(|it| is_public(&service.spec, it));
     let mut candidates =
-        project.services.iter().filter(|it| project.services.len() == 1 || has_public_port(it));
+        project.services.iter().filter(|it| project.services.len() == 1 || has_public_port(&it.spec));
 
     match (candidates.next(), candidates.next()) {
         (Some(service), None) => Ok(service),
@@ -219,12 +216,8 @@ fn route(service: &Service, text: &str) -> Result<String, String> {
         return check_container_port(service, &route).map(|()| route);
     }
 
-    let published = ports(&service.spec);
-    let targets: BTreeSet<_> = published
-        .iter()
-        .filter(|it| it["Protocol"] == "tcp")
-        .filter_map(|it| it["TargetPort"].as_u64())
-        .collect();
+    let published = service.spec.ports().iter().filter(|it| it.protocol() == "tcp");
+    let targets: BTreeSet<_> = published.filter_map(Port::target_port).collect();
     let (address, scheme) =
         text.rsplit_once('/').filter(|(_, end)| matches!(*end, "http" | "https")).unwrap_or((text, "https"));
 
@@ -239,13 +232,13 @@ fn route(service: &Service, text: &str) -> Result<String, String> {
 
 /// Rejects a route to the host's side of a port mapping. `route` must have its canonical form.
 fn check_container_port(service: &Service, route: &str) -> Result<(), String> {
-    let published = ports(&service.spec);
-    let mapping = |side: &str| published.iter().find(|port| route.contains(&format!(":{}/", port[side])));
+    let mappings =
+        || service.spec.ports().iter().filter_map(|it| Some((it.published_port(), it.target_port()?)));
+    let is_routed = |port: u64| route.contains(&format!(":{port}/"));
 
-    match (mapping("PublishedPort"), mapping("TargetPort")) {
-        (Some(port), None) => Err(format!(
-            "invalid route {route:?}: expected the container's port {}, not the published port {}",
-            port["TargetPort"], port["PublishedPort"]
+    match mappings().find(|(published, _)| published.is_some_and(is_routed)) {
+        Some((Some(published), target)) if !mappings().any(|(_, target)| is_routed(target)) => Err(format!(
+            "invalid route {route:?}: expected the container's port {target}, not the published port {published}"
         )),
         _ => Ok(()),
     }
@@ -277,7 +270,7 @@ x-shoal: {backup: daily}
     }
 
     fn labels<'a>(project: &'a Project, key: &str) -> Vec<&'a str> {
-        project.services.iter().map(|it| it.spec["Labels"][key].as_str().unwrap_or_default()).collect()
+        project.services.iter().map(|it| it.spec.label(key).unwrap_or_default()).collect()
     }
 
     #[test]

@@ -2,25 +2,10 @@
 
 use shoal_model::PublishedHost;
 use shoal_model::labels::{
-    Labels, ROUTE, ROUTE_MIDDLEWARES, VOLUME_AFTER, VOLUME_BACKUP, VOLUME_BACKUP_KEEP, VOLUME_BEFORE,
-    VOLUME_COMMAND_TIMEOUT, VOLUME_DISPOSABLE, VOLUME_DRILL, VOLUME_DRILL_COMMAND, VOLUME_DRILL_TIMEOUT,
-    VOLUME_PAUSE,
+    Labels, REGISTRY, ROUTE, ROUTE_MIDDLEWARES, RollbackRule, VOLUME_BACKUP, VOLUME_DISPOSABLE,
 };
 use shoal_model::release::{Release, ReleaseService};
 use shoal_state::store::State;
-
-/// Includes the retention, because an earlier one could delete existing backups.
-const BACKUP_SCHEDULE: [&str; 2] = [VOLUME_BACKUP.key, VOLUME_BACKUP_KEEP.key];
-/// These depend on the image, so an earlier release with backups has more suitable ones.
-const BACKUP_PROCEDURE: [&str; 7] = [
-    VOLUME_PAUSE.key,
-    VOLUME_BEFORE.key,
-    VOLUME_AFTER.key,
-    VOLUME_COMMAND_TIMEOUT.key,
-    VOLUME_DRILL.key,
-    VOLUME_DRILL_COMMAND.key,
-    VOLUME_DRILL_TIMEOUT.key,
-];
 
 /// Edits the restored `labels`, so that all data that has backups continues to get them.
 pub(super) fn keep_backups(current: &Labels, labels: &mut Labels) {
@@ -29,9 +14,9 @@ pub(super) fn keep_backups(current: &Labels, labels: &mut Labels) {
     }
 
     if !VOLUME_BACKUP.is_set(labels) {
-        copy_labels(&BACKUP_PROCEDURE, current, labels);
+        copy_labels(RollbackRule::FillIn, current, labels);
     }
-    copy_labels(&BACKUP_SCHEDULE, current, labels);
+    copy_labels(RollbackRule::Keep, current, labels);
 
     // Backups omit disposable volumes.
     let is_still_disposable = |item: &&str| VOLUME_DISPOSABLE.items(current).any(|it| it == *item);
@@ -44,8 +29,9 @@ pub(super) fn keep_backups(current: &Labels, labels: &mut Labels) {
     }
 }
 
-fn copy_labels(keys: &[&str], from: &Labels, to: &mut Labels) {
-    for &key in keys {
+fn copy_labels(rule: RollbackRule, from: &Labels, to: &mut Labels) {
+    let entries = REGISTRY.iter().filter(|entry| entry.rules.is_some_and(|it| it.rollbacks == rule));
+    for key in entries.map(|entry| entry.key) {
         to.remove(key);
         to.extend(from.get(key).map(|value| (key.to_owned(), value.clone())));
     }

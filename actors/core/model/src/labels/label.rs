@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::registry::{INTERNAL, REGISTRY};
+use super::rules::Rules;
 use super::values::ValueType;
 
 /// The labels of an object.
@@ -161,6 +162,8 @@ pub struct Entry {
     pub help: &'static str,
     /// Validates a value.
     pub check: fn(&str) -> Result<(), LabelError>,
+    /// Set for the labels of services.
+    pub rules: Option<Rules>,
 }
 
 impl Entry {

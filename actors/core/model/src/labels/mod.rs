@@ -1,7 +1,8 @@
 //! Settings that are stored in `shoal.*` labels, because Docker's specs have no fields for them.
 //!
-//! The [`REGISTRY`] defines every label once. Validation, typo suggestions and the
-//! [`reference_page`] derive from it. Each label is also a typed constant, such as [`PRIORITY`].
+//! The [`REGISTRY`] defines every label once. Validation, typo suggestions, the [`Rules`] of other
+//! features and the [`reference_page`] derive from it. Each label is also a typed constant, such as
+//! [`PRIORITY`].
 //! [`ServiceSettings`] combines the labels of a service.
 //!
 //! ```
@@ -26,6 +27,7 @@ mod reference;
 mod registry;
 mod retention;
 mod rollout;
+mod rules;
 mod scale;
 mod service;
 mod stack;
@@ -57,6 +59,7 @@ pub use registry::*;
 pub use retention::{Period, Retention};
 pub use rollout::Strategy;
 pub use rollout::{RolloutSettings, StepSize, StrategyKind, rollout_label_warning};
+pub use rules::{CopyRule, JobRule, PreviewRule, ReaderRule, RollbackRule, Rules, TenantRule};
 pub use scale::{ExternalMetric, ScaleOptions};
 pub use scale::{has_routes, is_published};
 pub use service::ServiceSettings;

@@ -1,6 +1,6 @@
 //! Renders the registry as the label reference.
 
-use super::{Entry, REGISTRY, Scope};
+use super::{CopyRule, Entry, JobRule, PreviewRule, REGISTRY, ReaderRule, RollbackRule, Scope, TenantRule};
 
 const INTRODUCTION: &str = "\
 Shoal stores the settings that Docker's API has no fields for in labels, so every Docker client can
@@ -36,7 +36,61 @@ pub fn reference_page() -> String {
             );
         }
     }
-    page
+    page + &rules_section()
+}
+
+const RULES_INTRODUCTION: &str = "
+## Service labels in other features
+
+The columns show whether a [tenant](tenants.md) may set a label, which version it needs, whether the
+jobs of `shoal run` and `pre_start` inherit it, whether a copy or a preview of a project gets it from
+the files, and which value a service with backups has after a rollback of its stack.
+
+| Label | Tenants | Needs | One-off jobs | Copies | Previews | Rollbacks |
+|---|---|---|---|---|---|---|
+";
+
+fn rules_section() -> String {
+    let mut section = RULES_INTRODUCTION.to_owned();
+
+    for (entry, rules) in REGISTRY.iter().filter_map(|entry| Some((entry, entry.rules?))) {
+        let tenants = match rules.tenants {
+            TenantRule::Allow => "yes",
+            TenantRule::Grant => "with a grant",
+            TenantRule::Forbid => "no",
+        };
+        let needs = match rules.readers {
+            ReaderRule::Any => String::new(),
+            ReaderRule::Managers(version) => format!("managers of {version}"),
+            ReaderRule::Nodes(version) => format!("nodes of {version}"),
+        };
+        let jobs = match rules.jobs {
+            JobRule::Keep => "yes",
+            JobRule::Omit => "no",
+        };
+        let copies = match rules.copies {
+            CopyRule::Keep => "yes",
+            CopyRule::Omit => "no",
+            CopyRule::IfRouted => "with a route",
+            CopyRule::IfProtected => "with backups or replicas",
+        };
+        let previews = match rules.previews {
+            PreviewRule::Keep => copies,
+            PreviewRule::Omit => "no",
+            PreviewRule::Forbid => "forbidden",
+        };
+        let rollbacks = match rules.rollbacks {
+            RollbackRule::Restore => "earlier",
+            RollbackRule::Keep => "current",
+            RollbackRule::FillIn => "earlier, if that had backups",
+        };
+
+        section += &format!(
+            "| `{}` | {tenants} | {needs} | {jobs} | {copies} | {previews} | {rollbacks} |\n",
+            key(entry)
+        );
+    }
+    section
 }
 
 /// Returns the label reference as plain text for a terminal.

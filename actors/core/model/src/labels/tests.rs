@@ -5,8 +5,9 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::{
-    DRAIN, Entry, Labels, PRIORITY, REGISTRY, SHM_SIZE, Scope, ServiceSettings, StepSize, UPDATE_CANARY,
-    UPDATE_WATCH, reference_page, validate_cluster, validate_node,
+    DRAIN, Entry, Labels, PRIORITY, PreviewRule, REGISTRY, ReaderRule, Rules, SHM_SIZE, Scope,
+    ServiceSettings, StepSize, TenantRule, UPDATE_CANARY, UPDATE_WATCH, reference_page, validate_cluster,
+    validate_node,
 };
 use crate::objects::{EndpointSpec, ServiceMode, ServiceSpec};
 
@@ -140,4 +141,42 @@ fn gateway_subnets_are_exact_ipv4_ranges() {
     for text in ["", "true", "10.63.0.9", "10.63.0.9/2", "fd00::/8"] {
         assert!(super::GATEWAY.parse(text).is_err(), "{text}");
     }
+}
+
+/// Returns the keys of the service labels that have a rule, without their common prefix.
+fn keys_with(has_rule: impl Fn(Rules) -> bool) -> String {
+    let entries = REGISTRY.iter().filter(|entry| entry.rules.is_some_and(&has_rule));
+    let mut keys = Vec::from_iter(entries.map(|entry| entry.key.trim_start_matches("shoal.")));
+
+    keys.sort_unstable();
+    keys.join(" ")
+}
+
+/// Managers of two versions would diverge if they accepted different services.
+#[test]
+fn rules_that_the_state_machine_uses_are_those_of_0_4() {
+    assert_eq!(
+        keys_with(|rules| rules.tenants == TenantRule::Allow),
+        "balance dns.own-address drain drain.delay failover failure.at-most-one failure.delay \
+         heal.errors heal.memory image.update image.update.schedule job.deadline job.rerun \
+         migrate.constraint placement.affinity placement.constraint placement.strategy progress-deadline \
+         proxy-protocol rebalance route route.max-body route.middlewares route.preview route.rate-limit \
+         route.sticky scale scale.connections scale.cpu scale.hold scale.latency scale.memory \
+         scale.requests schedule schedule.late schedule.overlap schedule.zone silence update.canary \
+         update.keep update.promotion update.strategy update.watch volume.after volume.backup \
+         volume.before volume.command-timeout volume.disposable volume.pause volume.replicas \
+         volume.replicas.interval volume.replicas.promote-max-age volume.single-host"
+    );
+    assert_eq!(keys_with(|rules| rules.tenants == TenantRule::Forbid), "gateway");
+    assert_eq!(
+        keys_with(|rules| rules.previews == PreviewRule::Forbid),
+        "image.update image.update.schedule publish. schedule schedule.late schedule.overlap schedule.zone \
+         volume.backup volume.backup.keep volume.drill volume.drill.command volume.drill.timeout \
+         volume.replicas volume.replicas.interval volume.replicas.promote-max-age"
+    );
+    assert_eq!(
+        keys_with(|rules| rules.readers != ReaderRule::Any),
+        "dns.own-address gateway image.update placement.constraint route.max-body route.rate-limit \
+         route.servers volume.single-host"
+    );
 }

@@ -6,10 +6,7 @@
 //! raises the minimum version to it, and every version must compute the same state from a log.
 
 use shoal_model::fields::{Needs, SetField};
-use shoal_model::labels::{
-    DNS_OWN_ADDRESS, GATEWAY, IMAGE_UPDATE, Labels, MIN_VERSION, PLACEMENT_CONSTRAINT, ROUTE, ROUTE_MAX_BODY,
-    ROUTE_RATE_LIMIT, ROUTE_SERVERS, VOLUME_SINGLE_HOST,
-};
+use shoal_model::labels::{Labels, MIN_VERSION, REGISTRY, ROUTE, ReaderRule};
 use shoal_model::version::{ShoalVersion, TooOld};
 use shoal_model::{Node, NodeId, Role};
 
@@ -75,28 +72,23 @@ impl Requirement {
     }
 }
 
+/// Returns the strictest requirement of a service's labels.
 fn label_requirement(labels: &Labels) -> Option<Requirement> {
-    // A node of 0.3 could not read the service's route.
-    if GATEWAY.is_set(labels) {
-        return Some(Requirement {
-            subject: GATEWAY.key,
-            since: ShoalVersion::new(0, 4),
-            readers: Readers::Nodes,
-        });
-    }
+    let declared = REGISTRY.iter().filter_map(|entry| {
+        let (since, readers) = match entry.rules?.readers {
+            ReaderRule::Any => return None,
+            ReaderRule::Managers(since) => (since, Readers::Managers),
+            ReaderRule::Nodes(since) => (since, Readers::Nodes),
+        };
+        labels.contains_key(entry.key).then_some(Requirement { subject: entry.key, since, readers })
+    });
+    let of_routes = newer_routes(labels).map(|subject| Requirement {
+        subject,
+        since: ShoalVersion::new(0, 4),
+        readers: Readers::Managers,
+    });
 
-    // A manager of 0.3 rejects these labels in a tenant's service, so its state would diverge.
-    let keys = [
-        VOLUME_SINGLE_HOST.key,
-        PLACEMENT_CONSTRAINT.key,
-        DNS_OWN_ADDRESS.key,
-        IMAGE_UPDATE.key,
-        ROUTE_MAX_BODY.key,
-        ROUTE_RATE_LIMIT.key,
-        ROUTE_SERVERS.key,
-    ];
-    let subject = keys.into_iter().find(|key| labels.contains_key(*key)).or_else(|| newer_routes(labels))?;
-    Some(Requirement { subject, since: ShoalVersion::new(0, 4), readers: Readers::Managers })
+    of_routes.into_iter().chain(declared).max_by_key(|it| (it.since, it.readers == Readers::Nodes))
 }
 
 /// Describes the routes with which a manager of 0.3 would ignore all of a service's routes.
@@ -367,6 +359,7 @@ impl State {
 mod tests {
     use std::sync::Arc;
 
+    use shoal_model::labels::{DNS_OWN_ADDRESS, GATEWAY, PLACEMENT_CONSTRAINT, VOLUME_SINGLE_HOST};
     use shoal_model::{
         Cluster, ClusterId, ClusterSpec, JoinTokens, ManagerStatus, Meta, NodeSpec, RootCa, Service,
         ServiceId, ServiceSpec,

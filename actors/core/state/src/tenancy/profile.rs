@@ -5,8 +5,7 @@
 use std::time::Duration;
 
 use shoal_model::ingress::traefik_hosts;
-use shoal_model::labels::{self as keys, LABEL_PREFIX, Labels, STACK_LABEL};
-use shoal_model::preview::is_production_label;
+use shoal_model::labels::{self as keys, LABEL_PREFIX, Labels, PreviewRule, Rules, STACK_LABEL, TenantRule};
 use shoal_model::{
     Attachment, ClusterContainer, ContainerSpec, ContentKind, ContentSpec, EngineNetwork, Grant, LogDriver,
     Mount, MountKind, NetworkAttachment, NetworkSpec, ObjectId, PortConfig, PortMode, Privileges, Service,
@@ -21,26 +20,8 @@ use crate::releases::Releases;
 use crate::store::DYNAMIC_PORTS;
 use crate::tables::tenancy::{Tenant, TenantGrant};
 
-/// The service labels that affect only the service itself. The others send requests from managers,
-/// preempt other tasks, or select host addresses and other nodes' images.
-#[rustfmt::skip]
-const SERVICE_LABELS: [&str; 55] = [
-    STACK_LABEL, "com.docker.stack.image", keys::AT_MOST_ONE.key, keys::BALANCE.key, keys::DRAIN.key,
-    keys::DRAIN_DELAY.key, keys::FAILOVER.key, keys::FAILURE_DELAY.key, keys::HEAL_ERRORS.key,
-    keys::HEAL_MEMORY.key, keys::JOB_DEADLINE.key, keys::JOB_RERUN.key, keys::MIGRATE_CONSTRAINT.key,
-    keys::PLACEMENT_AFFINITY.key, keys::PLACEMENT_STRATEGY.key, keys::PROGRESS_DEADLINE.key,
-    keys::PROXY_PROTOCOL.key, keys::REBALANCE.key, keys::SCALE.key, keys::SCALE_CONNECTIONS.key,
-    keys::SCALE_CPU.key, keys::SCALE_HOLD.key, keys::SCALE_LATENCY.key, keys::SCALE_MEMORY.key,
-    keys::SCALE_REQUESTS.key, keys::SCHEDULE.key, keys::SCHEDULE_LATE.key, keys::SCHEDULE_OVERLAP.key,
-    keys::SCHEDULE_ZONE.key, keys::SILENCE.key, keys::UPDATE_CANARY.key, keys::UPDATE_KEEP.key,
-    keys::UPDATE_PROMOTION.key, keys::UPDATE_STRATEGY.key, keys::UPDATE_WATCH.key, keys::VOLUME_DISPOSABLE.key,
-    keys::ROUTE.key, keys::ROUTE_MIDDLEWARES.key, keys::ROUTE_PREVIEW.key, keys::ROUTE_STICKY.key,
-    keys::ROUTE_MAX_BODY.key, keys::ROUTE_RATE_LIMIT.key,
-    keys::VOLUME_AFTER.key, keys::VOLUME_BACKUP.key, keys::VOLUME_BEFORE.key, keys::VOLUME_COMMAND_TIMEOUT.key,
-    keys::VOLUME_PAUSE.key, keys::VOLUME_PROMOTE_MAX_AGE.key, keys::VOLUME_REPLICAS.key,
-    keys::VOLUME_REPLICAS_INTERVAL.key, keys::VOLUME_SINGLE_HOST.key, keys::PLACEMENT_CONSTRAINT.key,
-    keys::DNS_OWN_ADDRESS.key, keys::IMAGE_UPDATE.key, keys::IMAGE_UPDATE_SCHEDULE.key,
-];
+/// The labels that `docker stack deploy` gives every service.
+const STACK_LABELS: [&str; 2] = [STACK_LABEL, "com.docker.stack.image"];
 /// Docker's default capabilities, without `NET_RAW` and `MKNOD`. They can be added after dropping
 /// `ALL`.
 #[rustfmt::skip]
@@ -83,7 +64,7 @@ impl Labeled {
     /// Returns whether a label affects only the object itself.
     fn is_harmless(self, key: &str) -> bool {
         match self {
-            Self::Service => SERVICE_LABELS.contains(&key),
+            Self::Service => STACK_LABELS.contains(&key) || tenant_rule(key) == Some(TenantRule::Allow),
             Self::Container => key == keys::SHM_SIZE.key,
             Self::OtherEngineObject => false,
         }
@@ -93,6 +74,10 @@ impl Labeled {
     fn undo(self, key: &str) -> String {
         if self == Self::Container { format!("--container-label-rm {key}") } else { NO_UNDO.to_owned() }
     }
+}
+
+fn tenant_rule(key: &str) -> Option<TenantRule> {
+    Rules::of(key).map(|rules| rules.tenants)
 }
 
 fn with_service_name(template: &str, service: &str) -> String {
@@ -157,7 +142,9 @@ impl Check<'_> {
         if !spec.endpoint.ports.is_empty() {
             self.forbid(PORTS, "a published port in a preview", NO_UNDO);
         }
-        for key in spec.labels.keys().filter(|key| is_production_label(key)) {
+        let is_forbidden =
+            |key: &&String| Rules::of(key).is_some_and(|it| it.previews == PreviewRule::Forbid);
+        for key in spec.labels.keys().filter(is_forbidden) {
             self.forbid(&format!("Spec.Labels.{key:.100}"), "this label in a preview", NO_UNDO);
         }
 
@@ -302,8 +289,7 @@ impl Check<'_> {
                 if !names_own_stack {
                     self.forbid(&field, "the label", &object.undo(key));
                 }
-            } else if key == keys::GATEWAY.key {
-                // A grant of the key would let the tenant choose any subnet.
+            } else if tenant_rule(key) == Some(TenantRule::Forbid) {
                 self.forbid(&field, "the label", &format!("--label-rm {key}"));
             } else if !tenant.has_label(key) && !self.keeps_own_port_private(tenant, key, value) {
                 let pattern = if is_ours { key.clone() } else { format!("{prefix}*") };

@@ -8,13 +8,12 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use ring::digest::{SHA256, digest};
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_api_types::{Node, UploadRef};
 use shoal_model::constraint::normalize_arch;
 use shoal_model::labels::BUILD_REPOSITORY;
 use shoal_stack::deploy::bake::{Bake, Destination, Run, check_paths, is_guessable};
 use shoal_stack::deploy::{bases, confined};
-use shoal_stack::json::object;
 
 use super::engine::LocalEngine;
 use crate::args::{BuildArgs, DeployArgs};
@@ -250,8 +249,8 @@ fn facts_of(image: &Value) -> ImageFacts {
 }
 
 fn set_upload(service: &mut Service, architecture: &str, upload: &UploadRef) {
-    let uploads = object(&mut service.spec, "TaskTemplate/ContainerSpec/UploadedImage");
-    uploads.insert(normalize_arch(architecture).to_owned(), json!(upload));
+    let uploads = service.spec.container_mut().uploaded_image.get_or_insert_default();
+    uploads.insert(normalize_arch(architecture).to_owned(), upload.clone());
 }
 
 /// Adds the pushed digest to the image's name. Old engines report the configuration's digest in its

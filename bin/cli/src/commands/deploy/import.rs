@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use serde_json::Value;
 use shoal_api_types::v1::Forecast;
 use shoal_api_types::v1::operations::ImportStackVolume;
+use shoal_api_types::{Mount, ServiceSpec};
 use shoal_stack::compose::Project;
 use shoal_stack::json::items;
 
@@ -89,15 +90,13 @@ pub(super) async fn run(
 }
 
 /// Describes the services that end up on the volume's node, because they share volumes.
-fn request_for(stack: &str, volume: &str, mut specs: Vec<&Value>) -> ImportStackVolume {
+fn request_for(stack: &str, volume: &str, mut specs: Vec<&ServiceSpec>) -> ImportStackVolume {
     let mut volumes = BTreeSet::from([volume]);
     let mut constraints = BTreeSet::new();
     while let Some(index) = specs.iter().position(|spec| volumes_of(spec).any(|it| volumes.contains(it))) {
         let spec = specs.swap_remove(index);
         volumes.extend(volumes_of(spec));
-        constraints.extend(
-            items(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().filter_map(Value::as_str),
-        );
+        constraints.extend(spec.constraints().iter().map(String::as_str));
     }
 
     let lines = |texts: BTreeSet<&str>| (!texts.is_empty()).then(|| Vec::from_iter(texts).join("\n"));
@@ -120,11 +119,8 @@ fn on_planned_node(request: ImportStackVolume, forecast: &Forecast) -> ImportSta
     ImportStackVolume { beside: None, constraints: Some(format!("node.id=={}", task.to_id)), ..request }
 }
 
-fn volumes_of(spec: &Value) -> impl Iterator<Item = &str> {
-    items(&spec["TaskTemplate"]["ContainerSpec"]["Mounts"])
-        .iter()
-        .filter(|mount| mount["Type"] == "volume" && mount["Files"].is_null())
-        .filter_map(|mount| mount["Source"].as_str())
+fn volumes_of(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    spec.mounts().iter().filter(|mount| mount.kind() == "volume" && mount.files.is_none()).map(Mount::source)
 }
 
 async fn running_containers() -> Result<Vec<Value>, String> {
@@ -296,9 +292,10 @@ mod tests {
 
     use super::*;
 
-    fn spec(volumes: &[&str], constraint: &str) -> Value {
+    fn spec(volumes: &[&str], constraint: &str) -> ServiceSpec {
         let mounts: Vec<_> = volumes.iter().map(|name| json!({"Type": "volume", "Source": name})).collect();
-        json!({"TaskTemplate": {"ContainerSpec": {"Mounts": mounts}, "Placement": {"Constraints": [constraint]}}})
+        let task = json!({"ContainerSpec": {"Mounts": mounts}, "Placement": {"Constraints": [constraint]}});
+        serde_json::from_value(json!({"TaskTemplate": task})).unwrap()
     }
 
     #[test]

@@ -13,13 +13,13 @@ mod report;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use shoal_api_types::Node;
 use shoal_api_types::v1::operations::{ListReleases, ListStacks, ListTenants, Whoami};
 use shoal_api_types::v1::{Forecast, ProjectSettings, StackSummary};
+use shoal_api_types::{Node, Service};
 use shoal_model::preview::tenant_name;
 use shoal_stack::api::Transport;
 use shoal_stack::deploy::preview::Preview;
-use shoal_stack::deploy::{addresses, confined, copy, losses, settings};
+use shoal_stack::deploy::{Kind, addresses, confined, copy, losses, settings};
 use shoal_stack::objects::check_name;
 use shoal_stack::submission::{Options, Submission};
 
@@ -176,8 +176,6 @@ struct Deployment<'a> {
     selection: Selection,
     reads_default_env_file: bool,
     unset_variables: BTreeSet<String>,
-    /// The settings in the project's `x-shoal` keys.
-    declared: ProjectSettings,
     /// The settings that the release stores. They take precedence.
     remembered: ProjectSettings,
 }
@@ -201,7 +199,6 @@ impl<'a> Deployment<'a> {
             confined::rerun_jobs_on_change(&mut project);
         }
 
-        let declared = settings::declared(&project).map_err(invalid)?;
         // The directory of a source is not named after its project.
         let is_copy = !is_confined && loaded.own_name().is_some_and(|own| own != stack);
         Ok(Self {
@@ -212,7 +209,6 @@ impl<'a> Deployment<'a> {
             selection: loaded.selection(&profiles),
             reads_default_env_file: loaded.reads_default_env_file(),
             unset_variables: loaded.unset_variables().clone(),
-            declared,
             remembered: ProjectSettings { is_copy, ..ProjectSettings::default() },
         })
     }
@@ -279,36 +275,26 @@ impl<'a> Deployment<'a> {
     /// Completes the specs, except for the images that are built.
     async fn convert(&mut self, client: Option<&Client>) -> Outcome<Paths> {
         let RememberedArgs { route, backup, path, copy } = &self.flags.remembered;
-        let Self { stack, project, preview, declared, remembered, reads_default_env_file, .. } = self;
+        let Self { stack, project, preview, remembered, reads_default_env_file, .. } = self;
         let usage = |flag: &str, problem: String| CliError::Usage(format!("{flag}: {problem}"));
 
         remembered.is_copy = preview.is_some() || copy.unwrap_or(remembered.is_copy);
         settings::remember_routes(remembered, project, route).map_err(|it| usage("--route", it))?;
         settings::remember_backups(remembered, project, backup).map_err(|it| usage("--backup", it))?;
-        if let Some(preview) = preview.as_ref() {
-            report::preview(stack, &preview.convert(project, &remembered.routes).map_err(invalid)?);
-        } else if remembered.is_copy {
-            report::copy(stack, &copy::isolate(project, stack).map_err(invalid)?);
-            if *reads_default_env_file {
-                project.warnings.push(format!(
-                    "{stack} reads .env. If that has production's credentials, name another file with \
-                     --env-file, and in each `env_file` key"
-                ));
-            }
+
+        let kind = preview.clone().map_or_else(|| Kind::stored(remembered), Kind::Preview);
+        let isolated = kind.isolate(project, stack, remembered).map_err(invalid)?;
+        report::kind(stack, &kind, &isolated.notes);
+        if matches!(kind, Kind::Copy) && *reads_default_env_file {
+            project.warnings.push(format!(
+                "{stack} reads .env. If that has production's credentials, name another file with \
+                 --env-file, and in each `env_file` key"
+            ));
         }
 
         let mut paths = files::resolve(client, stack, project, &remembered.paths, path).await?;
         remembered.paths = std::mem::take(&mut paths.remembered);
-
-        if !remembered.is_copy {
-            declared.routes.extend(remembered.routes.clone());
-            declared.backups.extend(remembered.backups.clone());
-            settings::apply(project, declared);
-        } else if preview.is_none() {
-            settings::apply(project, remembered);
-            copy::drop_unused_options(project);
-        }
-        project.apply_defaults(&BTreeMap::new());
+        isolated.complete(project);
 
         print_warnings(project);
         Ok(paths)
@@ -316,8 +302,8 @@ impl<'a> Deployment<'a> {
 
     /// Rejects the use of another stack's data and the loss of variables. Returns the new ports.
     async fn compare_with_cluster(&mut self, client: &Client) -> Outcome<Vec<String>> {
-        let services: Vec<Value> = get_list(client, "/services").await?;
-        let specs: Vec<Value> = services.iter().map(|service| service["Spec"].clone()).collect();
+        let services: Vec<Service> = get_list(client, "/services").await?;
+        let specs = Vec::from_iter(services.into_iter().filter_map(|service| service.spec));
 
         let is_original = self.flags.remembered.copy == Some(false);
         copy::check_takeover(&mut self.project, &self.stack, &specs, is_original).map_err(invalid)?;

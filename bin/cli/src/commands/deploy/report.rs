@@ -6,7 +6,7 @@ use shoal_api_types::v1::Forecast;
 use shoal_api_types::v1::operations::{ListRoutes, ListVolumes};
 use shoal_api_types::{Node, Service};
 use shoal_model::labels::VOLUME_DISPOSABLE;
-use shoal_stack::deploy::addresses;
+use shoal_stack::deploy::{Kind, addresses};
 use shoal_stack::objects::list_in_stack;
 
 use crate::client::Client;
@@ -44,18 +44,17 @@ pub(super) fn sources(loaded: &LoadedProject, stack: &str) {
     print_status!("Project {stack}, from {}", names.join(", "));
 }
 
-pub(super) fn copy(stack: &str, notes: &BTreeSet<String>) {
-    print_status!(
-        "{stack} is a copy, which does not use the project's volumes, secrets, ports, host names or \
-         backups. If it should use them, pass --copy=false."
-    );
-    for note in notes {
-        print_status!("  {note}");
+pub(super) fn kind(stack: &str, kind: &Kind, notes: &BTreeSet<String>) {
+    match kind {
+        Kind::Original => {}
+        Kind::Copy => print_status!(
+            "{stack} is a copy, which does not use the project's volumes, secrets, ports, host names or \
+             backups. If it should use them, pass --copy=false."
+        ),
+        Kind::Preview(_) => {
+            print_status!("{stack} is a preview, which is removed with its data when it expires.")
+        }
     }
-}
-
-pub(super) fn preview(stack: &str, notes: &BTreeSet<String>) {
-    print_status!("{stack} is a preview, which is removed with its data when it expires.");
     for note in notes {
         print_status!("  {note}");
     }
