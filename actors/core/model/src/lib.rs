@@ -7,7 +7,8 @@
 //! - [`one_off`]: the jobs that run one command with the settings of a service.
 //! - [`ingress`]: the HTTP routes that services declare.
 //! - [`release`]: the deployment of a stack as one unit.
-//! - [`preview`]: the names and restrictions of a stack's temporary copies.
+//! - [`variables`]: the values that a stack keeps for its Compose project.
+//! - [`preview`]: the names of a stack's temporary copies.
 //! - [`problems`]: the registry of everything that can need an operator's attention.
 //! - [`fair`]: the division of a shared budget between its owners.
 //! - [`host`]: the checks of a host's disks and engine.
@@ -37,6 +38,7 @@ pub mod suggest;
 pub mod template;
 pub mod time_scale;
 pub mod units;
+pub mod variables;
 pub mod version;
 
 pub use objects::*;

@@ -42,7 +42,7 @@ pub fn reference_page() -> String {
 const RULES_INTRODUCTION: &str = "
 ## Service labels in other features
 
-The columns show whether a [tenant](tenants.md) may set a label, which version it needs, whether the
+The columns show whether a [tenant](access.md) may set a label, which version it needs, whether the
 jobs of `shoal run` and `pre_start` inherit it, whether a copy or a preview of a project gets it from
 the files, and which value a service with backups has after a rollback of its stack.
 

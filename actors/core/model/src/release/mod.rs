@@ -3,6 +3,7 @@
 //! The definition of a [`Release`] is complete and never changes. The leader carries it out, and
 //! records its progress in the [`ReleaseStatus`].
 
+mod input;
 mod project;
 mod status;
 
@@ -11,10 +12,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::input::{Code, Input, InputFiles};
 pub use self::project::{PathKind, ProjectSettings};
 pub use self::status::{
     FailureCause, ReleaseFailure, ReleasePhase, ReleaseStatus, StepChange, StepKind, StepPhase, StepStatus,
 };
+use crate::fields::{InfoSince, ManagersSince};
 use crate::objects::{Author, Digest, Meta, ReleaseId, ServiceId, ServiceSpec};
 use crate::one_off::Overrides;
 
@@ -35,9 +38,14 @@ pub struct Release {
     pub origin: Origin,
     /// The commit of the repository from which the release was made.
     pub commit: Option<String>,
+    #[serde(with = "InfoSince::<5>")]
+    pub code: Option<Arc<Code>>,
+    /// Set for a Compose project, except for previews.
+    #[serde(with = "ManagersSince::<5>")]
+    pub input: Option<Arc<Input>>,
     /// The text of the stack file.
     pub source: Option<Arc<str>>,
-    /// Set if the stack is a Compose project. The stack's latest release has the current settings.
+    /// Set if the stack is a Compose project. The stack stores these settings when it accepts the release.
     pub project: Option<Arc<ProjectSettings>>,
     /// Never empty. The releases of a stack share the services that they have in common.
     pub services: Vec<Arc<ReleaseService>>,
@@ -105,6 +113,8 @@ impl Release {
             author,
             origin: Origin::Deploy,
             commit: None,
+            code: None,
+            input: None,
             source: None,
             project: None,
             services: services.into_iter().map(Arc::new).collect(),

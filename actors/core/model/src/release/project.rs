@@ -26,6 +26,17 @@ pub enum PathKind {
     Volume,
 }
 
+impl ProjectSettings {
+    /// The key of the backups of all services that have data.
+    pub const ALL_SERVICES: &str = "*";
+
+    /// Returns the backup interval that applies to a service with data.
+    #[must_use]
+    pub fn backup_of(&self, key: &str) -> Option<&String> {
+        self.backups.get(key).or_else(|| self.backups.get(Self::ALL_SERVICES))
+    }
+}
+
 impl PathKind {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
