@@ -851,6 +851,18 @@ fn sources(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     Ok(())
 }
 
+fn stacks(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
+    let name = "shoal_stack_pending_variables";
+    let help = "Stored variables of a stack that have changed since its live release";
+
+    let mut encoder = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for record in state.stacks().iter() {
+        let pending = shoal_state::stacks::pending_variables(state, &record.name).len() as f64;
+        ConstGauge::new(pending).encode(encoder.encode_family(&[("stack", record.name.as_str())])?)?;
+    }
+    Ok(())
+}
+
 fn tenants(out: &mut MetricsWriter<'_>, state: &State, now: Timestamp) -> fmt::Result {
     let tenants: Vec<_> = state.tenants().iter().map(|it| (it, tenancy::usage(state, it, now))).collect();
     for (name, help, is_limit) in [
@@ -917,6 +929,7 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     out.gauge("shoal_store_nodes_in_maintenance", "Number of nodes with a maintenance window", windows)?;
     conditions(out, state)?;
     sources(out, state)?;
+    stacks(out, state)?;
     uploads(out, state)?;
     previews(out, state)?;
     project_files(out, state)?;

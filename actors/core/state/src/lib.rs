@@ -4,7 +4,8 @@
 //! - [`store`]: the [`State`](store::State), its queries, and the commands that change it.
 //! - [`auth`], [`catalog`], [`kv`], [`peering`], [`discovery`], [`storage`], [`backup`],
 //!   [`protection`], [`ingress`], [`notifications`], [`releases`], [`rollback`], [`sources`],
-//!   [`tenancy`] and [`uploads`]: the rules of each feature. They read the state and return writes.
+//!   [`stacks`], [`tenancy`] and [`uploads`]: the rules of each feature. They read the state and
+//!   return writes.
 //! - [`apply`]: the only code that changes the state.
 //!
 //! [`testkit`] has a cluster builder for tests, and the invariant checker, which managers also run.
@@ -48,6 +49,7 @@ mod requests;
 pub mod rollback;
 pub mod root_rotation;
 pub mod sources;
+pub mod stacks;
 pub mod storage;
 pub mod store;
 mod tables;

@@ -163,6 +163,10 @@ impl From<ApplyError> for HttpError {
                 Self::unavailable(format!("the leader changed during the request, try again: {error}"))
             }
             ApplyError::UnknownUpload(reason) => Self::invalid(reason),
+            ApplyError::OutdatedVariables { .. } => {
+                Self::new(StatusCode::PRECONDITION_FAILED, error.to_string())
+            }
+            ApplyError::StackInUse { .. } => Self::conflict(error.to_string()),
             ApplyError::BeingRemoved(reason) => Self::unavailable(reason),
             ApplyError::Denied(reason) => Self::forbidden(reason),
             ApplyError::TenantConflict(reason) | ApplyError::TargetConflict(reason) => Self::conflict(reason),

@@ -24,6 +24,7 @@ mod round_trips;
 mod samples;
 mod sources;
 mod stack_releases;
+mod stacks;
 mod takeovers;
 mod uploads;
 

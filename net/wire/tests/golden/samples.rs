@@ -251,6 +251,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("image updates", stack_releases::image_updates()),
         ("maintenance", maintenance()),
         ("sources", sources::sources()),
+        ("stacks", stacks::stacks()),
         ("uploads", uploads::uploads()),
         ("node grant", node_grant()),
         ("kept address", kept_address()),

@@ -16,6 +16,7 @@ mod protection;
 mod releases;
 mod restore;
 mod services;
+mod stacks;
 mod tasks;
 mod tenants;
 mod uploads;
@@ -249,6 +250,7 @@ impl Applying<'_> {
                 Ok(self.state.tokens.apply(write)?)
             }
             Write::Release(write) => self.release(*write),
+            Write::Stack(write) => self.stack(*write),
             Write::Upload(write) => self.upload(*write),
             Write::Tenant(tenant) => self.tenant(*tenant),
             Write::Ingress(write) => self.ingress(*write),

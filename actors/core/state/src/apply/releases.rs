@@ -42,6 +42,7 @@ impl Applying<'_> {
 
         let number = self.state.releases.latest(&stack).map_or(1, |latest| latest.number.saturating_add(1));
         let release = Release { meta: self.fresh(), number, status: ReleaseStatus::default(), ..release };
+        self.store_settings(&release);
         self.state.releases.insert(release);
         self.event(ObjectId::Release(id), EventKind::Created);
 
@@ -100,16 +101,22 @@ impl Applying<'_> {
 
         self.touch(&mut release.meta, false);
         self.event(ObjectId::Release(release.id), EventKind::StatusChanged);
-        self.state.releases.put(Arc::new(release));
+
+        let release = Arc::new(release);
+        self.state.releases.put(Arc::clone(&release));
+        if release.status.phase.is_finished() {
+            self.settle_stack(&release);
+        }
     }
 
-    fn remove_release(&mut self, release: &Release) {
+    pub(super) fn remove_release(&mut self, release: &Release) {
         self.state.releases.remove(release);
         self.event(ObjectId::Release(release.id), EventKind::Removed);
     }
 
     /// Removes the releases of a stack, and the jobs of their `pre_start` steps.
     pub(super) fn remove_releases(&mut self, stack: &str) -> Result<(), ApplyError> {
+        self.detach_stack(stack);
         while let Some(release) = self.state.releases.latest(stack).cloned() {
             self.remove_release(&release);
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use shoal_model::release::Release;
 use shoal_model::{ContentKind, ObjectId, Service};
 
 use super::{ApplyError, Applying};
@@ -22,6 +23,8 @@ impl Applying<'_> {
         let moved = old.map_or_else(|| tenant.stacks.clone(), |old| &old.stacks ^ &tenant.stacks);
         let kept: Vec<_> = moved.iter().filter_map(|stack| handed_over(self.state, stack)).collect();
 
+        let had_previews = old.is_some_and(|old| old.previews.is_some());
+
         tenant.created_at = old.map_or(self.at, |old| old.created_at);
         tenant.version += 1;
 
@@ -39,9 +42,31 @@ impl Applying<'_> {
             self.remove_releases(stack)?;
             self.discard_stack_file(stack)?;
         }
-        kept.into_iter().for_each(|release| self.state.releases.insert(release));
+        if had_previews && tenant.stacks.is_empty() {
+            self.state.stacks.remove(&name);
+        }
+
+        for stack in &moved {
+            self.hand_over(stack, kept.iter().find(|release| release.stack == *stack));
+        }
         self.update_confinement(&tenant);
         Ok(())
+    }
+
+    /// Removes the releases that a stack's new owner could not have made. `summary` replaces the
+    /// latest one if that is gone.
+    fn hand_over(&mut self, stack: &str, summary: Option<&Release>) {
+        let releases = self.state.releases.clone();
+        for release in releases.of_stack(stack) {
+            if !tenancy::is_allowed(self.state, release) {
+                self.remove_release(release);
+            }
+        }
+
+        if let Some(summary) = summary.filter(|it| self.state.releases.get(it.id).is_none()) {
+            self.store_settings(summary);
+            self.state.releases.insert(summary.clone());
+        }
     }
 
     /// Removes the saved file of a stack that a tenant has released, or its labels if it is in use.

@@ -1,4 +1,4 @@
-//! Reduces a Compose project's release history when its stack gets another owner.
+//! Replaces the latest release of a Compose project if the stack's new owner may not have it.
 
 use std::sync::Arc;
 
@@ -9,9 +9,8 @@ use shoal_model::release::{
 
 use crate::store::State;
 
-/// Returns the release that replaces the history of a project, so that its next deployment still has
-/// the remembered settings. Apart from those, it has only data that the new owner can read: the
-/// deployed specs, but no files, earlier specs or `pre_start` commands.
+/// Returns the release that describes the deployed services of a project, so that the stack keeps
+/// its dialect and its numbering. It has no files, earlier specs or `pre_start` commands.
 pub(crate) fn handed_over(state: &State, stack: &str) -> Option<Release> {
     let latest = state.releases.latest(stack)?;
     let mut project = latest.project.clone()?;

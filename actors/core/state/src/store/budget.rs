@@ -15,6 +15,7 @@ use super::{ApplyError, Command, ContainerChange, Record, State, Write};
 use crate::tables::catalog::CatalogWrite;
 use crate::tables::kv::{KvWrite, Verb};
 use crate::tables::releases::ReleaseWrite;
+use crate::tables::stacks::StackWrite;
 use crate::tables::uploads::UploadWrite;
 
 /// The size of a record's numbers, allocations and index entries.
@@ -166,6 +167,7 @@ impl State {
             | Write::ClusterVolumeCreate(_) => Rule::Budget,
             Write::Container(write) => rule_of_container(&write.change),
             Write::Release(write) => rule_of_release(write),
+            Write::Stack(write) => rule_of_stack(write),
             Write::Upload(write) if matches!(**write, UploadWrite::Add(_)) => Rule::Budget,
             Write::Upload(_) => Rule::Exempt,
             Write::Kv(write) => rule_of_kv(write),
@@ -252,6 +254,14 @@ fn rule_of_release(write: &ReleaseWrite) -> Rule {
         | ReleaseWrite::Cancel { .. }
         | ReleaseWrite::RemoveAll { .. }
         | ReleaseWrite::RemovePreview { .. } => Rule::Exempt,
+    }
+}
+
+/// The release of the same command has the rule for its variables.
+const fn rule_of_stack(write: &StackWrite) -> Rule {
+    match write {
+        StackWrite::Variables { release: None, .. } => Rule::Budget,
+        StackWrite::Variables { .. } | StackWrite::Convert { .. } | StackWrite::Remove { .. } => Rule::Exempt,
     }
 }
 

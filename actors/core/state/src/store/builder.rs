@@ -126,6 +126,7 @@ impl StateBuilder {
             Record::Ingress(record) => state.ingress.restore(record),
             Record::Protection(record) => state.protection.restore(record),
             Record::Source(source) => state.sources.put(source),
+            Record::Stack(stack) => state.stacks.put(stack),
             Record::KeptAddress(address, id, slot) => _ = state.kept_addresses.insert(address, (id, slot)),
             Record::Upload(upload) => state.uploads.put(upload),
             Record::Notification(record) => state.notifications.restore(record),

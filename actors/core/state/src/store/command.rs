@@ -24,6 +24,7 @@ use crate::tables::peering::PeerWrite;
 use crate::tables::protection::ProtectionWrite;
 use crate::tables::releases::ReleaseWrite;
 use crate::tables::sources::SourceWrite;
+use crate::tables::stacks::StackWrite;
 use crate::tables::tenancy::Tenant;
 use crate::tables::uploads::UploadWrite;
 
@@ -248,6 +249,8 @@ pub enum Write {
     NodeMaintenance(NodeId, Option<Maintenance>),
     /// Sets [`Service::is_spreading`]. A missing service is ignored.
     ServiceSpreading(ServiceId, bool),
+    /// Changes the record of a stack.
+    Stack(Box<StackWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -340,6 +343,7 @@ impl Write {
             | Self::VolumeMove(_)
             | Self::Backup(_)
             | Self::Source(_)
+            | Self::Stack(_)
             | Self::Tenant(_)
             | Self::Ingress(_)
             | Self::Protection(_)

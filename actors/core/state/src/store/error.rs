@@ -114,4 +114,10 @@ pub enum ApplyError {
     /// A preview cannot be deployed again until its old volumes are deleted. Since 0.4.
     #[error("{0}")]
     BeingRemoved(String),
+    /// Since 0.5.
+    #[error("the variables of stack {stack} were changed in the meantime: run the command again")]
+    OutdatedVariables { stack: String },
+    /// Since 0.5.
+    #[error("stack {stack} has been deployed again, so its settings and variables are kept")]
+    StackInUse { stack: String },
 }

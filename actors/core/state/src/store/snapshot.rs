@@ -27,6 +27,7 @@ use crate::tables::peering::PeerRecord;
 use crate::tables::protection::ProtectionRecord;
 use crate::tables::releases::ReleaseRecord;
 use crate::tables::sources::Source;
+use crate::tables::stacks::Stack;
 use crate::tables::tenancy::TenantRecord;
 
 /// A part of the state. [`StateBuilder`](super::StateBuilder) turns a list of them back into the
@@ -95,6 +96,7 @@ pub enum Record {
     /// An address that awaits the next task of a slot.
     KeptAddress(IpAddr, ServiceId, Slot),
     Source(Arc<Source>),
+    Stack(Arc<Stack>),
 }
 
 impl Record {
@@ -129,6 +131,7 @@ impl Record {
             Self::Release(_) => "releases",
             Self::Upload(_) => "uploads",
             Self::Source(_) => "sources",
+            Self::Stack(_) => "stacks",
         }
     }
 }
@@ -195,6 +198,7 @@ impl State {
             protection,
             notifications,
             sources,
+            stacks,
             releases,
             uploads,
             backup_key,
@@ -260,6 +264,7 @@ impl State {
         list.nest(protection.records_not_in(&other.protection), Record::Protection);
         list.nest(notifications.records_not_in(&other.notifications), Record::Notification);
         list.nest(sources.records_not_in(&other.sources), Record::Source);
+        list.nest(stacks.records_not_in(&other.stacks), Record::Stack);
         list.nest(releases.records_not_in(&other.releases), Record::Release);
         list.nest(uploads.records_not_in(&other.uploads), Record::Upload);
         list.map(kept_addresses, &other.kept_addresses, |address, &(id, slot)| {

@@ -27,6 +27,7 @@ use crate::tables::peering::Peers;
 use crate::tables::protection::Protection;
 use crate::tables::releases::Releases;
 use crate::tables::sources::Sources;
+use crate::tables::stacks::Stacks;
 use crate::tables::tenancy::Tenants;
 use crate::tables::uploads::Uploads;
 
@@ -97,6 +98,7 @@ pub struct State {
     pub(crate) protection: Protection,
     pub(crate) notifications: Notifications,
     pub(crate) sources: Sources,
+    pub(crate) stacks: Stacks,
     pub(crate) releases: Releases,
     pub(crate) uploads: Uploads,
     pub(crate) backup_key: Option<BackupKey>,
@@ -196,6 +198,11 @@ impl State {
     #[must_use]
     pub const fn sources(&self) -> &Sources {
         &self.sources
+    }
+
+    #[must_use]
+    pub const fn stacks(&self) -> &Stacks {
+        &self.stacks
     }
 
     /// Returns the sorted addresses of the managers' TLS API, even while it is disabled.

@@ -15,6 +15,7 @@ use super::{Command, State, Write};
 use crate::tables::protection::{Drills, ProtectionWrite, Work, WorkChange};
 use crate::tables::releases::Releases;
 use crate::tables::sources::Sources;
+use crate::tables::stacks::Stacks;
 use crate::tables::tenancy::Quota;
 use crate::tables::uploads::Uploads;
 
@@ -167,6 +168,11 @@ impl Write {
             Self::Source(_) => Some(Requirement {
                 subject: "a Git source",
                 since: Sources::SINCE,
+                readers: Readers::Managers,
+            }),
+            Self::Stack(_) => Some(Requirement {
+                subject: "storing the variables of a stack",
+                since: Stacks::SINCE,
                 readers: Readers::Managers,
             }),
             Self::Upload(_) => {

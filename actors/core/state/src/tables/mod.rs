@@ -13,5 +13,6 @@ pub(crate) mod peering;
 pub(crate) mod protection;
 pub(crate) mod releases;
 pub(crate) mod sources;
+pub(crate) mod stacks;
 pub(crate) mod tenancy;
 pub(crate) mod uploads;

@@ -182,6 +182,16 @@ impl Sources {
         }
     }
 
+    /// Makes the source of a stack deploy its commit again, if it has one.
+    pub(crate) fn deploy_again(&mut self, stack: &str, index: u64) {
+        if self.of_stack(stack).is_some()
+            && let Some(status) = self.status_mut(stack)
+        {
+            status.generation = index;
+            status.branches.clear();
+        }
+    }
+
     fn status_mut(&mut self, name: &str) -> Option<&mut SourceStatus> {
         self.by_name.get_mut(name).map(|source| &mut Arc::make_mut(source).status)
     }

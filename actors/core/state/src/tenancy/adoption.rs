@@ -5,14 +5,17 @@ use std::sync::Arc;
 
 use shoal_model::ingress::{Declaration, traefik_hosts};
 use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::one_off::{self, Purpose};
+use shoal_model::release::Release;
 use shoal_model::{ObjectId, Service, ServiceSpec, Timestamp};
 
 use super::check::{Check, Problem};
 use super::objects::{Described, describe, objects};
 use super::profile::content_grant;
-use super::{confine, usage, volumes};
+use super::{check_release, check_service, confine, usage, volumes};
 use crate::releases::ReleaseWrite;
 use crate::store::{State, Write};
+use crate::tables::stacks::Stacks;
 use crate::tables::tenancy::{Quota, Tenant, TenantGrant, matches};
 
 /// The options of `service update` that only the Docker CLI has.
@@ -56,15 +59,27 @@ fn is_releasing(state: &State, stack: &str) -> bool {
     state.releases.unfinished().any(|release| release.stack == stack)
 }
 
-/// Returns the writes that precede an adoption. They remove the releases of the gained stacks, whose
-/// specs and files can have credentials that were taken out before the handover. A release in
-/// progress stays, and is an obstacle.
-#[must_use]
+/// Returns the writes that precede an adoption while managers of 0.4 may apply it. They remove the
+/// releases of the gained stacks. A release in progress stays, and is an obstacle.
 pub fn history_removals(state: &State, tenant: &Tenant) -> Vec<Write> {
     gained_stacks(state, tenant)
+        .filter(|_| state.needs < Stacks::SINCE)
         .filter(|stack| state.releases.latest(stack).is_some() && !is_releasing(state, stack))
         .map(|stack| ReleaseWrite::RemoveAll { stack: stack.clone() }.into())
         .collect()
+}
+
+/// Returns whether the owner of a release's stack could have made it, including its `pre_start`
+/// commands.
+pub(crate) fn is_allowed(state: &State, release: &Release) -> bool {
+    let mut commands = release.services.iter().flat_map(|it| it.pre_start.iter().map(move |step| (it, step)));
+
+    check_release(state, None, release).is_ok()
+        && commands.all(|(service, command)| {
+            let mut job = one_off::derive(service.id, &service.spec, Purpose::PreStart, command).spec;
+            confine(state, None, &mut job);
+            check_service(state, None, None, &job).is_ok()
+        })
 }
 
 fn release_obstacles(state: &State, tenant: &Tenant) -> Vec<Obstacle> {
@@ -210,13 +225,17 @@ fn taken_preview_names(before: &State, after: &State, tenant: &Tenant) -> Vec<Ob
         }
     }
     let deployed = before.releases.stacks().filter(|stack| tenant.has_stack(stack));
-    taken.extend(deployed.map(|stack| ("stack", stack)));
+    let recorded = before.stacks.iter().map(|it| it.name.as_str()).filter(|stack| tenant.has_stack(stack));
+    taken.extend(deployed.chain(recorded).map(|stack| ("stack", stack)));
     taken.extend(volumes::with_prefix_of(before, tenant).into_iter().map(|name| ("volume", name)));
 
     let obstacle = |(kind, name): (&str, &str)| Obstacle {
         problem: format!("{kind} {name} has a name that the previews need"),
         grant: None,
-        remedy: format!("if it is not needed, run `shoal {kind} rm {name}`"),
+        remedy: format!(
+            "if it is not needed, run `shoal {kind} rm {}{name}`",
+            if kind == "stack" { "--volumes " } else { "" }
+        ),
     };
     let upload =
         before.uploads.iter().find(|upload| tenant.has_stack(&upload.stack)).map(|upload| Obstacle {

@@ -22,7 +22,9 @@ mod volumes;
 
 use std::sync::Arc;
 
-pub use adoption::{Obstacle, adopt, history_removals, register};
+pub use adoption::{Obstacle, adopt, register};
+pub use adoption::history_removals;
+pub(crate) use adoption::is_allowed;
 use check::{Check, NO_UNDO};
 use error::Denial;
 pub(crate) use error::{ConflictCause, TenantConflict};
@@ -45,7 +47,9 @@ use crate::ingress;
 use crate::releases::{ReleaseWrite, Releases};
 use crate::rollback::{Scope, restored_spec};
 use crate::store::{ApplyError, Command, ContainerChange, State, Write};
+use crate::tables::protection::{ProtectionWrite, Work, WorkChange};
 use crate::tables::sources::SourceWrite;
+use crate::tables::stacks::Stacks;
 pub use crate::tables::tenancy::*;
 use crate::tables::uploads::UploadWrite;
 
@@ -261,6 +265,7 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
                 check(state, author, state.tenants.of_stack(stack), |_| ())
             }
         },
+        Write::Stack(write) => check(state, author, state.tenants.of_stack(write.stack()), |_| ()),
         Write::Upload(write) => match &**write {
             UploadWrite::Add(upload) => check(state, author, state.tenants.of_stack(&upload.stack), |_| ()),
             UploadWrite::Holder { .. } | UploadWrite::Expire { .. } => check(state, author, None, |_| ()),
@@ -272,6 +277,14 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
             }
             SourceWrite::Put(_) | SourceWrite::Remove { .. } => check(state, author, None, |_| ()),
         },
+        Write::Protection(write) if state.needs >= Stacks::SINCE => {
+            let is_own_backup = |tenant: &&Tenant| {
+                matches!(&**write, ProtectionWrite::Work(Work::Backup(volume), WorkChange::Requested)
+                    if state.is_volume_of(tenant, volume))
+            };
+            let owner = author.and_then(|name| state.tenants.get(name)).filter(is_own_backup);
+            check(state, author, owner, |_| ())
+        }
         Write::Audit(..) => Ok(()),
         _ => check(state, author, None, |check| match write {
             Write::Attach { networks, .. } => check.networks(networks),

@@ -245,6 +245,12 @@ fn release_bytes(state: &State, tenant: &Tenant) -> u64 {
     own.records_not_in(&Releases::default()).into_iter().map(|record| RECORD_BYTES + weigh(&record)).sum()
 }
 
+/// Returns the size of the settings and variables of a tenant's stacks.
+fn record_bytes(state: &State, tenant: &Tenant) -> u64 {
+    let records = tenant.stacks.iter().filter_map(|stack| state.stacks.get(stack));
+    records.map(|record| RECORD_BYTES + weigh(record)).sum()
+}
+
 /// Returns the usage of a tenant's uploads. The tenant has no influence on their holders.
 fn uploaded(state: &State, tenant: &Tenant) -> Amounts {
     let stacks = stacks_of(state, tenant);
@@ -273,6 +279,7 @@ fn total(state: &State, tenant: &Tenant) -> Amounts {
     }
 
     total.add(Quota::State, release_bytes(state, tenant));
+    total.add(Quota::State, record_bytes(state, tenant));
     total
 }
 
@@ -336,6 +343,11 @@ fn growth(before: &State, after: &State, tenant: &Tenant, quota: Quota) -> u64 {
     if stacks_of(after, tenant).iter().any(|stack| latest(before, stack) != latest(after, stack)) {
         growth.add(Quota::State, release_bytes(after, tenant).saturating_sub(release_bytes(before, tenant)));
     }
+
+    let variable_bytes = |state: &State| -> u64 {
+        tenant.stacks.iter().filter_map(|it| state.stacks.get(it)).map(|it| weigh(&it.variables)).sum()
+    };
+    growth.add(Quota::State, variable_bytes(after).saturating_sub(variable_bytes(before)));
 
     growth.add(quota, uploaded(after, tenant).get(quota).saturating_sub(uploaded(before, tenant).get(quota)));
     growth.get(quota)

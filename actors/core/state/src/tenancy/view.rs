@@ -68,6 +68,7 @@ impl State {
 
         for stack in &stacks_of(all, tenant) {
             self.releases.copy_stack(&all.releases, stack);
+            all.stacks.get(stack).into_iter().for_each(|record| self.stacks.put(Arc::clone(record)));
             all.uploads.of_stack(stack).for_each(|upload| self.uploads.put(Arc::clone(upload)));
         }
 
