@@ -234,6 +234,7 @@ impl From<AdmissionError> for HttpError {
             AdmissionError::Denied(_) => StatusCode::FORBIDDEN,
             AdmissionError::NotFound(_) => StatusCode::NOT_FOUND,
             AdmissionError::OutOfSequence
+            | AdmissionError::StoredSetting { .. }
             | AdmissionError::AwaitsPromotion(_)
             | AdmissionError::OneOff(_)
             | AdmissionError::Promotion(_) => StatusCode::CONFLICT,

@@ -32,7 +32,8 @@ impl Client {
                 self.submit_release(node, state, self.new_release(state, stack, defect)).await
             }
             ReleaseAction::Rollback => {
-                let earlier = rollback(state, stack, None, Author::Cluster, &mut *self.rng.borrow_mut());
+                let earlier =
+                    rollback(state, stack, None, None, Author::Cluster, &mut *self.rng.borrow_mut());
                 if let Ok(earlier) = earlier {
                     self.submit_release(node, state, earlier.release).await;
                 }

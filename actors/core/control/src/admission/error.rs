@@ -53,6 +53,8 @@ pub enum AdmissionError {
          first run `shoal service approve --all {0}` or `shoal service rollback {0}`"
     )]
     AwaitsPromotion(String),
+    #[error("Spec.Labels.{label}: the stack stores this setting: change it with `shoal deploy {flag}`")]
+    StoredSetting { label: &'static str, flag: String },
     #[error(transparent)]
     Promotion(#[from] PromoteError),
     #[error("Spec.Labels.{0}")]

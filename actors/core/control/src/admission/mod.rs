@@ -9,6 +9,7 @@
 
 mod ambiguous_names;
 mod error;
+pub(crate) mod kept_settings;
 mod request;
 mod rules;
 #[cfg(test)]
@@ -80,12 +81,17 @@ pub fn admit(
             let update = uploads::inherit(service, update);
             let warning = uploads::ignored_digest(&requested, &update.spec);
 
+            kept_settings::check_update(state, &service.spec, &update.spec)?;
             let mut admitted = admission.update(service, update)?;
             admitted.warnings.extend(warning);
             Ok(admitted)
         }
         ServiceRequest::Release { target, spec } => admission.release(admission.find(target)?, spec),
-        ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),
+        ServiceRequest::Rollback { target } => {
+            let service = admission.find(target)?;
+            admission.roll_back(service, |spec| kept_settings::keep_for_service(state, &service.spec, spec))
+        }
+        ServiceRequest::Undo { target } => admission.roll_back(admission.find(target)?, |_| ()),
         ServiceRequest::Restore { target, revision } => admission.restore(admission.find(target)?, revision),
         ServiceRequest::Promote { target, update, how } => {
             let service = admission.find(target)?;
@@ -197,11 +203,17 @@ impl<'a> Admission<'a> {
         Admission { facts: &facts, ..*self }.update(&current, update)
     }
 
-    /// Restores the previous spec with the image that it has recorded.
-    fn roll_back(&self, service: &Service) -> Result<Admitted, AdmissionError> {
+    /// Restores the previous spec with the image that it has recorded, and with the changes of `adapt`.
+    fn roll_back(
+        &self,
+        service: &Service,
+        adapt: impl FnOnce(&mut ServiceSpec),
+    ) -> Result<Admitted, AdmissionError> {
         let previous = service.previous_spec.as_ref().ok_or(AdmissionError::NoPreviousSpec(service.id))?;
         let mut spec = restored_spec(self.state, Some(&service.spec), previous, Scope::Service);
         spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
+        adapt(&mut spec);
+
         let requested = Arc::clone(&spec.task);
         self.authorize(Some(service), &mut spec)?;
         rules::check_same_kind(&service.spec, &spec)?;

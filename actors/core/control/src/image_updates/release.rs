@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use rand::RngCore;
 use shoal_model::labels::SCALE;
-use shoal_model::release::{Condition, Origin, Release, ReleaseService};
+use shoal_model::release::{Code, Condition, Origin, Release, ReleaseService};
 use shoal_model::{
     Author, ContainerSpec, Digest, ImageUpdate, Reference, ReleaseId, ResolvedImage, Service, ServiceSpec,
     Timestamp,
 };
+use shoal_state::stacks;
 use shoal_state::store::{State, Write};
 
 use super::check::{followed_digest, tag_of};
@@ -50,8 +51,9 @@ pub(super) fn updated_release(
         origin: Origin::ImageUpdate { digest: update.to },
         commit: base.commit.clone(),
         source: base.source.clone(),
-        // A path that has become a volume must stay one.
-        project: state.releases().latest(&base.stack).and_then(|latest| latest.project.clone()),
+        code: base.code.as_deref().map(|code| Arc::new(Code { person: String::new(), ..code.clone() })),
+        input: base.input.clone(),
+        project: base.project.as_ref().and_then(|_| stacks::settings(state, &base.stack)),
         ..Release::new(ReleaseId::random(rng), &base.stack, Author::Cluster, all)
     }
 }

@@ -71,6 +71,12 @@ pub enum RollbackError {
     NoEarlierRelease(String),
     #[error("invalid release {number}: expected one of the retained successful releases {successful:?}")]
     InvalidTarget { number: u32, successful: Vec<u32> },
+    #[error(
+        "release {number} has other values of {}: run `shoal stack rollback {stack} --to {number}` with \
+         `--variables keep` for the current values, or `--variables replace` for the earlier ones",
+        names.join(", ")
+    )]
+    Variables { stack: String, number: u32, names: Vec<String> },
 }
 
 /// A release whose files were read with other rules than the stack's. Holds the stack's name.

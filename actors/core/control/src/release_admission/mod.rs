@@ -13,11 +13,11 @@ mod contents;
 mod definition;
 mod error;
 mod images;
-mod kept_settings;
 mod rollback;
 #[cfg(test)]
 mod tests;
 mod uploads;
+mod variables;
 
 use rand::RngCore;
 use shoal_model::one_off::{self, Purpose};
@@ -30,8 +30,9 @@ pub use self::contents::{VersionChoice, choose_version};
 pub use self::definition::check_dialect;
 pub use self::error::{DialectError, Reason, Rejection, ReleaseError, RollbackError};
 pub use self::images::ReleaseImage;
-pub use self::rollback::{Rollback, rollback};
+pub use self::rollback::{Rollback, rollback, rollback_target, rollback_to};
 pub use self::uploads::{mark_pending_uploads, share_uploads};
+pub use self::variables::{VariableChoice, differing_variables, keep_secrets};
 use crate::admission::ServiceRequest;
 use crate::releases::{admitted, is_unchanged, omitted_services, order, service_request};
 
@@ -94,6 +95,10 @@ pub fn unchanged_release<'a>(state: &'a State, release: &Release) -> Option<&'a 
     let is_same = latest.status.phase == ReleasePhase::Succeeded
         && (release.source.is_none() || release.source == latest.source)
         && release.project == latest.project
+        && release
+            .input
+            .as_ref()
+            .is_none_or(|new| latest.input.as_ref().is_some_and(|old| old.is_equivalent(new)))
         && release.services.len() == latest.services.len()
         && release.services.iter().all(|service| is_in_latest(service))
         && is_unchanged(state, &release.stack, &release.services, release.prune);

@@ -5,55 +5,78 @@ use std::sync::Arc;
 use rand::RngCore;
 use shoal_model::labels::SCALE;
 use shoal_model::release::{
-    Origin, ProjectSettings, Release, ReleasePhase, ReleaseService, StepChange, StepKind,
+    Code, Origin, ProjectSettings, Release, ReleasePhase, ReleaseService, StepChange, StepKind,
 };
+use shoal_model::variables::Variables;
 use shoal_model::{Author, ReleaseId, Service, ServiceId, ServiceSpec};
 use shoal_state::rollback::{Scope, kept_secrets_warning, restored_spec};
+use shoal_state::stacks::{self, addresses};
 use shoal_state::store::State;
 
 use super::error::RollbackError;
-use super::kept_settings::{keep_backups, keep_routes, lost_routes_warning};
+use super::variables::{self, VariableChoice};
 use crate::admission::have_same_registry;
+use crate::admission::kept_settings::{drop_withdrawn, keep_backups, keep_routes};
 use crate::releases::{changes_services, has_data, omitted_services};
 use crate::uploads::unavailable;
 
 #[derive(Debug)]
 pub struct Rollback {
     pub release: Release,
+    /// The stack's variables from then on, if the rollback concerns them.
+    pub variables: Option<Variables>,
     /// What the rollback does not undo.
     pub warnings: Vec<String>,
 }
 
-/// Returns a release with the specs and images of release `to`, by default the last successful one
-/// before the latest. If the latest has succeeded, the default skips those that would change nothing.
-/// It keeps rotated secrets, registry credentials, autoscaled replica counts, backups and the host
-/// names that a project remembers.
+/// Returns a release with the specs and images of [`rollback_target`]. It keeps rotated secrets,
+/// registry credentials, autoscaled replica counts, and the stack's backups and host names.
 ///
 /// # Errors
-/// If that release is not retained, or has not succeeded: its migrations may not have run.
+/// If there is no such release, or if it has other variables and `choice` does not settle them.
 pub fn rollback(
     state: &State,
     stack: &str,
     to: Option<u32>,
+    choice: Option<VariableChoice>,
     author: Author,
     rng: &mut dyn RngCore,
 ) -> Result<Rollback, RollbackError> {
+    let mut target = rollback_target(state, stack, to, rng)?.clone();
+    let variables = variables::settle(state, &mut target, choice)?;
+
+    Ok(Rollback { variables, ..rollback_to(state, &target, author, rng) })
+}
+
+/// Returns release `to`, by default the last successful one before the latest. If the latest has
+/// succeeded, the default skips those that would change nothing.
+///
+/// # Errors
+/// If that release is not retained, or has not succeeded: its migrations may not have run.
+pub fn rollback_target<'a>(
+    state: &'a State,
+    stack: &str,
+    to: Option<u32>,
+    rng: &mut dyn RngCore,
+) -> Result<&'a Release, RollbackError> {
     if let Some(number) = to {
-        return Ok(rollback_to(state, target(state, stack, number)?, author, rng));
+        return target(state, stack, number);
     }
 
     // After a failure, going further back would undo the release that still works.
-    let mut releases = state.releases().of_stack(stack).rev();
-    let is_settled = releases.next().is_some_and(|latest| has_succeeded(latest));
+    let mut releases = state.releases().of_stack(stack).rev().map(Arc::as_ref);
+    let is_settled = releases.next().is_some_and(has_succeeded);
 
     releases
         .filter(|earlier| has_succeeded(earlier))
-        .map(|earlier| rollback_to(state, earlier, author.clone(), rng))
-        .find(|it| !is_settled || changes_services(state, &it.release))
+        .find(|it| {
+            !is_settled || changes_services(state, &rollback_to(state, it, Author::Cluster, rng).release)
+        })
         .ok_or_else(|| RollbackError::NoEarlierRelease(stack.to_owned()))
 }
 
-fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn RngCore) -> Rollback {
+/// Like [`rollback`], for a release whose specs already have the intended variables.
+pub fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn RngCore) -> Rollback {
     let stack = target.stack.as_str();
     let later: Vec<&Release> =
         state.releases().of_stack(stack).filter(|it| it.number > target.number).map(Arc::as_ref).collect();
@@ -63,12 +86,17 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
     let prune = !omitted.is_empty()
         && omitted.iter().all(|it| !has_data(state, it) && later.iter().any(|by| has_created(by, it)));
 
-    let services = target.services.iter().map(|service| restored(state, target, service, rng)).collect();
+    let project = restored_project(state, target);
+    let services =
+        target.services.iter().map(|it| restored(state, target, project.as_deref(), it, rng)).collect();
     let release = Release {
         origin: Origin::Rollback { to: target.number },
         commit: target.commit.clone(),
         source: target.source.clone(),
-        project: restored_project(state, target),
+        // The person is the author of the rollback.
+        code: target.code.as_deref().map(|code| Arc::new(Code { person: String::new(), ..code.clone() })),
+        input: target.input.clone(),
+        project,
         prune,
         ..Release::new(ReleaseId::random(rng), stack, author, services)
     };
@@ -84,12 +112,13 @@ fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rn
     }
     for (original, service) in target.services.iter().zip(&release.services) {
         warnings.extend(kept_secrets_warning(&original.spec.task, &service.spec));
+        warnings.extend(variables::environment_warning(state, service));
         warnings.extend(older_image_warning(state, service));
         warnings.extend(lost_routes_warning(state, service));
         warnings.extend(lost_upload_warning(state, service));
     }
 
-    Rollback { release, warnings }
+    Rollback { release, variables: None, warnings }
 }
 
 fn target<'a>(state: &'a State, stack: &str, number: u32) -> Result<&'a Release, RollbackError> {
@@ -105,10 +134,12 @@ fn has_succeeded(release: &Release) -> bool {
     release.status.phase == ReleasePhase::Succeeded
 }
 
-/// Returns the latest settings, because a path that has become a volume must stay one. Only the
+/// Returns the stack's settings, because a path that has become a volume must stay one. Only the
 /// selected files are those of `target`, which its specs came from.
 fn restored_project(state: &State, target: &Release) -> Option<Arc<ProjectSettings>> {
-    let mut project = state.releases().latest(&target.stack)?.project.clone()?;
+    state.releases().latest(&target.stack)?.project.as_ref()?;
+
+    let mut project = stacks::settings(state, &target.stack)?;
     if let Some(earlier) = &target.project {
         Arc::make_mut(&mut project).selection.clone_from(&earlier.selection);
     }
@@ -118,6 +149,7 @@ fn restored_project(state: &State, target: &Release) -> Option<Arc<ProjectSettin
 fn restored(
     state: &State,
     target: &Release,
+    settings: Option<&ProjectSettings>,
     service: &ReleaseService,
     rng: &mut dyn RngCore,
 ) -> ReleaseService {
@@ -126,16 +158,22 @@ fn restored(
     let mut spec = restored_spec(state, current.map(|it| &it.spec), &service.spec, Scope::Stack);
     if let Some(current) = current {
         keep_credentials(&current.spec, &mut spec);
-        keep_backups(&current.spec.labels, &mut spec.labels);
+    }
 
-        let project = state.releases().latest(&target.stack).and_then(|latest| latest.project.as_ref());
-        if project.is_some_and(|it| it.routes.contains_key(&service.key)) {
-            keep_routes(&current.spec.labels, &mut spec.labels, target);
+    let last = || state.releases().of_stack(&target.stack).rev().find_map(|it| it.service(&service.key));
+    if let Some(labels) = current.map(|it| &it.spec.labels).or_else(|| Some(&last()?.spec.labels)) {
+        let key = &service.key;
+        let had_routes = target.project.as_ref().is_some_and(|it| it.routes.contains_key(key));
+
+        if let Some((earlier, now)) = target.project.as_deref().zip(settings) {
+            drop_withdrawn(earlier, now, key, labels, &mut spec.labels);
         }
-    } else if let Some(last) =
-        state.releases().of_stack(&target.stack).rev().find_map(|it| it.service(&service.key))
-    {
-        keep_backups(&last.spec.labels, &mut spec.labels);
+        keep_backups(labels, &mut spec.labels);
+
+        if settings.is_some_and(|it| it.routes.contains_key(key)) || had_routes && current.is_some() {
+            let taken = Vec::from_iter(target.services.iter().flat_map(|it| addresses(&it.spec)));
+            keep_routes(labels, &mut spec.labels, &taken);
+        }
     }
 
     ReleaseService {
@@ -157,6 +195,14 @@ fn keep_credentials(current: &ServiceSpec, restored: &mut ServiceSpec) {
 fn has_created(release: &Release, service: &Service) -> bool {
     let step = release.status.step(&service.spec.name, StepKind::Deploy);
     step.is_some_and(|step| step.change == StepChange::Created)
+}
+
+fn lost_routes_warning(state: &State, service: &ReleaseService) -> Option<String> {
+    let mut lost = Vec::from_iter(addresses(&state.service_named(&service.spec.name)?.spec));
+    lost.retain(|address| addresses(&service.spec).all(|it| it != *address));
+
+    (!lost.is_empty())
+        .then(|| format!("{} no longer serves {}, as in that release", service.key, lost.join(", ")))
 }
 
 fn lost_upload_warning(state: &State, service: &ReleaseService) -> Option<String> {

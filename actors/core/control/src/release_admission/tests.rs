@@ -5,12 +5,14 @@ use rand_chacha::ChaCha8Rng;
 use shoal_model::labels::{ROTATED_BY, SCALE, STACK_LABEL};
 use shoal_model::one_off::Overrides;
 use shoal_model::release::{
-    Condition, PathKind, ProjectSettings, StepChange, StepKind, StepPhase, StepStatus,
+    Condition, Input, InputFiles, PathKind, ProjectSettings, StepChange, StepKind, StepPhase, StepStatus,
 };
+use shoal_model::variables::{Key, PROJECT, Usage, Variable, Variables};
 use shoal_model::{
     Author, Content, ContentId, ContentKind, ContentSpec, Meta, MountKind, ReleaseId, ResolvedImage, Secret,
 };
 use shoal_state::releases::Progress;
+use shoal_state::stacks::{self, StackWrite};
 use shoal_state::testkit::catalog::port;
 use shoal_state::testkit::{self, Cluster, data_mount};
 
@@ -79,7 +81,7 @@ fn rejections(cluster: &mut Cluster, services: Vec<ReleaseService>, prune: bool)
 }
 
 fn roll_back(cluster: &Cluster, to: Option<u32>) -> Result<Rollback, RollbackError> {
-    rollback(&cluster.state, "shop", to, author(), &mut ChaCha8Rng::seed_from_u64(1))
+    rollback(&cluster.state, "shop", to, None, author(), &mut ChaCha8Rng::seed_from_u64(1))
 }
 
 #[test]
@@ -267,7 +269,7 @@ fn rollback_keeps_autoscaled_counts_and_warns_about_migrations() {
         ReleasePhase::Succeeded,
     );
 
-    let Rollback { release, warnings } = roll_back(&cluster, None).unwrap();
+    let Rollback { release, warnings, .. } = roll_back(&cluster, None).unwrap();
 
     assert_eq!(release.services[0].spec.task.container.image, "a:1");
     assert!(!release.services[0].specifies_replicas);
@@ -341,15 +343,15 @@ fn rollback_keeps_backups_and_their_retention() {
 #[test]
 fn rollback_keeps_added_host_names_but_never_without_their_middleware() {
     let earlier = labeled(&[("shoal.route", "a.test:80")]);
-    let target = release(&mut Cluster::at(NOW), vec![earlier.clone()]);
+    let taken = ["a.test".to_owned()];
     let routes_after = |current: &[(&str, &str)]| {
         let mut restored = earlier.spec.labels.clone();
-        kept_settings::keep_routes(&labeled(current).spec.labels, &mut restored, &target);
+        crate::admission::kept_settings::keep_routes(&labeled(current).spec.labels, &mut restored, &taken);
         restored["shoal.route"].clone()
     };
 
     let both = ("shoal.route", "a.test:81,b.test:80");
-    assert_eq!(routes_after(&[both]), "a.test:80,b.test:80/https");
+    assert_eq!(routes_after(&[both]), "a.test:80/https,b.test:80/https");
     assert_eq!(routes_after(&[both, ("shoal.route.middlewares", "auth")]), "a.test:80");
 }
 
@@ -385,4 +387,94 @@ fn deployment_or_service_rollback_that_ends_protection_warns() {
         }));
         assert!(!warns(service_request(state, &labeled(&[label, ("team", "a")]))));
     }
+}
+
+/// Deploys a project whose service has the stored variable `PASSWORD`.
+fn deploy_with_password(cluster: &mut Cluster, password: &str, files: Option<InputFiles>) {
+    let key = Key::new(PROJECT, "PASSWORD");
+    let mut variables = Variables::default();
+    variables.set(&key, Some(Variable { value: password.into(), is_override: false }));
+
+    let mut web = service(1, "web", &format!("web:{password}"));
+    Arc::make_mut(&mut web.spec.task).container.env = vec![format!("PASSWORD={password}")];
+    let input = Input {
+        files,
+        variables: variables.clone(),
+        usage: Usage { keys: [key].into(), ..Usage::default() },
+    };
+    let release =
+        Release { project: Some(Arc::default()), input: Some(input.into()), ..release(cluster, vec![web]) };
+
+    let version = stacks::record(&cluster.state, "shop").version;
+    cluster.write(
+        StackWrite::Variables { stack: "shop".into(), version, variables: variables.into(), release: None }
+            .into(),
+    );
+    store(cluster, &release, ReleasePhase::Succeeded);
+}
+
+#[test]
+fn rollback_to_other_variables_needs_a_choice() {
+    let mut cluster = Cluster::at(NOW);
+    deploy_with_password(&mut cluster, "retired", None);
+    deploy_with_password(&mut cluster, "current", None);
+
+    let error = roll_back(&cluster, None).unwrap_err().to_string();
+    assert!(error.contains("PASSWORD") && !error.contains("retired"), "{error}");
+
+    for (choice, expected) in [(VariableChoice::Keep, "current"), (VariableChoice::Replace, "retired")] {
+        let rng = &mut ChaCha8Rng::seed_from_u64(1);
+        let back = rollback(&cluster.state, "shop", None, Some(choice), author(), rng).unwrap();
+        let container = &back.release.services[0].spec.task.container;
+
+        assert_eq!(container.image, "web:retired");
+        assert_eq!(container.env, [format!("PASSWORD={expected}")]);
+        assert_eq!(back.variables.unwrap().value(&Key::new(PROJECT, "PASSWORD")), Some(expected));
+    }
+}
+
+#[test]
+fn only_a_client_keeps_the_variables_of_a_release_that_has_its_files() {
+    let mut cluster = Cluster::at(NOW);
+    deploy_with_password(&mut cluster, "retired", Some(InputFiles::default()));
+    deploy_with_password(&mut cluster, "current", Some(InputFiles::default()));
+
+    let rng = &mut ChaCha8Rng::seed_from_u64(1);
+    let result = rollback(&cluster.state, "shop", None, Some(VariableChoice::Keep), author(), rng);
+
+    assert!(matches!(result, Err(RollbackError::Variables { number: 1, .. })));
+}
+
+#[test]
+fn service_commands_keep_the_settings_that_the_stack_stores() {
+    let mut cluster = Cluster::at(NOW);
+    let stored = [("shoal.route", "a.test:80"), ("shoal.volume.backup", "daily")];
+    let settings = ProjectSettings {
+        routes: [("web".into(), "a.test:80".into())].into(),
+        backups: [("*".into(), "daily".into())].into(),
+        ..ProjectSettings::default()
+    };
+    for (labels, settings) in [(&[][..], ProjectSettings::default()), (&stored, settings)] {
+        let mut web = service(1, "web", "web:1");
+        web.spec.labels.extend(labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
+
+        let release = Release { project: Some(settings.into()), ..release(&mut cluster, vec![web]) };
+        store(&mut cluster, &release, ReleasePhase::Succeeded);
+    }
+    let web = Arc::clone(cluster.state.service_named("shop_web").unwrap());
+    let target = Target::of(&web);
+
+    for (key, _) in stored {
+        let mut spec = web.spec.clone();
+        spec.labels.remove(key);
+
+        let request = ServiceRequest::Update { target, update: spec.into() };
+        let error = Trial::new(&cluster.state, None, NOW).submit(request).map(drop).unwrap_err().to_string();
+        assert!(error.contains("shoal deploy --"), "{error}");
+    }
+
+    let mut trial = Trial::new(&cluster.state, None, NOW);
+    trial.submit(ServiceRequest::Rollback { target }).unwrap();
+    let labels = &trial.state.service(web.id).unwrap().spec.labels;
+    assert!(stored.iter().all(|(key, _)| labels.contains_key(*key)), "{labels:?}");
 }

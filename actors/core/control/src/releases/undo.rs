@@ -222,7 +222,7 @@ fn rollback_request(pass: &Pass<'_>, service: &Service, step: &StepStatus) -> Op
         let restored = restored_spec(state, Some(&service.spec), &good.spec, Scope::Stack);
         return Some(return_to(service, step, good, &restored.task));
     }
-    Some(ServiceRequest::Rollback { target })
+    Some(ServiceRequest::Undo { target })
 }
 
 /// Returns the request for the settings of `good` with `task`. It does not undo scaling by others.

@@ -126,8 +126,8 @@ pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackS
     }
 
     let author = context.client().await.author();
-    let Rollback { mut release, mut warnings } = context
-        .with_rng(|rng| rollback(state, &call.name, call.request.to, author, rng))
+    let Rollback { mut release, mut warnings, .. } = context
+        .with_rng(|rng| rollback(state, &call.name, call.request.to, None, author, rng))
         .map_err(|error| HttpError::conflict(error.to_string()))?;
     release.request_id = call.request.request_id;
     warnings.extend(admit(context, state, &release).await?.warnings);

@@ -106,7 +106,7 @@ fn broken_digest_is_rolled_back_and_not_tried_again() {
 fn rollback_of_a_users_deployment_is_not_undone() {
     let mut world = World::running(&[following("web", "app")]);
     world.deploy(&[following("web", "app").resolved(NEW)]);
-    let back = rollback(&world.cluster.state, STACK, None, Author::Cluster, &mut world.rng).unwrap();
+    let back = rollback(&world.cluster.state, STACK, None, None, Author::Cluster, &mut world.rng).unwrap();
     world.write(ReleaseWrite::Submit(back.release).into());
     world.settle();
 
