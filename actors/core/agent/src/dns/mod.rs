@@ -6,6 +6,7 @@
 mod consul;
 mod local;
 mod parse;
+mod removed;
 mod response;
 mod table;
 #[cfg(test)]
@@ -14,4 +15,4 @@ mod tests;
 pub use consul::{ConsulAnswer, ConsulQuery, ConsulTarget, ConsulZone};
 pub use local::ContainerResolver;
 pub use response::{Answer, QueryKind, SrvTarget};
-pub use table::{NameTable, Scope};
+pub use table::{NameTable, Scope, StackMember};

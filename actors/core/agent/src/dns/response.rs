@@ -224,14 +224,10 @@ fn remove_overriding_aliases(entries: &mut Vec<(NetworkId, &Arc<Route>)>, name: 
     }
 }
 
-/// Keeps only the client's own stack if that has the name. Health is ignored, so that a client
-/// does not reach another stack's database while its own is down.
-fn prefer_own_stack(entries: &mut Vec<(NetworkId, &Arc<Route>)>, scope: &Scope) {
-    let Some(stack) = scope.stack() else { return };
-    let is_own = |route: &Route| route.stack.as_deref() == Some(stack);
-
-    if entries.iter().any(|(_, route)| is_own(route)) {
-        entries.retain(|(_, route)| is_own(route));
+/// Removes the services that only reserve a name, if another service has it.
+fn remove_vacant(entries: &mut Vec<(NetworkId, &Arc<Route>)>) {
+    if entries.iter().any(|(_, route)| !route.is_container() && !route.is_vacant()) {
+        entries.retain(|(_, route)| !route.is_vacant());
     }
 }
 
@@ -430,7 +426,8 @@ impl NameTable {
             let is_tasks = matches!(name_kind, NameKind::Tasks);
             entries.retain(|(_, route)| has_containers && !is_tasks || !route.is_container());
             entries.retain(|(_, route)| !self.has_exited(route));
-            prefer_own_stack(&mut entries, scope);
+            self.prefer_own_stack(&mut entries, scope, name);
+            remove_vacant(&mut entries);
             if *scope == Scope::All {
                 remove_overriding_aliases(&mut entries, name);
             }
@@ -453,6 +450,17 @@ impl NameTable {
             .or_else(|| found(NameKind::Tasks, name.strip_prefix("tasks.")?))
             .or_else(|| task(TaskName::short(name)?))
             .or_else(|| task(TaskName::long(name)?))
+    }
+
+    /// Keeps only the client's own stack if that has the name. Health is ignored, so that a client
+    /// does not reach another stack's database while its own is down.
+    fn prefer_own_stack(&self, entries: &mut Vec<(NetworkId, &Arc<Route>)>, scope: &Scope, name: &str) {
+        let Some(client) = scope.member() else { return };
+        let is_own = |route: &Route| route.stack.as_ref() == Some(&client.stack);
+
+        if entries.iter().any(|(_, route)| is_own(route)) || self.is_reserved(client, name) {
+            entries.retain(|(_, route)| is_own(route));
+        }
     }
 
     /// Removes the containers whose name a service has, because their nodes choose their names. Only

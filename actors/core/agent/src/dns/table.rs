@@ -8,6 +8,7 @@ use imbl::{OrdMap, OrdSet};
 use shoal_model::{AttachmentId, NetworkId, NetworkInfo, ServiceId, TaskId};
 
 use super::ContainerResolver;
+use super::removed::RemovedServices;
 use crate::mesh::{Backend, Route, RouteChange, RouteOwner};
 
 /// The networks that a query can see.
@@ -17,9 +18,15 @@ pub enum Scope {
     All,
     Networks {
         ids: BTreeSet<NetworkId>,
-        /// The client's stack, whose names hide those of others.
-        stack: Option<String>,
+        member: Option<StackMember>,
     },
+}
+
+/// A client whose stack's names hide those of others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StackMember {
+    pub(super) stack: String,
+    pub(super) task: Option<TaskId>,
 }
 
 impl Scope {
@@ -31,18 +38,18 @@ impl Scope {
     /// Returns the scope of a client that belongs to no stack.
     #[must_use]
     pub fn of(networks: impl IntoIterator<Item = NetworkId>) -> Self {
-        Self::Networks { ids: networks.into_iter().collect(), stack: None }
+        Self::Networks { ids: networks.into_iter().collect(), member: None }
     }
 
     /// Returns the same client's scope in only one network.
     pub(super) fn narrowed(&self, network: NetworkId) -> Self {
-        Self::Networks { ids: BTreeSet::from([network]), stack: self.stack().map(str::to_owned) }
+        Self::Networks { ids: BTreeSet::from([network]), member: self.member().cloned() }
     }
 
-    pub(super) fn stack(&self) -> Option<&str> {
+    pub(super) const fn member(&self) -> Option<&StackMember> {
         match self {
             Self::All => None,
-            Self::Networks { stack, .. } => stack.as_deref(),
+            Self::Networks { member, .. } => member.as_ref(),
         }
     }
 
@@ -91,6 +98,7 @@ pub struct NameTable {
     names: OrdMap<Arc<str>, BTreeSet<(NetworkId, RouteOwner)>>,
     addresses: OrdSet<(IpAddr, Owner)>,
     networks: OrdMap<NetworkId, KnownNetwork>,
+    pub(super) removed: RemovedServices,
     /// The standalone containers on this host.
     pub(super) resolvers: OrdMap<AttachmentId, Arc<ContainerResolver>>,
     pub(super) is_leaderless: bool,
@@ -186,6 +194,14 @@ impl NameTable {
                 self.networks.remove(network);
             }
         }
+
+        // While a release declares a removed service, a vacant route replaces its own.
+        let is_gone =
+            |before: &Route| change.after.as_ref().is_none_or(|it| it.is_vacant() && !before.is_vacant());
+        if let Some(before) = change.before.as_ref().filter(|before| is_gone(before)) {
+            self.removed.add(before, self.routes.values());
+        }
+
         match change.after {
             Some(route) => self.routes.insert(owner, route),
             None => self.routes.remove(&owner),
@@ -202,7 +218,7 @@ impl NameTable {
             let task = route.task(id);
             networks.extend(task.iter().flat_map(|task| &task.addresses).map(|(network, _)| *network));
         }
-        Scope::Networks { ids: networks, stack: self.stack_at(gateway, source) }
+        Scope::Networks { ids: networks, member: self.member_at(gateway, source) }
     }
 
     /// Returns the scope of the container that has these addresses.
@@ -210,13 +226,30 @@ impl NameTable {
     pub fn container_scope(&self, endpoints: &[(NetworkId, IpAddr)]) -> Scope {
         Scope::Networks {
             ids: endpoints.iter().map(|(network, _)| *network).collect(),
-            stack: endpoints.iter().find_map(|(network, address)| self.stack_at(*network, *address)),
+            member: endpoints.iter().find_map(|(network, address)| self.member_at(*network, *address)),
         }
     }
 
-    fn stack_at(&self, network: NetworkId, address: IpAddr) -> Option<String> {
-        let mut here = self.owners(address).filter(|owner| owner.network == network);
-        here.find_map(|owner| self.routes.get(&owner.route)?.stack.clone())
+    fn member_at(&self, network: NetworkId, address: IpAddr) -> Option<StackMember> {
+        let mut here = self.owners(address).filter(|owner| owner.network == network).peekable();
+        if here.peek().is_none() {
+            let (route, task) = self.removed.task_at(network, address)?;
+            return Some(StackMember { stack: route.stack.clone()?, task: Some(task) });
+        }
+
+        here.find_map(|owner| {
+            Some(StackMember { stack: self.routes.get(&owner.route)?.stack.clone()?, task: owner.task })
+        })
+    }
+
+    /// Returns whether a name belongs to a service of the client's stack, even if the client cannot
+    /// reach that service.
+    pub(super) fn is_reserved(&self, client: &StackMember, name: &str) -> bool {
+        let own_name = format!("{}_{name}", client.stack.to_ascii_lowercase());
+        let mut routes = self.named(&Scope::All, &own_name).map(|(_, route)| route);
+
+        routes.any(|route| !route.is_container() && route.stack.as_ref() == Some(&client.stack))
+            || client.task.is_some_and(|task| self.removed.reserves(task, name))
     }
 
     /// Returns the routes in `scope` that have this name or alias, in the order in which Docker

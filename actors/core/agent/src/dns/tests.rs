@@ -308,7 +308,44 @@ fn own_stack_hides_others_even_without_healthy_tasks() {
     assert_eq!(resolve(db(4), "db"), addresses([(4, 23)]));
     assert_eq!(resolve(Route { backends: Backends::default(), ..db(4) }, "db"), Answer::Empty);
     assert_eq!(resolve(db(2), "live_db"), addresses([(2, 22)]));
-    assert_eq!(resolve(db(5), "db"), addresses([(2, 22)]), "the client is not in network 5");
+    assert_eq!(resolve(db(5), "db"), Answer::NotClusterName, "the client is not in network 5");
+}
+
+#[test]
+fn reserved_name_hides_other_stacks_only_from_its_own() {
+    let reserved = Route { backends: Backends::default(), ..in_stack(23, "test", "db", 2) };
+    let names = table([in_stack(21, "test", "app", 2), in_stack(22, "live", "db", 2), reserved]);
+    let resolve = |client| names.answer(&names.scope(v4(2, client), network_id(2)), "db", QueryKind::A, 0);
+
+    assert_eq!(resolve(21), Answer::Empty);
+    assert_eq!(resolve(99), addresses([(2, 22)]));
+}
+
+#[test]
+fn tasks_of_a_removed_stack_do_not_reach_another_stack() {
+    let resolve = |names: &NameTable, client| {
+        names.answer(&names.scope(v4(2, client), network_id(2)), "db", QueryKind::A, 0)
+    };
+    let (app, db) = (in_stack(21, "test", "app", 2), in_stack(23, "test", "db", 2));
+
+    for order in [[&app, &db], [&db, &app]] {
+        let mut names = table([app.clone(), db.clone(), in_stack(22, "live", "db", 2)]);
+        let [first, last] = order.map(|route| Arc::new(route.clone()));
+        let vacant = Arc::new(Route { backends: Backends::default(), ..order[0].clone() });
+
+        for (before, after) in [(first, Some(Arc::clone(&vacant))), (last, None), (vacant, None)] {
+            names.apply(&RouteChange { before: Some(before), after });
+            assert_ne!(resolve(&names, 21), addresses([(2, 22)]));
+        }
+        assert_eq!(resolve(&names, 21), Answer::NotClusterName);
+
+        // The stack is deployed again to use the shared database, and gets the same address.
+        let mut again = in_stack(24, "test", "app", 2);
+        again.backends =
+            vec![Backend { task: TaskId::from_u128(24), ..task(21, Slot::Replica(1), &[2]) }].into();
+        names.apply(&RouteChange { before: None, after: Some(Arc::new(again)) });
+        assert_eq!(resolve(&names, 21), addresses([(2, 22)]));
+    }
 }
 
 #[test]

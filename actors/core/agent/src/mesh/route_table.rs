@@ -6,6 +6,7 @@ use std::sync::Arc;
 use shoal_model::{ObjectId, TaskId};
 use shoal_state::dirty_set::DirtySet;
 use shoal_state::ingress::{self, HttpRoute, IngressSettings};
+use shoal_state::stacks::declared_services;
 use shoal_state::store::{EventKind, State};
 use shoal_state::tenancy::Tenants;
 use shoal_state::traffic::has_hostname;
@@ -22,6 +23,8 @@ pub struct RouteTable {
     routes: BTreeMap<RouteOwner, Arc<Route>>,
     /// The route owner of each task. Needed because deleted tasks are no longer in the state.
     owners: BTreeMap<TaskId, RouteOwner>,
+    /// The routes that only reserve the names of a service.
+    reserved: BTreeSet<RouteOwner>,
     /// The HTTP routes. They are replaced whenever they may have changed.
     http_routes: Arc<[Arc<HttpRoute>]>,
     /// The parts of the cluster's status from which `http_routes` were resolved.
@@ -50,7 +53,8 @@ impl RouteTable {
         let hostnames =
             state.tasks().filter(|task| has_hostname(task)).map(|task| RouteOwner::Hostname(task.id));
         let owners = services.chain(containers).chain(hostnames).chain(self.routes.keys().copied());
-        let owners = owners.chain([RouteOwner::Ingress]);
+        let reserved = state.releases().stacks().flat_map(|stack| missing_services(state, stack));
+        let owners = owners.chain(reserved).chain([RouteOwner::Ingress]);
         owners.map(|owner| (owner, DirtySet::All)).collect()
     }
 
@@ -143,11 +147,18 @@ impl RouteTable {
                 let named = state.tasks_of_node(id).filter(|task| has_hostname(task));
                 dirty.extend(named.map(|task| (RouteOwner::Hostname(task.id), DirtySet::All)));
             }
-            ObjectId::Node(_)
-            | ObjectId::Cluster
-            | ObjectId::Network(_)
-            | ObjectId::Content(_)
-            | ObjectId::Release(_) => {}
+            ObjectId::Release(id) => {
+                // The removal of a release can put an earlier one of an unknown stack into effect.
+                let own = state.releases().get(id).map(|release| release.stack.as_str());
+                let stacks = state.releases().stacks().filter(|stack| own.is_none_or(|own| own == *stack));
+
+                let owners = stacks
+                    .flat_map(|stack| missing_services(state, stack))
+                    .chain(self.reserved.iter().copied());
+                dirty.extend(owners.map(|owner| (owner, DirtySet::All)));
+            }
+            ObjectId::Network(_) => dirty.extend(self.reserved.iter().map(|owner| (*owner, DirtySet::All))),
+            ObjectId::Node(_) | ObjectId::Cluster | ObjectId::Content(_) => {}
         }
     }
 
@@ -180,7 +191,9 @@ impl RouteTable {
     fn recompute_route(&mut self, state: &State, owner: RouteOwner, dirty: &DirtySet) -> Option<RouteChange> {
         let before = self.routes.get(&owner).cloned();
         let after = match (&before, dirty, owner) {
-            (Some(before), DirtySet::Some(tasks), RouteOwner::Service(id)) => {
+            (Some(before), DirtySet::Some(tasks), RouteOwner::Service(id))
+                if !self.reserved.contains(&owner) =>
+            {
                 let mut route = Route::clone(before);
                 tasks.iter().for_each(|task| route.update_task(state, *task));
                 if let Some(service) = state.service(id) {
@@ -194,6 +207,12 @@ impl RouteTable {
                 self.http_ports.get(&owner).into_iter().flatten().copied().collect(),
             ),
         };
+        if after.is_some() && matches!(owner, RouteOwner::Service(id) if state.service(id).is_none()) {
+            self.reserved.insert(owner);
+        } else {
+            self.reserved.remove(&owner);
+        }
+
         let after = after.map(Arc::new);
         let change = RouteChange { before, after };
         let tasks = change.tasks();
@@ -213,4 +232,10 @@ impl RouteTable {
         };
         Some(change)
     }
+}
+
+/// Returns the services that a stack declares, but that do not exist.
+fn missing_services<'a>(state: &'a State, stack: &str) -> impl Iterator<Item = RouteOwner> + use<'a> {
+    let missing = declared_services(state, stack).filter(|service| state.service(service.id).is_none());
+    missing.map(|service| RouteOwner::Service(service.id))
 }

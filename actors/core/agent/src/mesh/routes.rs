@@ -15,9 +15,11 @@ use shoal_model::labels::{
     allows_domain_aliases, stack_of,
 };
 use shoal_model::{
-    AttachmentId, Balance, NetworkInfo, Node, PortConfig, PortMode, Reference, RolloutStage, Service,
-    ServiceId, ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork, TaskState,
+    AttachmentId, Balance, NetworkAttachment, NetworkInfo, Node, PortConfig, PortMode, Reference,
+    RolloutStage, Service, ServiceId, ServiceNetwork, ServiceSpec, Slot, Task, TaskId, TaskNetwork,
+    TaskState,
 };
+use shoal_state::stacks::declared_services;
 use shoal_state::store::State;
 use shoal_state::traffic::{
     is_chosen_by_node, is_eligible_for_traffic, published_hostname, receives_traffic,
@@ -346,10 +348,50 @@ impl Route {
         })
     }
 
+    /// Builds a route without addresses for a service that its stack declares, but that does not
+    /// exist. It keeps the service's names from resolving to another stack.
+    fn reserving(state: &State, id: ServiceId) -> Option<Self> {
+        let mut declared = state.releases().stacks().flat_map(|stack| declared_services(state, stack));
+        let spec = &declared.find(|service| service.id == id)?.spec;
+
+        let membership = |wanted: &NetworkAttachment| {
+            let network = state.network(wanted.network).filter(|it| it.spec.kind.is_overlay())?;
+            Some(RouteNetwork {
+                network: Arc::new(network.info()),
+                aliases: wanted.aliases.clone(),
+                addresses: Vec::new(),
+                gateway_subnets: Vec::new(),
+            })
+        };
+
+        let route = Self {
+            owner: RouteOwner::Service(id),
+            name: spec.name.clone(),
+            ports: Vec::new(),
+            options: Options::default(),
+            backends: Backends::default(),
+            networks: spec.task.networks.iter().filter_map(membership).collect(),
+            others: Backends::default(),
+            stack: stack_of(&spec.labels).map(str::to_owned),
+            http: HttpTargets::default(),
+            next_version_field: false,
+        };
+        Some(route).filter(Self::is_needed)
+    }
+
+    /// Returns whether the route has neither a task nor a virtual IP.
+    #[must_use]
+    pub fn is_vacant(&self) -> bool {
+        self.tasks().next().is_none() && self.networks.iter().all(|it| it.addresses.is_empty())
+    }
+
     pub(super) fn for_owner(state: &State, owner: RouteOwner, http_ports: Vec<u16>) -> Option<Self> {
         match owner {
             RouteOwner::Ingress => None,
-            RouteOwner::Service(id) => Self::with_http_ports(state, state.service(id)?, http_ports),
+            RouteOwner::Service(id) => match state.service(id) {
+                Some(service) => Self::with_http_ports(state, service, http_ports),
+                None => Self::reserving(state, id),
+            },
             RouteOwner::Container(id) => Self::for_container(state, id),
             RouteOwner::Hostname(id) => Self::for_hostname(state, id),
         }

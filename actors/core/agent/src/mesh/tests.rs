@@ -4,6 +4,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use shoal_model::labels::{BALANCE, ServiceSettings, bind_address};
 use shoal_model::*;
+use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::{Command, Write};
 use shoal_state::testkit::{self, Cluster, check};
 
@@ -98,6 +99,36 @@ fn task_receives_traffic_from_running_until_shutdown() {
     assert_eq!(followed.reach(7), Some(Reach::Up), "open connections should still reach the task");
     followed.write(vec![status(TaskState::Shutdown)]);
     assert_eq!(followed.reach(7), None);
+}
+
+#[test]
+fn service_that_its_stack_declares_has_a_route_before_and_after_its_life() {
+    let mut followed = Followed::new();
+    let mut db = service(1, 0);
+    db.spec.labels.insert(labels::STACK_LABEL.into(), "shop".into());
+    let network = NetworkAttachment {
+        network: NetworkId::from_u128(5),
+        aliases: vec!["db".into()],
+        ..testkit::catalog::overlay().remove(0)
+    };
+    std::sync::Arc::make_mut(&mut db.spec.task).networks.push(network);
+
+    let mut other = service(2, 0);
+    other.spec.labels.clone_from(&db.spec.labels);
+    followed.write(vec![Write::ServiceCreate(Box::new(other))]);
+
+    let services = vec![release::ReleaseService::new("db", db.id, db.spec.clone())];
+    let release = release::Release::new(ReleaseId::from_u128(1), "shop", Author::Cluster, services);
+    followed.write(vec![ReleaseWrite::Submit(release).into()]);
+    assert!(followed.route().is_vacant());
+    assert_eq!(followed.route().networks[0].aliases, ["db"]);
+
+    followed.write(vec![Write::ServiceCreate(Box::new(db.clone()))]);
+    followed.write(vec![Write::ServiceRemove(db.id)]);
+    assert_eq!(followed.route().stack.as_deref(), Some("shop"));
+
+    followed.write(vec![ReleaseWrite::RemoveAll { stack: "shop".into() }.into()]);
+    assert_eq!(followed.table.routes().count(), 0);
 }
 
 fn node_status(node: u128, state: NodeState, condition: Option<NodeCondition>) -> Write {
