@@ -15,6 +15,7 @@ use shoal_control::volume_protection::{PreflightPlan, Snapshot};
 use shoal_model::grants::Grants;
 use shoal_model::labels::Labels;
 use shoal_model::problems::Problem;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
     Attachment, AttachmentId, Availability, BoxFuture, ClusterContainer, ClusterId, ClusterSpec,
     ClusterVolume, CreateRequest, EngineImage, FoundCopy, ImageUser, Network, NetworkId, NodeDescription,
@@ -217,6 +218,11 @@ pub trait NodeApi: ContainerApi + EngineApi + PeeringApi + BackupApi + Monitorin
     fn leader(&self) -> Option<NodeId>;
     /// Returns the managers that the leader (or this node) reached recently, for `node ls`.
     fn reachable_managers(&self) -> Vec<NodeId>;
+
+    /// Returns whether no member is known to run a version before `since`.
+    fn members_run(&self, _since: ShoalVersion) -> bool {
+        true
+    }
 }
 
 /// Operations on cluster containers, and on the network attachments of standalone containers.

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
 use serde::de::DeserializeOwned;
 use shoal_model::NodeId;
+use shoal_model::version::ShoalVersion;
 use shoal_state::kv::Results;
 use shoal_state::store::{Command, Event, State};
 use shoal_wire::{Kind, Payload};
@@ -251,6 +252,12 @@ impl RaftHandle {
     #[must_use]
     pub fn reachable(&self) -> BTreeSet<NodeId> {
         self.consensus.reachable()
+    }
+
+    /// Returns whether every member whose version this node knows runs at least `since`.
+    #[must_use]
+    pub fn members_run(&self, since: ShoalVersion) -> bool {
+        self.consensus.members_run(since)
     }
 
     /// Returns this node's Raft statistics.

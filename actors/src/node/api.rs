@@ -14,6 +14,7 @@ use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::volume_protection::{PreflightPlan, Snapshot};
 use shoal_model::grants::Grants;
 use shoal_model::labels::Labels;
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
     Attachment, AttachmentId, BoxFuture, ClusterContainer, ClusterVolume, CreateRequest, EngineImage,
     FoundCopy, ImageUser, Network, NetworkId, NodeId, ServiceId, UnlockKey,
@@ -156,6 +157,10 @@ impl NodeApi for Node {
 
     fn leader(&self) -> Option<NodeId> {
         self.manager().and_then(|m| m.raft.leadership().borrow().leader)
+    }
+
+    fn members_run(&self, since: ShoalVersion) -> bool {
+        self.member().and_then(|member| member.manager()).is_some_and(|it| it.raft.members_run(since))
     }
 
     fn reachable_managers(&self) -> Vec<NodeId> {

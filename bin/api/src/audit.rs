@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use shoal_api_types::v1::{self, FieldChange};
 use shoal_model::release::{Origin, Release};
+use shoal_model::variables;
 use shoal_model::{
     AuditKind, AuditRecord, Author, MoveWrite, ObjectId, PinCause, PinChange, ServiceId, UpdateState,
 };
 use shoal_state::releases::ReleaseWrite;
+use shoal_state::stacks::{self, StackWrite};
 use shoal_state::store::{Command, EventKind, State, Write};
 
 use crate::convert::changes::{Audience, FORCE_UPDATE, HIDDEN, Settings};
@@ -82,6 +84,7 @@ pub(super) fn audit_entries(state: &State, writes: &[Write], by: &Client, reques
                 Some((ObjectId::Service(*id), "resumed the update".to_owned()))
             }
             Write::Release(write) => release_changed(state, write),
+            Write::Stack(write) => stack_changed(state, write),
             Write::VolumePin(change) => pin_changed(state, change),
             Write::VolumeMove(write) => move_changed(state, write),
             _ => None,
@@ -120,6 +123,20 @@ fn release_changed(state: &State, write: &ReleaseWrite) -> Option<(ObjectId, Str
         ReleaseWrite::RemoveAll { stack } => format!("removed the releases of stack {stack}"),
         ReleaseWrite::RemovePreview { stack, .. } => format!("removed the preview stack {stack}"),
         ReleaseWrite::Progress(_) => return None,
+    };
+    Some((ObjectId::Cluster, description))
+}
+
+/// Returns the audit entry for a change of a stack's record. It has names, but no values.
+fn stack_changed(state: &State, write: &StackWrite) -> Option<(ObjectId, String)> {
+    let description = match write {
+        StackWrite::Variables { stack, variables: new, .. } => {
+            let names = variables::names(&stacks::record(state, stack).variables.difference(new));
+            (!names.is_empty())
+                .then(|| format!("changed the variables of stack {stack}: {}", names.join(", ")))?
+        }
+        StackWrite::Remove { stack } => format!("deleted the settings and variables of stack {stack}"),
+        StackWrite::Convert { .. } => return None,
     };
     Some((ObjectId::Cluster, description))
 }

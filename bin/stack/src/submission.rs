@@ -125,6 +125,12 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         project: settings,
         change_dialect: Some(change_dialect),
         expected_release,
+        code: None,
+        force: None,
+        granted_hosts: None,
+        input: None,
+        rollback_to: None,
+        variables: None,
         keep_images: keep_images.then_some(true),
     })
 }

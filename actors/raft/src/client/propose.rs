@@ -120,6 +120,10 @@ impl Consensus {
         Ok((bytes.into(), format))
     }
 
+    pub(crate) fn members_run(&self, since: ShoalVersion) -> bool {
+        self.view.state().nodes().filter_map(|node| self.node_version(node.id)).all(|runs| runs >= since)
+    }
+
     /// Returns a node's Shoal version, if it has been in contact since this daemon started.
     pub(crate) fn node_version(&self, node: NodeId) -> Option<ShoalVersion> {
         if node == self.me { Some(ShoalVersion::CURRENT) } else { self.net.transport.node_version(node) }

@@ -93,6 +93,8 @@ responses! {
 
     /// The result of creating or changing a tenant.
     pub struct TenantResponse {
+        /// The existing stacks that it gains.
+        pub adopted_stacks: Vec<String>,
         /// The tenant after the change.
         pub tenant: Tenant,
         /// Consequences of the change.

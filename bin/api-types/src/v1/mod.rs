@@ -52,6 +52,7 @@ mod schedules;
 #[cfg(test)]
 mod schemas;
 mod sources;
+mod stack;
 mod tokens;
 mod uploads;
 mod volume;
@@ -103,7 +104,8 @@ pub use protection::{
     VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,
 };
 pub use release::{
-    PRE_START_NOTICE, ProjectSettings, Release, ReleaseFailure, ReleaseSource, ReleaseStep, StackSummary,
+    PRE_START_NOTICE, ProjectSettings, Release, ReleaseCode, ReleaseFailure, ReleaseSource, ReleaseStep,
+    StackSummary,
 };
 pub use release_request::{
     PreStart, RELEASE_BYTES_MAX, Rejection, ReleaseAccepted, ReleaseRequest, ReleaseService, RollbackRequest,
@@ -111,6 +113,10 @@ pub use release_request::{
 pub use runs::{Run, RunRequest};
 pub use schedules::{Schedule, ScheduledRun, SkippedRuns};
 pub use sources::{GitSource, SourceAccepted, SourceBranch, SourceImage, SourceReport, SourceRequest};
+pub use stack::{
+    InputFiles, ReleaseInput, RenderedRelease, RollbackTarget, StackVariables, StoredStack, Variable,
+    VariableName,
+};
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
 pub use uploads::{Upload, UploadQuery, UploadStatus};
 pub use volume::{

@@ -26,6 +26,10 @@ responses! {
         pub rollback_to: Option<u32>,
         /// The commit from which it was made. Empty if unknown.
         pub commit: String,
+        /// Its checkout, or null if unknown.
+        pub code: Option<ReleaseCode>,
+        /// The names of the stack's variables that differ from the successful release before it.
+        pub changed_variables: Vec<String>,
         /// Whether it has the text of its stack file.
         pub has_source: bool,
         /// The settings of its Compose project, or null if it was made from a stack file.
@@ -47,7 +51,17 @@ responses! {
         pub drift: Vec<ObjectChange>,
     }
 
-    /// The settings that the next `shoal deploy` reuses. The specs already reflect them.
+    /// Describes the checkout of a release, as its client reports it.
+    pub struct ReleaseCode {
+        /// The first line of the commit's message.
+        pub subject: String,
+        /// Whether the checkout differed from the commit.
+        pub has_uncommitted_changes: bool,
+        /// Who ran the command.
+        pub person: String,
+    }
+
+    /// The settings that a stack stores for its project. The specs of a release already reflect them.
     pub struct ProjectSettings {
         /// Whether the stack is a copy of its project, such as staging.
         pub is_copy: bool,
@@ -136,6 +150,21 @@ responses! {
 }
 
 impl Release {
+    /// Returns the person who made it, with the user whose credentials they used.
+    #[must_use]
+    pub fn made_by(&self) -> String {
+        let person = self.code.as_ref().map_or("", |code| &code.person);
+        if person.is_empty() || self.author.split(' ').next() == Some(person) {
+            return self.author.clone();
+        }
+        format!("{person} ({})", self.author)
+    }
+
+    #[must_use]
+    pub fn has_uncommitted_changes(&self) -> bool {
+        self.code.as_ref().is_some_and(|code| code.has_uncommitted_changes)
+    }
+
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.finished_at.is_some()

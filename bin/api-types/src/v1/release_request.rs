@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::release::{ProjectSettings, Release};
+use super::release::{ProjectSettings, Release, ReleaseCode};
 use super::responses;
+use super::stack::{ReleaseInput, StackVariables};
 use crate::{ContentSpec, NetworkCreate, ServiceSpec, object};
 
 /// Maximum size of a [`ReleaseRequest`], which includes the data of all secrets and configs.
@@ -31,11 +32,24 @@ object! {
         prune: bool,
         /// Keep the deployed digest of each image whose name is unchanged, without asking its registry.
         keep_images: bool,
+        /// Store the release even if it changes nothing, so that its commit becomes the live one.
+        force: bool,
         /// The commit from which the release was made.
         commit: String,
+        /// Describes the checkout.
+        code: ReleaseCode,
+        /// The stack's variables from now on. They return to the earlier ones if the release fails.
+        /// Required for a Compose project that has any.
+        variables: StackVariables,
+        /// The Compose project before interpolation.
+        input: ReleaseInput,
+        /// Makes this a rollback to that release, whose input was rendered with other variables.
+        rollback_to: u32,
+        /// Host names that the stack's tenant gets, if the client is an administrator.
+        granted_hosts: Vec<String>,
         /// The text of the stack file.
         source: String,
-        /// Marks the stack as a Compose project, and stores these settings with the release.
+        /// Marks the stack as a Compose project, which stores these settings.
         project: ProjectSettings,
         /// Accept a Compose project for a stack that was made from a stack file, or the reverse.
         change_dialect: bool,
@@ -93,6 +107,10 @@ object! {
         request_id: u64,
         /// The release's number. Defaults to the last successful release before the deployed one.
         to: u32,
+        /// `keep` or `replace`. Required if that release has other values of the stack's variables.
+        variables: String,
+        /// Who has run the command.
+        person: String,
     }
 }
 

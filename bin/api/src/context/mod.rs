@@ -30,6 +30,7 @@ use rand::{RngCore, SeedableRng as _};
 use shoal_actors::api::{Freshness, NodeApi};
 use shoal_model::labels::{ROUTE_MIDDLEWARES, stack_of};
 use shoal_net::pki::sha256;
+use shoal_state::stacks::{self, StackWrite, Stacks};
 use shoal_state::store::{Command, Expect, State, Write};
 use tokio::sync::watch;
 
@@ -142,9 +143,20 @@ impl Context {
     /// must have checked that the client can see its previews, which need the same routes.
     pub(crate) fn routes_for_previews(&self, stack: &str) -> Result<BTreeMap<String, String>, HttpError> {
         let state = self.server.node.state()?;
-        let project = state.releases().latest(stack).and_then(|release| release.project.as_ref());
+        Ok(stacks::settings(&state, stack).map(|settings| settings.routes.clone()).unwrap_or_default())
+    }
 
-        Ok(project.map(|project| project.routes.clone()).unwrap_or_default())
+    /// Returns whether a command may store the record of a stack. The first one ends an upgrade from
+    /// 0.4, so it waits until all nodes are upgraded.
+    pub(crate) fn can_store_stacks(&self, state: &State) -> bool {
+        state.needs() >= Stacks::SINCE || self.server.node.members_run(Stacks::SINCE)
+    }
+
+    /// Returns the write that gives a project of version 0.4 its record, if that is possible yet.
+    pub(crate) fn conversion(&self, state: &State, stack: &str) -> Option<Write> {
+        let is_needed = state.needs() < Stacks::SINCE && state.releases().latest(stack).is_some();
+        (is_needed && self.can_store_stacks(state))
+            .then(|| StackWrite::Convert { stack: stack.to_owned() }.into())
     }
 
     /// Like [`Self::routes_for_previews`], for the names of the routes' middlewares.
@@ -171,6 +183,12 @@ impl Context {
     /// Returns a context for the same client without the restrictions of its listener.
     pub(crate) fn with_full_access(&self) -> Self {
         self.with(Identity { access: Access::Full, ..self.identity.clone() })
+    }
+
+    /// Returns a context that is not limited to a deployer's view. The caller must filter what it
+    /// reads.
+    pub(crate) fn with_whole_cluster(&self) -> Self {
+        Self { api: Arc::clone(&self.server.node), ..self.clone() }
     }
 
     /// Returns a context for a dry run, which reads and writes `cluster` and seeds its random

@@ -30,6 +30,7 @@ mod resources;
 pub(crate) mod run;
 mod service;
 pub(crate) mod source;
+pub(crate) mod stack;
 mod swarm;
 mod task;
 mod templates;
@@ -44,7 +45,7 @@ pub(super) use ports::port_json;
 #[cfg(any(test, fuzzing))]
 pub(super) use service::service_spec;
 pub(super) use service::{
-    check_restored, insert_defaults, registry_auth, service_json, service_spec_with_warnings,
+    check_restored, insert_defaults, registry_auth, service_json, service_spec_with_warnings, spec_json,
     written_spec_json,
 };
 pub(super) use swarm::{

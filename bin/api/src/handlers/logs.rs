@@ -16,6 +16,8 @@ use hyper::{Request, Response, StatusCode, Uri};
 use shoal_actors::logs::LogEvent;
 use shoal_agent::logs::{FoundLine, LogQuery, LogStream};
 use shoal_model::{NodeId, ServiceId, Task, TaskId, TaskState};
+use shoal_state::auth::Permission;
+use shoal_state::sources::Source;
 use shoal_state::store::State;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -159,9 +161,34 @@ pub(crate) async fn of_service(
 ) -> Result<HttpResponse, HttpError> {
     let wanted = LogOptions::read(&Query::parse(uri.query())?)?;
     let snapshot = context.read().await?;
+    if context.is_deployer()
+        && let Some(source) = snapshot.state.sources().iter().find(|it| it.service_name() == id)
+    {
+        return of_source(context, source, uri, wanted);
+    }
+
     let service = services::resolve(&snapshot.state, id)?;
     let is_terminal = service.spec.task.container.tty;
     response(context, uri, Of::Service(service.id), wanted, (snapshot.state, is_terminal))
+}
+
+/// Serves the build logs of a Git source to a deployer of its stack. The source's service stays
+/// invisible, because it has the repository's credentials.
+fn of_source(
+    context: &Context,
+    source: &Source,
+    uri: &Uri,
+    wanted: LogOptions,
+) -> Result<HttpResponse, HttpError> {
+    if source.is_administrator {
+        return Err(context.deny(Permission::Administer, "reading the logs of an administrator's source"));
+    }
+
+    let context = Arc::new(context.with_whole_cluster());
+    let state = context.api.state()?;
+    let service = services::resolve(&state, &source.service_name())?.id;
+
+    response(&context, uri, Of::Service(service), wanted, (state, false))
 }
 
 /// `GET /tasks/{id}/logs`

@@ -7,11 +7,13 @@ use shoal_model::ObjectId;
 use shoal_model::labels::stack_of;
 use shoal_model::units::format_duration;
 use shoal_state::auth::check_token_name;
-use shoal_state::store::State;
+use shoal_state::stacks::Stacks;
+use shoal_state::store::{State, Write};
 use shoal_state::tenancy::{self, Obstacle, ParseTenantGrantError, Quota, Tenant, TenantGrant};
 
 use super::set_edit::SetEdit;
 use crate::clock;
+use crate::context::Context;
 use crate::http::error::HttpError;
 
 const TENANTS_MAX: usize = 1024;
@@ -23,6 +25,8 @@ const OBSTACLES_MAX: usize = 100;
 /// A new or changed tenant without obstacles.
 pub(super) struct Change {
     pub(super) tenant: Tenant,
+    /// They store the tenant, and are empty if it does not change.
+    pub(super) writes: Vec<Write>,
     /// For the audit log.
     pub(super) description: String,
     pub(super) response: v1::TenantResponse,
@@ -72,11 +76,16 @@ pub(super) fn new_tenant(state: &State, name: &str) -> Result<Tenant, HttpError>
 ///
 /// # Errors
 /// 400 for an invalid field, and 409 with all obstacles and their remedies.
-pub(super) fn prepare(state: &State, base: &Tenant, request: v1::TenantRequest) -> Result<Change, HttpError> {
+pub(super) fn prepare(
+    context: &Context,
+    state: &State,
+    base: &Tenant,
+    request: v1::TenantRequest,
+) -> Result<Change, HttpError> {
     let tenant = edited(base, request)?;
-    let mut after = state.assuming(tenancy::history_removals(state, &tenant), clock::now());
-    let tenant = tenancy::adopt(&after, tenant);
+    let tenant = tenancy::adopt(state, tenant);
 
+    let mut after = state.clone();
     let obstacles = tenancy::register(&mut after, tenant.clone());
     if !obstacles.is_empty() {
         return Err(HttpError::conflict(describe_obstacles(base, &obstacles)));
@@ -85,11 +94,61 @@ pub(super) fn prepare(state: &State, base: &Tenant, request: v1::TenantRequest) 
     let is_adopted = |object: &ObjectId| state.tenants().owner(*object).is_none();
     let adopted: Vec<_> = after.tenants().objects(&base.name).filter(is_adopted).collect();
 
+    let stored = state.tenants().get(&tenant.name);
+    let is_new =
+        |stack: &&String| tenant.previews.is_none() && stored.is_none_or(|it| !it.stacks.contains(*stack));
+    let gained = Vec::from_iter(tenant.stacks.iter().filter(is_new).map(String::as_str));
+
+    let mut writes = Vec::from_iter(gained.iter().filter_map(|stack| context.conversion(state, stack)));
+    writes.extend((stored != Some(&tenant)).then(|| Write::Tenant(Box::new(tenant.clone()))));
+
+    let mut warnings = warnings(state, &after, &tenant, &adopted);
+    if !gained.is_empty() {
+        let committed = state.assuming(writes.clone(), clock::now());
+        warnings.extend(gained.iter().flat_map(|stack| handover_warnings(state, &committed, stack)));
+    }
+
     let response = v1::TenantResponse {
         tenant: tenant_json(&after, &tenant),
-        warnings: warnings(state, &after, &tenant, &adopted),
+        adopted_stacks: gained.into_iter().filter(|it| exists(state, it)).map(str::to_owned).collect(),
+        warnings,
     };
-    Ok(Change { description: describe_change(&tenant), tenant, response })
+    Ok(Change { description: describe_change(&tenant), tenant, writes, response })
+}
+
+fn exists(state: &State, stack: &str) -> bool {
+    state.stacks().get(stack).is_some()
+        || state.releases().latest(stack).is_some()
+        || state.services().any(|it| stack_of(&it.spec.labels) == Some(stack))
+}
+
+/// Describes what a tenant gets with a new stack, and what the stack loses.
+fn handover_warnings(before: &State, after: &State, stack: &str) -> Vec<String> {
+    if !exists(before, stack) {
+        return vec![format!("stack {stack} has no services yet")];
+    }
+
+    let releases = before.releases().of_stack(stack);
+    let (kept, lost): (Vec<_>, Vec<_>) = releases.partition(|it| after.releases().get(it.id) == Some(it));
+    let lost = Vec::from_iter(lost.iter().map(|release| release.number.to_string())).join(", ");
+
+    let mut warnings = Vec::new();
+    if !kept.is_empty() || after.stacks().get(stack).is_some_and(|it| !it.variables.is_empty()) {
+        warnings.push(format!(
+            "the deployers of stack {stack} can read its variables, and the values and files of its releases"
+        ));
+    }
+    if lost.is_empty() {
+        return warnings;
+    }
+
+    let reason = if after.needs() < Stacks::SINCE {
+        "a node still runs Shoal 0.4. Finish the upgrade first to keep them"
+    } else {
+        "they have settings, ports or host names that the tenant may not use"
+    };
+    warnings.push(format!("stack {stack} loses its releases {lost}, because {reason}"));
+    warnings
 }
 
 /// Returns `base` with the stacks, grants and limits that the request sets.
@@ -200,33 +259,15 @@ fn warnings(before: &State, after: &State, tenant: &Tenant, adopted: &[ObjectId]
     let names = services.map(|it| &*it.spec.name).collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
         warnings.push(format!(
-            "the tasks of {names} are not isolated yet, and keep running until their service changes. Until \
-             then, deployers can use `shoal run`, but not `shoal exec`. To restart a service isolated, run \
-             `shoal service update --force SERVICE`"
+            "nothing restarts. The limits of a tenant apply to {names} from the next change of each. Until \
+             then, deployers can use `shoal run` for them, but not `shoal exec`"
         ));
         warnings.push(format!(
-            "an isolated task can use {} of memory: to change that, run `shoal tenant update {} --quota \
+            "a task can then use {} of memory: to change that, run `shoal tenant update {} --quota \
              task-memory=SIZE`",
             Quota::TaskMemory.format(tenant.limit(Quota::TaskMemory)),
             tenant.name
         ));
-    }
-
-    for stack in &tenant.stacks {
-        let is_new = tenant.previews.is_none() && old.is_none_or(|old| !old.stacks.contains(stack));
-        if is_new && !before.services().any(|it| stack_of(&it.spec.labels) == Some(stack)) {
-            warnings.push(format!("stack {stack} has no services yet"));
-        }
-        if is_new && let Some(latest) = before.releases().latest(stack) {
-            let exception = if latest.project.is_some() {
-                ". One release with its current services and settings stays"
-            } else {
-                ""
-            };
-            warnings.push(format!(
-                "stack {stack} loses its releases and their files, which the tenant must not read{exception}"
-            ));
-        }
     }
 
     let task_limits = |it: &Tenant| [Quota::TaskMemory, Quota::TaskPids].map(|quota| it.limit(quota));

@@ -67,11 +67,10 @@ pub(super) async fn change(
     request: v1::TenantRequest,
 ) -> Handled<v1::TenantResponse> {
     let is_dry_run = request.dry_run == Some(true);
-    let Change { tenant, description, response } = prepare(state, base, request)?;
+    let Change { tenant, mut writes, description, response } = prepare(context, state, base, request)?;
 
     let old = state.tenants().get(&tenant.name).unwrap_or(base);
     let is_reduced = !old.stacks.is_subset(&tenant.stacks) || !old.grants.is_subset(&tenant.grants);
-    let mut writes = vec![Write::Tenant(tenant.into())];
     if is_reduced {
         for name in &response.tenant.users {
             writes.push(mark_as_changed(state, name)?);

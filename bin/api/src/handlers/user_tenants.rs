@@ -8,6 +8,7 @@ use shoal_state::store::State;
 use shoal_state::tenancy::Tenant;
 
 use super::tenant_change::{self, Change, new_tenant};
+use crate::context::Context;
 use crate::http::error::HttpError;
 
 pub(super) struct Membership {
@@ -16,7 +17,11 @@ pub(super) struct Membership {
     pub(super) change: Option<Change>,
 }
 
-pub(super) fn of_new_user(state: &State, request: &v1::CreateUserRequest) -> Result<Membership, HttpError> {
+pub(super) fn of_new_user(
+    context: &Context,
+    state: &State,
+    request: &v1::CreateUserRequest,
+) -> Result<Membership, HttpError> {
     let v1::CreateUserRequest { role, tenant, tenants, stacks, tenant_grants, networks, .. } =
         request.clone();
     let named = BTreeSet::from_iter(tenant.into_iter().chain(tenants.unwrap_or_default()));
@@ -48,7 +53,7 @@ pub(super) fn of_new_user(state: &State, request: &v1::CreateUserRequest) -> Res
 
     let added =
         v1::TenantRequest { stacks_add: Some(stacks), grants_add: Some(grants), ..Default::default() };
-    let change = tenant_change::prepare(state, &base, added)?;
+    let change = tenant_change::prepare(context, state, &base, added)?;
     Ok(Membership { tenants: Vec::from_iter(tenants), change: Some(change) })
 }
 

@@ -78,7 +78,7 @@ pub(crate) async fn create(
     }
 
     let state = context.read().await?.state;
-    let Membership { tenants, change } = user_tenants::of_new_user(&state, &request)?;
+    let Membership { tenants, change } = user_tenants::of_new_user(context, &state, &request)?;
     let role = parse_role(request.role.as_deref().unwrap_or_default(), tenants)?;
     let grants = Grants([role.grants().0, parse_grants("Grants", request.grants)?.0].concat());
 
@@ -88,9 +88,9 @@ pub(crate) async fn create(
     let mut description = format!("created user {} as {}", user.name, describe(&response.user));
     let mut writes = vec![Write::Token(TokenWrite::CreateUser(token, Box::new(user)))];
     if let Some(change) = change {
-        if state.tenants().get(&change.tenant.name) != Some(&change.tenant) {
+        if !change.writes.is_empty() {
             description = format!("{description}, and {}", change.description);
-            writes.insert(0, Write::Tenant(change.tenant.into()));
+            writes.splice(..0, change.writes);
         }
         response.tenant = Some(change.response.tenant);
         response.warnings = change.response.warnings;

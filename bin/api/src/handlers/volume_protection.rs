@@ -11,16 +11,17 @@ use shoal_api_types::v1::operations::{BackUpVolume, ListVolumeBackups, PromoteRe
 use shoal_control::volume_protection::{
     Doubt, Snapshot, Wanted, plan_preflight, select_backup, takeover_warnings,
 };
-use shoal_model::labels::VOLUME_BACKUP;
+use shoal_model::labels::{VOLUME_BACKUP, stack_of};
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
 use shoal_state::protection::{self, Group, INCONSISTENT, TakeoverError, Work, WorkChange};
+use shoal_state::stacks::{StackWrite, Stacks};
 use shoal_state::storage::{Replacement, dated_name, is_implicit_name};
-use shoal_state::store::State;
+use shoal_state::store::{State, Write};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::backup_destination::{inventory, require_writable};
+use super::backup_destination::{inventory, require_offsite, require_writable};
 use super::nodes;
 use crate::clock;
 use crate::context::Context;
@@ -148,10 +149,53 @@ pub(crate) async fn back_up(context: &Context, BackUpVolume { name }: BackUpVolu
         )));
     }
 
-    let writes = group.volumes.iter().map(|volume| Work::Backup(volume.clone()).write(WorkChange::Requested));
+    let mut writes = if context.is_deployer() { prepare_deployer(context, &group)? } else { Vec::new() };
+    writes
+        .extend(group.volumes.iter().map(|volume| Work::Backup(volume.clone()).write(WorkChange::Requested)));
+
     let description = format!("requested a backup of volume {}", group.name());
-    context.propose_described_if(Vec::new(), writes.collect(), ObjectId::Cluster, description).await?;
+    context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await?;
     Ok(Reply::empty_object())
+}
+
+/// Returns the writes that precede the request of a deployer, who cannot see the destination.
+fn prepare_deployer(context: &Context, group: &Group<'_>) -> Result<Vec<Write>, HttpError> {
+    let state = context.server.node.state()?;
+    if require_offsite(&state)?.verification.failure.is_some() {
+        return Err(HttpError::conflict(
+            "a new backup may not be restorable, because the destination's last verification has failed: ask an \
+             administrator to repair it",
+        ));
+    }
+    if state.needs() >= Stacks::SINCE {
+        return Ok(Vec::new());
+    }
+
+    // Managers of 0.4 deny the request, and do not accept a command with this write.
+    let stack = group.services.iter().find_map(|service| stack_of(&service.spec.labels));
+    match stack.filter(|_| context.can_store_stacks(&state)) {
+        Some(stack) => Ok(vec![StackWrite::Convert { stack: stack.to_owned() }.into()]),
+        None => {
+            Err(HttpError::conflict("only an administrator can request a backup while a node runs Shoal 0.4"))
+        }
+    }
+}
+
+/// Returns the snapshots that the client may see. A deployer sees those of its existing volumes.
+async fn visible_snapshots(context: &Context, view: &State) -> Result<Vec<Snapshot>, HttpError> {
+    if !context.is_deployer() {
+        return Ok(inventory(context, view).await?.snapshots);
+    }
+
+    require_offsite(view)?;
+    let all = inventory(&context.with_whole_cluster(), &context.server.node.state()?).await;
+    // The cause can name the destination.
+    let mut all = all.map_err(|_| {
+        HttpError::bad_gateway("failed to list the backups: ask an administrator to check the destination")
+    })?;
+
+    all.snapshots.retain(|it| it.volume.as_deref().is_some_and(|name| view.volume(name).is_some()));
+    Ok(all.snapshots)
 }
 
 pub(crate) async fn list_backups(
@@ -159,7 +203,7 @@ pub(crate) async fn list_backups(
     ListVolumeBackups { volume }: ListVolumeBackups,
 ) -> Handled<Vec<v1::VolumeBackup>> {
     let state = context.read().await?.state;
-    let mut all = inventory(context, &state).await?.snapshots;
+    let mut all = visible_snapshots(context, &state).await?;
     all.retain(|it| {
         it.volume.as_deref().is_some_and(|name| volume.as_deref().is_none_or(|only| only == name))
     });

@@ -21,6 +21,13 @@ pub(super) fn plannable(routes: Routes) -> Routes {
         .operation(releases::list)
         .operation(releases::list_stacks)
         .operation(releases::inspect)
+        .operation(releases::stacks::inspect)
+        .operation(releases::stacks::list_removed)
+        .operation(releases::stacks::remove)
+        .operation(releases::stacks::variables)
+        .operation(releases::stacks::put_variables)
+        .operation(releases::stacks::input)
+        .operation(releases::stacks::inspect_rollback)
 }
 
 /// Adds all other operations.

@@ -58,7 +58,7 @@ fn with_settings(request: TenantRequest, settings: &TenantSettings) -> TenantReq
     }
 }
 
-pub(super) fn print_change(TenantResponse { tenant, warnings }: &TenantResponse, settings: &TenantSettings) {
+pub(super) fn print_change(TenantResponse { tenant, warnings, .. }: &TenantResponse, settings: &TenantSettings) {
     output::print(&if settings.format == Format::Json { output::json(tenant) } else { describe(tenant) });
 
     for warning in warnings {

@@ -61,7 +61,7 @@ fn is_releasing(state: &State, stack: &str) -> bool {
 
 /// Returns the writes that precede an adoption while managers of 0.4 may apply it. They remove the
 /// releases of the gained stacks. A release in progress stays, and is an obstacle.
-pub fn history_removals(state: &State, tenant: &Tenant) -> Vec<Write> {
+pub(crate) fn history_removals(state: &State, tenant: &Tenant) -> Vec<Write> {
     gained_stacks(state, tenant)
         .filter(|_| state.needs < Stacks::SINCE)
         .filter(|stack| state.releases.latest(stack).is_some() && !is_releasing(state, stack))

@@ -23,8 +23,7 @@ mod volumes;
 use std::sync::Arc;
 
 pub use adoption::{Obstacle, adopt, register};
-pub use adoption::history_removals;
-pub(crate) use adoption::is_allowed;
+pub(crate) use adoption::{history_removals, is_allowed};
 use check::{Check, NO_UNDO};
 use error::Denial;
 pub(crate) use error::{ConflictCause, TenantConflict};

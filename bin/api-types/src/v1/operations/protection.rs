@@ -78,7 +78,7 @@ operations! {
 
     /// List the backups of volumes.
     ListVolumeBackups: Get "/volume-backups" {
-        access: Administer,
+        access: Deploy,
         query: {
             /// Lists only the backups of this volume.
             volume: Option<String>,
@@ -89,7 +89,7 @@ operations! {
 
     /// Request a backup of a volume.
     BackUpVolume: Post "/volumes/{name}/backup" {
-        access: Administer,
+        access: Deploy,
         path: {
             /// The volume's name.
             name,

@@ -5,13 +5,14 @@ mod steps;
 
 use shoal_api_types::{terms, v1};
 use shoal_control::problems::task_failure;
-use shoal_model::UpdateFailure;
-use shoal_model::release::{FailureCause, Origin, ProjectSettings, Release, ReleaseFailure};
+use shoal_model::release::{FailureCause, Origin, ProjectSettings, Release, ReleaseFailure, ReleasePhase};
+use shoal_model::{UpdateFailure, variables};
 use shoal_state::store::State;
 
 pub(crate) use self::changes::{pending_changes, revision_changes};
 use self::steps::key_of;
 use super::changes::Audience;
+use super::stack::code_json;
 use crate::clock;
 
 pub(crate) fn release_json(state: &State, release: &Release, audience: Audience) -> v1::Release {
@@ -29,6 +30,8 @@ pub(crate) fn release_json(state: &State, release: &Release, audience: Audience)
             Origin::Rollback { to } => Some(to),
         },
         commit: release.commit.clone().unwrap_or_default(),
+        code: release.code.as_deref().map(code_json),
+        changed_variables: changed_variables(state, release),
         has_source: release.source.is_some(),
         project: release.project.as_deref().map(project_json),
         is_current,
@@ -47,7 +50,15 @@ pub(crate) fn drift(state: &State, stack: &str, audience: Audience) -> Vec<v1::O
     current.map(|release| changes::drift(state, release, audience)).unwrap_or_default()
 }
 
-fn project_json(settings: &ProjectSettings) -> v1::ProjectSettings {
+fn changed_variables(state: &State, release: &Release) -> Vec<String> {
+    let mut earlier = state.releases().of_stack(&release.stack).filter(|it| it.number < release.number);
+    let previous = earlier.rfind(|it| it.status.phase == ReleasePhase::Succeeded);
+
+    let inputs = previous.and_then(|it| it.input.as_ref()).zip(release.input.as_ref());
+    inputs.map(|(old, new)| variables::names(&old.variables.difference(&new.variables))).unwrap_or_default()
+}
+
+pub(crate) fn project_json(settings: &ProjectSettings) -> v1::ProjectSettings {
     v1::ProjectSettings {
         is_copy: settings.is_copy,
         paths: settings.paths.iter().map(|(path, kind)| (path.clone(), kind.as_str().to_owned())).collect(),

@@ -7,8 +7,10 @@ use shoal_api_types::v1;
 use shoal_control::release_admission::{AdmittedRelease, admit_release, unchanged_release};
 use shoal_model::labels::SCALE;
 use shoal_model::release::Release;
+use shoal_model::variables::Variables;
 use shoal_model::{ObjectId, ReleaseId};
 use shoal_state::releases::ReleaseWrite;
+use shoal_state::stacks::{self, StackWrite};
 use shoal_state::store::{Expect, State, Write};
 use shoal_wire::codec;
 
@@ -32,6 +34,10 @@ pub(super) struct Prepared {
     pub(super) state: State,
     /// The number that the stack's newest release must have.
     pub(super) expected_release: Option<u32>,
+    /// The stack's variables from now on, and the version that they replace.
+    pub(super) variables: Option<(Variables, u64)>,
+    /// Whether the release is stored even if the stack already matches it.
+    pub(super) is_forced: bool,
     pub(super) warnings: Vec<String>,
 }
 
@@ -64,14 +70,19 @@ pub(super) async fn admit(
 impl Prepared {
     /// Commits the release, unless the stack already matches it.
     pub(super) async fn commit(self, context: &Context) -> Result<v1::ReleaseAccepted, SubmitError> {
-        let unchanged = unchanged_release(&self.state, &self.release);
+        let unchanged = unchanged_release(&self.state, &self.release).filter(|_| !self.is_forced);
 
-        let mut writes = self.setup.clone();
+        let mut groups = Vec::from_iter(self.setup.iter().map(|write| vec![write.clone()]));
         if unchanged.is_none() {
             self.check_other_owners(context).await?;
-            writes.push(self.submission());
+            groups.push(
+                self.variables_write(Some(self.release.id)).into_iter().chain([self.submission()]).collect(),
+            );
+        } else {
+            groups.extend(self.variables_write(None).map(|write| vec![write]));
         }
-        for batch in batches(writes)? {
+
+        for batch in batches(groups)? {
             let mut expects = self.plan_preconditions(context);
             if let (Some(number), Some(Write::Release(_))) = (self.expected_release, batch.last()) {
                 expects.push(Expect::LatestRelease { stack: self.release.stack.clone(), number });
@@ -89,6 +100,16 @@ impl Prepared {
             created: self.setup.iter().filter_map(audit::created_name).collect(),
             warnings: self.warnings,
         })
+    }
+
+    /// Without a release, there is a write only if the variables change.
+    fn variables_write(&self, release: Option<ReleaseId>) -> Option<Write> {
+        let (variables, version) = self.variables.clone()?;
+        let stack = self.release.stack.clone();
+
+        let is_needed = release.is_some() || *stacks::record(&self.state, &stack).variables != variables;
+        is_needed
+            .then(|| StackWrite::Variables { stack, version, variables: variables.into(), release }.into())
     }
 
     /// The state machine assigns the number. A saved plan uses the expected one to detect that
@@ -136,19 +157,20 @@ fn checked_size(write: &Write) -> Result<usize, HttpError> {
     Ok(bytes)
 }
 
-/// Splits the writes into as few commands as the Raft log allows.
-fn batches(writes: Vec<Write>) -> Result<Vec<Vec<Write>>, HttpError> {
+/// Combines groups of writes into as few commands as the Raft log allows.
+fn batches(groups: Vec<Vec<Write>>) -> Result<Vec<Vec<Write>>, HttpError> {
     let mut batches: Vec<Vec<Write>> = Vec::new();
     let mut used = 0;
 
-    for write in writes {
-        let bytes = checked_size(&write)?;
-        used += bytes + RECORD_BYTES;
+    for group in groups {
+        let bytes =
+            group.iter().map(|it| Ok(checked_size(it)? + RECORD_BYTES)).sum::<Result<usize, HttpError>>()?;
+        used += bytes;
         match batches.last_mut() {
-            Some(batch) if used <= CHANGE_BYTES_MAX => batch.push(write),
+            Some(batch) if used <= CHANGE_BYTES_MAX => batch.extend(group),
             _ => {
-                batches.push(vec![write]);
-                used = bytes + RECORD_BYTES;
+                batches.push(group);
+                used = bytes;
             }
         }
     }

@@ -15,10 +15,10 @@ use super::error::{Rejections, SubmitError};
 use crate::context::Context;
 use crate::convert::content::{content_spec, content_warning};
 use crate::convert::release_request::{bind_contents, check_key, needs, pre_start, project_settings};
-use crate::convert::{network, registry_auth};
+use crate::convert::{network, registry_auth, stack};
 use crate::engine::swarm_conflicts;
 use crate::handlers::dry_run_cluster::PlannedCluster;
-use crate::handlers::{networks, services};
+use crate::handlers::{networks, services, tenant_change};
 use crate::http::error::HttpError;
 use crate::lookup;
 
@@ -50,6 +50,7 @@ impl<'a> Draft<'a> {
     }
 
     pub(super) async fn convert(&mut self, request: &v1::ReleaseRequest) -> Result<Release, SubmitError> {
+        self.grant_hosts(request.granted_hosts.as_deref().unwrap_or_default()).await?;
         self.add_objects(request).await?;
 
         let mut rejections = Rejections::default();
@@ -70,11 +71,31 @@ impl<'a> Draft<'a> {
         Ok(Release {
             request_id: request.request_id,
             commit: request.commit.clone(),
+            code: request.code.as_ref().map(stack::code).transpose()?.map(Arc::new),
+            input: request.input.as_ref().map(stack::input).transpose()?.map(Arc::new),
             source: request.source.as_deref().map(Arc::from),
             project: request.project.as_ref().map(project_settings).transpose()?.map(Arc::new),
             prune: request.prune.unwrap_or_default(),
             ..Release::new(id, self.stack, author, services)
         })
+    }
+
+    /// An administrator who names a host for a stack has decided that its tenant may use it.
+    async fn grant_hosts(&mut self, hosts: &[String]) -> Result<(), HttpError> {
+        let state = self.state()?;
+        let owner = state.tenants().of_stack(self.stack).filter(|it| it.previews.is_none());
+        let Some(tenant) = owner.filter(|_| !self.planning.is_deployer()) else { return Ok(()) };
+
+        let grants =
+            Vec::from_iter(hosts.iter().filter(|it| !tenant.has_host(it)).map(|it| format!("host:{it}")));
+        if grants.is_empty() {
+            return Ok(());
+        }
+
+        self.warnings.push(format!("tenant {} gets the grant {}", tenant.name, grants.join(", ")));
+        let request = v1::TenantRequest { grants_add: Some(grants), ..v1::TenantRequest::default() };
+        let change = tenant_change::prepare(&self.planning, &state, tenant, request)?;
+        self.planning.propose(Vec::new(), change.writes).await.map(drop)
     }
 
     async fn add_objects(&mut self, request: &v1::ReleaseRequest) -> Result<(), SubmitError> {

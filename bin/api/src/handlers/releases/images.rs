@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 use shoal_control::admission::ImageFact;
 use shoal_control::release_admission::ReleaseImage;
+use shoal_model::Reference;
 use shoal_model::release::Release;
 use shoal_state::store::State;
 
@@ -26,6 +27,29 @@ pub(super) fn keep_deployed(
         match image.deployed(state, &release.stack) {
             None => others.push(image),
             deployed => image.record(release, deployed),
+        }
+    }
+    others
+}
+
+/// Records the images that `earlier` has under the same names in `release`, and returns the others.
+pub(super) fn keep_those_of(
+    earlier: &Release,
+    release: &mut Release,
+    images: Vec<ReleaseImage>,
+) -> Vec<ReleaseImage> {
+    let mut others = Vec::new();
+    for image in images {
+        let found = earlier.service(&image.key).map(|service| &service.spec.task.container);
+        let name = Reference::parse(&image.lookup.spec.task.container.image);
+
+        // A rollback runs no `pre_start` commands.
+        if image.step.is_some() {
+            continue;
+        }
+        match found.filter(|it| Reference::parse(&it.image).has_tag_of(&name) && name.digest.is_none()) {
+            Some(container) => image.record(release, container.resolved_image),
+            None => others.push(image),
         }
     }
     others

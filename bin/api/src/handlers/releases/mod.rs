@@ -4,21 +4,18 @@ mod commit;
 mod draft;
 mod error;
 mod images;
+mod lookup;
+pub(crate) mod stacks;
 pub(crate) mod submit;
-
-use std::collections::BTreeMap;
 
 use shoal_api_types::v1::operations::{
     CancelRelease, GetReleaseSource, InspectRelease, ListReleases, ListStacks, RemoveReleases, RollBackStack,
 };
 use shoal_api_types::{Empty, v1};
-use shoal_model::Quoted;
-use shoal_model::labels::stack_of;
-use shoal_model::release::Release;
 use shoal_state::releases::ReleaseWrite;
-use shoal_state::store::State;
 
 use self::error::SubmitError;
+use self::lookup::{require_stack, resolve, service_counts};
 use super::plans;
 use crate::access::redact::audience;
 use crate::context::Context;
@@ -95,7 +92,11 @@ pub(crate) async fn remove(context: &Context, RemoveReleases { name }: RemoveRel
         )));
     }
 
-    context.propose(Vec::new(), vec![ReleaseWrite::RemoveAll { stack: name }.into()]).await?;
+    let has_settings = !shoal_state::stacks::record(&state, &name).is_empty();
+    let mut writes = Vec::from_iter(context.conversion(&state, &name).filter(|_| has_settings));
+    writes.push(ReleaseWrite::RemoveAll { stack: name }.into());
+
+    context.propose(Vec::new(), writes).await?;
     Ok(Reply::empty_object())
 }
 
@@ -105,34 +106,4 @@ pub(crate) async fn roll_back(context: &Context, call: RollBackStack) -> Handled
     require_stack(&state, &call.name)?;
 
     submit::roll_back(context, &state, &call).await.or_else(SubmitError::into_reply)
-}
-
-/// Returns the number of services of each stack that has services or releases.
-fn service_counts(state: &State) -> BTreeMap<&str, u64> {
-    let mut counts: BTreeMap<_, _> = state.releases().stacks().map(|stack| (stack, 0)).collect();
-    for stack in state.regular_services().filter_map(|service| stack_of(&service.spec.labels)) {
-        *counts.entry(stack).or_default() += 1;
-    }
-    counts
-}
-
-fn require_stack(state: &State, stack: &str) -> Result<(), HttpError> {
-    if state.releases().latest(stack).is_some() || service_counts(state).contains_key(stack) {
-        return Ok(());
-    }
-    Err(HttpError::not_found(format!("stack {stack} not found")))
-}
-
-fn resolve<'a>(state: &'a State, stack: &str, number: &str) -> Result<&'a Release, HttpError> {
-    require_stack(state, stack)?;
-
-    let found = match number.parse() {
-        Ok(number) => state.releases().numbered(stack, number),
-        Err(_) if number == "latest" => state.releases().latest(stack),
-        Err(_) => {
-            let problem = format!("invalid release {}: expected a number or latest", Quoted(number));
-            return Err(HttpError::invalid(problem));
-        }
-    };
-    Ok(found.ok_or_else(|| HttpError::not_found(format!("release {number} of stack {stack} not found")))?)
 }

@@ -1,14 +1,20 @@
 //! Accepts releases and rollbacks.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use shoal_api_types::v1::operations::{RollBackStack, SubmitRelease};
 use shoal_api_types::v1::{PRE_START_NOTICE, RELEASE_BYTES_MAX, ReleaseAccepted};
 use shoal_control::release_admission::{
-    Rollback, check_dialect, mark_pending_uploads, rollback, share_uploads,
+    Rollback, VariableChoice, check_dialect, keep_secrets, mark_pending_uploads, rollback, rollback_target,
+    rollback_to, share_uploads,
 };
 use shoal_control::releases::{omitted_services, runs_pre_start};
+use shoal_model::Quoted;
+use shoal_model::release::Release;
+use shoal_model::variables::Variables;
+use shoal_state::stacks;
 use shoal_state::store::State;
 
 use super::commit::{Prepared, admit};
@@ -19,6 +25,7 @@ use crate::access::redact::audience;
 use crate::context::Context;
 use crate::convert::release::release_json;
 use crate::convert::release_request::check_request;
+use crate::convert::stack;
 use crate::handlers::plans;
 use crate::http::error::HttpError;
 use crate::http::input::Deferred;
@@ -87,6 +94,7 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
             .map_err(|error| HttpError::conflict(error.to_string()))?;
     }
 
+    let mut variables = variables(&state, call)?;
     let mut draft = Draft::new(context, state, &call.name);
     let mut release = draft.convert(&call.request).await?;
 
@@ -96,13 +104,39 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
     }
     share_uploads(&mut release);
 
+    if !context.can_store_stacks(&state) && variables.take().is_some() {
+        release.input = None;
+        draft
+            .warnings
+            .push("the stack does not store its variables until all nodes run Shoal 0.5".to_owned());
+    }
+
+    let target = call
+        .request
+        .rollback_to
+        .map(|to| context.with_rng(|rng| rollback_target(&state, &call.name, Some(to), rng)));
+    let target = target.transpose().map_err(|error| HttpError::conflict(error.to_string()))?;
+
     let mut admitted = admit(context, &state, &release).await?;
-    if call.request.keep_images.unwrap_or_default() {
+    if let Some(target) = target {
+        admitted.images = images::keep_those_of(target, &mut release, admitted.images);
+    } else if call.request.keep_images.unwrap_or_default() {
         admitted.images = images::keep_deployed(&state, &mut release, admitted.images);
     }
     let image_warnings = images::resolve(&draft.planning, &mut release, admitted.images).await?;
 
-    let setup = draft.setup();
+    let (setup, expected_release) = (draft.setup(), call.request.expected_release);
+    if let Some(target) = target {
+        let mut rendered = Release { services: release.services, input: release.input, ..target.clone() };
+        keep_secrets(&state, &mut rendered);
+
+        let mut rollback = context.with_rng(|rng| rollback_to(&state, &rendered, release.author, rng));
+        name_person(&mut rollback.release, release.code.as_ref().map(|code| &code.person));
+
+        let prepared = prepare_rollback(context, &state, rollback, release.request_id).await?;
+        return Ok(Prepared { setup, expected_release, variables, ..prepared });
+    }
+
     let mut warnings = [draft.warnings, admitted.warnings, image_warnings].concat();
     if !release.prune {
         for service in omitted_services(&state, &release) {
@@ -117,7 +151,26 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
         warnings.extend(migrating.map(|it| format!("{}: {PRE_START_NOTICE}", it.key)));
     }
 
-    Ok(Prepared { release, setup, state, expected_release: call.request.expected_release, warnings })
+    let is_forced = call.request.force.unwrap_or_default();
+    Ok(Prepared { release, setup, state, expected_release, variables, is_forced, warnings })
+}
+
+/// Returns the variables of a request with their version. Rejects a client that does not know the
+/// stack's record, because it would deploy its own values.
+fn variables(state: &State, call: &SubmitRelease) -> Result<Option<(Variables, u64)>, HttpError> {
+    if let Some(json) = &call.request.variables {
+        return Ok(Some((stack::variables("Variables", json)?, json.version)));
+    }
+
+    let record = stacks::record(state, &call.name);
+    let is_removed = state.releases().latest(&call.name).is_none() && !record.is_empty();
+    if call.request.project.is_some() && (is_removed || !record.variables.is_empty()) {
+        return Err(HttpError::conflict(format!(
+            "stack {} stores settings or variables that this client ignores: use the CLI of Shoal 0.5 or later",
+            call.name
+        )));
+    }
+    Ok(None)
 }
 
 pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackStack) -> Submitted {
@@ -125,20 +178,58 @@ pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackS
         return Ok(reply);
     }
 
+    let choice = match call.request.variables.as_deref() {
+        None => None,
+        Some("keep") => Some(VariableChoice::Keep),
+        Some("replace") => Some(VariableChoice::Replace),
+        Some(other) => {
+            let problem = format!("invalid value {}: expected keep or replace", Quoted(other));
+            return Err(HttpError::field("Variables", problem).into());
+        }
+    };
+
     let author = context.client().await.author();
-    let Rollback { mut release, mut warnings, .. } = context
-        .with_rng(|rng| rollback(state, &call.name, call.request.to, None, author, rng))
+    let mut rollback = context
+        .with_rng(|rng| rollback(state, &call.name, call.request.to, choice, author, rng))
         .map_err(|error| HttpError::conflict(error.to_string()))?;
-    release.request_id = call.request.request_id;
+
+    call.request.person.iter().try_for_each(|person| stack::check_text("Person", person))?;
+    name_person(&mut rollback.release, call.request.person.as_ref());
+
+    let prepared = prepare_rollback(context, state, rollback, call.request.request_id).await?;
+    Ok(Reply::json(&prepared.commit(context).await?))
+}
+
+fn name_person(release: &mut Release, person: Option<&String>) {
+    if let Some(person) = person {
+        Arc::make_mut(release.code.get_or_insert_default()).person.clone_from(person);
+    }
+}
+
+async fn prepare_rollback(
+    context: &Context,
+    state: &State,
+    rollback: Rollback,
+    request_id: Option<u64>,
+) -> Result<Prepared, SubmitError> {
+    let Rollback { mut release, variables, mut warnings } = rollback;
+    let stack = release.stack.clone();
+    release.request_id = request_id;
+
     warnings.extend(admit(context, state, &release).await?.warnings);
-    if state.sources().of_stack(&call.name).is_some() {
-        warnings
-            .push(format!("a rollback suspends the Git source until `shoal source resume {}`", call.name));
+    if state.sources().of_stack(&stack).is_some() {
+        warnings.push(format!("a rollback suspends the Git source until `shoal source resume {stack}`"));
     }
 
-    let prepared =
-        Prepared { release, setup: Vec::new(), state: state.clone(), expected_release: None, warnings };
-    Ok(Reply::json(&prepared.commit(context).await?))
+    Ok(Prepared {
+        release,
+        setup: Vec::new(),
+        state: state.clone(),
+        expected_release: None,
+        is_forced: false,
+        variables: variables.map(|variables| (variables, stacks::record(state, &stack).version)),
+        warnings,
+    })
 }
 
 /// Returns the response for a request that has already been accepted.

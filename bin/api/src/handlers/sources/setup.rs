@@ -37,14 +37,14 @@ impl Setup {
 
         planning.propose(Vec::new(), clear_name(state, &source)?).await?;
 
-        let (role, adoption) = role(&planning.api.state()?, &source, request, &mut warnings)?;
-        planning.propose(Vec::new(), Vec::from_iter(adoption)).await?;
+        let (role, adoption) = role(context, &planning.api.state()?, &source, request, &mut warnings)?;
+        planning.propose(Vec::new(), adoption).await?;
 
         // The generator of a plan has too short a seed for credentials.
         let token = format!("{TOKEN_PREFIX}{}", context.random_engine_id());
         source.token = sha256(token.as_bytes());
 
-        let mut writes = Vec::from_iter(own_tenant(&planning.api.state()?, &source, request)?);
+        let mut writes = own_tenant(context, &planning.api.state()?, &source, request)?;
         writes.push(user(context, &source, role));
         writes.push(SourceWrite::Put(Box::new(source.clone())).into());
         planning.propose(Vec::new(), writes).await?;
@@ -78,19 +78,20 @@ fn clear_name(state: &State, source: &Source) -> Result<Vec<Write>, HttpError> {
     Ok(Vec::new())
 }
 
-/// Returns the role of the source's user, and the write that creates or changes the stack's tenant.
+/// Returns the role of the source's user, and the writes that create or change the stack's tenant.
 fn role(
+    context: &Context,
     state: &State,
     source: &Source,
     request: &v1::SourceRequest,
     warnings: &mut Vec<String>,
-) -> Result<(Role, Option<Write>), HttpError> {
+) -> Result<(Role, Vec<Write>), HttpError> {
     let stack = &source.stack;
     if source.is_check {
-        return Ok((Role::deployer(source.own_stack()), None));
+        return Ok((Role::deployer(source.own_stack()), Vec::new()));
     }
     if source.is_administrator {
-        return Ok((Role::Administrator, None));
+        return Ok((Role::Administrator, Vec::new()));
     }
     if source.is_previews {
         let tenant = state.tenants().of_previews(stack).ok_or_else(|| {
@@ -98,7 +99,7 @@ fn role(
                 "previews of stack {stack} are not enabled: run `shoal preview enable {stack} --domain DOMAIN`"
             ))
         })?;
-        return Ok((Role::deployer(tenant.name.clone()), None));
+        return Ok((Role::deployer(tenant.name.clone()), Vec::new()));
     }
 
     let base = match state.tenants().of_stack(stack) {
@@ -122,23 +123,23 @@ fn role(
         grants_add: request.grants.clone(),
         ..Default::default()
     };
-    let change = prepare(state, &base, added).map_err(|mut error| {
+    let change = prepare(context, state, &base, added).map_err(|mut error| {
         error.message +=
             "\nFor a stack that needs host access, --administrator trusts the repository with the cluster.";
         error
     })?;
     warnings.extend(change.response.warnings);
 
-    let write = (change.tenant != base).then(|| Write::Tenant(Box::new(change.tenant)));
-    Ok((Role::deployer(base.name), write))
+    Ok((Role::deployer(base.name), change.writes))
 }
 
 /// Returns the tenant that confines the service. The stack's deployers cannot read its secrets.
 fn own_tenant(
+    context: &Context,
     state: &State,
     source: &Source,
     request: &v1::SourceRequest,
-) -> Result<Option<Write>, HttpError> {
+) -> Result<Vec<Write>, HttpError> {
     let mut stacks = Vec::new();
     let mut grants = Vec::new();
 
@@ -152,13 +153,13 @@ fn own_tenant(
         stacks.push(source.target());
     }
     if stacks.is_empty() {
-        return Ok(None);
+        return Ok(Vec::new());
     }
 
     let added =
         v1::TenantRequest { stacks_add: Some(stacks), grants_add: Some(grants), ..Default::default() };
-    let change = prepare(state, &new_tenant(state, &source.own_stack())?, added)?;
-    Ok(Some(Write::Tenant(Box::new(change.tenant))))
+    let change = prepare(context, state, &new_tenant(state, &source.own_stack())?, added)?;
+    Ok(change.writes)
 }
 
 /// Returns a user whose token never expires. It has no certificate, which would end with the CA.

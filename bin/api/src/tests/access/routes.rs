@@ -25,6 +25,7 @@ const VIEWER: &str = "HEAD /_ping, GET /_ping, GET /version, GET /info, GET /eve
     GET /shoal/v1/tenants/{name}, GET /shoal/v1/ingress, GET /shoal/v1/routes, GET /shoal/v1/certificates, \
     GET /shoal/v1/sources, GET /shoal/v1/sources/{name}, \
     GET /shoal/v1/logs, GET /shoal/v1/stacks, GET /shoal/v1/stacks/{name}/releases, \
+    GET /shoal/v1/removed-stacks, GET /shoal/v1/stacks/{name}, GET /shoal/v1/stacks/{name}/rollback, \
     GET /shoal/v1/stacks/{name}/releases/{number}";
 /// The routes of a viewer that cannot be limited to one tenant.
 const UNFILTERED: &str = "GET /shoal/v1/engines";
@@ -34,7 +35,9 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     DELETE /shoal/v1/stacks/{name}/previews/{preview}, \
     POST /shoal/v1/stacks/{name}/rollback, POST /shoal/v1/stacks/{name}/cancel, \
     POST /shoal/v1/stacks/{name}/uploads, POST /shoal/v1/stacks/{name}/uploads/check, \
-    GET /shoal/v1/stacks/{name}/releases/{number}/source, \
+    GET /shoal/v1/stacks/{name}/releases/{number}/source, GET /shoal/v1/stacks/{name}/releases/{number}/input, \
+    GET /shoal/v1/stacks/{name}/variables, PUT /shoal/v1/stacks/{name}/variables, \
+    DELETE /shoal/v1/stacks/{name}, GET /shoal/v1/volume-backups, POST /shoal/v1/volumes/{name}/backup, \
     POST /shoal/v1/sources/{name}/resume, POST /shoal/v1/sources/{name}/report, \
     POST /services/create, POST /services/{id}/update, DELETE /services/{id}, DELETE /services/create, \
     POST /shoal/v1/services/{name}/runs, POST /shoal/v1/runs/{name}/wait, \

@@ -14,7 +14,7 @@ pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &Con
     // Fails at once on a wrong host, where the submission would be retried.
     client.call(ListReleases { name: stack.clone() }).await?;
 
-    let request = RollbackRequest { request_id: Some(rand::random()), to };
+    let request = RollbackRequest { request_id: Some(rand::random()), to, ..RollbackRequest::default() };
     let accepted = submit(client, &stack, &RollBackStack { name: stack.clone(), request }).await?;
     follow(client, accepted, flags).await
 }

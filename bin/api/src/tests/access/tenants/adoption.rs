@@ -43,7 +43,7 @@ async fn running_stack_is_adopted_and_its_deployer_releases_an_image() {
     assert_eq!(team.fake.now().tenants(), before.tenants());
 
     let adopted = team.adopt(json!({"GrantsAdd": grants})).await;
-    assert_rejected(&adopted, 200, &["blog_web are not isolated yet", "can intercept"]);
+    assert_rejected(&adopted, 200, &["apply to blog_web from the next change", "can intercept"]);
     assert_eq!(adopted.json(), preview.json());
     let tenant = adopted.json()["Tenant"].take();
     for grant in ["port:8080", "host:blog.example.com", "volume:blog_data"] {

@@ -67,7 +67,7 @@ async fn release_that_breaks_the_profile_is_rejected_as_a_whole() {
 }
 
 #[tokio::test]
-async fn adoption_awaits_the_release_in_progress_and_removes_the_history() {
+async fn adoption_awaits_the_release_in_progress_and_keeps_the_history() {
     let (team, releases) = (Team::new().await, "/shoal/v1/stacks/blog/releases");
     let release = request("app:1", "hunter1").to_string().replace("shop", "blog");
     assert_ok(&team.call(ROOT, "POST", releases, &serde_json::from_str(&release).unwrap()).await);
@@ -75,11 +75,15 @@ async fn adoption_awaits_the_release_in_progress_and_removes_the_history() {
     let tenant = json!({"Name": "blog", "StacksAdd": ["blog"]});
     assert_rejected(&team.call(ROOT, "POST", TENANTS, &tenant).await, 409, &["shoal stack cancel blog"]);
     assert_ok(&team.call(ROOT, "POST", "/shoal/v1/stacks/blog/cancel", &json!({})).await);
-    assert_rejected(&team.call(ROOT, "POST", TENANTS, &tenant).await, 200, &["blog loses its releases"]);
+    assert_rejected(
+        &team.call(ROOT, "POST", TENANTS, &tenant).await,
+        200,
+        &["deployers of stack blog can read"],
+    );
 
     let deployer = team.add_deployer("bo", "blog").await;
-    assert_eq!(team.get(&deployer, &format!("{releases}/1/source")).await.status, 404);
-    assert_eq!(team.fake.now().releases().iter().len(), 0);
+    assert_eq!(team.get(&deployer, &format!("{releases}/1/source")).await.status, 200);
+    assert_eq!(team.fake.now().releases().iter().len(), 1);
 }
 
 #[tokio::test]
