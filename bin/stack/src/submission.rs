@@ -171,7 +171,7 @@ fn content_specs(project: &Project, kind: Kind) -> Result<Vec<ContentSpec>> {
     let mut specs = Vec::new();
     for content in project.contents.iter().filter(|content| content.kind == kind) {
         let data = match &content.source {
-            ContentSource::External => continue,
+            ContentSource::External | ContentSource::Unset(_) | ContentSource::Deployed(_) => continue,
             ContentSource::File(path) => project
                 .host
                 .read_data(path)

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{Location, Result};
 use super::fields::{At, Fields};
+use super::host::Host;
 use super::project::{ContentSource, Context, Service};
 use super::service::{hosts, ulimits};
 use super::tree::Data;
@@ -137,7 +138,7 @@ fn arguments(context: &mut Context<'_>, fields: &mut Fields<'_>) -> Result<BTree
     let mut all = BTreeMap::new();
     for (name, at) in fields.take("args").map(|at| at.entries()).transpose()?.unwrap_or_default() {
         let value = match at.node.data {
-            Data::Null => context.variables.get(name).map(str::to_owned),
+            Data::Null => context.variables.at(Some(&at.path), |variables| variables.read(name)),
             _ => Some(at.value(&mut context.warnings)?),
         };
         if let Some(value) = value {
@@ -192,6 +193,11 @@ fn secret(context: &mut Context<'_>, at: &At<'_>) -> Result<BuildSecret> {
             "secret {key} has no value: add it to the top-level secrets, with file or environment"
         ))
     })?;
+    if let ContentSource::Unset(name) = &source
+        && !matches!(context.host, Host::Recorded(_))
+    {
+        return Err(at.error(format!("the variable {name} of this secret is not set")));
+    }
     if let ContentSource::Text(value) = &source {
         context.spend(at, value.len())?;
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::budget::Budget;
+use super::consent::Foreign;
 use super::error::{ComposeError, ERRORS_MAX};
 use super::fields::At;
 use super::resolve::{Resolver, is_path, mount_parts};
@@ -14,11 +15,12 @@ use super::variables::Variables;
 const HOST_NAME_BYTES_MAX: usize = 255;
 
 /// Substitutes variables in all values, and returns the errors. Keys and invalid values are left
-/// unchanged.
-pub(crate) fn interpolate(
+/// unchanged. Adds the values that depend on another user's variables to `foreign`.
+pub(super) fn interpolate(
     root: &mut Node,
     variables: &mut Variables,
     budget: &mut Budget,
+    foreign: &mut Vec<Foreign>,
 ) -> Vec<ComposeError> {
     let mut errors = Vec::new();
     let mut pending = vec![(String::new(), root)];
@@ -29,13 +31,28 @@ pub(crate) fn interpolate(
 
         match &mut node.data {
             Data::Text { text, is_plain } if text.contains('$') => {
-                let expanded = variables.expand(text);
+                variables.ledger.foreign.clear();
+                let place = Some(path.as_str()).filter(|_| !text.contains('?'));
+                let expanded = variables.at(place, |variables| variables.expand(text));
                 if let Err(problem) = budget.spend(expanded.as_ref().map_or_else(String::len, String::len)) {
                     errors.push(location.error(problem));
                     break;
                 }
                 match expanded {
-                    Ok(value) => (*text, *is_plain) = (value, false),
+                    Ok(value) => {
+                        let written = std::mem::replace(text, value);
+                        *is_plain = false;
+
+                        let names = std::mem::take(&mut variables.ledger.foreign);
+                        if !names.is_empty() {
+                            foreign.push(Foreign {
+                                location: location.clone(),
+                                names,
+                                written,
+                                value: text.clone(),
+                            });
+                        }
+                    }
                     Err(problem) => errors.push(location.error(problem)),
                 }
             }
@@ -79,18 +96,18 @@ pub(crate) fn canonical(root: &mut Node, resolve: &Resolver<'_>) {
 }
 
 /// Completes the services of an included project from its own directory and variables.
-pub(super) fn complete_included(root: &mut Node, dir: &str, variables: &Variables) {
-    let inherit = |map: &mut Node| {
+pub(super) fn complete_included(root: &mut Node, dir: &str, variables: &mut Variables) {
+    let mut inherit = |map: &mut Node| {
         let Data::Map(entries) = &mut map.data else { return };
         for entry in entries.iter_mut().filter(|entry| entry.value.data == Data::Null) {
-            entry.value.data = variables.get(&entry.key).map_or(Data::Null, quoted);
+            entry.value.data = variables.read(&entry.key).map_or(Data::Null, |value| quoted(&value));
         }
     };
 
     each(root, "services", |service| {
-        change(service, "environment", inherit);
+        change(service, "environment", &mut inherit);
         change(service, "build", |build| {
-            change(build, "args", inherit);
+            change(build, "args", &mut inherit);
             add_context(build, dir);
         });
     });

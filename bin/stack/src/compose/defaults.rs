@@ -32,13 +32,8 @@ impl Project {
 
         let unknown = ImageFacts::default();
         for service in self.services.iter_mut().filter(|it| !it.spec.is_job() && !it.has_update_config()) {
-            let (spec, image) = (&mut service.spec, images.get(&service.key).unwrap_or(&unknown));
-            let can_overlap =
-                has_healthcheck(spec, image) && !writes_data(spec, image) && !is_exclusive(spec);
-
-            let order = if can_overlap { "start-first" } else { "stop-first" };
-            spec.update_config.get_or_insert_default().order = Some(order.to_owned());
-            set_start_interval(service, can_overlap);
+            let image = images.get(&service.key).unwrap_or(&unknown);
+            service.set_order(can_overlap(&service.spec, image));
         }
     }
 }
@@ -75,6 +70,27 @@ pub(super) fn is_global(spec: &Value) -> bool {
 
 fn is_job(spec: &Value) -> bool {
     ["ReplicatedJob", "GlobalJob"].into_iter().any(|mode| spec["Mode"].get(mode).is_some())
+}
+
+impl Service {
+    /// Takes the defaults that depend on the image from a spec that has the same one.
+    pub(crate) fn adopt_defaults(&mut self, earlier: &ServiceSpec) {
+        let order = earlier.update_config.as_ref().and_then(|config| config.order.as_deref());
+        if !self.spec.is_job() && !self.has_update_config() {
+            let image = ImageFacts { has_healthcheck: true, volumes: Vec::new() };
+            self.set_order(order == Some("start-first") && can_overlap(&self.spec, &image));
+        }
+    }
+
+    fn set_order(&mut self, can_overlap: bool) {
+        let order = if can_overlap { "start-first" } else { "stop-first" };
+        self.spec.update_config.get_or_insert_default().order = Some(order.to_owned());
+        set_start_interval(self, can_overlap);
+    }
+}
+
+fn can_overlap(spec: &ServiceSpec, image: &ImageFacts) -> bool {
+    has_healthcheck(spec, image) && !writes_data(spec, image) && !is_exclusive(spec)
 }
 
 impl<Spec> Service<Spec> {

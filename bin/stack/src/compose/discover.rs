@@ -60,9 +60,9 @@ pub(super) fn active_profiles(requested: &BTreeSet<String>, variables: &Variable
 }
 
 /// Returns a directory's `.env`. Python projects often have a directory of that name.
-pub(super) fn default_env_file(dir: &Path, is_preview: bool) -> Option<PathBuf> {
+pub(super) fn default_env_file(dir: &Path, host: &Host, is_preview: bool) -> Option<PathBuf> {
     let names = is_preview.then_some(".env.preview").into_iter().chain([".env"]);
-    names.map(|name| dir.join(name)).find(|path| path.exists() && !path.is_dir())
+    names.map(|name| dir.join(name)).find(|path| host.has_file(path))
 }
 
 /// Returns the file to read for variables or a secret. A preview prefers `FILE.preview`, because no
@@ -79,7 +79,7 @@ pub(super) fn credentials_file(path: &Path, host: &Host, variables: &mut Variabl
         return own;
     }
 
-    if host.inspect(path).is_some() {
+    if host.inspect(path).is_some() && !variables.ledger.ignores_files() {
         variables.warnings.insert(format!(
             "the preview reads {name}: if that has production's credentials, create {name}.preview beside it"
         ));

@@ -4,8 +4,14 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::path::{Component, Path, PathBuf, is_separator};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use shoal_api_types::v1::InputFiles;
 
 use super::budget::Budget;
+use super::sops;
 
 const TEXT_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of bytes to read for a secret or config. It exceeds the cluster's limit, so that
@@ -16,16 +22,94 @@ const FILE_BYTES_MIN: usize = 4 << 10;
 const LFS_POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
 
 /// A stack file's access to the machine that loads it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub enum Host {
     /// Its files and home directory. For users who load a file on their own machine.
     #[default]
     Local,
+    /// Like `Local`, but SOPS files are decrypted with the user's keys. For `shoal deploy`.
+    Decrypting(Plaintexts),
     /// The files below this resolved directory, except for Git's own. For an untrusted checkout, which
     /// must not change while it is read.
     Confined(PathBuf),
+    /// Only these texts, which an earlier deployment has read.
+    Recorded(Recording),
     /// Nothing.
     Denied,
+}
+
+/// The files of a release's input.
+#[derive(Clone)]
+pub struct Recording {
+    pub(super) directory: PathBuf,
+    texts: Arc<BTreeMap<PathBuf, String>>,
+    has_missed: Arc<AtomicBool>,
+}
+
+impl Recording {
+    pub fn of(files: &InputFiles) -> Self {
+        // The directory of another operating system is not absolute here.
+        let directory = clean(&Path::new("/").join(&files.directory));
+        let texts = files.texts.iter().map(|(name, text)| (clean(&directory.join(name)), text.clone()));
+
+        Self { texts: Arc::new(texts.collect()), has_missed: Arc::default(), directory }
+    }
+
+    /// Returns whether the loader has needed a file that the release does not have.
+    pub fn has_missed(&self) -> bool {
+        self.has_missed.load(Ordering::Relaxed)
+    }
+
+    fn text(&self, path: &Path) -> io::Result<&str> {
+        let text = self.texts.get(&clean(path));
+        self.has_missed.fetch_or(text.is_none(), Ordering::Relaxed);
+        Ok(text.ok_or(io::ErrorKind::NotFound)?)
+    }
+}
+
+impl std::fmt::Debug for Recording {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Recording(…)")
+    }
+}
+
+/// The files that were decrypted, so that a hardware key is asked only once for each.
+#[derive(Clone, Default)]
+pub struct Plaintexts(Arc<Mutex<BTreeMap<PathBuf, Vec<u8>>>>);
+
+impl std::fmt::Debug for Plaintexts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Plaintexts(…)")
+    }
+}
+
+impl Plaintexts {
+    fn get(&self, path: &Path, format: &str) -> io::Result<Vec<u8>> {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(plaintext) = known.get(path) {
+            return Ok(plaintext.clone());
+        }
+
+        let mut sops = Command::new("sops");
+        sops.args(["--decrypt", "--input-type", format, "--output-type", format]);
+        let output = sops.arg(std::path::absolute(path)?).stdin(Stdio::null()).output().map_err(|error| {
+            io::Error::other(format!(
+                "failed to decrypt this SOPS file: failed to run sops: {error}. Install it"
+            ))
+        })?;
+
+        if !output.status.success() {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            let cause = errors.lines().next().unwrap_or_default().trim().trim_end_matches('.');
+            return Err(io::Error::other(format!(
+                "failed to decrypt this SOPS file: {cause}. Make `sops --decrypt` work for it, for example with \
+                 SOPS_AGE_KEY_FILE"
+            )));
+        }
+
+        known.insert(path.to_owned(), output.stdout.clone());
+        Ok(output.stdout)
+    }
 }
 
 pub(super) struct FileFacts {
@@ -35,6 +119,26 @@ pub(super) struct FileFacts {
 }
 
 impl Host {
+    pub fn decrypting() -> Self {
+        Self::Decrypting(Plaintexts::default())
+    }
+
+    /// Returns the plaintext of a file that ends with `tail`, if it is encrypted and this host
+    /// decrypts files.
+    pub fn decrypted(&self, path: &Path, tail: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let Self::Decrypting(plaintexts) = self else { return Ok(None) };
+        sops::format_of(path, tail).map(|format| plaintexts.get(path, format)).transpose()
+    }
+
+    /// Returns whether something other than a directory has this path. It may not be readable.
+    pub fn has_file(&self, path: &Path) -> bool {
+        match self {
+            Self::Recorded(recording) => recording.texts.contains_key(&clean(path)),
+            Self::Denied => false,
+            Self::Local | Self::Decrypting(_) | Self::Confined(_) => path.exists() && !path.is_dir(),
+        }
+    }
+
     pub fn confined(root: &Path) -> io::Result<Self> {
         root.canonicalize().map(Self::Confined)
     }
@@ -42,7 +146,7 @@ impl Host {
     /// Fails if the stack file may not use `path`, which need not exist.
     pub(crate) fn check(&self, path: &Path) -> io::Result<()> {
         let root = match self {
-            Self::Local => return Ok(()),
+            Self::Local | Self::Decrypting(_) | Self::Recorded(_) => return Ok(()),
             Self::Confined(root) => root,
             Self::Denied => return Err(io::Error::other("this stack file may not read other files")),
         };
@@ -84,6 +188,10 @@ impl Host {
 
     /// Describes a regular file or a directory.
     pub(super) fn inspect(&self, path: &Path) -> Option<FileFacts> {
+        if let Self::Recorded(_) = self {
+            return None;
+        }
+
         self.check(path).ok()?;
         let metadata = std::fs::metadata(path).ok().filter(|it| it.is_file() || it.is_dir())?;
 
@@ -100,12 +208,15 @@ impl Host {
 
         let mut bytes = Vec::new();
         match self {
-            Self::Local if path == Path::new("-") => {
+            Self::Recorded(recording) => {
+                recording.text(path)?.as_bytes().take(limit).read_to_end(&mut bytes)?
+            }
+            Self::Local | Self::Decrypting(_) if path == Path::new("-") => {
                 io::stdin().lock().take(limit).read_to_end(&mut bytes)?
             }
             _ => std::fs::File::open(path)?.take(limit).read_to_end(&mut bytes)?,
         };
-        Ok(bytes)
+        Ok(self.decrypted(path, &bytes)?.unwrap_or(bytes))
     }
 
     /// Reads the data of a secret or config.
@@ -126,7 +237,7 @@ impl Host {
     /// Resolves a relative path against `dir`, and `~` against the home directory. As in the Docker
     /// CLI, only relative paths are cleaned of `.`, `..` and trailing slashes.
     pub(super) fn absolute(&self, path: &str, dir: &Path) -> String {
-        if *self == Self::Denied {
+        if let Self::Denied = self {
             return path.to_owned();
         }
         let home = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with(is_separator));

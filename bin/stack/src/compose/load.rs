@@ -4,17 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use shoal_api_types::v1::InputFiles;
+use shoal_model::variables::{DEFAULT_FILE, PROJECT, Variables as StoredVariables};
+
 use super::budget::Budget;
 use super::canonical::{canonical, complete_included, interpolate};
+use super::consent;
 use super::dialect::Dialect;
 use super::discover::{self, NAME_VARIABLE};
 use super::error::{ComposeError, Result, SourcePosition};
 use super::fields::At;
-use super::host::{Host, clean, working_directory};
+use super::host::{Host, Recording, clean, working_directory};
 use super::merge::{merge, sweep};
+use super::precedence::{self, VariableFile};
 use super::recovery::recover;
 use super::resolve::{Resolver, relative};
-use super::selection::{Choice, ENV_FILE_FLAG, Selection};
+use super::selection::{Choice, Chooser, ENV_FILE_FLAG, Selection};
+use super::stored::{Findings, Stored};
 use super::tree::{Data, Node, documents, parse};
 use super::untrusted;
 use super::variables::{Variables, read_file};
@@ -40,6 +46,18 @@ pub struct Sources {
     pub host: Host,
     /// Whether `FILE.preview` replaces a file with variables or a secret.
     pub is_preview: bool,
+    /// The stack's variables. Without them, the project is read as Compose reads it.
+    pub stored: Option<Stored>,
+}
+
+/// The names of a project.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    /// The name to deploy it under.
+    pub name: Option<String>,
+    /// The name that it has if the user chooses none.
+    pub own_name: Option<String>,
+    pub directory: PathBuf,
 }
 
 /// A merged project tree with its variables and memory budget.
@@ -55,6 +73,7 @@ pub struct LoadedProject {
     pub(crate) errors: Vec<ComposeError>,
     files: Vec<PathBuf>,
     choices: Vec<Choice>,
+    compose_files: Vec<String>,
     name: Option<String>,
     own_name: Option<String>,
 }
@@ -87,14 +106,35 @@ impl LoadedProject {
         choices.push(Choice {
             flag: "profile",
             values: active.into_iter().filter(|name| !name.is_empty()).collect(),
-            is_explicit: !profiles.is_empty() || self.variables.is_in_environment("COMPOSE_PROFILES"),
+            chooser: Chooser::of("COMPOSE_PROFILES", !profiles.is_empty(), &self.variables),
         });
         Selection(choices)
     }
 
+    /// Returns what the project has used so far. That is complete after its conversion.
+    pub fn findings(&self) -> Findings {
+        self.variables.ledger.findings()
+    }
+
+    /// Returns everything that loads the project again, apart from the stack's variables.
+    pub fn input_files(&self, profiles: &BTreeSet<String>) -> InputFiles {
+        let Findings { variable_files, texts, shell, .. } = self.findings();
+
+        InputFiles {
+            directory: self.directory.to_string_lossy().into_owned(),
+            compose_files: self.compose_files.clone(),
+            variable_files,
+            profiles: discover::active_profiles(profiles, &self.variables),
+            texts,
+            environment: shell,
+        }
+    }
+
     /// Returns whether the project's `.env` supplies variables, or is the `env_file` of a service.
     pub fn reads_default_env_file(&self) -> bool {
-        let Some(default) = discover::default_env_file(&self.directory, false) else { return false };
+        let Some(default) = discover::default_env_file(&self.directory, &self.host, false) else {
+            return false;
+        };
         let is_default = |path: &Path| self.directory.join(path) == default;
         let names_default = |file: &Node| {
             file.get("path").unwrap_or(file).as_text().is_some_and(|path| is_default(Path::new(path)))
@@ -139,29 +179,69 @@ pub fn is_in_project(environment: BTreeMap<String, String>) -> bool {
     discover::compose_files(&here, &Host::Local, &Variables::new(environment, Dialect::Compose)).is_ok()
 }
 
+/// Finds a project's names. It needs no variable of the stack, and no key for its encrypted files.
+pub fn identify(sources: &Sources) -> Result<Identity> {
+    let mut loader = Loader::of(sources);
+    loader.variables.is_lenient = true;
+
+    loader.identify(&working_directory(&sources.environment), sources).map(|(identity, _)| identity)
+}
+
+/// Loads the project of a release again, with other variables. It reads nothing of this machine.
+pub fn load_recorded(
+    files: &InputFiles,
+    recording: &Recording,
+    stack: &str,
+    variables: StoredVariables,
+) -> Result<LoadedProject> {
+    let directory = &recording.directory;
+    let path = |name: &String| clean(&directory.join(name));
+    let host = Host::Recorded(recording.clone());
+
+    let recorded = host.clone();
+    let sources = Sources {
+        files: files.compose_files.iter().map(path).collect(),
+        env_files: files.variable_files.iter().map(path).chain([PathBuf::new()]).collect(),
+        environment: files.environment.clone(),
+        dialect: Dialect::Compose,
+        name: Some(stack.to_owned()),
+        host,
+        is_preview: false,
+        stored: Some(Stored {
+            variables,
+            prefers_local: false,
+            is_tracked: Arc::new(move |it| recorded.has_file(it)),
+        }),
+    };
+    load_in(directory, &sources)
+}
+
 /// Implements [`load`] for the current directory `here`.
 pub(super) fn load_in(here: &Path, sources: &Sources) -> Result<LoadedProject> {
-    let mut variables = Variables::new(sources.environment.clone(), sources.dialect);
-    variables.is_preview = sources.is_preview;
-    let mut loader = Loader {
-        dialect: sources.dialect,
-        ..Loader::new(variables, Budget::default(), sources.host.clone())
-    };
-    let paths = loader.locate(here, sources)?;
-    let files = loader.read_texts(&paths)?;
+    let mut loader = Loader::of(sources);
+    let (Identity { name, own_name, directory }, files) = loader.identify(here, sources)?;
 
-    let (mut name, mut own_name) = (sources.name.clone(), None);
-    if sources.dialect.is_compose() {
-        own_name = loader.own_name(&files)?;
-        name = name.or_else(|| loader.variables.non_empty(NAME_VARIABLE).map(str::to_owned));
-        if let Some(name) = name.as_ref().or(own_name.as_ref()) {
-            loader.variables.fix(NAME_VARIABLE, name);
-        }
+    // The variable files were only read to find the project. Its values depend on the stack too.
+    if sources.stored.is_some() {
+        let variables = &mut loader.variables;
+        variables.is_lenient = false;
+        variables.values.clear();
+        variables.unset.clear();
+        variables.warnings.clear();
+
+        let paths = std::mem::take(&mut loader.variable_files);
+        loader.define_variables(PROJECT, &paths)?;
     }
 
-    let dir = loader.directory.clone();
-    let root = loader.parse_all(&files, &dir, 0)?;
-    Ok(LoadedProject { name, own_name, ..loader.finish(root)? })
+    let ledger = &mut loader.variables.ledger;
+    let mut compose_files = Vec::from_iter(files.iter().map(|file| ledger.name_of(&here.join(&file.path))));
+    compose_files.dedup();
+    for (path, text) in std::mem::take(&mut loader.first_texts) {
+        ledger.record_text(&here.join(path), &text);
+    }
+
+    let root = loader.parse_all(&files, &directory, 0)?;
+    Ok(LoadedProject { name, own_name, compose_files, ..loader.finish(root)? })
 }
 
 /// Loads a stack file that someone else wrote. It can use no file and no variable of this machine,
@@ -189,6 +269,11 @@ fn file_error(path: &Path, problem: impl ToString) -> ComposeError {
     ComposeError { location, path: String::new(), problem: problem.to_string() }
 }
 
+fn line_error(path: &Path, line: usize, problem: String) -> ComposeError {
+    let location = SourcePosition { line, ..file_error(path, "").location };
+    ComposeError { location, path: String::new(), problem }
+}
+
 struct Loader {
     variables: Variables,
     budget: Budget,
@@ -198,6 +283,11 @@ struct Loader {
     directory: PathBuf,
     /// The files that were read.
     files: Vec<PathBuf>,
+    /// The project's own variable files, of which later ones take precedence.
+    variable_files: Vec<PathBuf>,
+    has_default_variables: bool,
+    /// The project's own Compose files, whose paths can be relative to the current directory.
+    first_texts: Vec<(PathBuf, String)>,
     choices: Vec<Choice>,
     errors: Vec<ComposeError>,
 }
@@ -217,8 +307,41 @@ impl Loader {
             directory: PathBuf::new(),
             files: Vec::new(),
             errors: Vec::new(),
+            variable_files: Vec::new(),
+            has_default_variables: false,
+            first_texts: Vec::new(),
             choices: Vec::new(),
         }
+    }
+
+    fn of(sources: &Sources) -> Self {
+        let mut variables = Variables::new(sources.environment.clone(), sources.dialect);
+        variables.is_preview = sources.is_preview;
+        variables.is_lenient = sources.stored.is_some();
+        variables.ledger.stored.clone_from(&sources.stored);
+
+        Self { dialect: sources.dialect, ..Self::new(variables, Budget::default(), sources.host.clone()) }
+    }
+
+    /// Finds the project, and returns its Compose files.
+    fn identify(&mut self, here: &Path, sources: &Sources) -> Result<(Identity, Vec<File>)> {
+        let mut files = Vec::new();
+        for path in self.locate(here, sources)? {
+            let text = self.read_text(&path)?;
+            files.extend(self.documents(&path, &text)?);
+            self.first_texts.push((path, text));
+        }
+
+        let (mut name, mut own_name) = (sources.name.clone(), None);
+        if sources.dialect.is_compose() {
+            own_name = self.own_name(&files)?;
+            name = name.or_else(|| self.variables.non_empty(NAME_VARIABLE).map(str::to_owned));
+            name = name.or_else(|| own_name.clone());
+            if let Some(name) = &name {
+                self.variables.fix(NAME_VARIABLE, name);
+            }
+        }
+        Ok((Identity { name, own_name, directory: self.directory.clone() }, files))
     }
 
     fn recover<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
@@ -228,7 +351,7 @@ impl Loader {
     fn finish(self, mut root: Node) -> Result<LoadedProject> {
         sweep(&mut root);
         check_service_count(&root)?;
-        let Self { variables, budget, host, dialect, directory, files, choices, errors } = self;
+        let Self { variables, budget, host, dialect, directory, files, choices, errors, .. } = self;
         Ok(LoadedProject {
             root,
             variables,
@@ -239,6 +362,7 @@ impl Loader {
             errors,
             files,
             choices,
+            compose_files: Vec::new(),
             name: None,
             own_name: None,
         })
@@ -251,12 +375,13 @@ impl Loader {
             [] => discover::selected_env_files(&self.variables).filter(|_| is_compose),
             files => Some(files.iter().filter(|it| !it.as_os_str().is_empty()).cloned().collect()),
         };
-        let default_in =
-            |dir: &Path| discover::default_env_file(dir, sources.is_preview).filter(|_| selected.is_none());
+        let default_in = |dir: &Path| {
+            discover::default_env_file(dir, &sources.host, sources.is_preview).filter(|_| selected.is_none())
+        };
 
         // The current directory's `.env` can set `COMPOSE_FILE`.
         let nearest = default_in(here).filter(|_| is_compose && sources.files.is_empty());
-        selected.iter().flatten().chain(&nearest).try_for_each(|file| self.read_variables(file))?;
+        selected.iter().flatten().chain(&nearest).try_for_each(|file| self.read_own_variables(here, file))?;
 
         let files = match &sources.files[..] {
             [] if is_compose => discover::compose_files(here, &sources.host, &self.variables),
@@ -266,21 +391,35 @@ impl Loader {
         let files = files.map_err(|problem| file_error(here, problem))?;
         let first = files.first().map(|file| here.join(file)).unwrap_or_default();
         self.directory = clean(first.parent().unwrap_or(here));
+        self.variables.ledger.directory.clone_from(&self.directory);
 
         // The nearest file takes precedence, so it is read last.
         if let Some(own) = default_in(&self.directory).filter(|own| Some(own) != nearest.as_ref()) {
-            std::iter::once(&own).chain(&nearest).try_for_each(|file| self.read_variables(file))?;
+            std::iter::once(&own).chain(&nearest).try_for_each(|file| self.read_own_variables(here, file))?;
         }
 
-        let names_files = !sources.files.is_empty() || self.variables.is_in_environment("COMPOSE_FILE");
         let in_project = |paths: &[PathBuf]| {
             Vec::from_iter(paths.iter().map(|path| relative(&clean(&here.join(path)), &self.directory)))
         };
+        // The stack stores the values of the others.
+        let ledger = &self.variables.ledger;
+        let tracked =
+            Vec::from_iter(self.files.iter().filter(|it| ledger.is_tracked(&here.join(it))).cloned());
+
         // Only variable files have been read so far.
         self.choices = vec![
-            Choice { flag: "file", values: in_project(&files), is_explicit: names_files },
-            Choice { flag: ENV_FILE_FLAG, values: in_project(&self.files), is_explicit: selected.is_some() },
+            Choice {
+                flag: "file",
+                values: in_project(&files),
+                chooser: Chooser::of("COMPOSE_FILE", !sources.files.is_empty(), &self.variables),
+            },
+            Choice {
+                flag: ENV_FILE_FLAG,
+                values: in_project(&tracked),
+                chooser: if selected.is_some() { Chooser::User } else { Chooser::Project },
+            },
         ];
+        self.has_default_variables = selected.is_none();
         Ok(files)
     }
 
@@ -299,7 +438,9 @@ impl Loader {
                 &mut Vec::new(),
             )?;
             let Some(mut name) = root.remove("name") else { continue };
-            interpolate(&mut name, &mut self.variables, &mut self.budget).pop().map_or(Ok(()), Err)?;
+            interpolate(&mut name, &mut self.variables, &mut self.budget, &mut Vec::new())
+                .pop()
+                .map_or(Ok(()), Err)?;
             if let Some(name) = name.as_text().and_then(discover::normalize_name) {
                 return Ok(Some(name));
             }
@@ -323,27 +464,89 @@ impl Loader {
         self.host.read_text(path, &mut self.budget).map_err(|error| file_error(path, error))
     }
 
-    /// Reads Compose files. In the Compose dialect, each YAML document counts as a file.
+    /// Reads a Compose file that another one names.
+    fn read_code(&mut self, path: &Path) -> Result<String> {
+        let text = self.read_text(path)?;
+        self.variables.ledger.record_text(path, &text);
+        Ok(text)
+    }
+
     fn read_texts(&mut self, paths: &[PathBuf]) -> Result<Vec<File>> {
         let mut files = Vec::new();
         for path in paths {
-            let text = self.read_text(path)?;
-            let texts = match self.dialect {
-                Dialect::Stack => vec![text],
-                Dialect::Compose => documents(&text, &mut self.budget).map_err(|it| file_error(path, it))?,
-            };
-            files.extend(texts.into_iter().map(|text| File { path: path.clone(), text }));
+            let text = self.read_code(path)?;
+            files.extend(self.documents(path, &text)?);
         }
         Ok(files)
+    }
+
+    /// In the Compose dialect, each YAML document counts as a file.
+    fn documents(&mut self, path: &Path, text: &str) -> Result<Vec<File>> {
+        let texts = match self.dialect {
+            Dialect::Stack => vec![text.to_owned()],
+            Dialect::Compose => documents(text, &mut self.budget).map_err(|it| file_error(path, it))?,
+        };
+        Ok(texts.into_iter().map(|text| File { path: path.to_owned(), text }).collect())
+    }
+
+    fn read_own_variables(&mut self, here: &Path, path: &Path) -> Result<()> {
+        let absolute = here.join(path);
+        self.variable_files.retain(|known| *known != absolute);
+        self.variable_files.push(absolute.clone());
+
+        let before = self.variables.values.clone();
+        let read = self.read_variables(path);
+
+        if !self.variables.ledger.is_tracked(&absolute) {
+            let Variables { values, ledger, .. } = &mut self.variables;
+            ledger
+                .untracked
+                .extend(values.clone().into_iter().filter(|(name, it)| before.get(name) != Some(it)));
+        }
+        // The file is read again, if it matters.
+        read.or_else(|error| {
+            if self.variables.is_lenient && self.host.has_file(&absolute) { Ok(()) } else { Err(error) }
+        })
     }
 
     fn read_variables(&mut self, path: &Path) -> Result<()> {
         let path = &discover::credentials_file(path, &self.host, &mut self.variables);
         let text = self.read_text(path)?;
-        read_file(&text, &mut self.variables, &mut self.budget).map(drop).map_err(|(line, problem)| {
-            let location = SourcePosition { line, ..file_error(path, "").location };
-            ComposeError { location, path: String::new(), problem }
-        })
+        let read = read_file(&text, &mut self.variables, &mut self.budget);
+        read.map(drop).map_err(|(line, problem)| line_error(path, line, problem))
+    }
+
+    /// Defines the variables of some files, and those that the stack stores for them as `set`.
+    fn define_variables(&mut self, set: &str, paths: &[PathBuf]) -> Result<()> {
+        let Some(stored) = self.variables.ledger.stored.clone() else {
+            return paths.iter().try_for_each(|path| self.read_variables(path));
+        };
+
+        let mut files = Vec::new();
+        for written in paths {
+            let path = discover::credentials_file(written, &self.host, &mut self.variables);
+            let is_tracked = (stored.is_tracked)(&path);
+            let text = match self.read_text(&path) {
+                Err(_) if !is_tracked && !stored.reads_files() => continue,
+                Err(_) if !self.host.has_file(&path) && stored.variables.sets.contains_key(set) => continue,
+                text => text?,
+            };
+
+            let ledger = &mut self.variables.ledger;
+            let name = ledger.name_of(&path);
+            if !is_tracked {
+                let is_shared = (set != PROJECT || self.has_default_variables) && !name.contains("preview");
+                ledger.findings.shared_sets.extend(is_shared.then(|| set.to_owned()));
+                ledger.findings.untracked_files.insert(name);
+            } else {
+                ledger.findings.variable_files.extend((set == PROJECT).then(|| name.clone()));
+                ledger.code.insert(name, Vec::new());
+            }
+            files.push(VariableFile { path, text, is_tracked });
+        }
+
+        precedence::define(&mut self.variables, &stored, set, &files, &mut self.budget)
+            .map_err(|(position, line, problem)| line_error(&files[position].path, line, problem))
     }
 
     fn parse_all(&mut self, files: &[File], dir: &Path, depth: usize) -> Result<Node> {
@@ -382,16 +585,22 @@ impl Loader {
         }
         check_service_count(&root)?;
 
-        errors.extend(interpolate(&mut root, &mut self.variables, &mut self.budget));
+        let mut foreign = Vec::new();
+        errors.extend(interpolate(&mut root, &mut self.variables, &mut self.budget, &mut foreign));
         for error in errors {
             self.recover::<()>(Err(error))?;
         }
 
-        canonical(
-            &mut root,
-            &Resolver { host: &self.host, dialect: self.dialect, dir, project: &self.directory },
-        );
-        if self.host == Host::Denied {
+        // Loading must not continue, because that would read the files.
+        let resolver = Resolver { host: &self.host, dialect: self.dialect, dir, project: &self.directory };
+        if let Some(error) =
+            foreign.iter().find_map(|it| consent::check(it, &resolver, &self.variables.ledger))
+        {
+            return Err(error);
+        }
+
+        canonical(&mut root, &resolver);
+        if let Host::Denied = self.host {
             untrusted::check(&root)?;
         }
         Ok(root)
@@ -445,16 +654,20 @@ impl Loader {
     ) -> Result<Node> {
         let scope = self.dialect.is_compose().then(|| self.variables.enter(&mut self.budget));
         let scope = scope.transpose().map_err(|problem| file_error(dir, problem))?;
+        let set = self
+            .variables
+            .ledger
+            .name_of(&env_files.last().cloned().unwrap_or_else(|| dir.join(DEFAULT_FILE)));
         if scope.is_some() && env_files.is_empty() {
-            env_files.extend(discover::default_env_file(dir, self.variables.is_preview));
+            env_files.extend(discover::default_env_file(dir, &self.host, self.variables.is_preview));
         }
 
-        let read = env_files.iter().try_for_each(|file| self.read_variables(file));
+        let read = self.define_variables(&set, &env_files);
         let files = read.and_then(|()| self.read_texts(paths));
         let mut root = files.and_then(|files| self.parse_all(&files, dir, depth));
         if let Some(scope) = scope {
             if let Ok(root) = &mut root {
-                complete_included(root, &dir.to_string_lossy(), &self.variables);
+                complete_included(root, &dir.to_string_lossy(), &mut self.variables);
                 root.remove("name");
             }
             self.variables.leave(scope);
@@ -499,9 +712,11 @@ impl Loader {
             fields.finish()?;
             (file, wanted)
         };
+        self.variables.ledger.has_extended = true;
+
         let file = file.filter(|file| file != path);
         let (path, dir) = file.as_deref().map_or((path, dir), |file| (file, file.parent().unwrap_or(dir)));
-        let text = file.as_deref().map(|file| self.read_text(file)).transpose();
+        let text = file.as_deref().map(|file| self.read_code(file)).transpose();
         let text = text.map_err(|error| self.with_line(error, &at))?;
         let other = text.map(|text| self.parse_alone(&text, path, dir)).transpose()?;
         let root = other.as_ref().unwrap_or(root);
@@ -536,13 +751,14 @@ mod tests {
         };
         let plain = select(None, None, None);
 
-        let staging = select(Some("qa.yaml"), Some("qa.env"), Some("mail")).record(&BTreeMap::new()).unwrap();
-        let error = plain.record(&staging).unwrap_err().to_string();
+        let staging =
+            select(Some("qa.yaml"), Some("qa.env"), Some("mail")).record(&BTreeMap::new(), true).unwrap();
+        let error = plain.record(&staging, true).unwrap_err().to_string();
         assert!(error.contains("with `--file qa.yaml --env-file qa.env --profile mail`"), "{error}");
         assert!(error.contains("pass `--file compose.yaml --env-file .env --profile=`"), "{error}");
 
-        let defaults = select(Some("compose.yaml"), Some(".env"), Some("")).record(&staging).unwrap();
-        assert!(plain.record(&defaults).unwrap().is_empty());
+        let defaults = select(Some("compose.yaml"), Some(".env"), Some("")).record(&staging, true).unwrap();
+        assert!(plain.record(&defaults, true).unwrap().is_empty());
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod budget;
 mod build;
 mod canonical;
 mod command;
+mod consent;
 mod defaults;
 mod dependencies;
 mod deploy;
@@ -28,6 +29,7 @@ mod merge;
 mod mounted_contents;
 mod mounts;
 mod pre_start;
+mod precedence;
 mod project;
 mod recovery;
 mod rejection;
@@ -35,6 +37,8 @@ mod resolve;
 mod scalar;
 mod selection;
 mod service;
+pub mod sops;
+mod stored;
 mod tree;
 mod unsupported;
 mod untrusted;
@@ -94,8 +98,10 @@ pub use defaults::ImageFacts;
 pub use dialect::Dialect;
 pub use error::{ComposeError, ComposeErrors, Location, SourcePosition};
 pub use export::{Export, export};
-pub use host::Host;
-pub use load::{LoadedProject, Sources, is_in_project, load, load_untrusted};
+pub use host::{Host, Plaintexts, Recording};
+pub use load::{
+    Identity, LoadedProject, Sources, identify, is_in_project, load, load_recorded, load_untrusted,
+};
 pub use mounts::ProjectMount;
 pub use project::{
     Condition, Content, ContentSource, Extension, Grant, Kind, NamedVolume, Network, Project, STACK_LABEL,
@@ -103,6 +109,8 @@ pub use project::{
 };
 pub(crate) use selection::ENV_FILE_FLAG;
 pub use selection::{OmittedFlags, Selection};
+pub use stored::{Findings, IsTracked, Stored};
 pub(crate) use tree::parse_yaml;
 pub use untrusted::{BYTES_MAX as UNTRUSTED_BYTES_MAX, FILE_NAME as UNTRUSTED_FILE_NAME};
 pub(crate) use variables::Variables;
+pub use variables::{VariableFile, parse_file as parse_variables};

@@ -61,7 +61,7 @@ fn environment(context: &mut Context<'_>, at: &At<'_>) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for (name, at) in at.entries()? {
         let value = match at.node.data {
-            Data::Null => context.variables.get(name).map(str::to_owned),
+            Data::Null => context.variables.read(name),
             _ => Some(at.value(&mut context.warnings)?),
         };
         if let Some(value) = value {

@@ -220,12 +220,29 @@ pub struct Content {
     pub key: String,
     pub name: String,
     pub source: ContentSource,
+    /// Whether it is a secret whose data is not in the repository, nor a variable of the stack.
+    pub is_local: bool,
+    /// Whether its data is written in the Compose file.
+    pub is_inline: bool,
     /// Body of the create request, without the data.
     pub body: ContentSpec,
     pub location: Location,
 }
 
 impl Content {
+    /// Reads the data, unless the cluster has it.
+    pub fn data(&self, host: &Host) -> Result<Option<Vec<u8>>> {
+        match &self.source {
+            ContentSource::External | ContentSource::Deployed(_) => Ok(None),
+            ContentSource::Text(text) => Ok(Some(text.clone().into_bytes())),
+            ContentSource::Unset(name) => Err(self.location.error(format!("the variable {name} is not set"))),
+            ContentSource::File(path) => host
+                .read_data(path)
+                .map(Some)
+                .map_err(|error| self.location.error(format!("{}: {error}", path.display()))),
+        }
+    }
+
     pub fn is_granted_by(&self, grant: &Grant) -> bool {
         self.kind == grant.kind && self.key == grant.key
     }
@@ -237,6 +254,10 @@ pub enum ContentSource {
     External,
     File(PathBuf),
     Text(String),
+    /// The variable with this name is not set, so only a deployed version can supply the data.
+    Unset(String),
+    /// The version with this ID stays in use.
+    Deployed(String),
 }
 
 /// The settings of a top-level volume, which a mount refers to by key.
@@ -319,6 +340,13 @@ impl Context<'_> {
         self.budget.spend(bytes).map_err(|problem| at.error(problem))
     }
 
+    /// Reads a file that is a part of the project's definition.
+    pub(super) fn read_text(&mut self, path: &Path) -> std::io::Result<String> {
+        let text = self.host.read_text(path, self.budget)?;
+        self.variables.ledger.record_text(path, &text);
+        Ok(text)
+    }
+
     /// Returns the default name of a stack object: `<stack>_<key>`.
     pub(super) fn own(&self, key: &str) -> String {
         format!("{}_{key}", self.stack)
@@ -375,6 +403,8 @@ fn convert(context: &mut Context<'_>, root: &Node, profiles: &BTreeSet<String>) 
     let extension = Extension::take(&mut top);
     let defined = all(context, &mut top, "services")?;
     let (active, inactive) = select(context, defined, profiles)?;
+    context.variables.ledger.forget_inactive(&Vec::from_iter(active.iter().map(|(key, _)| *key)), &inactive);
+
     let networks = declare_networks(context, &mut top)?;
     let volumes = declare_volumes(context, &mut top)?;
     let mut contents = declare_contents(context, &mut top, &active)?;
@@ -744,20 +774,33 @@ fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Res
         context.warn(&options, "this has no effect without a driver");
     }
     let mut sources = Vec::new();
+    let mut is_local = false;
     if let Some(file) = fields.take("file") {
-        let path = Path::new(file.text()?);
-        sources.push(ContentSource::File(match kind {
-            Kind::Secret => credentials_file(path, context.host, context.variables),
-            Kind::Config => path.to_owned(),
-        }));
+        let mut path = PathBuf::from(file.text()?);
+        if kind == Kind::Secret {
+            path = credentials_file(&path, context.host, context.variables);
+            is_local = !context.variables.ledger.is_tracked(&path);
+        }
+        sources.push(ContentSource::File(path));
     }
-    if let Some(name) = fields.take("environment") {
-        let value = context.variables.get(name.text()?);
-        let value = value.ok_or_else(|| name.error("this variable is not set"))?;
-        context.budget.spend(value.len()).map_err(|problem| name.error(problem))?;
-        sources.push(ContentSource::Text(value.to_owned()));
+    if let Some(at) = fields.take("environment") {
+        let name = at.text()?;
+        let found = match kind {
+            Kind::Secret => context.variables.read_secret(name),
+            Kind::Config => context.variables.read(name).map(|value| (value, false)),
+        };
+
+        is_local = found.as_ref().is_none_or(|(_, is_local)| *is_local);
+        sources.push(match found {
+            Some((value, _)) => context.spend(&at, value.len()).map(|()| ContentSource::Text(value))?,
+            None if kind == Kind::Secret && context.variables.ledger.stored.is_some() => {
+                ContentSource::Unset(name.to_owned())
+            }
+            None => return Err(at.error("this variable is not set")),
+        });
     }
-    if let Some(text) = fields.take("content") {
+    let inline = fields.take("content");
+    if let Some(text) = &inline {
         sources.push(ContentSource::Text(text.text()?.to_owned()));
     }
     fields.finish()?;
@@ -770,6 +813,8 @@ fn content(context: &mut Context<'_>, kind: Kind, key: &str, at: &At<'_>) -> Res
             key: key.to_owned(),
             name,
             source,
+            is_local: is_local && !is_external,
+            is_inline: inline.is_some(),
             body: typed(&body, at)?,
             location: at.location(),
         }),

@@ -351,10 +351,7 @@ fn host_line(name: &str, address: &str) -> String {
 fn labels(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>) -> Result<()> {
     for file in fields.items("label_file")? {
         let path = file.text()?;
-        let text = context
-            .host
-            .read_text(Path::new(path), context.budget)
-            .map_err(|error| unreadable(&file, path, &error))?;
+        let text = context.read_text(Path::new(path)).map_err(|error| unreadable(&file, path, &error))?;
         let lines = read_raw_file(&text, context.budget);
         let lines = lines.map_err(|(line, problem)| file.error(format!("{path}:{line}: {problem}")))?;
         let pairs =
@@ -541,10 +538,8 @@ fn security(context: &mut Context<'_>, spec: &mut Value, fields: &mut Fields<'_>
             ("seccomp", "unconfined") => set("Seccomp/Mode", "unconfined".into()),
             ("seccomp", path) => {
                 let base = if context.dialect.is_compose() { context.directory } else { Path::new("") };
-                let profile = context
-                    .host
-                    .read_text(&base.join(path), context.budget)
-                    .map_err(|error| unreadable(&at, path, &error));
+                let profile =
+                    context.read_text(&base.join(path)).map_err(|error| unreadable(&at, path, &error));
                 let Some(profile) = context.tolerate(profile) else { continue };
                 set("Seccomp/Mode", "custom".into());
                 set("Seccomp/Profile", STANDARD.encode(profile).into());

@@ -1,9 +1,14 @@
 //! Variable interpolation (`${VAR}`) and parsing of env files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use shoal_model::variables::{Key, PROJECT, is_local};
 
 use super::budget::Budget;
 use super::dialect::Dialect;
+use super::sops::has_ciphertext;
+use super::stored::{Ledger, Origin};
 use super::tree::NODE_BYTES;
 
 /// Maximum nesting depth of default values.
@@ -15,10 +20,16 @@ const BYTES_MAX: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Variables {
     dialect: Dialect,
-    /// The process environment, which takes precedence.
-    environment: BTreeMap<String, String>,
+    /// The process environment and the stack's variables, which take precedence.
+    pub(super) environment: BTreeMap<String, String>,
     /// Variables from `.env` and `--env-file`.
-    values: BTreeMap<String, String>,
+    pub(super) values: BTreeMap<String, String>,
+    pub(super) origins: BTreeMap<String, Origin>,
+    /// The stored sets that could supply a variable, from the outermost.
+    pub(super) sets: Vec<String>,
+    pub(super) ledger: Ledger,
+    /// Whether a required variable may be missing, because the stack's are not known yet.
+    pub(super) is_lenient: bool,
     /// Whether a variable without a default is an error, because nothing can set it.
     is_closed: bool,
     /// Whether `FILE.preview` replaces a file with variables or a secret.
@@ -32,11 +43,14 @@ pub(crate) struct Variables {
 pub(crate) struct Scope {
     environment: BTreeMap<String, String>,
     values: BTreeMap<String, String>,
+    origins: BTreeMap<String, Origin>,
+    sets: Vec<String>,
 }
 
 impl Variables {
     pub(crate) fn new(environment: BTreeMap<String, String>, dialect: Dialect) -> Self {
-        Self { dialect, environment, ..Self::default() }
+        let origins = environment.keys().map(|name| (name.clone(), Origin::Shell)).collect();
+        Self { dialect, environment, origins, ..Self::default() }
     }
 
     /// Returns the variables of a file that has no environment.
@@ -44,6 +58,75 @@ impl Variables {
         Self { is_closed: true, ..Self::default() }
     }
 
+    /// Returns a copy that records nothing.
+    pub(super) fn scratch(&self) -> Self {
+        Self { dialect: self.dialect, environment: self.environment.clone(), ..Self::default() }
+    }
+
+    /// Returns a variable that becomes a part of the project, and records that.
+    pub(super) fn read(&mut self, name: &str) -> Option<String> {
+        let value = self.get(name).map(str::to_owned);
+        if self.ledger.stored.is_none() || self.is_lenient {
+            return value;
+        }
+
+        self.record_reference(name);
+        let ledger = &mut self.ledger;
+        ledger.read.insert(name.to_owned());
+        ledger.places.entry(name.to_owned()).or_default().insert(ledger.place.clone());
+
+        if let Some((origin, value)) = self.origins.get(name).zip(value.as_ref()) {
+            ledger.record_use(name, origin, value);
+        }
+        if !matches!(self.origins.get(name), Some(Origin::Stack { .. } | Origin::Shell)) {
+            ledger.foreign.extend(ledger.derived.get(name).into_iter().flatten().cloned());
+        }
+        value
+    }
+
+    /// Runs `read`, which gets the variables of the value at `path`.
+    pub(super) fn at<T>(&mut self, path: Option<&str>, read: impl FnOnce(&mut Self) -> T) -> T {
+        self.ledger.place = path.map(str::to_owned);
+        let result = read(self);
+
+        self.ledger.place = None;
+        result
+    }
+
+    /// Returns the value of a secret, and whether only this machine has it. Such a value is not
+    /// stored with the variables, which the API returns.
+    pub(super) fn read_secret(&mut self, name: &str) -> Option<(String, bool)> {
+        let Some(stored) = &self.ledger.stored else { return Some((self.get(name)?.to_owned(), false)) };
+        if stored.variables.get(&Key::new(PROJECT, name)).is_some() {
+            return Some((self.read(name)?, false));
+        }
+
+        match self.get(name) {
+            Some(value) => Some((value.to_owned(), self.origins.contains_key(name))),
+            None => Some((self.ledger.untracked.get(name)?.clone(), true)),
+        }
+    }
+
+    /// Adds the variables that were unset `before` an entry to those of that entry. A name that is
+    /// probably the end of a password is replaced by a warning without it.
+    fn report_unset(&mut self, key: &str, written: &str, before: BTreeSet<String>) {
+        let is_password =
+            |name: &String| name.contains(char::is_lowercase) && written.contains(&format!("${name}"));
+
+        if self.dialect.is_compose() && self.unset.extract_if(.., is_password).count() > 0 {
+            self.warnings.insert(format!(
+                "the value of {key} loses the text after a $, which is read as a variable: put it in single quotes"
+            ));
+        }
+        self.unset.extend(before);
+    }
+
+    fn record_reference(&mut self, name: &str) {
+        let keys = self.sets.iter().filter(|_| !is_local(name)).map(|path| Key::new(path, name));
+        self.ledger.findings.usage.keys.extend(keys);
+    }
+
+    /// Returns a variable that only affects how the project is loaded.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.in_environment(name).or_else(|| self.in_files(name))
     }
@@ -68,6 +151,7 @@ impl Variables {
     /// Sets a variable that no file can override.
     pub(crate) fn fix(&mut self, name: &str, value: &str) {
         self.environment.insert(name.to_owned(), value.to_owned());
+        self.origins.remove(name);
     }
 
     /// Starts a scope in which files can add variables, but not override the current ones.
@@ -77,15 +161,21 @@ impl Variables {
         let mut visible = self.values.clone();
         visible.extend(self.environment.clone());
         let environment = std::mem::replace(&mut self.environment, visible);
-        Ok(Scope { environment, values: std::mem::take(&mut self.values) })
+        let values = std::mem::take(&mut self.values);
+        Ok(Scope { environment, values, origins: self.origins.clone(), sets: self.sets.clone() })
     }
 
     pub(crate) fn leave(&mut self, scope: Scope) {
-        (self.environment, self.values) = (scope.environment, scope.values);
+        Scope {
+            environment: self.environment,
+            values: self.values,
+            origins: self.origins,
+            sets: self.sets,
+        } = scope;
     }
 
     /// Adds a file's variable. In the Compose dialect the last value wins, and otherwise the first.
-    fn define(&mut self, name: &str, value: &str) {
+    pub(super) fn define(&mut self, name: &str, value: &str) {
         if self.dialect.is_compose() || !self.values.contains_key(name) {
             self.values.insert(name.to_owned(), value.to_owned());
         }
@@ -154,8 +244,8 @@ impl Variables {
     }
 
     fn or_empty(&mut self, name: &str) -> Result<String, String> {
-        if let Some(value) = self.get(name) {
-            return Ok(value.to_owned());
+        if let Some(value) = self.read(name) {
+            return Ok(value);
         }
         if self.is_closed {
             return Err(format!(
@@ -176,12 +266,13 @@ impl Variables {
             ));
         }
         let (rest, empty_is_unset) = rest.strip_prefix(':').map_or((rest, true), |rest| (rest, false));
-        let value = self.get(name).filter(|value| empty_is_unset || !value.is_empty());
+        let value = self.read(name).filter(|value| empty_is_unset || !value.is_empty());
         let operator = rest.chars().next();
         let word = rest.get(1..).unwrap_or_default();
         match (operator, value) {
             (None, _) if empty_is_unset => self.or_empty(name),
-            (Some('-'), Some(value)) | (Some('?'), Some(value)) => Ok(value.to_owned()),
+            (Some('-'), Some(value)) | (Some('?'), Some(value)) => Ok(value),
+            (Some('?'), None) if self.is_lenient => Ok(String::new()),
             (Some('-'), None) => self.expand_nested(word, depth + 1, true),
             (Some('+'), Some(_)) => self.expand_nested(word, depth + 1, false),
             (Some('+'), None) => Ok(String::new()),
@@ -226,12 +317,48 @@ pub(crate) fn read_file(
     variables: &mut Variables,
     budget: &mut Budget,
 ) -> Result<EnvEntries, (usize, String)> {
+    let entries = read_entries(text, variables, budget)?;
+    Ok(entries.into_iter().map(|entry| (entry.key, entry.value)).collect())
+}
+
+/// The content of a variable file.
+pub struct VariableFile {
+    pub values: BTreeMap<String, String>,
+    /// Whether a value refers to a variable that the file does not set.
+    pub is_incomplete: bool,
+}
+
+/// Parses a variable file as Compose does.
+///
+/// # Errors
+/// Returns the number of the first invalid line, and its problem.
+pub fn parse_file(text: &str) -> Result<VariableFile, (usize, String)> {
+    let mut variables = Variables::new(BTreeMap::new(), Dialect::Compose);
+    read_file(text, &mut variables, &mut Budget::default())?;
+
+    let is_incomplete = !variables.unset.is_empty() || !variables.warnings.is_empty();
+    Ok(VariableFile { values: variables.values, is_incomplete })
+}
+
+pub(super) struct FileEntry {
+    pub(super) key: String,
+    pub(super) value: Option<String>,
+    /// The indexes of its lines.
+    pub(super) lines: Range<usize>,
+}
+
+/// Implements [`read_file`].
+pub(super) fn read_entries(
+    text: &str,
+    variables: &mut Variables,
+    budget: &mut Budget,
+) -> Result<Vec<FileEntry>, (usize, String)> {
     let mut found = Vec::new();
     let is_compose = variables.dialect.is_compose();
     let mut lines = text.lines().enumerate();
     while let Some((at, line)) = lines.next() {
         let invalid = |problem: String| (at + 1, problem);
-        let line = line.trim().trim_start_matches('\u{feff}');
+        let line = line.trim_start().trim_start_matches('\u{feff}');
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
@@ -244,10 +371,25 @@ pub(crate) fn read_file(
         }
         budget.spend(NODE_BYTES).map_err(invalid)?;
         let Some(value) = value.map(str::trim_start) else {
-            found.push((key.to_owned(), None));
+            found.push(FileEntry { key: key.to_owned(), value: None, lines: at..at + 1 });
             continue;
         };
-        let value = match value.chars().next() {
+        if is_compose && has_ciphertext(value) {
+            return Err(invalid(format!(
+                "the value of {key} is encrypted, but the file does not end with the metadata of SOPS: edit it \
+                 with `sops edit`"
+            )));
+        }
+
+        if is_compose && !line[key.len()..].trim_start().starts_with('=') && is_yaml_block(value) {
+            return Err(invalid(format!("the value of {key} is a block of YAML: expected KEY=VALUE")));
+        }
+
+        let mut last = at;
+        let unset = std::mem::take(&mut variables.unset);
+        variables.ledger.foreign.clear();
+
+        let parsed = match value.chars().next() {
             Some(quote @ ('"' | '\'')) => {
                 let mut quoted = value[1..].to_owned();
                 let mut line_start = 0;
@@ -255,14 +397,21 @@ pub(crate) fn read_file(
                     if let Some(end) = end_of_quote(&quoted[line_start..], quote, is_compose) {
                         break line_start + end;
                     }
-                    let Some((_, more)) = lines.next() else {
+                    let Some((index, more)) = lines.next() else {
                         return Err(invalid(format!("unterminated quote in the value of {key}")));
                     };
+                    last = index;
                     quoted.push('\n');
                     line_start = quoted.len();
                     quoted.push_str(more);
                 };
-                quoted.truncate(end);
+
+                let rest = quoted.split_off(end);
+                if is_compose && rest[1..].split('#').next().is_some_and(|it| it.contains(['"', '\'', '\\']))
+                {
+                    return Err(invalid(format!("the value of {key} continues after its closing quote")));
+                }
+
                 if quote == '"' {
                     variables.expand(&unescape(&quoted)).map_err(invalid)?
                 } else {
@@ -275,11 +424,22 @@ pub(crate) fn read_file(
                 variables.expand(bare).map_err(invalid)?
             }
         };
-        budget.spend(2 * value.len()).map_err(invalid)?;
-        variables.define(key, &value);
-        found.push((key.to_owned(), Some(value)));
+        variables.report_unset(key, value, unset);
+
+        let foreign = std::mem::take(&mut variables.ledger.foreign);
+        if !foreign.is_empty() {
+            variables.ledger.derived.entry(key.to_owned()).or_default().extend(foreign);
+        }
+
+        budget.spend(2 * parsed.len()).map_err(invalid)?;
+        variables.define(key, &parsed);
+        found.push(FileEntry { key: key.to_owned(), value: Some(parsed), lines: at..last + 1 });
     }
     Ok(found)
+}
+
+fn is_yaml_block(value: &str) -> bool {
+    matches!(value.trim_end(), "|" | "|-" | "|+" | ">" | ">-" | ">+")
 }
 
 /// Parses an `env_file` like the Docker CLI: each value is the rest of its line, including quotes,
@@ -396,6 +556,26 @@ mod tests {
         ];
         assert_eq!(found, expected);
         assert_eq!(read_file("A=1\nB='x", &mut some(), &mut Budget::default()).unwrap_err().0, 2);
+    }
+
+    #[test]
+    fn quoted_value_keeps_the_spaces_before_a_line_break() {
+        let file = parse_file("A='x \ny' \nB=z \n").unwrap();
+
+        assert_eq!(Vec::from_iter(file.values.values()), ["x \ny", "z"]);
+    }
+
+    #[test]
+    fn value_is_never_shortened_without_notice() {
+        for text in ["A=\"\"\"one\"\"\"", "A='it'\\''s'", "A: |-\n  one"] {
+            assert!(parse_file(text).is_err(), "{text}");
+        }
+        assert_eq!(parse_file("A='one' # It's fine.\nB=|").unwrap().values["B"], "|");
+
+        let mut variables = Variables::new(BTreeMap::new(), Dialect::Compose);
+        read_file("A=pa$secret", &mut variables, &mut Budget::default()).unwrap();
+        assert!(variables.unset.is_empty());
+        assert!(variables.warnings.first().is_some_and(|it| it.contains("of A") && !it.contains("secret")));
     }
 
     proptest! {

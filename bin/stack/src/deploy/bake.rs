@@ -218,7 +218,7 @@ impl Bake {
 
     fn secret(&mut self, id: &str, source: &ContentSource) -> Option<String> {
         let source = match source {
-            ContentSource::External => return None,
+            ContentSource::External | ContentSource::Unset(_) | ContentSource::Deployed(_) => return None,
             ContentSource::File(path) => format!("src={}", path.display()),
             ContentSource::Text(value) => {
                 let variable = format!("BUILD_SECRET_{}", self.environment.len());

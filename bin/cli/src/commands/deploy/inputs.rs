@@ -31,6 +31,7 @@ pub(super) fn load(flags: &DeployArgs, preview: Option<&Preview>) -> Outcome<Loa
         name: preview.map(Preview::stack).or_else(|| flags.project.project_name.clone()),
         host,
         is_preview: preview.is_some(),
+        stored: None,
     };
     let loaded = compose::load(&sources).map_err(shoal_stack::Error::from)?;
 

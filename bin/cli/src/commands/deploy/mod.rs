@@ -232,7 +232,7 @@ impl<'a> Deployment<'a> {
             check_may_create(client, &self.stack).await?;
         }
 
-        let selection = self.selection.record(&self.remembered.selection);
+        let selection = self.selection.record(&self.remembered.selection, false);
         let selection = selection.map_err(|error| CliError::Usage(error.to_string()))?;
         let next = ProjectSettings { selection, ..self.remembered.clone() };
 

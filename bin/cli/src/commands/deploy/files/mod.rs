@@ -94,7 +94,7 @@ pub(super) async fn resolve(
         known.lacks_subpaths = get_list::<Node>(client, "/nodes").await?.iter().any(lacks_subpaths);
 
         // A Git source has no state, and repeats its flags instead.
-        if project.host == Host::Local {
+        if matches!(project.host, Host::Local) {
             consents = Box::pin(Consents::open(client, stack, &project.directory)).await;
         }
     }
