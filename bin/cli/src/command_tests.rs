@@ -212,7 +212,7 @@ async fn release_is_submitted_and_watched_across_elections() {
     .await;
 
     outcome.unwrap();
-    assert_eq!(paths.len(), 5, "{paths:?}");
+    assert_eq!(paths.len(), 6, "{paths:?}");
 }
 
 #[tokio::test]
@@ -244,7 +244,7 @@ async fn detach_waits_only_for_services_that_can_start() {
     .await;
 
     outcome.unwrap();
-    assert_eq!(paths.len(), 4, "{paths:?}");
+    assert_eq!(paths.len(), 5, "{paths:?}");
 }
 
 #[tokio::test]

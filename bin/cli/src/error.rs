@@ -63,6 +63,16 @@ impl CliError {
         }
     }
 
+    /// Returns whether the user's role does not allow the request.
+    pub(crate) const fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Client(ClientError::Rejected { status: 403, .. }))
+    }
+
+    /// Returns whether another release or edit of a stack has come first.
+    pub(crate) const fn is_outdated(&self) -> bool {
+        matches!(self, Self::Client(ClientError::Rejected { status: 412, .. }))
+    }
+
     /// Returns the message without the paths of API fields. `args` is the command line.
     pub(crate) fn in_user_terms(&self, args: &[OsString]) -> String {
         let Self::Client(ClientError::Rejected { message, .. }) = self else {

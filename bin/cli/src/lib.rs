@@ -48,6 +48,7 @@ mod demo;
 mod draft;
 mod error;
 mod frames;
+mod git;
 mod host;
 mod http_server;
 mod local_dir;

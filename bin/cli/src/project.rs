@@ -8,7 +8,7 @@ use shoal_api_types::v1::operations::{InspectRelease, ListStacks};
 
 use crate::args::{CliCommand, ProjectName};
 use crate::client::Client;
-use crate::compose::{self, Dialect, Sources};
+use crate::compose::{self, Dialect, Host, Sources};
 use crate::error::{CliError, ClientError, Outcome};
 
 /// Returns the variables of this process, without those that are not UTF-8.
@@ -30,9 +30,9 @@ fn stack_name_in(flag: &ProjectName, environment: BTreeMap<String, String>) -> O
     }
 
     let sources = Sources { environment, dialect: Dialect::Compose, ..Sources::default() };
-    let name = compose::load(&sources)
-        .map_err(|error| error.to_string())
-        .and_then(|it| it.name().ok_or_else(|| "it has no name".to_owned()));
+    let name = compose::identify(&Sources { host: Host::decrypting(), ..sources })
+        .map_err(|error| error.to_string().replace(": specify one with -f", ""))
+        .and_then(|it| it.name.ok_or_else(|| "it has no name".to_owned()));
     name.map_err(|cause| {
         CliError::Usage(format!(
             "failed to find the project: {cause}\nName its stack with -p, or run `shoal stack ls`."

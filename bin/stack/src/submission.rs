@@ -3,9 +3,10 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use shoal_api_types::v1::operations::SubmitRelease;
+use shoal_api_types::v1::operations::{InspectStack, SubmitRelease};
 use shoal_api_types::v1::{
-    ErrorResponse, PlanResponse, ProjectSettings, Rejection, ReleaseRequest, ReleaseService,
+    ErrorResponse, PlanResponse, ProjectSettings, Rejection, ReleaseCode, ReleaseInput, ReleaseRequest,
+    ReleaseService, StackVariables,
 };
 use shoal_api_types::{self as types, ContentSpec, GrantedConfig, GrantedSecret, Swarm};
 use shoal_model::labels::ALLOW;
@@ -23,6 +24,16 @@ pub struct Options {
     /// The text of the stack file, to store with the release.
     pub source: Option<String>,
     pub commit: Option<String>,
+    /// Whether the release is stored even if it changes nothing.
+    pub is_forced: bool,
+    pub code: Option<ReleaseCode>,
+    /// The stack's variables from now on, with the version that they were made from.
+    pub variables: Option<StackVariables>,
+    pub input: Option<ReleaseInput>,
+    /// The release whose input the project was rendered from, if this is a rollback.
+    pub rollback_to: Option<u32>,
+    /// The hosts that the user has named, which an administrator grants to the stack's tenant.
+    pub granted_hosts: Vec<String>,
     /// The stack's persistent settings, if it is a Compose project.
     pub settings: Option<ProjectSettings>,
     /// Accept that the stack was deployed in the other dialect.
@@ -45,7 +56,7 @@ impl Submission {
         api: &dyn Transport,
         stack: &str,
         mut project: Project,
-        options: Options,
+        mut options: Options,
     ) -> Result<Self> {
         if project.services.is_empty() {
             let problem = format!(
@@ -60,6 +71,10 @@ impl Submission {
         for content in project.contents.iter().filter(|it| it.source == ContentSource::External) {
             let found = versions::current(api, content.kind.noun(), &content.name).await;
             found.map_err(|error| locate(error, &content.location))?;
+        }
+
+        if options.code.is_some() && options.variables.is_none() && is_version_0_4(api, stack).await? {
+            (options.code, options.is_forced) = (None, false);
         }
 
         let operation = SubmitRelease { name: stack.to_owned(), request: request(&project, options)? };
@@ -109,8 +124,30 @@ impl Submission {
     }
 }
 
+/// That version rejects a request with fields that it does not know.
+async fn is_version_0_4(api: &dyn Transport, stack: &str) -> Result<bool> {
+    match Request::of(&InspectStack { name: stack.to_owned() }).send(api).await {
+        Err(Error::Rejected { status, .. }) => Ok(status == 404),
+        response => response.map(|_| false),
+    }
+}
+
 fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
-    let Options { prune, source, commit, settings, change_dialect, expected_release, keep_images } = options;
+    let Options {
+        prune,
+        source,
+        commit,
+        is_forced,
+        code,
+        variables,
+        input,
+        rollback_to,
+        granted_hosts,
+        settings,
+        change_dialect,
+        expected_release,
+        keep_images,
+    } = options;
 
     let services = project.services.iter().map(|service| release_service(service, &project.contents));
     Ok(ReleaseRequest {
@@ -120,17 +157,17 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         secrets: Some(content_specs(project, Kind::Secret)?),
         configs: Some(content_specs(project, Kind::Config)?),
         prune: Some(prune),
+        force: is_forced.then_some(true),
         commit,
+        code,
+        variables,
+        input,
+        rollback_to,
+        granted_hosts: Some(granted_hosts).filter(|hosts| !hosts.is_empty()),
         source,
         project: settings,
         change_dialect: Some(change_dialect),
         expected_release,
-        code: None,
-        force: None,
-        granted_hosts: None,
-        input: None,
-        rollback_to: None,
-        variables: None,
         keep_images: keep_images.then_some(true),
     })
 }
@@ -143,14 +180,15 @@ fn release_service(service: &Service, contents: &[Content]) -> ReleaseService {
     for grant in &service.grants {
         let Some(content) = contents.iter().find(|it| it.is_granted_by(grant)) else { continue };
         let (name, file) = (Some(content.name.clone()), Some(grant.file.clone()));
+        let id = if let ContentSource::Deployed(id) = &content.source { Some(id.clone()) } else { None };
 
         match grant.kind {
             Kind::Secret => {
-                let secret = GrantedSecret { secret_name: name, file, ..GrantedSecret::default() };
+                let secret = GrantedSecret { secret_name: name, secret_id: id, file };
                 container.secrets.get_or_insert_default().push(secret);
             }
             Kind::Config => {
-                let config = GrantedConfig { config_name: name, file, ..GrantedConfig::default() };
+                let config = GrantedConfig { config_name: name, config_id: id, file, runtime: None };
                 container.configs.get_or_insert_default().push(config);
             }
         }
@@ -170,14 +208,7 @@ fn release_service(service: &Service, contents: &[Content]) -> ReleaseService {
 fn content_specs(project: &Project, kind: Kind) -> Result<Vec<ContentSpec>> {
     let mut specs = Vec::new();
     for content in project.contents.iter().filter(|content| content.kind == kind) {
-        let data = match &content.source {
-            ContentSource::External | ContentSource::Unset(_) | ContentSource::Deployed(_) => continue,
-            ContentSource::File(path) => project
-                .host
-                .read_data(path)
-                .map_err(|error| content.location.error(format!("{}: {error}", path.display())))?,
-            ContentSource::Text(text) => text.clone().into_bytes(),
-        };
+        let Some(data) = content.data(&project.host)? else { continue };
         specs.push(ContentSpec {
             name: Some(content.name.clone()),
             data: Some(STANDARD.encode(data)),

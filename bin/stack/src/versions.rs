@@ -130,6 +130,25 @@ async fn find_or_create(
     Ok(Version { id: decode::<ContentCreated>(&response)?.id, name: new.name.unwrap_or_default() })
 }
 
+/// Returns whether a version has `data`. The node never returns secret data, so this tries an update,
+/// which is rejected if the data differs.
+pub(crate) async fn has_data(
+    api: &dyn Transport,
+    noun: &str,
+    version: &Content,
+    data: &[u8],
+) -> Result<bool> {
+    let spec = ContentSpec { data: Some(STANDARD.encode(data)), ..version.spec.clone().unwrap_or_default() };
+    let path = format!("/{noun}/{}/update?version={}", encode(version.id()), version.version_index());
+
+    Ok(!data.is_empty() && is_valid(api, &Request::post(path, json!(spec))).await?)
+}
+
+/// Returns whether `shoal secret update` has created a version.
+pub(crate) fn is_rotated_by_user(version: &Content) -> bool {
+    origin(version) == Some(BY_UPDATE)
+}
+
 /// A new version of a secret or config.
 pub struct Rotation {
     pub version: Version,

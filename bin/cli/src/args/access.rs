@@ -119,6 +119,9 @@ pub struct UserAdd {
     /// Options for the credentials.
     #[command(flatten)]
     pub credentials: Credentials,
+    /// Do not ask before an existing stack moves to a tenant.
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// Flags of `user update`.
@@ -153,6 +156,9 @@ pub enum TenantCommand {
         /// Stack of the tenant, which need not exist yet (repeatable) [default: the tenant's name].
         #[arg(long, add = ArgValueCandidates::new(completion::stacks))]
         stack: Vec<String>,
+        /// Do not ask before an existing stack moves to the tenant.
+        #[arg(long, short)]
+        yes: bool,
         /// Grants and quotas.
         #[command(flatten)]
         settings: TenantSettings,
@@ -171,6 +177,9 @@ pub enum TenantCommand {
         /// Remove a grant (repeatable).
         #[arg(long, value_name = "KIND:VALUE")]
         revoke: Vec<String>,
+        /// Do not ask before an existing stack moves to the tenant.
+        #[arg(long, short)]
+        yes: bool,
         /// Grants and quotas.
         #[command(flatten)]
         settings: TenantSettings,

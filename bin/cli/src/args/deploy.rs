@@ -4,9 +4,10 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
-use clap::builder::NonEmptyStringValueParser;
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap_complete::ArgValueCandidates;
 use shoal_stack::deploy::paths::PathFlag;
+use shoal_stack::deploy::variables::Choice;
 
 use super::{ConvergeArgs, PsArgs};
 use crate::completion;
@@ -17,6 +18,11 @@ pub struct ProjectName {
     /// Name of the project's stack [default: that of the Compose project in this directory].
     #[arg(long, short, value_name = "NAME", add = ArgValueCandidates::new(completion::stacks))]
     pub project_name: Option<String>,
+}
+
+pub(super) fn variable_choice() -> impl TypedValueParser<Value = Choice> {
+    PossibleValuesParser::new(["keep", "replace"])
+        .try_map(|name| Choice::named(&name).ok_or("invalid choice"))
 }
 
 /// Flags of `deploy`.
@@ -35,6 +41,12 @@ pub struct DeployArgs {
     /// Read variables from a file (repeatable) [default: .env].
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub env_file: Vec<OsString>,
+    /// Keep the stack's variables and secrets if local ones differ, or replace them [default: ask].
+    #[arg(long, value_name = "CHOICE", value_parser = variable_choice())]
+    pub variables: Option<Choice>,
+    /// Deploy even if this checkout lacks the commit of the live release.
+    #[arg(long)]
+    pub allow_outdated: bool,
     /// Enable the services of a profile, or * for all (repeatable).
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub profile: Vec<String>,
@@ -56,8 +68,8 @@ pub struct DeployArgs {
     /// Wait options.
     #[command(flatten)]
     pub converge: ConvergeArgs,
-    /// Settings that the stack remembers.
-    #[command(flatten, next_help_heading = "Remembered for later deployments")]
+    /// Settings that the stack stores.
+    #[command(flatten, next_help_heading = "Stored with the stack")]
     pub remembered: RememberedArgs,
     /// Build options.
     #[command(flatten, next_help_heading = "Builds")]
@@ -73,9 +85,9 @@ pub struct ConfinedArgs {
     /// Let the project use no file outside this checkout, and no variable of this process.
     #[arg(long, hide = true, value_name = "DIR")]
     pub confine: Option<PathBuf>,
-    /// A JSON object with the project's variables.
+    /// A JSON object with the variables that a source of version 0.4 has in its settings.
     #[arg(long, hide = true, value_name = "FILE", requires = "confine")]
-    pub variables: Option<PathBuf>,
+    pub source_variables: Option<PathBuf>,
     /// A copy of the checkout without decrypted files, from which builds take their contexts.
     #[arg(long, hide = true, value_name = "DIR", requires = "confine")]
     pub build_from: Option<PathBuf>,
@@ -87,10 +99,11 @@ pub struct ConfinedArgs {
     pub expect_release: Option<u32>,
 }
 
-/// The flags of `deploy` that a stack remembers.
+/// The flags of `deploy` that a stack stores.
 #[derive(Debug, Args)]
 pub struct RememberedArgs {
-    /// Serve a service on a host name over HTTPS, or off (repeatable).
+    /// Serve a service on another host name over HTTPS (repeatable). HOST=off removes one, and
+    /// SERVICE=off all of a service.
     #[arg(long, value_name = "[SERVICE=]HOST[:PORT]")]
     pub route: Vec<String>,
     /// Back up volumes: hourly, daily, weekly, a duration, or off (repeatable).

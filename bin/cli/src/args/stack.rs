@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
+use shoal_stack::deploy::variables::Choice;
 
 use super::{ConvergeArgs, ListArgs, LogOptions, PsArgs};
 use crate::completion;
@@ -91,8 +92,8 @@ pub enum StackCommand {
         /// Stack names.
         #[arg(required = true, add = ArgValueCandidates::new(completion::stacks))]
         stacks: Vec<String>,
-        /// Also delete the volumes of the stacks, except external ones and those that others use. It
-        /// lists the data, and asks first.
+        /// Also delete the settings, variables and volumes of the stacks, except external volumes and
+        /// those that others use. It lists the data, and asks first.
         #[arg(long)]
         volumes: bool,
         /// Do not ask for confirmation.
@@ -150,4 +151,7 @@ pub struct StackRollback {
     /// Release number from `shoal stack history` [default: the previous successful release].
     #[arg(long, value_name = "RELEASE")]
     pub to: Option<u32>,
+    /// Keep the stack's variables if that release has others, or replace them [default: ask].
+    #[arg(long, value_name = "CHOICE", value_parser = super::deploy::variable_choice())]
+    pub variables: Option<Choice>,
 }

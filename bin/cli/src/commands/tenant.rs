@@ -1,11 +1,13 @@
 //! The `shoal tenant` commands.
 
-use shoal_api_types::v1::operations::{CreateTenant, InspectTenant, ListTenants, RemoveTenant, UpdateTenant};
+use shoal_api_types::v1::operations::{
+    CreateTenant, InspectTenant, ListStacks, ListTenants, RemoveTenant, UpdateTenant,
+};
 use shoal_api_types::v1::{Tenant, TenantRequest, TenantResponse};
 
 use crate::args::{ListArgs, TenantCommand, TenantSettings};
 use crate::client::Client;
-use crate::error::Outcome;
+use crate::error::{CliError, ClientError, Outcome};
 use crate::output::{self, Format};
 
 /// The quotas that `tenant ls` shows.
@@ -13,21 +15,19 @@ const LISTED: [&str; 6] = ["tasks", "cpu", "memory", "state", "networks", "ports
 
 pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
     match subcommand {
-        TenantCommand::Create { name, stack, settings } => {
+        TenantCommand::Create { name, stack, yes, settings } => {
             let stacks_add = Some(if stack.is_empty() { vec![name.clone()] } else { stack });
             let request = TenantRequest { name: Some(name), stacks_add, ..TenantRequest::default() };
-            let request = with_settings(request, &settings);
-            print_change(&client.call(CreateTenant { request }).await?, &settings);
+            change(client, None, request, &settings, yes).await?;
         }
-        TenantCommand::Update { name, stack_add, stack_rm, revoke, settings } => {
+        TenantCommand::Update { name, stack_add, stack_rm, revoke, yes, settings } => {
             let request = TenantRequest {
                 stacks_add: Some(stack_add),
                 stacks_remove: Some(stack_rm),
                 grants_remove: Some(revoke),
                 ..TenantRequest::default()
             };
-            let request = with_settings(request, &settings);
-            print_change(&client.call(UpdateTenant { name, request }).await?, &settings);
+            change(client, Some(name), request, &settings, yes).await?;
         }
         TenantCommand::Ls { list } => ls(&client.call(ListTenants {}).await?, list),
         TenantCommand::Inspect { names, format } => {
@@ -49,6 +49,82 @@ pub(crate) async fn run(client: &Client, subcommand: TenantCommand) -> Outcome {
     Ok(())
 }
 
+/// Creates a tenant, or updates the `existing` one.
+async fn change(
+    client: &Client,
+    existing: Option<String>,
+    request: TenantRequest,
+    settings: &TenantSettings,
+    yes: bool,
+) -> Outcome {
+    let request = with_settings(request, settings);
+    if !yes && !settings.dry_run && request.stacks_add.as_ref().is_some_and(|it| !it.is_empty()) {
+        confirm(client, existing.clone(), request.clone()).await?;
+    }
+
+    print_change(&send(client, existing, request).await?, settings);
+    Ok(())
+}
+
+async fn send(client: &Client, existing: Option<String>, request: TenantRequest) -> Outcome<TenantResponse> {
+    match existing {
+        Some(name) => client.call(UpdateTenant { name, request }).await,
+        None => client.call(CreateTenant { request }).await,
+    }
+}
+
+/// Asks before the existing ones of `stacks` move to `tenant`, by default one that is named after the
+/// first of them.
+pub(super) async fn confirm_adoption(
+    client: &Client,
+    tenant: Option<&String>,
+    stacks: &[String],
+    grants: Vec<String>,
+) -> Outcome {
+    if stacks.is_empty() {
+        return Ok(());
+    }
+
+    let tenants = client.call(ListTenants {}).await?;
+    let new = Vec::from_iter(
+        stacks.iter().filter(|it| tenants.iter().all(|tenant| !tenant.stacks.contains(it))).cloned(),
+    );
+    let Some(name) = new.first().map(|first| tenant.unwrap_or(first).clone()) else { return Ok(()) };
+
+    let existing = tenants.iter().any(|it| it.name == name).then(|| name.clone());
+    let name = existing.is_none().then_some(name);
+    let request =
+        TenantRequest { name, stacks_add: Some(new), grants_add: Some(grants), ..TenantRequest::default() };
+
+    match confirm(client, existing, request).await {
+        // The command itself explains its obstacles better.
+        Err(CliError::Client(ClientError::Rejected { status: 400 | 409, .. })) => Ok(()),
+        result => result,
+    }
+}
+
+async fn confirm(client: &Client, existing: Option<String>, request: TenantRequest) -> Outcome {
+    let added = request.stacks_add.clone().unwrap_or_default();
+    let mut plan = send(client, existing.clone(), TenantRequest { dry_run: Some(true), ..request }).await?;
+
+    // Version 0.4 does not list them.
+    if plan.adopted_stacks.is_empty() && existing.is_none() {
+        let stacks = client.call(ListStacks {}).await?.into_iter().map(|stack| stack.name);
+        plan.adopted_stacks.extend(stacks.filter(|name| added.contains(name)));
+    }
+    if plan.adopted_stacks.is_empty() {
+        return Ok(());
+    }
+
+    print_status!(
+        "The stack {} will belong to the tenant {}:",
+        plan.adopted_stacks.join(", "),
+        plan.tenant.name
+    );
+    plan.warnings.iter().for_each(|warning| print_status!("- {warning}"));
+    output::confirm("Its deployers can change the stack, but need a grant for each new host name and port.")
+}
+
 fn with_settings(request: TenantRequest, settings: &TenantSettings) -> TenantRequest {
     TenantRequest {
         grants_add: Some(settings.allow.clone()),
@@ -58,7 +134,10 @@ fn with_settings(request: TenantRequest, settings: &TenantSettings) -> TenantReq
     }
 }
 
-pub(super) fn print_change(TenantResponse { tenant, warnings, .. }: &TenantResponse, settings: &TenantSettings) {
+pub(super) fn print_change(
+    TenantResponse { tenant, warnings, .. }: &TenantResponse,
+    settings: &TenantSettings,
+) {
     output::print(&if settings.format == Format::Json { output::json(tenant) } else { describe(tenant) });
 
     for warning in warnings {

@@ -84,6 +84,12 @@ fn ls(users: &[WithJson<User>], list: ListArgs) {
 }
 
 async fn add(client: &Client, flags: &UserAdd) -> Outcome {
+    if !flags.yes && flags.role == "deployer" && client.call(InspectRemote {}).await?.enabled {
+        let networks = flags.network.iter().map(|name| format!("network:{name}"));
+        let grants = networks.chain(flags.allow.iter().cloned()).collect();
+        tenant::confirm_adoption(client, flags.tenant.first(), &flags.stack, grants).await?;
+    }
+
     let request = CreateUserRequest {
         name: Some(flags.name.clone()),
         role: Some(flags.role.clone()),
@@ -145,7 +151,7 @@ async fn issue(
         print_status!("{}", tenant::describe(tenant));
     }
     for warning in &issued.warnings {
-        print_status!("warning: {warning}");
+        client.warn_once(warning);
     }
 
     if flags.format == Format::Json {

@@ -29,6 +29,18 @@ impl Kind {
         if let Self::Preview(preview) = self { Some(preview) } else { None }
     }
 
+    /// Gives the secrets of a project that was loaded for `loaded_for` their names in `stack`.
+    pub fn name_secrets(&self, project: &mut Project, loaded_for: &str, stack: &str) {
+        for content in &mut project.contents {
+            if content.name == format!("{loaded_for}_{}", content.key) {
+                content.name = format!("{stack}_{}", content.key);
+            }
+        }
+        if !matches!(self, Self::Original) {
+            copy::scope_contents(&mut project.contents, stack);
+        }
+    }
+
     /// Separates the project from the original's stack. Returns the differences from the files as
     /// messages, and the step that remains once the specs have all their mounts.
     ///
@@ -47,6 +59,7 @@ impl Kind {
         };
 
         let settings = settings.map(|mut settings| {
+            project.warnings.extend(settings::hidden_routes(&settings, stored));
             settings.routes.extend(stored.routes.clone());
             settings.backups.extend(stored.backups.clone());
             settings

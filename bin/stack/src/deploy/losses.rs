@@ -27,8 +27,8 @@ pub fn check_variables(
                 _ => continue,
             };
             errors.push(service.location("environment").error(format!(
-                "{key} would lose its deployed value: set {missing} in .env or in the shell. An empty value \
-                 is accepted"
+                "{key} would lose its deployed value: set {missing} in the stack's variables, in .env or in \
+                 the shell. An empty value is accepted"
             )));
         }
     }
@@ -56,12 +56,15 @@ pub fn replaced_volumes(project: &Project, deployed: &[ServiceSpec]) -> Vec<Stri
 }
 
 /// Pairs the project's services with their deployed specs.
-fn redeployed<'a>(project: &'a Project, deployed: &'a [ServiceSpec]) -> Vec<(&'a Service, &'a ServiceSpec)> {
+pub(super) fn redeployed<'a>(
+    project: &'a Project,
+    deployed: &'a [ServiceSpec],
+) -> Vec<(&'a Service, &'a ServiceSpec)> {
     let pair = |service: &'a Service| Some((service, deployed.iter().find(|it| it.name() == service.name)?));
     project.services.iter().filter_map(pair).collect()
 }
 
-fn environment(spec: &ServiceSpec) -> BTreeMap<&str, Option<&str>> {
+pub(super) fn environment(spec: &ServiceSpec) -> BTreeMap<&str, Option<&str>> {
     spec.env()
         .iter()
         .map(String::as_str)
@@ -70,7 +73,7 @@ fn environment(spec: &ServiceSpec) -> BTreeMap<&str, Option<&str>> {
 }
 
 /// Returns whether `new` is `old` with parts left out, such as a URL without its password.
-fn is_remainder(new: &str, old: &str) -> bool {
+pub(super) fn is_remainder(new: &str, old: &str) -> bool {
     let mut rest = old.chars();
     new != old && new.chars().all(|wanted| rest.any(|it| it == wanted))
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use shoal_api_types::Port;
-use shoal_api_types::v1::{ProjectSettings, Release};
+use shoal_api_types::v1::ProjectSettings;
+use shoal_api_types::{Port, ServiceSpec};
 use shoal_model::PublishedHost;
 use shoal_model::labels::{ROUTE, VOLUME_BACKUP};
 
@@ -14,21 +14,9 @@ use crate::compose::{ComposeErrors, ENV_FILE_FLAG, Extension, Project, Service};
 /// The value of a flag that makes the stack forget a setting.
 const OFF: &str = "off";
 /// Stands for all services that have data.
-const ALL: &str = "*";
+const ALL: &str = shoal_model::release::ProjectSettings::ALL_SERVICES;
 
-/// Returns the settings that a stack remembers, given its releases from the latest to the oldest.
-/// Routes that were rolled back are left out, because a wrong one would fail each later release.
-pub fn recall(releases: &[Release]) -> ProjectSettings {
-    let mut settings = releases.first().and_then(|it| it.project.clone()).unwrap_or_default();
-
-    let in_effect = releases.iter().find(|it| it.phase != "rolled_back");
-    if let Some(earlier) = in_effect.and_then(|it| it.project.as_ref()) {
-        settings.routes.clone_from(&earlier.routes);
-    }
-    settings
-}
-
-/// Returns whether `next` turns a stack that is not a copy over to other variable files.
+/// Returns whether `next` turns a stack that is not a copy over to other tracked variable files.
 pub fn changes_env_files(earlier: &ProjectSettings, next: &ProjectSettings) -> bool {
     !next.is_copy && env_files(next).is_some_and(|files| env_files(earlier) != Some(files))
 }
@@ -42,20 +30,44 @@ fn env_files(settings: &ProjectSettings) -> Option<&Vec<String>> {
     settings.selection.get(ENV_FILE_FLAG)
 }
 
-/// Records the values of `--route`. They replace the remembered routes of their services.
+/// Records the values of `--route`, and returns the hosts that they add. A service keeps the host
+/// names that it has in the stack's settings or in its `deployed` spec, unless a flag removes them.
 pub fn remember_routes(
     settings: &mut ProjectSettings,
     project: &Project,
+    deployed: &[ServiceSpec],
     flags: &[String],
-) -> Result<(), String> {
-    let mut routes: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for flag in flags {
-        let (key, value) = split(flag);
-        if value == OFF {
-            forget(&mut settings.routes, key)?;
-            continue;
-        }
+) -> Result<Vec<String>, String> {
+    let (removals, additions): (Vec<_>, Vec<_>) =
+        flags.iter().map(|it| split(it)).partition(|(_, value)| *value == OFF);
 
+    let served = |service: &Service| deployed.iter().find(|it| it.name() == service.name)?.label(ROUTE.key);
+    let mut kept = BTreeMap::from_iter(
+        project.services.iter().filter_map(|it| Some((&*it.key, parse_routes(served(it)?)))),
+    );
+    let stored = settings.routes.clone();
+    kept.extend(stored.iter().map(|(key, routes)| (key.as_str(), parse_routes(routes))));
+
+    let mut changed = BTreeSet::new();
+    for (target, _) in removals {
+        let is_service = |key: &str| stored.contains_key(key) || find(project, key).is_ok();
+        match target {
+            Some(address) if !is_service(address) => {
+                let owners = take_address(&mut kept, &address.to_ascii_lowercase());
+                if owners.is_empty() && !address.contains('.') {
+                    find(project, address)?;
+                }
+                changed.extend(owners);
+            }
+            _ => {
+                kept.retain(|key, _| target.is_some_and(|it| it != *key));
+                settings.routes.retain(|key, _| target.is_some_and(|it| it != key));
+            }
+        }
+    }
+
+    let mut hosts = Vec::new();
+    for (key, value) in additions {
         if key.is_none() && !value.contains('.') && find(project, value).is_ok() {
             return Err(format!(
                 "invalid route {value:?}: expected a host name, as in {value}=app.example.com"
@@ -63,11 +75,88 @@ pub fn remember_routes(
         }
 
         let service = key.map_or_else(|| front_service(project), |key| find(project, key))?;
-        routes.entry(service.key.clone()).or_default().push(route(service, value)?);
+        for route in parse_routes(&route(service, value)?) {
+            if !kept.get(&*service.key).is_some_and(|routes| routes.contains(&route)) {
+                changed.extend(take_address(&mut kept, &route.address()));
+                kept.entry(&service.key).or_default().push(route.clone());
+            }
+            hosts.push(route.host);
+        }
+        changed.insert(&service.key);
     }
 
-    settings.routes.extend(routes.into_iter().map(|(key, routes)| (key, routes.join(","))));
-    Ok(())
+    for key in changed {
+        let routes = Vec::from_iter(kept.get(key).into_iter().flatten().map(ToString::to_string));
+        settings.routes.insert(key.to_owned(), routes.join(","));
+    }
+    settings.routes.retain(|_, routes| !routes.is_empty());
+    Ok(hosts)
+}
+
+/// Returns a warning for each flag that removes a host name which the stack does not have.
+pub fn unknown_routes(
+    settings: &ProjectSettings,
+    project: &Project,
+    deployed: &[ServiceSpec],
+    flags: &[String],
+) -> Vec<String> {
+    let own = deployed.iter().filter(|spec| project.services.iter().any(|it| it.name == spec.name()));
+    let texts =
+        own.filter_map(|spec| spec.label(ROUTE.key)).chain(settings.routes.values().map(String::as_str));
+    let known = Vec::from_iter(texts.flat_map(parse_routes).map(|route| route.address()));
+
+    let removed = flags.iter().filter_map(|flag| flag.strip_suffix(OFF)?.strip_suffix('='));
+    let unknown = removed.filter(|it| {
+        it.contains('.') && find(project, it).is_err() && !known.contains(&it.to_ascii_lowercase())
+    });
+    unknown
+        .map(|it| format!("--route {it}=off removes nothing: the stack has [{}]", known.join(", ")))
+        .collect()
+}
+
+/// Rejects a flag that removes a host name which the complete specs still have.
+pub fn check_removed_routes(project: &Project, flags: &[String]) -> Result<(), String> {
+    let removed = flags.iter().filter_map(|flag| flag.strip_suffix(OFF)?.strip_suffix('='));
+    let routes = project.services.iter().flat_map(|it| ROUTE.stored(it.spec.labels()).unwrap_or_default());
+    let served = Vec::from_iter(routes.map(|route| route.address()));
+
+    match removed.map(str::to_ascii_lowercase).find(|address| served.contains(address)) {
+        Some(address) => Err(format!("{address} would still be served: remove it from the Compose file")),
+        None => Ok(()),
+    }
+}
+
+/// Returns a warning for each host name in the files that the stored ones replace.
+pub(super) fn hidden_routes(declared: &ProjectSettings, stored: &ProjectSettings) -> Vec<String> {
+    let served =
+        Vec::from_iter(stored.routes.values().flat_map(|it| parse_routes(it)).map(|it| it.address()));
+    let mut warnings = Vec::new();
+
+    for (key, routes) in declared.routes.iter().filter(|(key, _)| stored.routes.contains_key(*key)) {
+        for route in parse_routes(routes).into_iter().filter(|route| !served.contains(&route.address())) {
+            warnings.push(format!(
+                "{} in x-shoal is not served, because the stack stores the host names of {key}: add it with \
+                 --route {key}={route}",
+                route.address()
+            ));
+        }
+    }
+    warnings
+}
+
+fn parse_routes(text: &str) -> Vec<PublishedHost> {
+    ROUTE.parse(text).unwrap_or_default()
+}
+
+/// Removes the routes with a host name and path, and returns the keys of their services.
+fn take_address<'a>(routes: &mut BTreeMap<&'a str, Vec<PublishedHost>>, address: &str) -> Vec<&'a str> {
+    let mut owners = Vec::new();
+    for (key, routes) in routes {
+        if routes.extract_if(.., |route| route.address() == address).count() > 0 {
+            owners.push(*key);
+        }
+    }
+    owners
 }
 
 /// Records the values of `--backup`.
@@ -284,18 +373,38 @@ x-shoal: {backup: daily}
     }
 
     #[test]
-    fn route_goes_to_the_public_service_and_stays_until_it_is_replaced_or_turned_off() {
+    fn host_name_stays_until_a_flag_removes_it() {
         let project = project(FILE);
         let mut settings = ProjectSettings::default();
-        let mut deploy = |flags: &[String]| {
-            remember_routes(&mut settings, &project, flags).unwrap();
-            settings.routes.get("web").cloned().unwrap_or_default()
+        let mut deploy = |flags: &[&str]| {
+            let flags = Vec::from_iter(flags.iter().map(|it| (*it).to_owned()));
+            remember_routes(&mut settings, &project, &[], &flags).unwrap();
+            Vec::from_iter(settings.routes.iter().map(|(key, routes)| format!("{key}={routes}"))).join(" ")
         };
 
-        assert_eq!(deploy(&["c.test".into()]), "c.test:8000/https");
-        assert_eq!(deploy(&[]), "c.test:8000/https");
-        assert_eq!(deploy(&["web=d.test:81".into()]), "d.test:81/https");
-        assert_eq!(deploy(&["off".into()]), "");
+        assert_eq!(deploy(&["c.test"]), "web=c.test:8000/https");
+        assert_eq!(deploy(&[]), "web=c.test:8000/https");
+        assert_eq!(deploy(&["d.test"]), "web=c.test:8000/https,d.test:8000/https");
+        assert_eq!(deploy(&["c.test"]), "web=c.test:8000/https,d.test:8000/https");
+        assert_eq!(deploy(&["web=d.test:81"]), "web=c.test:8000/https,d.test:81/https");
+        assert_eq!(deploy(&["db=d.test:81"]), "db=d.test:81/https web=c.test:8000/https");
+        assert_eq!(deploy(&["D.test=off"]), "web=c.test:8000/https");
+        assert_eq!(deploy(&["e.test", "web=off"]), "web=e.test:8000/https");
+        assert_eq!(deploy(&["off"]), "");
+    }
+
+    #[test]
+    fn first_route_flag_keeps_the_host_names_that_the_files_have_deployed() {
+        let mut project = project(FILE);
+        let declared = declared(&project).unwrap();
+        apply(&mut project, &declared);
+        let deployed = Vec::from_iter(project.services.iter().map(|it| it.spec.clone()));
+
+        let mut settings = ProjectSettings::default();
+        let hosts = remember_routes(&mut settings, &project, &deployed, &["typo.test".into()]).unwrap();
+
+        assert_eq!(settings.routes["web"], "a.test:8000/https,b.test:8000/http,typo.test:8000/https");
+        assert_eq!(hosts, ["typo.test"]);
     }
 
     #[test]
@@ -306,23 +415,6 @@ x-shoal: {backup: daily}
         assert!(route(web, "a.test:80").unwrap_err().contains("container's port 8000"));
         assert!(route(web, "https://a.test").unwrap_err().ends_with("as in a.test"));
         assert_eq!(route(web, "a.test:8000").unwrap(), "a.test:8000/https");
-    }
-
-    #[test]
-    fn release_that_was_rolled_back_leaves_its_backups_but_not_its_routes() {
-        let release = |phase: &str, value: &str| {
-            let values = BTreeMap::from([("web".to_owned(), value.to_owned())]);
-            let settings =
-                ProjectSettings { routes: values.clone(), backups: values, ..ProjectSettings::default() };
-            Release { phase: phase.into(), project: Some(settings), ..Release::default() }
-        };
-
-        for (phase, expected) in [("rolled_back", "old"), ("failed", "new"), ("succeeded", "new")] {
-            let settings = recall(&[release(phase, "new"), release("succeeded", "old")]);
-
-            assert_eq!(settings.routes["web"], expected);
-            assert_eq!(settings.backups["web"], "new");
-        }
     }
 
     fn deployed_with(env_file: &str, is_copy: bool) -> ProjectSettings {
@@ -356,7 +448,7 @@ x-shoal: {backup: daily}
 
     #[test]
     fn service_name_is_not_taken_for_a_host_name() {
-        let result = remember_routes(&mut ProjectSettings::default(), &project(FILE), &["web".into()]);
+        let result = remember_routes(&mut ProjectSettings::default(), &project(FILE), &[], &["web".into()]);
 
         assert!(result.unwrap_err().contains("web=app.example.com"));
     }
@@ -367,7 +459,7 @@ x-shoal: {backup: daily}
         let mut settings = ProjectSettings::default();
 
         for flag in ["a.test", "wbe=a.test", "web=https://a.test"] {
-            assert!(remember_routes(&mut settings, &project, &[flag.into()]).is_err(), "{flag}");
+            assert!(remember_routes(&mut settings, &project, &[], &[flag.into()]).is_err(), "{flag}");
         }
         for flag in ["often", "bd=daily"] {
             assert!(remember_backups(&mut settings, &project, &[flag.into()]).is_err(), "{flag}");

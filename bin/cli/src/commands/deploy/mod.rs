@@ -6,48 +6,53 @@
 mod build;
 mod engine;
 mod files;
+mod guard;
 mod import;
 mod inputs;
 mod report;
+mod variables;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use shoal_api_types::v1::operations::{ListReleases, ListStacks, ListTenants, Whoami};
-use shoal_api_types::v1::{Forecast, ProjectSettings, StackSummary};
-use shoal_api_types::{Node, Service};
+use shoal_api_types::v1::operations::{ListStacks, ListTenants, Whoami};
+use shoal_api_types::v1::{Forecast, ProjectSettings};
+use shoal_api_types::{Node, Service, ServiceSpec};
 use shoal_model::preview::tenant_name;
+use shoal_model::variables::{Key, PROJECT, Variables};
 use shoal_stack::api::Transport;
-use shoal_stack::deploy::preview::Preview;
-use shoal_stack::deploy::{Kind, addresses, confined, copy, losses, settings};
-use shoal_stack::objects::check_name;
+use shoal_stack::deploy::record::{self, Record};
+use shoal_stack::deploy::secrets::LocalSecrets;
+use shoal_stack::deploy::variables::data_warnings;
+use shoal_stack::deploy::{Kind, addresses, copy, losses, settings};
 use shoal_stack::submission::{Options, Submission};
 
 use self::build::{Builds, with_pending_images};
 use self::files::Paths;
-use super::stack::deploy::{add_credentials, commit, release};
+use self::inputs::Inputs;
+use self::variables::{Rendered, Settled, Settlement};
+use super::stack::code::Code;
+use super::stack::deploy::{add_credentials, release};
 use crate::args::{DeployArgs, RememberedArgs};
 use crate::client::{Client, filters};
-use crate::compose::{self, Project, Selection};
-use crate::error::{CliError, ClientError, Outcome};
+use crate::compose::{self, ContentSource, Project};
+use crate::error::{CliError, Outcome};
 use crate::host::Host;
 use crate::objects::get_list;
 use crate::output;
-use crate::project::latest_release;
 use crate::transport::WithoutWarnings;
 
-pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
-    let preview = Box::pin(inputs::find_preview(client, flags)).await?;
-    let mut deployment = Deployment::load(flags, preview)?;
-    deployment.recall(client).await?;
-    check_compose_is_down(client, &deployment.stack).await?;
-    let mut paths = deployment.convert(Some(client)).await?;
-    let new_ports = deployment.compare_with_cluster(client).await?;
+/// The number of times that other releases may come first.
+const SUBMISSIONS_MAX: usize = 8;
 
-    let options = deployment.options();
-    let Deployment { stack, mut project, preview, .. } = deployment;
+pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
+    let mut inputs = Inputs::find(flags)?;
+    Box::pin(inputs.select_preview(client)).await?;
+    let (mut deployment, mut project, mut paths) = Box::pin(Deployment::prepare(client, &inputs)).await?;
+    let (stack, options) = (&inputs.stack, deployment.options.clone());
+
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
-    let builds = Builds::plan(&stack, &mut project, &nodes, flags)?;
+    let builds = Builds::plan(stack, &mut project, &nodes, flags)?;
     for service in &mut project.services {
         if flags.with_registry_auth || flags.builds.push && service.build.is_some() {
             add_credentials(service)?;
@@ -55,8 +60,8 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     }
 
     if flags.dry_run {
-        let (_, forecast) = plan(client, &stack, with_pending_images(&project, &nodes), options).await?;
-        report::changes(&forecast, &new_ports);
+        let (_, forecast) = plan(client, stack, with_pending_images(&project, &nodes), options).await?;
+        report::changes(&forecast, &deployment.new_ports);
         if builds.is_some() {
             print_status!("Nothing was built, so every service with a build counts as changed.");
         }
@@ -65,40 +70,53 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
 
     import::check(&paths.imports).await?;
     if let Some(builds) = builds {
-        plan(&WithoutWarnings(client), &stack, with_pending_images(&project, &nodes), options.clone())
-            .await?;
+        plan(&WithoutWarnings(client), stack, with_pending_images(&project, &nodes), options).await?;
         Box::pin(builds.run(client, &mut project, flags.converge.quiet)).await?;
     }
 
-    let (submission, forecast) = plan(client, &stack, project.clone(), options).await?;
-    paths.upload(client, &stack).await?;
+    Box::pin(deployment.catch_up()).await?;
+    let (_, forecast) = plan(client, stack, project.clone(), deployment.options.clone()).await?;
+    paths.upload(client, stack).await?;
     if forecast.has_changes {
-        report::changes(&forecast, &new_ports);
+        report::changes(&forecast, &deployment.new_ports);
     }
 
-    import::run(client, &stack, &project, &forecast, &paths.imports).await?;
-    release(client, &submission, &flags.converge).await?;
-    if preview.is_none() {
+    import::run(client, stack, &project, &forecast, &paths.imports).await?;
+    Box::pin(deployment.release(&project)).await?;
+    if inputs.preview.is_none() {
         report::anonymous_volumes(client, &project).await;
     }
 
     if !flags.converge.detach
-        && let Err(error) = report::addresses(client, &stack, &nodes).await
+        && let Err(error) = report::addresses(client, stack, &nodes).await
     {
         print_status!("warning: failed to list the addresses: {error}");
     }
     Ok(())
 }
 
+/// Leaves out the null fields that the Docker API has in its responses.
+fn printed(spec: &ServiceSpec) -> Value {
+    let mut json = json!(spec);
+    if let Some(Value::Object(fields)) = json.pointer_mut("/TaskTemplate/ContainerSpec/Privileges") {
+        fields.retain(|_, value| !value.is_null());
+    }
+    json
+}
+
 /// Runs `shoal deploy --print`, which does not contact a node.
 pub(crate) async fn print(flags: &DeployArgs) -> Outcome {
-    let mut deployment = Deployment::load(flags, None)?;
-    deployment.convert(None).await?;
+    let inputs = Inputs::find(flags)?;
+    let Rendered { loaded, mut project, .. } = Rendered::of(&inputs, None, true)?;
+    report::sources(&loaded, &inputs.stack, &[]);
 
-    let Project { services, networks, .. } = &deployment.project;
+    let kind = kind_of(&inputs, None);
+    convert(None, &inputs, &kind, &mut project, &mut ProjectSettings::default(), &[]).await?;
+
+    let Project { services, networks, .. } = &project;
     output::print(&output::json(&json!({
-        "Name": deployment.stack,
-        "Services": BTreeMap::from_iter(services.iter().map(|service| (&service.key, &service.spec))),
+        "Name": inputs.stack,
+        "Services": BTreeMap::from_iter(services.iter().map(|service| (&service.key, printed(&service.spec)))),
         "Networks": Vec::from_iter(networks.iter().filter_map(|network| network.body.as_ref())),
     })));
     Ok(())
@@ -167,166 +185,299 @@ async fn plan(
     Ok((submission, forecast))
 }
 
-/// A project on its way from the files to complete specs.
+/// Only a flag changes the kind of an existing stack, because a copy has other volumes.
+fn kind_of(inputs: &Inputs<'_>, stored: Option<&ProjectSettings>) -> Kind {
+    if let Some(preview) = &inputs.preview {
+        return Kind::Preview(preview.clone());
+    }
+
+    // The directory of a source is not named after its project.
+    let has_other_name =
+        !inputs.is_confined() && inputs.own_name.as_ref().is_some_and(|own| *own != inputs.stack);
+    let is_copy = inputs.flags.remembered.copy.or_else(|| Some(stored?.is_copy)).unwrap_or(has_other_name);
+    if is_copy { Kind::Copy } else { Kind::Original }
+}
+
+/// Applies the flags to `settings`, and completes the specs except for the images that are built.
+/// Also returns the hosts that the flags name.
+async fn convert(
+    client: Option<&Client>,
+    inputs: &Inputs<'_>,
+    kind: &Kind,
+    project: &mut Project,
+    settings: &mut ProjectSettings,
+    deployed: &[ServiceSpec],
+) -> Outcome<(Paths, Vec<String>)> {
+    let RememberedArgs { route, backup, path, copy: _ } = &inputs.flags.remembered;
+    let usage = |flag: &'static str| move |problem: String| CliError::Usage(format!("{flag}: {problem}"));
+
+    // The host names of a preview follow from its routes, and are not routes themselves.
+    let routed = if kind.preview().is_some() { &[] } else { deployed };
+    settings.is_copy = !matches!(kind, Kind::Original);
+    project.warnings.extend(settings::unknown_routes(settings, project, routed, route));
+    let hosts = settings::remember_routes(settings, project, routed, route).map_err(usage("--route"))?;
+    settings::remember_backups(settings, project, backup).map_err(usage("--backup"))?;
+
+    let isolated = kind.isolate(project, &inputs.stack, settings).map_err(invalid)?;
+    report::kind(&inputs.stack, kind, &isolated.notes);
+
+    let mut paths = files::resolve(client, &inputs.stack, project, &settings.paths, path).await?;
+    settings.paths = std::mem::take(&mut paths.remembered);
+    isolated.complete(project);
+    settings::check_removed_routes(project, route).map_err(usage("--route"))?;
+
+    print_warnings(project);
+    Ok((paths, hosts))
+}
+
+/// A deployment that the user has agreed to, and what it assumes about the stack.
 struct Deployment<'a> {
-    flags: &'a DeployArgs,
-    stack: String,
-    project: Project,
-    preview: Option<Preview>,
-    selection: Selection,
-    reads_default_env_file: bool,
-    unset_variables: BTreeSet<String>,
-    /// The settings that the release stores. They take precedence.
-    remembered: ProjectSettings,
+    client: &'a Client,
+    inputs: &'a Inputs<'a>,
+    record: Record,
+    code: Code,
+    settings: ProjectSettings,
+    variables: Variables,
+    /// The project with the local data of its secrets, and how that compared with the cluster's.
+    secrets: (Project, LocalSecrets),
+    options: Options,
+    new_ports: Vec<String>,
 }
 
 impl<'a> Deployment<'a> {
-    fn load(flags: &'a DeployArgs, preview: Option<Preview>) -> Outcome<Self> {
-        let mut loaded = inputs::load(flags, preview.as_ref())?;
-        let stack = inputs::stack_name(&loaded)?;
-        check_name(&stack).map_err(CliError::Usage)?;
-        report::sources(&loaded, &stack);
+    /// Loads the project for its stack, and asks all questions. It changes nothing.
+    async fn prepare(client: &'a Client, inputs: &'a Inputs<'a>) -> Outcome<(Self, Project, Paths)> {
+        let Inputs { flags, stack, .. } = inputs;
+        let record = fetch_record(client, inputs).await?;
+        let kind = kind_of(inputs, record.stack.settings.as_ref());
+        check_compose_is_down(client, stack).await?;
+
+        let services: Vec<Service> = get_list(client, "/services?status=true").await?;
+        let deployed = Vec::from_iter(services.iter().map(|service| service.spec().clone()));
+        let protected = protected_specs(&record, &kind, &services);
+
+        // The files of an outdated checkout can lack variables, so this question comes first.
+        let code = Code::of_checkout(&inputs.directory, &[].into());
+        let replaces_commit = guard::check_commit(inputs, &code, record.stack.live_release.as_ref())?;
+
+        let settlement = Settlement {
+            client,
+            inputs,
+            record: &record,
+            kind: &kind,
+            deployed: &deployed,
+            protected: &protected,
+        };
+        let Settled { rendered, variables, secrets, replaces_secrets } = Box::pin(settlement.run()).await?;
+        let Rendered { loaded, mut project, findings } = rendered;
+        let ignored = findings.untracked_files.iter().filter(|_| record.variables.is_only_source());
+        report::sources(&loaded, stack, &Vec::from_iter(ignored));
 
         let profiles = flags.profile.iter().cloned().collect();
-        let mut project =
-            compose::checked_project(&mut loaded, &stack, &profiles, |it| settings::declared(it).err())
-                .map_err(invalid)?;
-        project.warnings.extend(loaded.warnings());
+        let earlier = record.stack.settings.clone().unwrap_or_default();
+        let has_input = record.variables.is_complete && record.stack.live_release.is_some();
+        let selection = loaded.selection(&profiles).record(&earlier.selection, has_input);
+        let selection = selection.map_err(|error| CliError::Usage(error.to_string()))?;
 
-        let is_confined = flags.source.confine.is_some();
-        if is_confined {
-            confined::check(&project, flags.builds.build_node.is_some()).map_err(invalid)?;
-            confined::rerun_jobs_on_change(&mut project);
+        let mut settings =
+            ProjectSettings { selection, is_copy: !matches!(kind, Kind::Original), ..earlier.clone() };
+        if flags.project.project_name.is_none() && !settings.is_copy && !flags.env_file.is_empty() {
+            let mut values = findings.local_values.clone();
+            values.retain(|name, value| {
+                variables.value(&Key::new(PROJECT, name)).is_some_and(|it| it != value)
+            });
+
+            let files = settings::changes_env_files(&earlier, &settings).then_some(&settings);
+            check_not_meant_for_copy(client, stack, files, &values).await?;
         }
 
-        // The directory of a source is not named after its project.
-        let is_copy = !is_confined && loaded.own_name().is_some_and(|own| own != stack);
-        Ok(Self {
-            flags,
-            stack,
-            project,
-            preview,
-            selection: loaded.selection(&profiles),
-            reads_default_env_file: loaded.reads_default_env_file(),
-            unset_variables: loaded.unset_variables().clone(),
-            remembered: ProjectSettings { is_copy, ..ProjectSettings::default() },
-        })
-    }
+        let (paths, hosts) =
+            convert(Some(client), inputs, &kind, &mut project, &mut settings, &deployed).await?;
+        let with_local_secrets = project.clone();
+        secrets.apply(&mut project, replaces_secrets);
+        decrypt_build_secrets(&mut project)?;
 
-    /// Reads the settings of an existing stack. Only a flag makes it a copy, which has other volumes.
-    async fn recall(&mut self, client: &Client) -> Outcome {
-        let stacks = match client.call(ListStacks {}).await {
-            Err(CliError::Client(error)) if error.is_not_found() => {
-                return Err(CliError::Failed(format!(
-                    "{} is not a node of Shoal 0.4 or later: upgrade the cluster",
-                    client.host()
-                )));
-            }
-            stacks => stacks?,
+        copy::check_takeover(&mut project, stack, &deployed, flags.remembered.copy == Some(false))
+            .map_err(invalid)?;
+        losses::check_variables(&project, &deployed, loaded.unset_variables()).map_err(invalid)?;
+        let warnings = [losses::replaced_volumes(&project, &deployed), data_warnings(&project, &deployed)];
+        project.warnings.extend(warnings.concat());
+        print_warnings(&mut project);
+
+        let code = if inputs.is_confined() {
+            Code::of_source(&inputs.directory, flags.source.commit.clone())
+        } else {
+            let mut local_files = findings.untracked_files.clone();
+            local_files.extend(local_secret_files(&with_local_secrets));
+            Code::of_checkout(&inputs.directory, &local_files)
         };
 
-        if stacks.iter().any(|stack| stack.name == self.stack) {
-            let releases = client.call(ListReleases { name: self.stack.clone() }).await?;
-            self.remembered = settings::recall(&releases);
-        } else if self.preview.is_none() {
-            check_may_create(client, &self.stack).await?;
+        // The API returns the files of a release, and must not return the data of a secret.
+        let has_inline_secret =
+            project.contents.iter().any(|it| it.is_inline && it.kind == compose::Kind::Secret);
+        let files = (!has_inline_secret).then(|| loaded.input_files(&profiles));
+        let is_stored = kind.preview().is_none() && !record.is_legacy;
+
+        let options = Options {
+            prune: flags.remove_orphans || kind.preview().is_some(),
+            commit: code.commit.clone(),
+            // Otherwise, every later deployment would ask about the same commit.
+            is_forced: replaces_commit,
+            code: Some(code.details.clone()),
+            variables: is_stored.then(|| record.replacement(&variables)),
+            input: is_stored.then(|| record::input(files, &findings.usage, &variables)),
+            granted_hosts: if is_stored && !inputs.is_confined() { hosts } else { Vec::new() },
+            settings: Some(settings.clone()),
+            change_dialect: flags.change_dialect,
+            expected_release: flags.source.expect_release,
+            // An unrelated commit must not restart a database because its tag has moved.
+            keep_images: inputs.is_confined(),
+            ..Options::default()
+        };
+
+        let new_ports = addresses::new_ports(&project, &deployed);
+        let secrets = (with_local_secrets, secrets);
+        Ok((
+            Self { client, inputs, record, code, settings, variables, secrets, options, new_ports },
+            project,
+            paths,
+        ))
+    }
+
+    /// Repeats the checks that a release or an edit since the last call could have invalidated.
+    async fn catch_up(&mut self) -> Outcome {
+        let Self { client, inputs, record, .. } = self;
+        let now = Record::fetch(*client, &inputs.stack, &inputs.variables_owner()).await?;
+        guard::check_record(record, &now, &self.variables, &self.settings)?;
+
+        let commit =
+            |record: &Record| record.stack.live_release.as_ref().map(|release| release.commit.clone());
+        if commit(&now) != commit(record) {
+            guard::check_commit(inputs, &self.code, now.stack.live_release.as_ref())?;
         }
 
-        let selection = self.selection.record(&self.remembered.selection, false);
-        let selection = selection.map_err(|error| CliError::Usage(error.to_string()))?;
-        let next = ProjectSettings { selection, ..self.remembered.clone() };
-
-        let is_named = self.flags.project.project_name.is_some() || self.preview.is_some();
-        if !is_named && settings::changes_env_files(&self.remembered, &next) {
-            self.check_not_meant_for_copy(client, &stacks, &next).await?;
+        let (project, secrets) = &self.secrets;
+        if now.stack.latest_release != record.stack.latest_release
+            && !secrets.still_holds(*client, project).await?
+        {
+            return Err(guard::outdated(&inputs.stack, "secrets"));
         }
 
-        self.remembered = next;
+        self.options.variables = self.options.variables.as_ref().map(|_| now.replacement(&self.variables));
+        self.options.expected_release = inputs.flags.source.expect_release.or(Some(now.stack.latest_release));
+        *record = now;
         Ok(())
     }
 
-    /// Returns an error if a copy of a project was deployed with the variable files of `next`.
-    /// This prevents deploying the copy's credentials to production.
-    async fn check_not_meant_for_copy(
-        &self,
-        client: &Client,
-        stacks: &[StackSummary],
-        next: &ProjectSettings,
-    ) -> Outcome {
-        for other in stacks.iter().filter(|it| it.name != self.stack && it.release.is_some()) {
-            let release = match latest_release(client, &other.name).await {
-                // A stack that the user may not read must not block this one.
-                Err(CliError::Client(ClientError::Rejected { status: 403, .. })) => None,
-                release => release?,
-            };
-            let Some(project) = release.and_then(|it| it.project) else { continue };
+    /// Submits the release, and waits for its result. A source handles other releases itself.
+    async fn release(&mut self, project: &Project) -> Outcome {
+        let (client, Inputs { stack, flags, .. }) = (self.client, self.inputs);
 
-            if settings::is_copy_with_same_env_files(&project, next) {
-                return Err(CliError::Usage(format!(
-                    "this --env-file belongs to the stack {0}, but the command would deploy {1}: pass \
-                     `-p {0}`, or `-p {1}` if that is intended",
-                    other.name, self.stack
-                )));
+        let mut attempt = 1;
+        loop {
+            let api = WithoutWarnings(client);
+            let submission = Submission::prepare(&api, stack, project.clone(), self.options.clone()).await?;
+
+            match release(client, &submission, &flags.converge).await {
+                Err(error)
+                    if error.is_outdated() && !self.inputs.is_confined() && attempt < SUBMISSIONS_MAX =>
+                {
+                    self.catch_up().await?;
+                }
+                result => return result,
+            }
+            attempt += 1;
+        }
+    }
+}
+
+async fn fetch_record(client: &Client, inputs: &Inputs<'_>) -> Outcome<Record> {
+    let record = Record::fetch(client, &inputs.stack, &inputs.variables_owner()).await?;
+    if record.stack.latest_release > 0 || inputs.preview.is_some() {
+        return Ok(record);
+    }
+
+    match client.call(ListStacks {}).await {
+        Err(CliError::Client(error)) if error.is_not_found() => Err(CliError::Failed(format!(
+            "{} is not a node of Shoal 0.4 or later: upgrade the cluster",
+            client.host()
+        ))),
+        Err(error) => Err(error),
+        Ok(_) => check_may_create(client, &inputs.stack).await.map(|()| record),
+    }
+}
+
+/// Returns the specs whose variables are only in them. Until a release has succeeded, a user is still
+/// correcting those of the services that do not run.
+fn protected_specs(record: &Record, kind: &Kind, services: &[Service]) -> Vec<ServiceSpec> {
+    let has_only_failed = record.stack.latest_release > 0 && record.stack.live_release.is_none();
+    let is_protected = |service: &&Service| !has_only_failed || service.running_tasks() > 0;
+
+    let services = services.iter().filter(|_| kind.preview().is_none()).filter(is_protected);
+    services.map(|service| service.spec().clone()).collect()
+}
+
+/// Returns an error if `--env-file` belongs to a copy of a project, whose `-p` the user has forgotten.
+/// The copy then has the same tracked `files`, or stores one of the `values` in which it differs from this stack.
+async fn check_not_meant_for_copy(
+    client: &Client,
+    stack: &str,
+    files: Option<&ProjectSettings>,
+    values: &BTreeMap<String, String>,
+) -> Outcome {
+    if files.is_none() && values.is_empty() {
+        return Ok(());
+    }
+
+    for other in
+        client.call(ListStacks {}).await?.iter().filter(|it| it.name != stack && it.release.is_some())
+    {
+        let record = match Record::fetch(client, &other.name, &other.name).await.map_err(CliError::from) {
+            // A stack that the user may not read must not block this one.
+            Err(error) if error.is_forbidden() => continue,
+            record => record?,
+        };
+        let Some(settings) = record.stack.settings.filter(|it| it.is_copy) else { continue };
+
+        let is_stored = |(name, value): (&String, &String)| {
+            record.variables.value(&Key::new(PROJECT, name)) == Some(value)
+        };
+        if files.is_some_and(|it| settings::is_copy_with_same_env_files(&settings, it))
+            || values.iter().any(is_stored)
+        {
+            return Err(CliError::Usage(format!(
+                "this --env-file belongs to the stack {0}, but the command would deploy {stack}: pass `-p {0}`, \
+                 or `-p {stack}` if that is intended",
+                other.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the untracked files of secrets, by their path in the project.
+fn local_secret_files(project: &Project) -> impl Iterator<Item = String> {
+    project.contents.iter().filter(|content| content.is_local).filter_map(|content| {
+        let ContentSource::File(path) = &content.source else { return None };
+        Some(path.strip_prefix(&project.directory).ok()?.to_str()?.replace('\\', "/"))
+    })
+}
+
+/// Buildx would read the ciphertext from the file.
+fn decrypt_build_secrets(project: &mut Project) -> Outcome {
+    for build in project.services.iter_mut().filter_map(|service| service.build.as_mut()) {
+        for secret in &mut build.secrets {
+            let ContentSource::File(path) = &secret.source else { continue };
+            let Ok(data) = compose::Host::Local.read_data(path) else { continue };
+
+            let failed =
+                |cause: std::io::Error| invalid(build.location.error(format!("{}: {cause}", path.display())));
+            if let Some(plaintext) = project.host.decrypted(path, &data).map_err(failed)? {
+                secret.source = ContentSource::Text(std::io::read_to_string(&plaintext[..]).map_err(failed)?);
             }
         }
-        Ok(())
     }
-
-    /// Completes the specs, except for the images that are built.
-    async fn convert(&mut self, client: Option<&Client>) -> Outcome<Paths> {
-        let RememberedArgs { route, backup, path, copy } = &self.flags.remembered;
-        let Self { stack, project, preview, remembered, reads_default_env_file, .. } = self;
-        let usage = |flag: &str, problem: String| CliError::Usage(format!("{flag}: {problem}"));
-
-        remembered.is_copy = preview.is_some() || copy.unwrap_or(remembered.is_copy);
-        settings::remember_routes(remembered, project, route).map_err(|it| usage("--route", it))?;
-        settings::remember_backups(remembered, project, backup).map_err(|it| usage("--backup", it))?;
-
-        let kind = preview.clone().map_or_else(|| Kind::stored(remembered), Kind::Preview);
-        let isolated = kind.isolate(project, stack, remembered).map_err(invalid)?;
-        report::kind(stack, &kind, &isolated.notes);
-        if matches!(kind, Kind::Copy) && *reads_default_env_file {
-            project.warnings.push(format!(
-                "{stack} reads .env. If that has production's credentials, name another file with \
-                 --env-file, and in each `env_file` key"
-            ));
-        }
-
-        let mut paths = files::resolve(client, stack, project, &remembered.paths, path).await?;
-        remembered.paths = std::mem::take(&mut paths.remembered);
-        isolated.complete(project);
-
-        print_warnings(project);
-        Ok(paths)
-    }
-
-    /// Rejects the use of another stack's data and the loss of variables. Returns the new ports.
-    async fn compare_with_cluster(&mut self, client: &Client) -> Outcome<Vec<String>> {
-        let services: Vec<Service> = get_list(client, "/services").await?;
-        let specs = Vec::from_iter(services.into_iter().filter_map(|service| service.spec));
-
-        let is_original = self.flags.remembered.copy == Some(false);
-        copy::check_takeover(&mut self.project, &self.stack, &specs, is_original).map_err(invalid)?;
-        losses::check_variables(&self.project, &specs, &self.unset_variables).map_err(invalid)?;
-
-        let replaced = losses::replaced_volumes(&self.project, &specs);
-        self.project.warnings.extend(replaced);
-        print_warnings(&mut self.project);
-        Ok(addresses::new_ports(&self.project, &specs))
-    }
-
-    fn options(&self) -> Options {
-        Options {
-            prune: self.flags.remove_orphans || self.preview.is_some(),
-            source: None,
-            commit: self.flags.source.commit.clone().or_else(commit),
-            settings: Some(self.remembered.clone()),
-            change_dialect: self.flags.change_dialect,
-            expected_release: self.flags.source.expect_release,
-            // An unrelated commit must not restart a database because its tag has moved.
-            keep_images: self.flags.source.confine.is_some(),
-        }
-    }
+    Ok(())
 }
 
 fn print_warnings(project: &mut Project) {

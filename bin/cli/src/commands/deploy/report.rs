@@ -35,12 +35,15 @@ pub(super) async fn anonymous_volumes(client: &Client, project: &Project) {
 }
 
 /// Names the files, because an override often has settings for development.
-pub(super) fn sources(loaded: &LoadedProject, stack: &str) {
-    let names: Vec<_> = loaded
-        .files()
-        .iter()
-        .map(|file| file.strip_prefix(loaded.directory()).unwrap_or(file).to_string_lossy())
-        .collect();
+pub(super) fn sources(loaded: &LoadedProject, stack: &str, ignored: &[&String]) {
+    let mut names = Vec::new();
+    for file in loaded.files() {
+        let name = file.strip_prefix(loaded.directory()).unwrap_or(file).to_string_lossy().into_owned();
+        if !names.contains(&name) && !ignored.contains(&&name) {
+            names.push(name);
+        }
+    }
+
     print_status!("Project {stack}, from {}", names.join(", "));
 }
 

@@ -1,8 +1,10 @@
 //! `shoal stack deploy`: submits the stack file as a release, which the cluster carries out.
 
+use shoal_model::variables::DEFAULT_FILE;
 use shoal_stack::objects::check_name;
 use shoal_stack::submission::{Options, Submission};
 
+use super::code::Code;
 use super::releases::{follow, submit};
 use super::{invalid, load, profiles, warn};
 use crate::args::{ConvergeArgs, StackDeploy};
@@ -10,9 +12,6 @@ use crate::client::Client;
 use crate::compose::{self, Service};
 use crate::error::{CliError, ClientError, Outcome};
 use crate::registry;
-
-/// The variables in which CI systems provide the commit that they build.
-const COMMIT_VARIABLES: [&str; 3] = ["GIT_COMMIT", "GITHUB_SHA", "CI_COMMIT_SHA"];
 
 pub(super) async fn deploy(client: &Client, flags: &StackDeploy) -> Outcome {
     let mut loaded = load(&flags.files)?;
@@ -29,23 +28,18 @@ pub(super) async fn deploy(client: &Client, flags: &StackDeploy) -> Outcome {
         project.services.iter_mut().try_for_each(add_credentials)?;
     }
 
+    let code = Code::of_checkout(loaded.directory(), &[DEFAULT_FILE.to_owned()].into());
     // The file's text is not stored: it can contain secrets, and depends on this machine's files.
     let options = Options {
         prune: flags.prune,
-        commit: commit(),
+        commit: code.commit,
+        code: Some(code.details),
         change_dialect: flags.change_dialect,
         ..Options::default()
     };
     let submission = Submission::prepare(client, &stack, project, options).await?;
 
     release(client, &submission, &flags.converge).await
-}
-
-/// Returns the commit that a CI job builds.
-pub(crate) fn commit() -> Option<String> {
-    let is_hash =
-        |text: &String| (1..=64).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_hexdigit());
-    COMMIT_VARIABLES.iter().filter_map(|name| std::env::var(name).ok()).find(is_hash)
 }
 
 /// Submits a release and, unless detached, waits for its result.

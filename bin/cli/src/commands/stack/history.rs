@@ -20,7 +20,9 @@ pub(super) async fn list(client: &Client, stack: String, flags: ListArgs) -> Out
     } else if flags.format == Format::Json {
         output::print(&output::json(&releases));
     } else {
-        let rows: Vec<_> = releases.iter().map(|release| row(release, clock::now())).collect();
+        let earlier = |index: usize| releases.get(index + 1).map(|it| &**it);
+        let rows = releases.iter().enumerate().map(|(index, it)| row(it, earlier(index), clock::now()));
+        let rows = Vec::from_iter(rows);
         output::print(&output::table(&HEADINGS, &rows));
 
         if releases.is_empty() {
@@ -47,21 +49,33 @@ pub(super) async fn show(client: &Client, stack: String, number: u32, format: Fo
     Ok(())
 }
 
-fn row(release: &Release, now: OffsetDateTime) -> Vec<String> {
-    let description = match (&release.failure, release.rollback_to) {
+fn describe(release: &Release, earlier: Option<&Release>) -> String {
+    let has_new_commit = earlier.is_none_or(|it| it.commit != release.commit || it.failure.is_some());
+    let subject =
+        release.code.iter().map(|code| code.subject.clone()).filter(|it| has_new_commit && !it.is_empty());
+
+    let variables = Some(release.changed_variables.join(", ")).filter(|names| !names.is_empty());
+    let causes = Vec::from_iter(subject.chain(variables.map(|names| format!("variables: {names}"))));
+
+    match (&release.failure, release.rollback_to) {
         (Some(failure), _) => failure.message.clone(),
         (None, Some(to)) => format!("rollback to release {to}"),
+        (None, None) if !causes.is_empty() => causes.join("; "),
         (None, None) if release.changes.is_empty() && release.number == 1 => "first release".to_owned(),
         (None, None) if release.changes.is_empty() => "redeployed without changes".to_owned(),
         (None, None) => summary(&release.changes),
-    };
+    }
+}
+
+fn row(release: &Release, earlier: Option<&Release>, now: OffsetDateTime) -> Vec<String> {
+    let mark = if release.has_uncommitted_changes() { "+changes" } else { "" };
     vec![
         release.number.to_string(),
         status(release),
         output::age(&release.created_at, now),
-        release.author.clone(),
-        format!("{:.8}", release.commit),
-        description,
+        release.made_by(),
+        format!("{:.8}{mark}", release.commit),
+        describe(release, earlier),
     ]
 }
 
@@ -77,7 +91,6 @@ fn summary(changes: &[ObjectChange]) -> String {
             "create" => format!("{}: added", change.name),
             "remove" => format!("{}: removed", change.name),
             _ if fields.is_empty() => format!("{}: changed", change.name),
-            _ if fields.is_empty() => format!("{}: changed", change.name),
             _ => format!("{}: {}", change.name, fields.join(", ")),
         }
     };
@@ -89,8 +102,14 @@ fn details(release: &Release, now: OffsetDateTime) -> String {
         ("Release", release.number.to_string()),
         ("Status", status(release)),
         ("Created", output::age(&release.created_at, now)),
-        ("Author", release.author.clone()),
+        ("Author", release.made_by()),
         ("Commit", release.commit.clone()),
+        ("Subject", release.code.as_ref().map(|code| code.subject.clone()).unwrap_or_default()),
+        (
+            "Checkout",
+            if release.has_uncommitted_changes() { "had uncommitted changes" } else { "" }.to_owned(),
+        ),
+        ("Changed variables", release.changed_variables.join(", ")),
         ("Rollback to", release.rollback_to.map(|to| to.to_string()).unwrap_or_default()),
     ];
     fields.retain(|(_, value)| !value.is_empty());
@@ -135,19 +154,19 @@ mod tests {
             json!([{"Name": "web", "Does": "change", "Fields": [image]}, {"Name": "db", "Does": "create"}]);
         let mut release: Release = fixture(json!({"Changes": changes}));
         let now = OffsetDateTime::UNIX_EPOCH;
-        assert_eq!(row(&release, now)[5], "web: image; db: added");
+        assert_eq!(describe(&release, None), "web: image; db: added");
         assert!(details(&release, now).contains("Changes:\n  web.image: app:1"));
 
         release.changes.clear();
-        assert_eq!(row(&release, now)[5], "redeployed without changes");
+        assert_eq!(describe(&release, None), "redeployed without changes");
 
         release.number = 1;
-        assert_eq!(row(&release, now)[5], "first release");
+        assert_eq!(describe(&release, None), "first release");
 
         release.rollback_to = Some(2);
-        assert_eq!(row(&release, now)[5], "rollback to release 2");
+        assert_eq!(describe(&release, None), "rollback to release 2");
 
         release.failure = fixture(json!({"Message": "web crashed"}));
-        assert_eq!(row(&release, now)[5], "web crashed");
+        assert_eq!(describe(&release, None), "web crashed");
     }
 }

@@ -1,27 +1,26 @@
 //! The `shoal stack` commands.
 
+pub(super) mod choice;
+pub(super) mod code;
 pub(super) mod deploy;
 mod history;
 mod releases;
+mod removal;
 mod table;
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-use shoal_api_types::v1::operations::ListStacks;
-use shoal_stack::objects::{Object, list_in_stack, remove_releases};
+use shoal_api_types::v1::operations::{ListRemovedStacks, ListStacks};
+use shoal_stack::objects::list_in_stack;
 
-use crate::args::{ConvergeArgs, ListArgs, ProjectArgs, StackCommand};
+use crate::args::{ListArgs, ProjectArgs, StackCommand};
 use crate::client::Client;
 use crate::clock;
-use crate::commands::volume_removal::Removal;
 use crate::commands::{logs, service};
 use crate::compose::{self, LoadedProject, Sources};
 use crate::error::{CliError, Outcome};
 use crate::names::empty_stack;
-use crate::objects::volumes;
 use crate::output::{self, Format};
-use crate::progress::{Goal, watch_all};
 use crate::tasks;
 
 /// Runs `shoal stack config`, which does not contact a node.
@@ -60,9 +59,11 @@ pub(crate) async fn run(client: &Client, subcommand: StackCommand) -> Outcome {
             let services = known(&stack, tasks::with_jobs(client, services, &found).await)?;
             logs::run_all(client, &services, &options).await
         }
-        StackCommand::Rm { stacks, volumes: false, converge, .. } => rm(client, &stacks, &converge).await,
+        StackCommand::Rm { stacks, volumes: false, converge, .. } => {
+            removal::rm(client, &stacks, &converge).await
+        }
         StackCommand::Rm { stacks, volumes: true, yes, converge } => {
-            rm_with_volumes(client, &stacks, yes, &converge).await
+            removal::rm_with_volumes(client, &stacks, yes, &converge).await
         }
     }
 }
@@ -105,56 +106,14 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
         output::print(&output::json(&stacks));
     } else {
         output::print(&table::render(&stacks, clock::now()));
-    }
-    Ok(())
-}
 
-/// Removes all objects of the stacks.
-async fn rm(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome {
-    let mut kept = BTreeSet::new();
-    for stack in stacks {
-        kept.extend(volumes(&list_in_stack::<Value>(client, "/services?", stack).await?));
-    }
-
-    remove_objects(client, stacks, flags).await?;
-    if !kept.is_empty() {
-        let kept: Vec<String> = kept.into_iter().collect();
-        output::print(&format!("kept volumes and their data on their nodes: {}", kept.join(" ")));
-    }
-    Ok(())
-}
-
-/// Plans first, so that a volume that cannot be deleted leaves the services running.
-async fn rm_with_volumes(client: &Client, stacks: &[String], yes: bool, flags: &ConvergeArgs) -> Outcome {
-    let removal = Removal::of_stacks(client, stacks).await?;
-    let mut deployed = Vec::new();
-    for stack in stacks {
-        match known(stack, Object::all(client, stack).await?) {
-            Ok(_) => deployed.push(stack.clone()),
-            Err(_) if removal.stacks.contains(stack) => {}
-            Err(error) => return Err(error),
+        let removed = client.call(ListRemovedStacks {}).await.unwrap_or_default();
+        if !removed.is_empty() {
+            let names = Vec::from_iter(removed.iter().map(|stack| stack.name.as_str())).join(", ");
+            print_status!(
+                "These stacks have only settings or variables, which `shoal stack rm --volumes` deletes: {names}"
+            );
         }
     }
-    removal.confirm(yes)?;
-
-    let removed = remove_objects(client, &deployed, flags).await;
-    removed.inspect_err(|_| print_status!("No volume was deleted: use `shoal volume rm` for that."))?;
-    removal.delete().await
-}
-
-async fn remove_objects(client: &Client, stacks: &[String], flags: &ConvergeArgs) -> Outcome {
-    let mut started = Vec::new();
-    for stack in stacks {
-        let had_releases = remove_releases(client, stack).await?;
-        let objects = Object::all(client, stack).await?;
-        let objects = if had_releases { objects } else { known(stack, objects)? };
-        for object in objects {
-            object.remove(client).await?;
-            output::print(&format!("removed {} {}", object.kind, object.name));
-            if object.kind == "service" {
-                started.push((object.id, object.name));
-            }
-        }
-    }
-    watch_all(client, &started, flags, Goal::Gone).await
+    Ok(())
 }

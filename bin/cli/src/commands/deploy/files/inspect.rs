@@ -3,10 +3,10 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use shoal_stack::compose::Project;
+use shoal_stack::compose::{Host, Project};
 use shoal_stack::deploy::paths::{Found, UsedPath};
 
-use super::git::{Git, repository_of};
+use crate::git::{Git, repository_of};
 use crate::platform;
 
 /// Files that do not make a directory worth deploying.
@@ -19,18 +19,19 @@ pub(super) struct Checkout {
     /// The resolved directory of the repository or else the project, which links must not leave.
     boundary: PathBuf,
     build_contexts: Vec<PathBuf>,
+    pub(super) host: Host,
 }
 
 impl Checkout {
     pub(super) fn open(project: &Project) -> io::Result<Self> {
         let builds = project.services.iter().filter_map(|service| service.build.as_ref());
         let build_contexts = builds.map(|build| PathBuf::from(&build.context)).collect();
-        Ok(Self { build_contexts, ..Self::at(&project.directory)? })
+        Ok(Self { build_contexts, host: project.host.clone(), ..Self::at(&project.directory)? })
     }
 
     pub(super) fn at(directory: &Path) -> io::Result<Self> {
         let boundary = repository_of(directory).unwrap_or(directory).canonicalize()?;
-        Ok(Self { directory: directory.to_owned(), boundary, build_contexts: Vec::new() })
+        Ok(Self { directory: directory.to_owned(), boundary, build_contexts: Vec::new(), host: Host::Local })
     }
 
     pub(super) fn examine(&self, local: &Path) -> io::Result<Found> {

@@ -1,7 +1,6 @@
 //! Turns the mounted paths of a project into uploads and volumes.
 
 mod consent;
-mod git;
 mod inspect;
 mod pack;
 mod question;
@@ -22,7 +21,6 @@ use shoal_stack::deploy::paths::{
 };
 
 use self::consent::Consents;
-use self::git::Git;
 use self::inspect::Checkout;
 use self::pack::Selection;
 use self::question::Question;
@@ -94,7 +92,7 @@ pub(super) async fn resolve(
         known.lacks_subpaths = get_list::<Node>(client, "/nodes").await?.iter().any(lacks_subpaths);
 
         // A Git source has no state, and repeats its flags instead.
-        if matches!(project.host, Host::Local) {
+        if !matches!(project.host, Host::Confined(_)) {
             consents = Box::pin(Consents::open(client, stack, &project.directory)).await;
         }
     }
@@ -119,11 +117,6 @@ pub(super) async fn resolve(
     let (prepared, packed) = plan.prepare()?;
     paths::add_mounts(project, stack, &roles, &packed);
     Ok(Paths { consents, ..prepared })
-}
-
-/// Returns whether Git is known to track the file `name` in `directory`.
-pub(super) fn is_tracked(directory: &Path, name: &str) -> bool {
-    Git::in_repository(directory).is_some_and(|git| git.tracked(name).is_ok_and(|it| !it.is_empty()))
 }
 
 fn lacks_subpaths(node: &Node) -> bool {
@@ -305,6 +298,13 @@ impl Plan<'_> {
             print_status!(
                 "{path} is deployed without its ignored files: {names}{more}. To send one, pass \
                  --path {path}/{first}=files, or =import for a directory with data"
+            );
+        }
+        if let Some(first) = layer.encrypted.first() {
+            print_status!(
+                "warning: {path} is deployed without its SOPS files: {}. To send one decrypted, pass --path \
+                 {path}/{first}=files",
+                layer.encrypted[..layer.encrypted.len().min(NAMES_MAX)].join(", ")
             );
         }
         SavedImage::from_layer(layer.file)

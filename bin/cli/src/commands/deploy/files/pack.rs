@@ -6,11 +6,12 @@ use std::io::{self, BufWriter, ErrorKind, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
 
 use shoal_model::ProjectFiles;
+use shoal_stack::compose::{Host, sops};
 use shoal_stack::deploy::paths::{UsedPath, below};
 use tar::{EntryType, Header};
 
-use super::git::Git;
 use super::inspect::{Checkout, is_source};
+use crate::git::Git;
 use crate::platform;
 
 /// In a layer, such a name deletes a file.
@@ -31,6 +32,8 @@ pub(super) struct Layer {
     pub(super) file: File,
     /// The ignored paths that were left out.
     pub(super) omitted: Vec<String>,
+    /// The SOPS files that were left out.
+    pub(super) encrypted: Vec<String>,
 }
 
 enum Entry {
@@ -39,6 +42,8 @@ enum Entry {
         path: PathBuf,
         status: Box<Metadata>,
         is_executable: bool,
+        /// Replaces the content of a SOPS file.
+        plaintext: Option<Vec<u8>>,
     },
     Placeholder {
         is_file: bool,
@@ -88,6 +93,8 @@ pub(super) fn omitted(
 
 pub(super) fn pack(checkout: &Checkout, used: &UsedPath, selection: &Selection) -> io::Result<Layer> {
     let Walk { mut entries, mut omitted, .. } = Walk::run(checkout, used, selection)?;
+    let encrypted = decrypt(checkout, used, selection, &mut entries)?;
+
     let data = selection.data.iter().map(|path| (path.as_str(), false));
     let points = selection.mount_points.iter().map(|(path, is_file)| (path.as_str(), *is_file));
     for (path, is_file) in data.chain(points).chain([("", false)]) {
@@ -105,7 +112,44 @@ pub(super) fn pack(checkout: &Checkout, used: &UsedPath, selection: &Selection) 
     file.rewind()?;
 
     omitted.sort();
-    Ok(Layer { file, omitted })
+    Ok(Layer { file, omitted, encrypted })
+}
+
+/// Replaces the SOPS files that the user has named with their plaintext. Removes the others, which can
+/// belong to another environment, and returns their paths.
+fn decrypt(
+    checkout: &Checkout,
+    used: &UsedPath,
+    selection: &Selection,
+    entries: &mut BTreeMap<String, Entry>,
+) -> io::Result<Vec<String>> {
+    let mut removed = Vec::new();
+
+    for (name, entry) in entries.iter_mut().filter(|_| matches!(checkout.host, Host::Decrypting(_))) {
+        let Entry::Local { path, status, plaintext, .. } = entry else { continue };
+        if !status.is_file() {
+            continue;
+        }
+
+        let tail = read_tail(path, status.len()).map_err(|error| at(name, &error))?;
+        if used.local.is_file() || selection.included.contains(name) {
+            *plaintext = checkout.host.decrypted(path, &tail).map_err(|error| at(name, &error))?;
+        } else if sops::format_of(path, &tail).is_some() {
+            removed.push(name.clone());
+        }
+    }
+
+    entries.retain(|name, _| !removed.contains(name));
+    Ok(removed)
+}
+
+fn read_tail(path: &Path, bytes: u64) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    let mut tail = Vec::new();
+
+    file.seek(io::SeekFrom::Start(bytes.saturating_sub(sops::TAIL_BYTES)))?;
+    file.take(sops::TAIL_BYTES).read_to_end(&mut tail)?;
+    Ok(tail)
 }
 
 struct Walk<'a> {
@@ -130,7 +174,8 @@ impl<'a> Walk<'a> {
     }
 
     fn add(&mut self, name: &str, local: &Path, status: Metadata, is_executable: bool) {
-        let entry = Entry::Local { path: local.to_owned(), status: Box::new(status), is_executable };
+        let entry =
+            Entry::Local { path: local.to_owned(), status: Box::new(status), is_executable, plaintext: None };
         self.entries.insert(name.to_owned(), entry);
     }
 
@@ -273,8 +318,8 @@ fn append(
     is_written: bool,
 ) -> io::Result<()> {
     let name = join(ProjectFiles::DIRECTORY, path);
-    let (local, status, is_executable) = match entry {
-        Entry::Local { path, status, is_executable } => (path, status, *is_executable),
+    let (local, status, is_executable, plaintext) = match entry {
+        Entry::Local { path, status, is_executable, plaintext } => (path, status, *is_executable, plaintext),
         Entry::Placeholder { is_file } => {
             let kind = if *is_file { EntryType::Regular } else { EntryType::Directory };
             return archive.append_data(&mut header(kind, 0o755, (0, 0)), name, io::empty());
@@ -294,6 +339,11 @@ fn append(
     }
 
     let mut header = header(EntryType::Regular, mode, owner);
+    if let Some(plaintext) = plaintext {
+        header.set_size(plaintext.len() as u64);
+        return archive.append_data(&mut header, name, &plaintext[..]);
+    }
+
     header.set_size(status.len());
     let mut content = File::open(local)?.take(status.len());
     archive.append_data(&mut header, name, &mut content)?;

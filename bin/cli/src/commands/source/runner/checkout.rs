@@ -9,13 +9,13 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use shoal_stack::compose::sops::{DOTENV, TAIL_BYTES, format_of};
+
 use super::failure::Failure;
 use super::mask::Mask;
 use super::sops;
 use crate::platform;
 
-/// Enough for the metadata of a SOPS file.
-const TAIL_BYTES: u64 = 64 << 10;
 const ENCRYPTED_FILES_MAX: usize = 200;
 /// An empty file beside the checkout.
 const PLACEHOLDER: &str = "not-decrypted";
@@ -138,7 +138,7 @@ fn scan(root: &Path) -> Result<Vec<Encrypted>, Failure> {
             }
         } else if status.is_file() {
             let tail = read_from(&local, status.len().saturating_sub(TAIL_BYTES))?;
-            if let Some(format) = sops::format_of(&path, &tail) {
+            if let Some(format) = format_of(&path, &tail) {
                 found.push(Encrypted { path, format });
             }
         }
@@ -150,19 +150,19 @@ fn scan(root: &Path) -> Result<Vec<Encrypted>, Failure> {
     Ok(found)
 }
 
-fn read_from(path: &Path, offset: u64) -> io::Result<String> {
+fn read_from(path: &Path, offset: u64) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     let mut data = Vec::new();
 
     file.seek(SeekFrom::Start(offset))?;
     file.read_to_end(&mut data)?;
-    Ok(String::from_utf8_lossy(&data).into_owned())
+    Ok(data)
 }
 
 /// Errors and build steps can quote the value of a variable, or the content of a key file.
 fn mask_values(plaintext: &str, format: &str, mask: &mut Mask) {
     for line in plaintext.lines() {
-        if format != sops::DOTENV {
+        if format != DOTENV {
             mask.add(line);
         }
         if let Some((_, value)) = line.split_once(['=', ':']) {

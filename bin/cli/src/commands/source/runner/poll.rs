@@ -7,9 +7,11 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_api_types::v1::operations::{InspectSource, ListPreviews, ListStacks, RemovePreview, ReportSource};
+use shoal_api_types::v1::operations::{
+    GetVariables, InspectSource, ListPreviews, ListStacks, RemovePreview, ReportSource,
+};
 use shoal_api_types::v1::{GitSource, SourceBranch, SourceReport, StackSummary};
-use shoal_model::preview::stack_name;
+use shoal_model::preview::{stack_name, tenant_name};
 use shoal_stack::deploy::preview;
 use tokio::process::Command;
 
@@ -188,6 +190,8 @@ impl<'a> Poller<'a> {
         self.repository.check_out(&target.commit, &checkout.root).await?;
 
         let mut mask = self.mask.clone();
+        self.mask_variables(&mut mask).await?;
+
         let Decrypted { original, skipped } =
             checkout.decrypt(self.config.age_key.as_deref(), &mut mask).await?;
 
@@ -206,6 +210,20 @@ impl<'a> Poller<'a> {
         }
     }
 
+    /// Viewers can read the source's log, but not the values of variables.
+    async fn mask_variables(&self, mask: &mut Mask) -> Outcome {
+        let Config { stack, is_previews, .. } = self.config;
+        let owner = if *is_previews { tenant_name(stack) } else { stack.clone() };
+
+        let stored = match self.client.call(GetVariables { name: owner }).await {
+            // Version 0.4 stores none.
+            Err(CliError::Client(error)) if error.is_not_found() => return Ok(()),
+            stored => stored?,
+        };
+        stored.sets.values().flatten().for_each(|(_, variable)| mask.add(&variable.value));
+        Ok(())
+    }
+
     fn command(&self, root: &Path, original: Option<&Path>, target: &Target) -> Result<Command, Failure> {
         let Config { stack, directory, is_previews, deploy_args, .. } = self.config;
         let project = root.join(directory);
@@ -218,7 +236,7 @@ impl<'a> Poller<'a> {
         // The cluster reports a failed release itself, so the source does not wait for the result.
         let mut command = Command::new(&self.program);
         command.current_dir(project).args(["deploy", "--detach", "-p"]).arg(stack);
-        command.arg("--confine").arg(root).arg("--variables").arg(self.directory.join(VARIABLES_FILE));
+        command.arg("--confine").arg(root).arg("--source-variables").arg(self.directory.join(VARIABLES_FILE));
         if let Some(original) = original {
             command.arg("--build-from").arg(original);
         }

@@ -1,4 +1,4 @@
-//! Recognizes SOPS files, and decrypts them with the `sops` program.
+//! Decrypts the SOPS files of an untrusted commit with the `sops` program.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,25 +12,6 @@ use crate::process;
 
 const PLAINTEXT_BYTES_MAX: u64 = 4 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-pub(super) const DOTENV: &str = "dotenv";
-
-/// Returns the format of an encrypted file. `tail` is the file's end, which has the metadata.
-pub(super) fn format_of(path: &Path, tail: &str) -> Option<&'static str> {
-    let (before, _) = tail.rsplit_once("ENC[AES256_GCM,")?;
-    let key = before.trim_end_matches([' ', '"', ':', '=']).rsplit(['\n', '\t', ' ', '"']).next()?;
-    let last_line = tail.trim_end().lines().next_back()?;
-    let extension = path.extension().and_then(|it| it.to_str()).unwrap_or_default();
-
-    match (key, extension) {
-        ("sops_mac", _) if last_line.starts_with("sops_") => Some(DOTENV),
-        ("mac", "yaml" | "yml") => Some("yaml"),
-        ("mac", "json") => Some("json"),
-        ("mac", "ini") => Some("ini"),
-        ("mac", _) if last_line.ends_with('}') => Some("binary"),
-        _ => None,
-    }
-}
 
 /// `path` must be absolute.
 pub(super) async fn decrypt(path: &Path, format: &str, age_key: &str) -> Result<Vec<u8>, String> {
@@ -64,14 +45,16 @@ fn isolated(program: &str) -> Result<Command, BackendError> {
 
 #[cfg(test)]
 mod tests {
+    use shoal_stack::compose::sops::{DOTENV, format_of};
+
     use super::*;
 
     #[test]
     fn example_in_a_document_is_not_an_encrypted_file() {
         let file = "sops_mac=ENC[AES256_GCM,data:x]\nsops_version=3.9.0\n";
 
-        assert_eq!(format_of(Path::new(".env.preview"), file), Some(DOTENV));
-        assert_eq!(format_of(Path::new("README.md"), &format!("```\n{file}```\n")), None);
+        assert_eq!(format_of(Path::new(".env.preview"), file.as_bytes()), Some(DOTENV));
+        assert_eq!(format_of(Path::new("README.md"), format!("```\n{file}```\n").as_bytes()), None);
     }
 
     #[tokio::test]
