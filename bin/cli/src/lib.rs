@@ -227,6 +227,7 @@ async fn run_subcommand<'a>(
     match subcommand {
         CliCommand::Deploy(flags) if flags.print => Box::pin(commands::deploy::print(&flags)).await,
         CliCommand::Deploy(flags) => Box::pin(commands::deploy::run(client().await?, &flags)).await,
+        CliCommand::Env(command) => Box::pin(commands::env::run(client().await?, command)).await,
         CliCommand::Ps(args) => commands::ps::run(client().await?, &args).await,
         #[cfg(not(target_os = "linux"))]
         CliCommand::Demo(_)

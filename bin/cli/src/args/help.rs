@@ -20,6 +20,7 @@ Manage applications:
   service       Scale, update and inspect single services
   volume        Back up, restore and move data
   secret        Store and rotate passwords and keys
+  env           Manage the variables that its stack stores
   source        Deploy on every push to a Git branch
 
 Manage hosts:

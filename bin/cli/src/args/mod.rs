@@ -13,6 +13,7 @@ mod content;
 mod deploy;
 mod discovery;
 mod dry_run;
+mod env;
 mod help;
 mod ingress;
 mod local;
@@ -52,6 +53,7 @@ pub use container::{ContainerCommand, PlanContainerCommand, RunArgs};
 pub use content::{ContentCommand, ContentCreate};
 pub use deploy::{BuildArgs, ConfinedArgs, DeployArgs, ProjectName, ProjectPsArgs, RememberedArgs};
 pub use discovery::{CatalogCommand, KvCommand, ReadArgs, TokenCommand, WriteArgs};
+pub use env::{EnvCommand, EnvEdit, EnvScope};
 pub use ingress::{CertificateCommand, IngressCommand, IngressSettings, RouteCommand, TraefikSource};
 pub use local::{DemoCommand, DemoServerArgs, DownArgs, TopArgs, UiArgs, UpArgs};
 pub use migrate::MigrateArgs;
@@ -138,6 +140,9 @@ pub enum CliCommand {
     Deploy(Box<DeployArgs>),
     /// List the tasks of the Compose project in this directory.
     Ps(ProjectPsArgs),
+    /// Manage the variables of a Compose project's stack.
+    #[command(subcommand)]
+    Env(EnvCommand),
     /// Try Shoal with a three-node cluster on this machine.
     #[command(subcommand)]
     Demo(DemoCommand),

@@ -75,8 +75,7 @@ pub struct SourceAdd {
     /// Run the CLI's image from a registry, instead of uploading it.
     #[arg(long, value_name = "NAME", conflicts_with = "package")]
     pub image: Option<String>,
-    /// Do not ask before deleting the earlier releases of a stack that has no tenant yet, or
-    /// before using an unverified image.
+    /// Do not ask before moving an existing stack to a new tenant, or before using an unverified image.
     #[arg(long, short)]
     pub yes: bool,
     /// Wait options.
@@ -108,7 +107,7 @@ pub struct SourceProject {
     /// Read variables from a file in that directory (repeatable) [default: .env].
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<String>,
-    /// Set a variable of the Compose files (repeatable). Without a value, it gets the local one.
+    /// Store a variable, like `shoal env set` (repeatable). Without a value, it gets the local one.
     #[arg(long, short, value_name = "K[=V]")]
     pub env: Vec<String>,
     /// File with the age key that decrypts the repository's SOPS files.
@@ -175,7 +174,7 @@ pub struct SourcePreviews {
     /// Keep a preview of each matching branch, such as 'preview/*'.
     #[arg(long = "previews", value_name = "PATTERN")]
     pub pattern: Option<String>,
-    /// Set a variable of the previews, which get neither --env nor --env-file (repeatable).
+    /// Store a variable for the previews, which get neither --env nor --env-file (repeatable).
     #[arg(long, value_name = "K[=V]", requires = "pattern")]
     pub preview_env: Vec<String>,
     /// File with the age key of the previews, which do not get --age-key.

@@ -14,6 +14,7 @@ pub(crate) mod dial_stdio;
 pub(crate) mod discovery;
 pub(crate) mod doctor;
 mod drain;
+pub(crate) mod env;
 pub(crate) mod exec;
 pub(crate) mod explain;
 pub(crate) mod history;

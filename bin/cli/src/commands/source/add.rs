@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use shoal_api_types::v1::GitSource;
 use shoal_api_types::v1::operations::{
-    InspectRemote, InspectSource, ListPreviews, ListSources, ListStacks, ListTenants, PutSource,
-    RemoveSource, Whoami,
+    InspectRemote, InspectSource, ListPreviews, ListSources, PutSource, RemoveSource, Whoami,
 };
+use shoal_model::preview::tenant_name;
 use shoal_stack::objects::check_name;
 use tokio::time::sleep;
 
-use super::request::Requests;
+use super::request::{self, Requests};
 use super::show::webhook_url;
 use crate::args::{ConvergeArgs, SourceAdd};
 use crate::client::Client;
 use crate::commands::cluster::image;
-use crate::commands::remote;
+use crate::commands::env::Change;
+use crate::commands::{remote, tenant};
 use crate::error::{CliError, Outcome};
 use crate::objects::get_tasks;
 use crate::output;
@@ -29,8 +30,15 @@ const FAILED_TASKS_MAX: usize = 3;
 pub(super) async fn run(client: &Client, flags: &SourceAdd) -> Outcome {
     check_name(&flags.stack).map_err(CliError::Usage)?;
     let requests = Requests::read(flags)?;
+    let variables = [
+        (flags.stack.clone(), request::variables(&flags.project.env)?),
+        (tenant_name(&flags.stack), request::variables(&flags.previews.preview_env)?),
+    ];
     check_cluster(client, flags).await?;
-    confirm_adoption(client, flags).await?;
+    if !flags.yes && !flags.permissions.administrator {
+        let stacks = std::slice::from_ref(&flags.stack);
+        tenant::confirm_adoption(client, None, stacks, request::grants(flags)).await?;
+    }
     if let Some(node) = requests.shared_build_node() {
         print_status!(
             "warning: previews and production are both built on {node}, so any preview branch is trusted \
@@ -41,6 +49,11 @@ pub(super) async fn run(client: &Client, flags: &SourceAdd) -> Outcome {
     let existing = client.call(ListSources {}).await?;
     let image = Box::pin(image::select(client, flags, &existing)).await?;
     try_repository(client, requests.trial(&image)).await?;
+
+    for (stack, values) in variables.into_iter().filter(|(_, values)| !values.is_empty()) {
+        Box::pin(Change { stack, values, path: None, omits_unused: false, release: None }.run(client))
+            .await?;
+    }
 
     let source = put(client, requests.production(&image)).await?;
     if let Some(previews) = requests.previews(&image) {
@@ -74,23 +87,6 @@ async fn check_cluster(client: &Client, flags: &SourceAdd) -> Outcome {
         )));
     }
     Ok(())
-}
-
-/// Asks before a stack moves to a new tenant, which cannot keep its releases.
-async fn confirm_adoption(client: &Client, flags: &SourceAdd) -> Outcome {
-    let stack = &flags.stack;
-    if flags.yes || flags.permissions.administrator {
-        return Ok(());
-    }
-
-    let stacks = client.call(ListStacks {}).await?;
-    let has_releases = stacks.iter().any(|it| it.name == *stack && it.release.is_some());
-    if !has_releases || client.call(ListTenants {}).await?.iter().any(|it| it.stacks.contains(stack)) {
-        return Ok(());
-    }
-
-    print_status!("warning: stack {stack} will move to a new tenant, which deletes its earlier releases");
-    output::confirm("You cannot roll back to them afterwards. The stack's services and volumes stay.")
 }
 
 /// Polls once from a temporary source. This machine has other credentials and another network, so

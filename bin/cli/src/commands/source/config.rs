@@ -24,6 +24,7 @@ pub(super) struct Config {
     pub(super) directory: String,
     /// Additional flags for `shoal deploy`.
     pub(super) deploy_args: Vec<String>,
+    /// Only version 0.4 sets these. The next deployment stores them with the stack.
     pub(super) variables: BTreeMap<String, String>,
     pub(super) username: Option<String>,
     pub(super) token: Option<String>,

@@ -1,6 +1,5 @@
 //! Converts the flags of `source add` to requests.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -10,6 +9,7 @@ use shoal_model::preview;
 
 use super::config::Config;
 use crate::args::SourceAdd;
+use crate::commands::env::Values;
 use crate::commands::notify::read_secret;
 use crate::error::{CliError, Outcome};
 use crate::registry::add_login;
@@ -30,7 +30,6 @@ impl<'a> Requests<'a> {
         let shared = shared_config(flags)?;
 
         let mut production = Config {
-            variables: variables(&project.env)?,
             age_key: content(&project.age_key)?,
             docker_config: docker_config(&project.with_registry_auth)?,
             ..shared.clone()
@@ -42,7 +41,6 @@ impl<'a> Requests<'a> {
                 name: preview::tenant_name(&flags.stack),
                 branch: pattern.clone(),
                 is_previews: true,
-                variables: variables(&previews.preview_env)?,
                 age_key: content(&previews.preview_age_key)?,
                 docker_config: docker_config(&previews.preview_registry_auth)?,
                 ..shared.clone()
@@ -131,7 +129,7 @@ fn shared_config(flags: &SourceAdd) -> Outcome<Config> {
 }
 
 /// Includes the hosts of `--route`, because they come from the administrator and not from a commit.
-fn grants(flags: &SourceAdd) -> Vec<String> {
+pub(super) fn grants(flags: &SourceAdd) -> Vec<String> {
     let routes = flags.project.route.iter().filter_map(|route| route.rsplit('=').next());
     let hosts = routes.filter(|route| *route != "off").filter_map(|route| route.split([':', '/']).next());
 
@@ -163,12 +161,13 @@ fn docker_config(logins: &[String]) -> Outcome<Option<String>> {
     Ok((!logins.is_empty()).then(|| config.to_string()))
 }
 
-fn variables(flags: &[String]) -> Outcome<BTreeMap<String, String>> {
+/// Reads the values of `--env` or `--preview-env`.
+pub(super) fn variables(flags: &[String]) -> Outcome<Values> {
     let variable = |text: &String| match text.split_once('=') {
         Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
         None => std::env::var(text).map(|value| (text.clone(), value)).map_err(|_| {
             CliError::Usage(format!("invalid variable {text:?}: expected K=V, or one that is set locally"))
         }),
     };
-    flags.iter().map(variable).collect()
+    flags.iter().map(|text| variable(text).map(|(name, value)| (name, Some(value)))).collect()
 }

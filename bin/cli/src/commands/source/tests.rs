@@ -67,9 +67,9 @@ fn previews_get_no_keys_variables_or_role_of_production() {
     let previews = requests.previews(&image).unwrap().request;
 
     assert_eq!((production.administrator, previews.administrator), (Some(true), Some(false)));
-    assert_eq!(production.config.unwrap().matches("live-").count(), 3);
+    assert_eq!(production.config.unwrap().matches("live-").count(), 2, "the stack stores the variables");
     let config = previews.config.unwrap();
-    assert!(config.contains("test-value") && !config.contains("live-"), "{config}");
+    assert!(!config.contains("test-value") && !config.contains("live-"), "{config}");
 }
 
 #[tokio::test]
