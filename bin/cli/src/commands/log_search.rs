@@ -9,7 +9,7 @@ use shoal_api_types::v1::LogRecord;
 use shoal_api_types::v1::operations::SearchLogs;
 use shoal_stack::objects::list_in_stack;
 
-use super::logs::{run_all, until_interrupted};
+use super::logs::{is_source, of_source, run_all, until_interrupted};
 use crate::args::{LogOptions, LogSearchArgs};
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
@@ -23,7 +23,12 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 const FOLLOW_OVERLAP: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(client: &Client, args: &LogSearchArgs) -> Outcome {
-    check_names(client, args).await?;
+    if let Err(error) = check_names(client, args).await {
+        return match &args.services[..] {
+            [name] if is_source(client, name).await => Box::pin(print_source(client, name, args)).await,
+            _ => Err(error),
+        };
+    }
 
     if is_plain(args) && last(client, query(args, None), 1).await?.is_empty() {
         return Box::pin(print_from_tasks(client, args)).await;
@@ -49,15 +54,28 @@ async fn print_from_tasks(client: &Client, args: &LogSearchArgs) -> Outcome {
         services.push(names::service(client, name).await?);
     }
 
-    let options = LogOptions {
+    print_status!("No log lines are retained. Reading the output of the current tasks.");
+    run_all(client, &services, &options(args)).await
+}
+
+/// A deployer can read the log of its Git source, but cannot search it.
+async fn print_source(client: &Client, service: &str, args: &LogSearchArgs) -> Outcome {
+    if !is_plain(args) {
+        return Err(CliError::Usage(format!(
+            "only --follow, --tail and --raw apply to your access to {service}"
+        )));
+    }
+    of_source(client, service, &options(args)).await
+}
+
+fn options(args: &LogSearchArgs) -> LogOptions {
+    LogOptions {
         follow: args.follow,
         tail: args.tail.map_or_else(|| "all".to_owned(), |count| count.to_string()),
         since: None,
         timestamps: !args.raw,
         raw: args.raw,
-    };
-    print_status!("No log lines are retained. Reading the output of the current tasks.");
-    run_all(client, &services, &options).await
+    }
 }
 
 /// Rejects a service or stack that neither exists nor has left any logs.

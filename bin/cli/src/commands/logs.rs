@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use hyper::Method;
+use shoal_api_types::v1::operations::ListSources;
 use shoal_api_types::{Node, Service, Task};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -37,7 +38,13 @@ pub(crate) async fn run(client: &Client, LogsArgs { service: name, options }: &L
     let (query, name) = (query(options)?, encode(name));
     let (kind, service, has_tty) = match client.get_as::<Service>(&format!("/services/{name}")).await {
         Err(CliError::Client(error)) if error.is_not_found() => {
-            let task: Task = client.get_as(&format!("/tasks/{name}")).await.map_err(|_| error)?;
+            let Ok(task) = client.get_as::<Task>(&format!("/tasks/{name}")).await else {
+                return if is_source(client, &name).await {
+                    of_source(client, &name, options).await
+                } else {
+                    Err(error.into())
+                };
+            };
             // The service is only needed for its name, and may have been removed.
             let service = client.get_as(&format!("/services/{}", encode(task.service_id()))).await;
             let unknown = || Service { id: task.service_id.clone(), ..Service::default() };
@@ -52,6 +59,18 @@ pub(crate) async fn run(client: &Client, LogsArgs { service: name, options }: &L
     let framing = if has_tty { Framing::Unframed } else { Framing::Frames };
     let names = Names::new(client, &service, service.spec().is_job());
     until_interrupted(copy(&format!("/{kind}/{name}/logs?{query}"), framing, names, options)).await
+}
+
+pub(super) async fn is_source(client: &Client, service: &str) -> bool {
+    client.call(ListSources {}).await.is_ok_and(|all| all.iter().any(|source| source.service == service))
+}
+
+/// Prints the logs of a Git source for a deployer, who cannot see its service or its tasks.
+pub(super) async fn of_source(client: &Client, service: &str, options: &LogOptions) -> Outcome {
+    let path = format!("/services/{service}/logs?{}", query(options)?);
+    let (unknown, options) = (Service::default(), LogOptions { raw: true, ..options.clone() });
+
+    until_interrupted(copy(&path, Framing::Frames, Names::new(client, &unknown, false), &options)).await
 }
 
 /// Prints the logs of several services as they arrive. A failed stream does not end the others.

@@ -176,10 +176,14 @@ pub(super) async fn back_up(client: &Client, name: &str, flags: &ConvergeArgs) -
         }
     };
     follow_work(&format!("backing up volume {name}"), flags, status).await?;
-    await_upload(client, flags).await?;
 
     // restic does not upload data again that a damaged repository only claims to have.
-    let problem = configured(client).await?.verification.error;
+    let problem = match await_upload(client, flags).await {
+        // For a deployer, the node has checked that with the request.
+        Err(error) if error.is_forbidden() => String::new(),
+        Err(error) => return Err(error),
+        Ok(()) => configured(client).await?.verification.error,
+    };
     if !problem.is_empty() {
         return Err(CliError::failed(format!(
             "the new backup may not be restorable, because the last verification has failed: {problem}\n\

@@ -7,8 +7,8 @@ mod without_daemon;
 use std::time::Duration;
 
 use hyper::Method;
-use shoal_api_types::v1::operations::Diagnose;
-use shoal_api_types::v1::{Diagnosis, Finding};
+use shoal_api_types::v1::operations::{Diagnose, GetOverview};
+use shoal_api_types::v1::{Diagnosis, Finding, NodeDiagnosis, Problem};
 
 use crate::args::DoctorArgs;
 use crate::client::Client;
@@ -21,6 +21,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 // The statuses of findings in the API.
 const ERROR: &str = "error";
 const WARNING: &str = "warning";
+
+/// Replaces the name of a node if no host was examined.
+const WITHOUT_HOSTS: &str = "your stacks";
 
 /// The checks whose errors do not concern the hosts.
 const UNRELATED_TO_HOSTS: [&str; 3] = ["notifications", "peers", "services"];
@@ -70,11 +73,34 @@ async fn show(client: &Client, args: &DoctorArgs) -> Result<Diagnosis, CliError>
                         client.host()
                     )));
                 }
+                Err(error) if error.is_forbidden() && !args.local => visible_problems(client).await?,
                 diagnosis => diagnosis?,
             },
         };
+
     output::print(&if args.format == Format::Json { output::json(&diagnosis) } else { render(&diagnosis) });
     Ok(diagnosis)
+}
+
+/// Lists the problems that a user sees who may not examine the hosts.
+async fn visible_problems(client: &Client) -> Outcome<Diagnosis> {
+    let overview = client.call(GetOverview {}).await?;
+    print_status!("Only an administrator can check the hosts.");
+
+    let finding = |problem: Problem| Finding {
+        check: problem.kind,
+        status: match problem.severity.as_str() {
+            "critical" => ERROR,
+            "warning" => WARNING,
+            _ => "notice",
+        }
+        .to_owned(),
+        message: format!("{} {}", problem.name, problem.message).trim().to_owned(),
+        remedy: problem.remedy,
+    };
+
+    let findings = overview.problems.into_iter().map(finding).collect();
+    Ok(Diagnosis { nodes: vec![NodeDiagnosis { name: WITHOUT_HOSTS.to_owned(), findings }] })
 }
 
 fn count(diagnosis: &Diagnosis, status: &str) -> usize {
@@ -102,7 +128,10 @@ pub fn render(diagnosis: &Diagnosis) -> String {
     }
     lines.push(format!(
         "\nChecked {}: {}, {}",
-        counted(diagnosis.nodes.len(), "node"),
+        match &diagnosis.nodes[..] {
+            [only] if only.name == WITHOUT_HOSTS => only.name.clone(),
+            nodes => counted(nodes.len(), "node"),
+        },
         counted(count(diagnosis, ERROR), "error"),
         counted(count(diagnosis, WARNING), "warning"),
     ));
