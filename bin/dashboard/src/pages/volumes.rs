@@ -202,7 +202,7 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
         let consequence = "The volume stays on its current node.";
         page.action(Button::new("Stop move", "cancel").confirm("Stop the move?", consequence).html());
     }
-    if may_change && volume.backups.is_some() {
+    if visit.context.allows(Permission::Deploy) && volume.backups.is_some() {
         page.action(Button::new("Back up now", "backup").html());
     }
     if !volume.alerts.is_empty() {

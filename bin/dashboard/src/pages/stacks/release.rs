@@ -74,11 +74,14 @@ pub(super) fn history<'a>(visit: &'a Visit, releases: &'a [Release]) -> Table<'a
             Cell::link(format!("{}{note}", it.number), url(it)).sorted_by(it.number.into())
         })
         .column("Status", |it| Cell::status(phase_word(&it.phase)))
-        .column("Author", |it| Cell::text(&it.author))
+        .column("Author", |it| Cell::text(it.made_by()))
         .wide_only()
         .column("Changes", |it| match it.rollback_to {
             Some(number) => Cell::text(format!("Rollback to release {number}")),
-            None => cells::names(it.changes.iter().map(|change| &change.name)),
+            None => match it.code.as_ref().filter(|code| !code.subject.is_empty()) {
+                Some(code) => Cell::text(&code.subject),
+                None => cells::names(it.changes.iter().map(|change| &change.name)),
+            },
         })
         .wide_only()
         .column("Submitted", |it| cells::time(&it.created_at))
@@ -95,9 +98,16 @@ fn summary(release: &Release, all: &[Release]) -> Html {
         None => "Submitted".to_owned(),
     };
     let mut facts =
-        vec![markup!("{} by <b>{}</b>, {}", origin, &release.author, time_of_text(&release.created_at))];
+        vec![markup!("{} by <b>{}</b>, {}", origin, release.made_by(), time_of_text(&release.created_at))];
     if !release.commit.is_empty() {
-        facts.push(markup!("commit {}", code(&release.commit)));
+        let subject = release.code.as_ref().map_or("", |it| &it.subject);
+        facts.push(markup!("commit {} {}", code(&release.commit), subject));
+    }
+    if release.has_uncommitted_changes() {
+        facts.push(markup!("{}", "with uncommitted changes"));
+    }
+    if !release.changed_variables.is_empty() {
+        facts.push(markup!("new values of {}", release.changed_variables.join(", ")));
     }
 
     for other in all.iter().filter(|other| other.number != release.number) {

@@ -3,6 +3,7 @@
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api_types::v1::operations::{CancelRelease, RollBackStack};
 use shoal_api_types::v1::{Release, RollbackRequest};
+use shoal_control::release_admission::differing_variables;
 
 use crate::input::BASE;
 use crate::links;
@@ -12,6 +13,7 @@ use crate::visit::Visit;
 
 pub(super) const ROLL_BACK: &str = "rollback-stack";
 pub(super) const CANCEL: &str = "cancel-release";
+const VARIABLES: &str = "variables";
 
 /// Returns the button that stops or undoes the latest release. `releases` has the newest first.
 pub(super) fn main_button(visit: &Visit, releases: &[Release]) -> Option<Html> {
@@ -43,7 +45,16 @@ pub(super) async fn roll_back(visit: &Visit, stack: &str) -> Result<Outcome, Htt
     check_base(visit, stack)?;
     let to = visit.field("to")?.parse().map_err(|_| HttpError::field("to", "expected a release number"))?;
 
-    let request = RollbackRequest { to: Some(to), ..RollbackRequest::default() };
+    // The user has agreed to the variables that the question named, and to no others.
+    let differing = differing_names(visit, stack, to);
+    if differing != visit.field(VARIABLES).unwrap_or_default() {
+        return Err(HttpError::conflict(format!(
+            "release {to} has other values of {differing}: review the stack, and try again"
+        )));
+    }
+
+    let variables = (!differing.is_empty()).then(|| "replace".to_owned());
+    let request = RollbackRequest { to: Some(to), variables, ..RollbackRequest::default() };
     let accepted = visit.call(RollBackStack { name: stack.to_owned(), request }).await?;
 
     if accepted.warnings.is_empty() {
@@ -63,13 +74,31 @@ fn is_deployed(release: &Release) -> bool {
 }
 
 fn rollback_button(visit: &Visit, label: &str, target: &Release) -> Html {
-    let consequence = "Its services are deployed again as a new release. Migrations and data are not undone, \
-                       and secrets that were rotated since are kept.";
+    let Release { stack, number, .. } = target;
+    let differing = differing_names(visit, stack, *number);
+
+    let mut consequence = String::from(
+        "Its services are deployed again as a new release. Migrations and data are not undone, and secrets \
+         that were rotated since are kept.",
+    );
+    if !differing.is_empty() {
+        consequence += &format!(
+            " These variables return to their earlier values, which may be retired passwords: {differing}. To \
+             keep the current values, run: shoal stack rollback {stack} --to {number} --variables keep"
+        );
+    }
+
     Button::new(label, ROLL_BACK)
-        .field("to", target.number.to_string())
+        .field("to", number.to_string())
+        .field(VARIABLES, differing)
         .field(BASE, latest_number(visit, &target.stack))
         .confirm(format!("Roll {} back to release {}?", target.stack, target.number), consequence)
         .html()
+}
+
+fn differing_names(visit: &Visit, stack: &str, number: u32) -> String {
+    let target = visit.state.releases().numbered(stack, number);
+    target.map(|it| differing_variables(&visit.state, it).join(", ")).unwrap_or_default()
 }
 
 fn latest_number(visit: &Visit, stack: &str) -> String {

@@ -12,7 +12,9 @@ use shoal_model::problems::ProblemKind;
 use shoal_model::{
     ContentKind, Network, RollbackCause, Service, Task, TaskId, TaskState, UpdateState, UpdateStatus,
 };
+use shoal_stack::deploy::secrets::kept_for_volumes;
 use shoal_stack::objects::{Object, remove_releases};
+use shoal_state::stacks;
 
 use super::{Stack, git, previews, release, release_actions};
 use crate::api::{Client, http_error};
@@ -150,6 +152,9 @@ fn remove_button(visit: &Visit, name: &str) -> Html {
     let mut consequence = String::from(
         "Its services, networks, secrets, configs and releases are removed. Volumes and their data are kept.",
     );
+    if stacks::record(&visit.state, name).settings.is_some() {
+        consequence.push_str(" So are its settings, its variables and the secrets that the data may need.");
+    }
     if visit.state.sources().of_stack(name).is_some() {
         consequence.push_str(" Its Git source stays, and deploys the next commit.");
     }
@@ -247,9 +252,11 @@ pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpEr
 async fn remove(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     visit.context.require(Permission::Deploy)?;
     let client = Client::new(&visit.context);
+    let kept = kept_for_volumes(&client, name).await.map_err(http_error)?;
     remove_releases(&client, name).await.map_err(http_error)?;
 
-    let objects = Object::all(&client, name).await.map_err(http_error)?;
+    let mut objects = Object::all(&client, name).await.map_err(http_error)?;
+    objects.retain(|object| !kept.contains(&object.id));
     for (done, object) in objects.iter().enumerate() {
         object.remove(&client).await.map_err(http_error).map_err(|error| HttpError {
             message: format!("removed {done} of {} objects, then failed to remove {error}", objects.len()),
