@@ -112,6 +112,8 @@ impl Dice {
             Operation::Copy,
             Operation::Preview,
             Operation::RotateSecret,
+            Operation::SetVariable,
+            Operation::Colleague,
             Operation::Backup,
             Operation::Drill,
             Operation::Restore(self.pick(&[0, 0, 1])),
@@ -177,6 +179,7 @@ fn typical_ms(operation: Operation) -> u64 {
         Operation::Redeploy | Operation::Cancel | Operation::Failover | Operation::Drill => 3_000,
         Operation::Restore(_) | Operation::Move | Operation::Drain(_) | Operation::RotateSecret => 6_000,
         Operation::Deploy(_) | Operation::Mistake(_) | Operation::Rollback(_) => 10_000,
+        Operation::SetVariable | Operation::Colleague => 10_000,
         Operation::Copy | Operation::Preview | Operation::LoseHost(_) => 10_000,
         Operation::AddHost | Operation::RemoveHost(_) => 15_000,
         Operation::RebootHost(_) | Operation::ReplaceHost(_) | Operation::Upgrade => 30_000,
@@ -205,6 +208,6 @@ mod tests {
         pairs.retain(|[first, _]| *first != Operation::Upgrade.kind());
 
         // A preview needs a project without a secret, so it never meets a rotation.
-        assert_eq!(pairs.len(), 20 * 20 - 2);
+        assert_eq!(pairs.len(), 22 * 22 - 2);
     }
 }

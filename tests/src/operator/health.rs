@@ -10,6 +10,7 @@ use super::cluster::Problem;
 use super::ledger::describe_missing;
 use super::plan::{Edit, FaultKind, Operation, Step};
 use super::project::Store;
+use super::releases::OWN_CHECKOUT;
 use super::run::Operator;
 use super::violation::Rule;
 use super::visitors::{self, PORTS, Response, Visit};
@@ -82,7 +83,7 @@ impl Operator<'_> {
             }
             if round > 0 {
                 self.write_project(self.revision)?;
-                self.execute(&self.revision.command())?;
+                self.execute(&self.revision.command(OWN_CHECKOUT))?;
             }
         }
         Ok(())
@@ -226,6 +227,7 @@ impl Operator<'_> {
         }
 
         let is_planned = match step.operation {
+            Operation::SetVariable | Operation::Colleague => true,
             Operation::Deploy(edit) => {
                 !matches!(edit, Edit::ServiceName | Edit::HealthCheck | Edit::Replicas)
             }

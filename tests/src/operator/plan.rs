@@ -96,6 +96,10 @@ pub enum Operation {
     /// Like `Copy`, for a preview.
     Preview,
     RotateSecret,
+    /// Changes a variable with `shoal env`.
+    SetVariable,
+    /// A second person deploys from a checkout that is outdated at first, and has other variables.
+    Colleague,
     Backup,
     Drill,
     /// Replaces the data with the backup that lies this many before the newest one.

@@ -91,7 +91,7 @@ impl Project {
             }
             Operation::Deploy(Edit::Dialect) => !is_compose,
             Operation::Redeploy => self.mount != Mount::Anonymous,
-            Operation::Copy => is_compose,
+            Operation::Copy | Operation::SetVariable | Operation::Colleague => is_compose,
             Operation::Preview => is_compose && !self.has_secret,
             Operation::RotateSecret => self.has_secret,
             Operation::Failover => self.has_volume_replicas,
@@ -120,7 +120,8 @@ pub(super) struct Revision {
     pub(super) project: Project,
     code: u32,
     settings: u32,
-    environment: u32,
+    /// In a Compose project, this is the value of an untracked variable.
+    pub(super) environment: u32,
     schema: u32,
     /// The name of the web service.
     pub(super) web: &'static str,
@@ -163,14 +164,14 @@ impl Revision {
         if self.project.store == Store::Postgres { "db" } else { self.web }
     }
 
-    /// Returns the command that deploys the files in `~/app`.
-    pub(super) fn command(&self) -> String {
+    /// Returns the command that deploys the files in a checkout.
+    pub(super) fn command(&self, checkout: &str) -> String {
         match self.project.dialect {
             Dialect::Compose => {
-                "cd app; shoal deploy --change-dialect --remove-orphans --backup daily".to_owned()
+                format!("cd {checkout}; shoal deploy --change-dialect --remove-orphans --backup daily")
             }
             Dialect::Stack => {
-                format!("cd app; shoal stack deploy --change-dialect --prune -c compose.yaml {STACK}")
+                format!("cd {checkout}; shoal stack deploy --change-dialect --prune -c compose.yaml {STACK}")
             }
         }
     }
@@ -184,6 +185,8 @@ impl Revision {
             ("code", self.code.to_string()),
             ("schema", self.schema.to_string()),
             ("settings", self.settings.to_string()),
+            (".env", format!("ENVIRONMENT={}\n", self.environment)),
+            (".gitignore", ".env\n".to_owned()),
         ];
 
         std::fs::create_dir_all(dir)?;
@@ -241,6 +244,7 @@ impl Revision {
 
         if self.project.dialect == Dialect::Compose {
             service["build"] = json!(".");
+            service["environment"]["ENVIRONMENT"] = json!("${ENVIRONMENT}");
         } else {
             service["image"] = json!("app:base");
             for (name, value) in [("CODE", self.code), ("SETTINGS", self.settings), ("SCHEMA", self.schema)] {

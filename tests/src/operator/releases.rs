@@ -12,10 +12,21 @@ use super::violation::Rule;
 
 /// A row that is only ever written to copies.
 const COPY_ROW: u64 = 1_000_000_000;
+/// The directories of the operator and of a colleague.
+pub(super) const OWN_CHECKOUT: &str = "app";
+const OTHER_CHECKOUT: &str = "colleague";
 
 impl Operator<'_> {
     pub(super) fn write_project(&self, revision: Revision) -> Result<()> {
-        revision.write(&self.stage.site.home().join("app"))
+        self.commit(OWN_CHECKOUT, revision)
+    }
+
+    fn commit(&self, checkout: &str, revision: Revision) -> Result<()> {
+        revision.write(&self.stage.site.home().join(checkout))?;
+
+        let commit = format!("git -c user.name={checkout} -c user.email=a@example.com commit --message Edit");
+        let script = format!("cd {checkout}; git init; git add --all; git diff --cached --quiet || {commit}");
+        self.stage.site.run(&script).map(drop)
     }
 
     fn edited(&mut self, edit: Edit) -> Revision {
@@ -24,14 +35,80 @@ impl Operator<'_> {
     }
 
     pub(super) fn deploy(&mut self, edit: Edit) -> Result<()> {
+        if edit == Edit::Environment && self.ignores_env_file {
+            return self.set_variable();
+        }
+
         let revision = self.edited(edit);
         self.release(revision)
     }
 
+    /// Only a deployment that changes the variable says so. No other may need that.
     fn release(&mut self, revision: Revision) -> Result<()> {
+        let is_changed = revision.environment != self.revision.environment
+            || revision.project.dialect != self.revision.project.dialect;
+        let flags = if is_changed && revision.project.dialect == Dialect::Compose {
+            " --variables replace"
+        } else {
+            ""
+        };
+
         self.write_project(revision)?;
-        self.insist(&revision.command())?;
+        self.insist(&format!("{}{flags}", revision.command(OWN_CHECKOUT)))?;
         self.claim(revision)
+    }
+
+    /// Returns whether no release that a rollback could restore is from a stack file.
+    pub(super) fn has_only_compose_releases(&self) -> bool {
+        self.releases.iter().all(|(_, revision)| revision.project.dialect == Dialect::Compose)
+    }
+
+    pub(super) fn set_variable(&mut self) -> Result<()> {
+        let revision = self.edited(Edit::Environment);
+        let output =
+            self.insist(&format!("shoal env set -p {STACK} ENVIRONMENT={}", revision.environment))?;
+        self.ignores_env_file = true;
+
+        // A release of the previous version lacks its Compose files.
+        if output.contains("is pending until the next deployment") {
+            self.write_project(self.revision)?;
+            self.insist(&revision.command(OWN_CHECKOUT))?;
+        }
+        self.claim(revision)
+    }
+
+    pub(super) fn deploy_as_colleague(&mut self) -> Result<()> {
+        let (site, own) = (&self.stage.site, OWN_CHECKOUT);
+        site.run(&format!("rm -rf {OTHER_CHECKOUT}; git clone {own} {OTHER_CHECKOUT}"))?;
+        self.deploy(Edit::Code)?;
+        self.await_health()?;
+
+        let command = self.revision.command(OTHER_CHECKOUT);
+        self.require_refusal(&command, "from an outdated checkout")?;
+        site.run(&format!("cd {OTHER_CHECKOUT}; git pull"))?;
+
+        let revision = self.edited(Edit::Code);
+        let development = revision.edited(Edit::Environment, self.next_edit());
+        self.commit(OTHER_CHECKOUT, development)?;
+
+        if self.ignores_env_file {
+            self.insist(&command)?;
+        } else {
+            self.require_refusal(&command, "with a development .env")?;
+            self.insist(&format!("{command} --variables keep"))?;
+        }
+
+        site.run(&format!("cd {own}; git pull --ff-only ../{OTHER_CHECKOUT}"))?;
+        self.claim(revision)
+    }
+
+    fn require_refusal(&mut self, command: &str, circumstance: &str) -> Result<()> {
+        let output = self.execute(command)?;
+        Rule::Truth.require(!output.ok(), || {
+            format!("a colleague has deployed {circumstance}: {}", last_lines(&output))
+        })?;
+
+        self.check_pages()
     }
 
     /// Records that a command has reported this revision as live.
@@ -52,7 +129,7 @@ impl Operator<'_> {
         let (began, volume) = (SystemTime::now(), self.data_volume()?);
 
         self.write_project(faulty)?;
-        let output = self.attempt(&faulty.command())?;
+        let output = self.attempt(&faulty.command(OWN_CHECKOUT))?;
 
         if mistake == Mistake::RenamedVolume && (output.ok() || !self.is_undisturbed) {
             // Compose starts on the empty volume too. Nobody expects it to get the rows of that time.
@@ -84,9 +161,16 @@ impl Operator<'_> {
 
     pub(super) fn roll_back(&mut self, distance: usize) -> Result<()> {
         let index = self.releases.len().saturating_sub(distance + 1);
-        let &(number, revision) = self.releases.get(index).context("the stack has no release")?;
+        let &(number, mut revision) = self.releases.get(index).context("the stack has no release")?;
 
-        self.insist(&format!("shoal stack rollback --to {number} {STACK}"))?;
+        let choice = if self.next_edit().is_multiple_of(2) && self.has_only_compose_releases() {
+            revision.environment = self.revision.environment;
+            "keep"
+        } else {
+            "replace"
+        };
+
+        self.insist(&format!("shoal stack rollback --to {number} --variables {choice} {STACK}"))?;
         self.secret = None;
         self.claim(revision)
     }
@@ -95,7 +179,10 @@ impl Operator<'_> {
         let revision = self.edited(Edit::Code);
         self.write_project(revision)?;
 
-        self.attempt(&format!("{} --detach; sleep 1; shoal stack cancel {STACK}", revision.command()))?;
+        self.attempt(&format!(
+            "{} --detach; sleep 1; shoal stack cancel {STACK}",
+            revision.command(OWN_CHECKOUT)
+        ))?;
         self.release(revision)
     }
 
@@ -129,11 +216,18 @@ impl Operator<'_> {
 
     /// Deploys another revision as the stack `name`, which must leave the original alone.
     fn try_copy(&mut self, flags: &str, name: &str, remove: &str) -> Result<()> {
-        let revision = self.edited(Edit::Code);
+        let number = self.next_edit();
+        let revision = self.edited(Edit::Code).edited(Edit::Environment, number);
         self.write_project(revision)?;
+        self.stage.site.run(&format!(
+            "mv app/.env copy.env; echo ENVIRONMENT={} >app/.env",
+            self.revision.environment
+        ))?;
 
         // A fault may interrupt the initialization of the copy's database, so each attempt starts anew.
-        self.insist(&format!("{remove} >/dev/null 2>&1 || true; cd app; shoal deploy {flags}"))?;
+        self.insist(&format!(
+            "{remove} >/dev/null 2>&1 || true; cd app; shoal deploy --env-file ../copy.env {flags}"
+        ))?;
 
         let request = format!("wget -qO- http://127.0.0.1:8000/add/{COPY_ROW}$((RANDOM % 1000))");
         let page = self.insist(&format!("shoal exec {name}_{} {request}", revision.web))?;

@@ -94,6 +94,8 @@ pub(super) struct Operator<'a> {
     pub(super) releases: Vec<(u64, Revision)>,
     /// The content of the secret, unless a rollback has left it open.
     pub(super) secret: Option<String>,
+    /// Whether `shoal env` has become the only way to change the variable.
+    pub(super) ignores_env_file: bool,
     pub(super) ledger: Ledger,
     /// The backups since this time have data. The IDs are those that were restored and checked.
     pub(super) backups_since: SystemTime,
@@ -122,6 +124,7 @@ impl<'a> Operator<'a> {
             revision: Revision::first(plan.project),
             releases: Vec::new(),
             secret: None,
+            ignores_env_file: false,
             ledger: Ledger::default(),
             backups_since: SystemTime::now(),
             checked_backups: BTreeSet::new(),
@@ -198,6 +201,7 @@ impl<'a> Operator<'a> {
 
         let has_prerequisites = match operation {
             Operation::Rollback(_) => self.releases.len() > 1,
+            Operation::SetVariable => self.has_only_compose_releases(),
             Operation::Backup | Operation::Drill | Operation::Restore(_) => self.data_volume()?.is_some(),
             Operation::Move => members > 1 && self.data_volume()?.is_some(),
             Operation::Failover => survives_a_loss()? && self.data_volume()?.is_some(),
@@ -225,6 +229,8 @@ impl<'a> Operator<'a> {
             Operation::Copy => self.deploy_copy(),
             Operation::Preview => self.deploy_preview(),
             Operation::RotateSecret => self.rotate_secret(),
+            Operation::SetVariable => self.set_variable(),
+            Operation::Colleague => self.deploy_as_colleague(),
             Operation::Backup => self.back_up(),
             Operation::Drill => self.drill(),
             Operation::Restore(distance) => self.restore(distance),

@@ -84,7 +84,7 @@ impl<'lab> Stage<'lab> {
         self.site.lab.heal_all()?;
         self.site
             .run("pkill -KILL -x 'shoal|ssh' || true; nft delete table inet outage 2>/dev/null || true")?;
-        self.site.run("rm -rf app ssh-fault .docker/contexts .config/shoal .local .cache")?;
+        self.site.run("rm -rf app colleague ssh-fault .docker/contexts .config/shoal .local .cache")?;
 
         for host in SERVERS {
             if !self.site.server(host)?.is_off() {

@@ -41,8 +41,8 @@ const TUTORIAL_SETUP: &str = include_str!("deploy/guestbook-images.sh");
 /// Follows the page about staging, and forgets its `-p`.
 const FORGOTTEN_COPY: &str = r#"
     if refusal=$(shoal deploy --env-file ../staging.env 2>&1); then exit 1; fi
-    grep -F -e '-p staging' <<<"$refusal"
-    shoal deploy -p guestbook --env-file ../staging.env --dry-run
+    grep -F 'other values than the stack guestbook: DB_PASSWORD' <<<"$refusal"
+    shoal deploy --env-file ../staging.env --variables replace --dry-run
 "#;
 /// Hides a daemon that is installed on this machine, which the CLI would prefer.
 const HIDE_DAEMON: &str = "[ ! -d /run/shoal ] || mount -t tmpfs none /run/shoal";

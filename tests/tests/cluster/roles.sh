@@ -97,7 +97,7 @@ root network create --driver overlay proxy
 root secret create db key.txt
 wiki busybox | root stack deploy --detach -c - wiki
 root service update --detach --cap-add NET_ADMIN wiki_web
-add=(shoal user add ci --role deployer --stack wiki)
+add=(shoal user add ci --role deployer --stack wiki --yes)
 obstacles=$(! "${add[@]}" 2>&1)
 eval "$(grep -o 'shoal service update .*' <<<"$obstacles")"
 eval "add+=($(grep -o -- '--allow .*' <<<"$obstacles" | paste -sd ' '))"

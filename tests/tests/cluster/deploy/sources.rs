@@ -39,7 +39,7 @@ pub(super) fn follow_branch(lab: &mut Lab, peer: Peer) -> Result<()> {
     check_runner(&cluster)?;
     step(&cluster, 1, "preview_a_branch")?;
     check_faults(&mut cluster)?;
-    step(&cluster, 1, "build_with_encrypted_variables; reject_escapes")?;
+    step(&cluster, 1, "build_with_encrypted_variables; use_stored_variables; reject_escapes")?;
     let named = cluster.docker(2, &["images", "--quiet", "shoal-build"])?;
     ensure!(named.is_empty(), "the build node keeps named builds: {named}");
 

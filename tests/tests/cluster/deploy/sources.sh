@@ -161,6 +161,27 @@ build_with_encrypted_variables() {
   ! grep -E "swordfish42|AGE-SECRET|PRIVATE KEY|$(cat ~/token)" ~/log || fail 'the log has a secret'
 }
 
+use_stored_variables() {
+  local deployer=(env -u SHOAL_HOST SHOAL_CONTEXT="$HOME/eva.dockercontext" shoal)
+  shoal user create eva --role deployer --stack app --output ~/eva.dockercontext
+  await eva "${deployer[@]}" whoami
+
+  "${deployer[@]}" env set -p app STORED=marlin42
+  printf 'ARG STORED\nRUN echo "stored as $STORED" | tee /www/stored\n' >>Dockerfile
+  echo 'services: {web: {image: app, build: {args: [PASSWORD, STORED]}}}' >compose.override.yaml
+  publish built
+  await 'stored as marlin42' get app.test/stored
+
+  # The change needs a build, which the source starts by itself.
+  prints pending "${deployer[@]}" env set -p app STORED=marlin43
+  await 'stored as marlin43' get app.test/stored
+
+  "${deployer[@]}" logs source-app_runner >~/log 2>&1
+  prints 'stored as \*\*\*' cat ~/log
+  ! grep marlin4 ~/log || fail 'the log has a stored value'
+  prints 'not found' "${deployer[@]}" service inspect source-app_runner
+}
+
 preview_a_branch() {
   shoal preview enable app --domain preview.test
   shoal source add app "$http" "${token[@]}" "${settings[@]}" --previews 'try-*' \
