@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rand::RngCore as _;
+use rand::Rng as _;
 use shoal_actors::api::{ApiError, InitOptions, JoinOptions, LocalState, NodeApi as _};
 use shoal_actors::clock::system_clock;
 use shoal_actors::engine::EngineConnector;

@@ -111,7 +111,7 @@ async fn check_proxied(host: &str, destinations: Destinations) -> Result<(), Str
 pub(crate) async fn tls_config() -> Result<Arc<ClientConfig>, String> {
     static CONFIG: OnceCell<Arc<ClientConfig>> = OnceCell::const_new();
     let load = || {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = shoal_net::pki::crypto_provider();
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| error.to_string())?.with_native_roots().map_err(|error| {
             format!("failed to load CA certificates: {error}: install ca-certificates or set SSL_CERT_FILE")
@@ -327,7 +327,7 @@ pub(crate) mod tests {
         let key = KeyPair::generate().unwrap();
         let certificate =
             CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, issuer).unwrap();
-        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let config = ServerConfig::builder_with_provider(shoal_net::pki::crypto_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

@@ -29,7 +29,6 @@ use shoal_config::NodeConfig;
 /// Sets up logging and runs the daemon until it receives a stop signal or fails.
 ///
 /// This is not in the binary, which would compile its own copy of every future that it polls.
-#[must_use]
 pub fn run(config: NodeConfig) -> ExitCode {
     logs::init(config.log_format, config.log_level.clone());
     priority::raise();

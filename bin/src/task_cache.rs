@@ -20,7 +20,6 @@ const EXIT_CORRUPT: u8 = 65;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Entry point of the child process. Prints the cause of a failure and never modifies the file.
-#[must_use]
 pub fn verify(path: &Path) -> ExitCode {
     fn report(cause: &dyn std::fmt::Display) {
         let _ = writeln!(std::io::stderr(), "{cause}");

@@ -903,7 +903,7 @@ impl Controller for DockerController {
             let stops = leased.iter().filter(|it| !tracked.contains(&it.task_id)).map(|it| async move {
                 // Without options, the engine uses the container's own grace period.
                 let call = docker.stop_container(&it.status.container_id, None);
-                within(CHANGE_TIMEOUT, call).await.map_err(Failure::unavailable)
+                within(CHANGE_TIMEOUT, call).await.map(drop).map_err(Failure::unavailable)
             });
             futures_util::future::join_all(stops).await.into_iter().collect()
         })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
-use bollard::exec::{CreateExecOptions, StartExecResults};
+use bollard::exec::{CreateExecOptions, StartExecOptions, StartExecResults};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -51,7 +51,8 @@ pub(crate) async fn execute(
     let created = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await;
     let id = created.map_err(CommandError::Engine)?.id;
 
-    let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, None)).await;
+    // Without options, bollard would first inspect the command.
+    let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, Some(StartExecOptions::default()))).await;
     let StartExecResults::Attached { output, .. } = started.map_err(CommandError::Engine)? else {
         return Err(CommandError::Detached);
     };

@@ -6,6 +6,7 @@ use std::ops::Deref;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::Duration;
 use std::{fs, io};
 
 use bollard::Docker;
@@ -39,6 +40,13 @@ fn moved_path(socket: &Path) -> Option<PathBuf> {
     (file_id(&socket)? == relay).then(|| socket.with_added_extension(MOVED_ENGINE_EXTENSION))
 }
 
+/// Creates a client whose requests name no API version, so that each engine uses its own.
+/// `Docker::connect_with_unix` would name bollard's version, which all older engines reject.
+pub(crate) fn client(socket: &str, timeout_secs: u64) -> Result<Docker, bollard::errors::Error> {
+    let host = format!("unix://{}", socket.trim_start_matches("unix://"));
+    Ok(Docker::connect_with_host(&host)?.with_timeout(Duration::from_secs(timeout_secs)))
+}
+
 /// Dereferences to a client for the engine's current path. A [`Docker`] has a fixed path, so keep
 /// one only for a single operation.
 #[derive(Debug)]
@@ -50,7 +58,7 @@ pub(crate) struct EngineClient {
 
 impl EngineClient {
     pub(crate) fn new(socket: &str, timeout_secs: u64) -> Result<Self, bollard::errors::Error> {
-        let configured = Docker::connect_with_unix(socket, timeout_secs, bollard::API_DEFAULT_VERSION)?;
+        let configured = client(socket, timeout_secs)?;
         Ok(Self { socket: socket.into(), configured, moved: OnceLock::new() })
     }
 
@@ -75,6 +83,7 @@ impl Deref for EngineClient {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
     use tokio::net::UnixListener;
 
     use super::*;
@@ -88,6 +97,21 @@ mod tests {
             _ = engine.accept() => {}
             result = client.ping() => panic!("the request missed the engine: {result:?}"),
         }
+    }
+
+    #[tokio::test]
+    async fn requests_name_no_api_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
+        let engine = UnixListener::bind(&path).unwrap();
+        let client = EngineClient::new(path.to_str().unwrap(), 60).unwrap();
+
+        let request_line = async {
+            let (stream, _) = engine.accept().await.unwrap();
+            BufReader::new(stream).lines().next_line().await.unwrap().unwrap()
+        };
+        let (line, _) = tokio::join!(request_line, client.info());
+        assert_eq!(line, "GET /info HTTP/1.1");
     }
 
     #[tokio::test]

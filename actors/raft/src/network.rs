@@ -5,6 +5,8 @@
 //! heartbeats keep the follower from starting an election. A large batch on a slow link or a slow
 //! follower disk therefore causes neither an election nor endless retries.
 
+#![expect(clippy::result_large_err, reason = "openraft's traits require these error types")]
+
 mod snapshot;
 
 use std::sync::Arc;

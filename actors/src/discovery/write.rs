@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use shoal_model::grants::Access;
 use shoal_model::{AuditKind, AuditRecord};
 use shoal_raft::ProposeError;

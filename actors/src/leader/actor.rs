@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use actix::prelude::*;
 use futures_util::StreamExt as _;
-use rand::RngCore;
+use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Backoff, Timestamp};
@@ -40,7 +40,7 @@ pub trait Reconciler: Sized + Unpin + 'static {
     /// Processes a committed change.
     fn observe(&mut self, state: &State, event: &Event);
     /// Returns the plan to execute now.
-    fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan;
+    fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn Rng) -> Plan;
 }
 
 struct Leading<D> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
 use shoal_agent::metrics::{Plot, SAMPLE_INTERVAL, Subject};
 use shoal_control::heal::{COMPARISON_WINDOW, Comparison, Healer, ResponseCounts, watched};

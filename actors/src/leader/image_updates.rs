@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prometheus_client::metrics::counter::Counter;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
 use shoal_agent::image::LookupError;
 use shoal_control::image_updates::{decide, due_lookups};

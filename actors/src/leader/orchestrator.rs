@@ -3,7 +3,7 @@
 //! [`Orchestrator`] makes the decisions, and [`LeaderActor`] proposes them to Raft.
 //! [`ContainerReconciler`] is its counterpart for cluster containers.
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_control::containers::ContainerReconciler;
 use shoal_control::orchestrator::Orchestrator;
 use shoal_model::Timestamp;
@@ -27,7 +27,7 @@ impl Reconciler for Orchestrator {
         Self::observe(self, state, event);
     }
 
-    fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
+    fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn Rng) -> Plan {
         Self::decide(self, state, now, rng)
     }
 }
@@ -44,7 +44,7 @@ impl Reconciler for ContainerReconciler {
         Self::observe(self, state, event);
     }
 
-    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn RngCore) -> Plan {
+    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn Rng) -> Plan {
         Self::decide(self, state, now)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_control::releases::{LabelCache, decide_with};
 use shoal_model::Timestamp;
 use shoal_state::plan::Plan;
@@ -36,7 +36,7 @@ impl Reconciler for ReleaseReconciler {
 
     fn observe(&mut self, _: &State, _: &Event) {}
 
-    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn RngCore) -> Plan {
+    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn Rng) -> Plan {
         // Every commit causes a pass, and most need no copy of the metrics.
         let traffic = self.traffic.as_ref().filter(|_| state.releases().unfinished().next().is_some());
         let cache = traffic.map(|it| it.node_metrics.cache((it.clock)()));

@@ -2,7 +2,7 @@
 //!
 //! [`Scheduler`] makes the decisions, and [`LeaderActor`] proposes them to Raft.
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_control::scheduler::Scheduler;
 use shoal_model::Timestamp;
 use shoal_state::plan::Plan;
@@ -25,7 +25,7 @@ impl Reconciler for Scheduler {
         Self::observe(self, state, event);
     }
 
-    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn RngCore) -> Plan {
+    fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn Rng) -> Plan {
         Self::decide(self, state, now)
     }
 }

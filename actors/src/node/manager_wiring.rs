@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use actix::{Actor as _, Addr, Recipient};
 use parking_lot::Mutex;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
 use shoal_control::containers::ContainerReconciler;
 use shoal_control::orchestrator::Orchestrator;

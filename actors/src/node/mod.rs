@@ -47,7 +47,7 @@ use std::sync::{Arc, Weak};
 
 use actix::Addr;
 use parking_lot::Mutex;
-use rand::RngCore;
+use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 use shoal_agent::problems::StateFindings;
 use shoal_model::time_scale::TimeScale;
@@ -217,7 +217,7 @@ impl Node {
         member.manager().ok_or(ApiError::NotManager)
     }
 
-    fn random<T>(&self, make: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+    fn random<T>(&self, make: impl FnOnce(&mut dyn Rng) -> T) -> T {
         make(&mut *self.0.rng.lock())
     }
 

@@ -106,7 +106,7 @@ fn open(path: &Path) -> io::Result<Database> {
         redb::Error::Io(error) => error,
         other => io::Error::other(other),
     };
-    let backend = FileBackend::new(file).map_err(other)?;
+    let backend = FileBackend::new(file);
     Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(other)
 }
 
@@ -190,6 +190,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+    use redb::BackendError;
     use shoal_model::{Secret, TaskId, TaskState, TaskStatus};
 
     use super::super::tests::task;
@@ -283,29 +284,29 @@ mod tests {
     }
 
     impl StorageBackend for FullDiskBackend {
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             self.0.len()
         }
 
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
             self.0.read(offset, out)
         }
 
-        fn set_len(&self, len: u64) -> io::Result<()> {
+        fn set_len(&self, len: u64) -> Result<(), BackendError> {
             self.check_space()?;
             self.0.set_len(len)
         }
 
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             self.0.sync_data()
         }
 
-        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
             self.check_space()?;
             self.0.write(offset, data)
         }
 
-        fn close(&self) -> io::Result<()> {
+        fn close(&self) -> Result<(), BackendError> {
             self.0.close()
         }
     }
@@ -320,7 +321,7 @@ mod tests {
         drop(store.database.lock().take());
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
         let full = Arc::new(AtomicBool::new(false));
-        let backend = FullDiskBackend(FileBackend::new(file).unwrap(), full.clone());
+        let backend = FullDiskBackend(FileBackend::new(file), full.clone());
         *store.database.lock() = Some(Database::builder().create_with_backend(backend).unwrap());
         full.store(true, Relaxed);
         store.save(put(2)).await.unwrap_err();

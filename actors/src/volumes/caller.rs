@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join;
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand_chacha::ChaCha12Rng;
 use shoal_control::volume_protection::PreflightPlan;
 use shoal_model::labels::Labels;

@@ -1,6 +1,6 @@
 //! Generates names for unnamed services.
 
-use rand::RngCore;
+use rand::Rng;
 
 const ADJECTIVES: [&str; 32] = [
     "agile", "amber", "azure", "bold", "brisk", "calm", "clear", "coral", "deft", "drifting", "early",
@@ -15,7 +15,7 @@ const NOUNS: [&str; 32] = [
 
 /// Returns a random name such as `brisk_herring`. If `attempt` is 3 or more, appends a random
 /// number to avoid collisions.
-pub(super) fn generate(rng: &mut dyn RngCore, attempt: u32) -> String {
+pub(super) fn generate(rng: &mut dyn Rng, attempt: u32) -> String {
     let mut pick = |from: &[&'static str]| from[rng.next_u32() as usize % from.len()];
     let (adjective, noun) = (pick(&ADJECTIVES), pick(&NOUNS));
     if attempt < 3 { format!("{adjective}_{noun}") } else { format!("{adjective}_{noun}{}", rng.next_u32()) }

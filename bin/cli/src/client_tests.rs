@@ -144,7 +144,7 @@ async fn tls_server(issuer: &CertifiedIssuer<'_, KeyPair>) -> String {
     let cert = params.signed_by(&key, issuer).expect("the certificate should be signed");
     let mut roots = RootCertStore::empty();
     roots.add(issuer.der().clone()).expect("the root certificate should be accepted");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::connection::tls::crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()
         .expect("the client verifier should be built");

@@ -77,7 +77,7 @@ impl Proxy {
     }
 
     fn parse(url: &str, destination: &Uri) -> Option<Self> {
-        let found = Matcher::builder().all(url).build().intercept(destination)?;
+        let found = Matcher::builder().all(url).build_lossy().intercept(destination)?;
         let (uri, authorization) = (found.uri(), found.basic_auth().cloned());
 
         // With an unescaped `/` or `@` in the password, a part of the credentials becomes the address.
@@ -147,6 +147,6 @@ fn is_direct(destination: &Uri, exceptions: &str) -> bool {
     let entries = exceptions.split(',').map(|it| it.trim().trim_end_matches(&port).trim_start_matches("*."));
     let entries: Vec<_> = entries.collect();
 
-    let matcher = Matcher::builder().all("http://any").no(entries.join(",")).build();
+    let matcher = Matcher::builder().all("http://any").no(entries.join(",")).build_lossy();
     entries.contains(&"*") || matcher.intercept(destination).is_none()
 }

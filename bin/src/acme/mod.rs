@@ -115,7 +115,7 @@ fn trusting(pem: &str) -> Result<Arc<ClientConfig>, StepError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(chain.into_iter().map(CertificateDer::from));
 
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(shoal_net::pki::crypto_provider());
     let builder = builder.with_safe_default_protocol_versions().map_err(StepError::unavailable)?;
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }

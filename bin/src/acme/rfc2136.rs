@@ -36,7 +36,7 @@ fn signer(key: &str) -> Option<TSigner> {
 fn signed_update(change: Change<'_>, signer: &TSigner) -> anyhow::Result<Vec<u8>> {
     let zone = Name::from_ascii(format!("{}.", change.zone))?;
     let name = Name::from_ascii(format!("{}.", change.name))?;
-    let record = Record::from_rdata(name, RECORD_TTL, RData::TXT(TXT::new(vec![change.value.to_owned()])));
+    let record = Record::from_rdata(name, RECORD_TTL, RData::TXT(TXT::try_from(change.value.to_owned())?));
 
     let mut update = if change.is_present {
         update_message::append(record.into(), zone, false, false)

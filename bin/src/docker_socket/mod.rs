@@ -41,7 +41,6 @@ pub(crate) fn daemon_socket(config: &NodeConfig) -> Option<PathBuf> {
 }
 
 /// Runs the relay until SIGTERM or SIGINT, and then restores the engine's socket.
-#[must_use]
 pub fn run(config: &NodeConfig) -> ExitCode {
     crate::logs::init(config.log_format, config.log_level.clone());
     shoal_net::limits::open_files::raise_limit();

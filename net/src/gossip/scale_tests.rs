@@ -100,7 +100,7 @@ impl Crowd {
         let handle = Arc::new(handle);
         let chitchat = handle.chitchat();
         let renewing = tokio::spawn(async move {
-            for round in 0.. {
+            for round in 0..=u32::MAX {
                 if is_entry_due(round) {
                     renew_entry(&mut *chitchat.lock().await, &credentials);
                 }

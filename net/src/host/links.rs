@@ -69,7 +69,7 @@ fn address_message(device: &str, address: IpNet) -> io::Result<AddressMessage> {
     let mut message = AddressMessage::default();
     message.header.family = family(address.addr());
     message.header.prefix_len = address.prefix_len();
-    message.header.flags = AddressHeaderFlags::Nodad;
+    message.header.flags = AddressHeaderFlags::NoDad;
     message.header.index = if_nametoindex(device)?;
     message.attributes =
         vec![AddressAttribute::Local(address.addr()), AddressAttribute::Address(address.addr())];
@@ -88,7 +88,8 @@ impl Rtnetlink {
     /// Creates a veth pair with one end here, and the other in `namespace`. Both ends are down.
     pub(crate) fn add_veth(&self, name: &str, peer: &str, namespace: &Namespace, mtu: u32) -> io::Result<()> {
         let there = LinkAttribute::NetNsFd(namespace.as_fd().as_raw_fd());
-        let peer = InfoData::Veth(InfoVeth::Peer(link(vec![named(peer), LinkAttribute::Mtu(mtu), there])));
+        let peer =
+            InfoData::Veth(vec![InfoVeth::Peer(link(vec![named(peer), LinkAttribute::Mtu(mtu), there]))]);
         let info = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(peer)]);
         let message = link(vec![named(name), LinkAttribute::Mtu(mtu), info]);
         self.change(Message::NewLink(message), NLM_F_CREATE | NLM_F_EXCL)

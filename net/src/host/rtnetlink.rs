@@ -8,8 +8,8 @@ use std::{fmt, io};
 
 use ipnet::IpNet;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload,
+    Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -19,7 +19,6 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 use nix::net::if_::{if_indextoname, if_nametoindex};
@@ -89,7 +88,7 @@ impl Route {
             RouteAttribute::Table(table),
         ];
         if let Target::Gateway(_, gateway) = self.target {
-            message.header.flags = RouteFlags::Onlink;
+            message.header.flags = RouteFlags::OnLink;
             message.attributes.push(RouteAttribute::Gateway(gateway.into()));
         }
         Ok(message)
@@ -146,11 +145,11 @@ pub(crate) struct Rtnetlink(Socket);
 
 impl Rtnetlink {
     pub(crate) fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        let socket = Socket::new(libc::NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         // Kernels before 4.20 lack strict checking and dump all tables regardless of the filter.
-        let _ = socket.set_netlink_get_strict_chk(true);
+        let _ = socket.set_netlink_strict_chk(true);
         SockRef::from(&socket).set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Self(socket))
     }
@@ -162,12 +161,11 @@ impl Rtnetlink {
         flags: u16,
         mut take: impl FnMut(Message),
     ) -> io::Result<()> {
-        let mut header = NetlinkHeader::default();
-        header.flags = NLM_F_REQUEST | flags;
-        let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let header = NetlinkHeader::new(NLM_F_REQUEST | flags, 0, 0);
+        let mut bytes = Vec::new();
+        NetlinkMessage::new(header, NetlinkPayload::from(message))
+            .emit(&mut bytes)
+            .map_err(io::Error::other)?;
         self.0.send(&bytes, 0)?;
         loop {
             let (piece, _) = retry_on_eintr(|| self.0.recv_from_full())?;
@@ -180,11 +178,13 @@ impl Rtnetlink {
                 // not create.
                 let Ok(message) = message else { continue };
                 match message.payload {
-                    NetlinkPayload::Done(done) if done.code == 0 => return Ok(()),
                     NetlinkPayload::Done(done) => {
-                        return Err(io::Error::from_raw_os_error(done.code.saturating_neg()));
+                        return match done.code {
+                            None | Some(0) => Ok(()),
+                            Some(code) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+                        };
                     }
-                    NetlinkPayload::Error(error) if error.code.is_none() => return Ok(()),
+                    NetlinkPayload::Error(error) if error.is_ack() => return Ok(()),
                     NetlinkPayload::Error(error) => return Err(error.to_io()),
                     NetlinkPayload::InnerMessage(message) => take(message),
                     _ => {}
@@ -239,7 +239,7 @@ impl Rtnetlink {
 
     pub(crate) fn delete_route(&self, route: &Route, table: u32) -> io::Result<()> {
         let mut message = route.message(table)?;
-        message.header.scope = RouteScope::NoWhere;
+        message.header.scope = RouteScope::Nowhere;
         self.change(Message::DelRoute(message), 0)
     }
 
@@ -278,7 +278,7 @@ impl Rtnetlink {
         }
         // With `src_valid_mark`, which VPNs set, the kernel also looks up the packet's source with the
         // mark. That lookup comes from the loopback device, and must not find a local route.
-        let reverse = vec![RuleAttribute::Iifname("lo".into()), RuleAttribute::Table(MAIN_TABLE)];
+        let reverse = vec![RuleAttribute::IifName("lo".into()), RuleAttribute::Table(MAIN_TABLE)];
         for attributes in [reverse, vec![RuleAttribute::Table(number)]] {
             let mut rule = mark_rule(family, number, priority);
             rule.attributes.extend(attributes);

@@ -13,6 +13,7 @@ pub mod web;
 use std::sync::Arc;
 
 use crate::pki::identity::Credentials;
+pub use crate::pki::tls::crypto_provider;
 
 /// How the client authenticates itself and verifies the server.
 #[derive(Debug, Clone)]

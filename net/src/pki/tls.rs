@@ -48,7 +48,10 @@ impl TimeProvider for WallClock {
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
+/// Returns the algorithms for all TLS connections.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but deny.toml allows no other provider")]
+#[must_use]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
@@ -78,11 +81,11 @@ fn alpn(protocols: &[Protocol]) -> Vec<Vec<u8>> {
 /// Builds the server configuration. Clients may connect without a certificate, and the access table
 /// then limits what they can do.
 pub(crate) fn server(credentials: &Credentials, clock: &Clock) -> Result<QuicServerConfig, TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(credentials)?, provider())
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots(credentials)?, crypto_provider())
         .allow_unauthenticated()
         .build()?;
     let mut config =
-        rustls::ServerConfig::builder_with_details(provider(), Arc::new(WallClock(clock.clone())))
+        rustls::ServerConfig::builder_with_details(crypto_provider(), Arc::new(WallClock(clock.clone())))
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier)
             .with_single_cert(credentials.shown(), credentials.key())?;
@@ -101,7 +104,7 @@ pub(crate) fn client(
     clock: &Clock,
 ) -> Result<QuicClientConfig, TlsError> {
     let mut config =
-        rustls::ClientConfig::builder_with_details(provider(), Arc::new(WallClock(clock.clone())))
+        rustls::ClientConfig::builder_with_details(crypto_provider(), Arc::new(WallClock(clock.clone())))
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_root_certificates(roots(credentials)?)
             .with_client_auth_cert(credentials.shown(), credentials.key())?;
@@ -116,7 +119,7 @@ pub(crate) fn anonymous(
     clock: &Clock,
 ) -> Result<QuicClientConfig, TlsError> {
     let mut config =
-        rustls::ClientConfig::builder_with_details(provider(), Arc::new(WallClock(clock.clone())))
+        rustls::ClientConfig::builder_with_details(crypto_provider(), Arc::new(WallClock(clock.clone())))
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(server_verifier(proof)?)
@@ -137,9 +140,9 @@ fn server_verifier(proof: &Proof) -> Result<Arc<dyn ServerCertVerifier>, TlsErro
     let roots = match proof {
         Proof::Certificate(credentials) => roots(credentials)?,
         Proof::PeerRoots(roots) => peer_roots(roots)?,
-        Proof::Pinned(pin) => return Ok(Arc::new(PinnedRoot { pin: *pin, provider: provider() })),
+        Proof::Pinned(pin) => return Ok(Arc::new(PinnedRoot { pin: *pin, provider: crypto_provider() })),
     };
-    Ok(WebPkiServerVerifier::builder_with_provider(roots, provider()).build()?)
+    Ok(WebPkiServerVerifier::builder_with_provider(roots, crypto_provider()).build()?)
 }
 
 /// Verifies a server's certificate chain as the TLS handshake would.
@@ -169,7 +172,7 @@ fn verify_with(
     chain: &[CertificateDer<'_>],
     now: Timestamp,
 ) -> Result<(), TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build()?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider()).build()?;
     let (first, rest) = chain.split_first().ok_or_else(|| Error::General("no certificate".into()))?;
     verifier.verify_client_cert(first, rest, unix(now))?;
     Ok(())

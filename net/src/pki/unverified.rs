@@ -13,7 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 /// # Errors
 /// Fails if the cryptography provider supports none of the default TLS versions.
 pub fn client_config() -> Result<ClientConfig, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::pki::crypto_provider();
     let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
 
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;

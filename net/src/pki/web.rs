@@ -238,7 +238,7 @@ fn combine(chain: &[Vec<u8>], key: &[u8]) -> Result<CertifiedKey, CertificateErr
     let key = PrivateKeyDer::try_from(key.to_vec()).map_err(|_| CertificateError::UnsupportedKey)?;
     let chain = chain.iter().cloned().map(CertificateDer::from).collect();
 
-    match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
+    match CertifiedKey::from_der(chain, key, &crate::pki::crypto_provider()) {
         Ok(certified) => Ok(certified),
         Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::WrongKey),
         Err(rustls::Error::InvalidCertificate(cause)) => Err(CertificateError::Unusable(cause)),

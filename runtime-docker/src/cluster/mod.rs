@@ -165,8 +165,7 @@ impl DockerController {
     pub(crate) async fn start_by_id(&self, engine_id: &str) -> Result<(), ControllerError> {
         let call = self.docker()?.start_container(engine_id, None::<StartContainerOptions>);
         match within(CHANGE_TIMEOUT, call).await {
-            Ok(()) => Ok(()),
-            Err(failure) if failure.status() == Some(304) => Ok(()),
+            Ok(_) => Ok(()),
             Err(failure) if failure.status().is_some() => Err(ControllerError::Task(failure.message())),
             Err(failure) => Err(failure.unavailable()),
         }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bollard::Docker;
+use bollard::query_parameters::ExportImageOptions;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use shoal_agent::image::{ExportedImage, ImageExport};
@@ -102,7 +103,8 @@ fn save(docker: &Docker, id: String) -> Chunks {
     let docker = docker.clone().with_timeout(SAVE_TIMEOUT);
     let (sender, chunks) = mpsc::channel(QUEUE_CHUNKS);
     tokio::spawn(async move {
-        let mut archive = Box::pin(docker.export_image(&id).take_until(sender.closed()));
+        let mut archive =
+            Box::pin(docker.export_image(&id, None::<ExportImageOptions>).take_until(sender.closed()));
         while let Some(chunk) = archive.next().await {
             let chunk = chunk.map(Vec::from).map_err(|error| Failure::Engine(error).message());
             drop(sender.send(chunk).await);

@@ -188,7 +188,7 @@ mod tests {
             let image = Arc::default();
             tokio::spawn(serve(UnixListener::bind(&path).unwrap(), Arc::clone(&image)));
 
-            let docker = Docker::connect_with_unix(&path, 60, bollard::API_DEFAULT_VERSION).unwrap();
+            let docker = crate::socket::client(&path, 60).unwrap();
             Self { directory, docker, image }
         }
 

@@ -22,6 +22,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use bollard::Docker;
+use bollard::query_parameters::InspectImageOptions;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_agent::image::{
@@ -539,15 +540,16 @@ impl Inspected {
 
 /// Like [`id_of`], with further details.
 pub(crate) async fn inspect(docker: &Docker, reference: &str) -> Result<Option<Inspected>, ControllerError> {
-    let image = match within(INSPECT_TIMEOUT, docker.inspect_image(reference)).await {
-        Ok(image) => json!(image),
-        // The containerd image store omits required fields if it lacks a compressed layer.
-        Err(Failure::Engine(bollard::errors::Error::JsonDataError { contents, .. })) => {
-            serde_json::from_str(&contents).unwrap_or_default()
-        }
-        // 400 means that the engine cannot parse the name. The pull reports that error.
-        Err(failure) if matches!(failure.status(), Some(400 | 404)) => return Ok(None),
-        Err(failure) => return Err(failure.unavailable()),
-    };
+    let image =
+        match within(INSPECT_TIMEOUT, docker.inspect_image(reference, None::<InspectImageOptions>)).await {
+            Ok(image) => json!(image),
+            // The containerd image store omits required fields if it lacks a compressed layer.
+            Err(Failure::Engine(bollard::errors::Error::JsonDataError { contents, .. })) => {
+                serde_json::from_str(&contents).unwrap_or_default()
+            }
+            // 400 means that the engine cannot parse the name. The pull reports that error.
+            Err(failure) if matches!(failure.status(), Some(400 | 404)) => return Ok(None),
+            Err(failure) => return Err(failure.unavailable()),
+        };
     Ok(Inspected::from_json(&image))
 }

@@ -88,8 +88,8 @@ fn sort(failure: Failure) -> PullError {
     }
 }
 
-/// Sends the registry credentials exactly as the client provided them. The engine expects URL-safe
-/// base64, which bollard would not produce.
+/// Sends the registry credentials exactly as the client provided them. bollard would encode them
+/// again.
 fn with_auth(docker: &Docker, auth: Option<&RegistryAuth>) -> Result<Docker, PullError> {
     let Some(auth) = auth else { return Ok(docker.clone()) };
     let mut value = bollard_header(auth.header()).ok_or_else(|| {

@@ -139,7 +139,7 @@ async fn image_without_rootfs_details_is_found() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("engine.sock").display().to_string();
     let listener = tokio::net::UnixListener::bind(&path).unwrap();
-    let docker = bollard::Docker::connect_with_unix(&path, 5, bollard::API_DEFAULT_VERSION).unwrap();
+    let docker = crate::socket::client(&path, 5).unwrap();
     let engine = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::{Freshness, JoinOptions, LocalState, NodeApi as _};
 use shoal_actors::node::Node;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::mesh::{Mesh, MeshFactory};
 use shoal_agent::mesh::{IngressConfig, Load, Options, Route, RouteOwner, Routes, SelectionCause, choose};

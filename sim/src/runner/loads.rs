@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rand::{Rng, SeedableRng as _};
+use rand::{RngExt, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_model::labels::HEAL_DISK;

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_raft::disk::{Disk, DiskFuture, FileStream, stream_of};
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::task_runner::{Change, MemoryTaskStore, StoreError, StoredTask, TaskStore};
 use shoal_model::BoxFuture;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use rand::{Rng, SeedableRng as _};
+use rand::{RngExt, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_actors::discovery::Discovery as _;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use rand::seq::IndexedRandom as _;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use shoal_model::{Availability, Role};
@@ -262,7 +262,7 @@ pub fn generated(options: &Options) -> Vec<Operation> {
 
 fn with_volumes(options: &Options) -> Vec<Operation> {
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed ^ 0x766f);
-    let first: Vec<App> = App::ALL.choose_multiple(&mut rng, FIRST_APPS).copied().collect();
+    let first: Vec<App> = App::ALL.sample(&mut rng, FIRST_APPS).copied().collect();
     // Later deployments mostly pick one of the initial applications, so that most deployments
     // replace a running service.
     let mut apps = first.repeat(FIRST_APPS);

@@ -1,7 +1,7 @@
 //! The stacks that clients release. Each container's environment tells the checker what it is, and
 //! what it has to wait for.
 
-use rand::Rng;
+use rand::RngExt;
 use serde::{Deserialize, Serialize};
 
 /// The stacks of the workload.
@@ -35,7 +35,7 @@ pub enum Defect {
 }
 
 impl ReleaseAction {
-    pub fn random(rng: &mut impl Rng) -> Self {
+    pub fn random(rng: &mut impl RngExt) -> Self {
         match rng.random_range(0..20) {
             0 => Self::Deploy(Some(Defect::Job)),
             1 => Self::Deploy(Some(Defect::PreStart)),

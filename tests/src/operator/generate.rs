@@ -4,7 +4,7 @@
 //! often. See "Swarm Testing" by Groce et al. (ISSTA 2012).
 
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::plan::{Edit, Fault, FaultKind, Mistake, Operation, Overlap, Plan, Step, Target};

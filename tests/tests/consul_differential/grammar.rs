@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom as _;
 
 /// The alternatives of each rule. An alternative is repeated according to its weight.
@@ -20,7 +20,7 @@ impl<'a> Grammar<'a> {
         Ok(Self(rules))
     }
 
-    pub(crate) fn generate(&self, rule: &'a str, rng: &mut impl Rng) -> Result<String> {
+    pub(crate) fn generate(&self, rule: &'a str, rng: &mut impl RngExt) -> Result<String> {
         self.expand_rule(rule, rng, &mut BTreeMap::new())
     }
 
@@ -28,7 +28,7 @@ impl<'a> Grammar<'a> {
     fn expand_rule(
         &self,
         rule: &'a str,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
         last: &mut BTreeMap<&'a str, String>,
     ) -> Result<String> {
         if let Some(rule) = rule.strip_prefix('=') {
@@ -43,7 +43,7 @@ impl<'a> Grammar<'a> {
     fn expand(
         &self,
         mut rest: &'a str,
-        rng: &mut impl Rng,
+        rng: &mut impl RngExt,
         last: &mut BTreeMap<&'a str, String>,
     ) -> Result<String> {
         let mut text = String::new();

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_model::labels::Storage;
 use shoal_model::{
     MoveId, MovePhase, MoveWrite, Node, NodeId, NodeState, Slot, StopRecord, TaskState, Timestamp,
@@ -123,7 +123,7 @@ pub fn plan_moves(
     state: &State,
     request: MoveRequest<'_>,
     now: Timestamp,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> Result<Vec<VolumeMove>, MoveError> {
     let mut scheduler = Scheduler::new(state);
     let mut moves: Vec<VolumeMove> = Vec::new();

@@ -57,6 +57,7 @@ impl LogShared {
 
     /// Reads the existing entries in `start..end`, up to about `limit` bytes. The first entry is
     /// returned even if it exceeds the limit.
+    #[expect(clippy::result_large_err, reason = "openraft's traits require this error type")]
     async fn read(&self, start: u64, end: u64, limit: usize) -> Result<Vec<Entry>, StorageError> {
         let mut entries = Vec::new();
         let mut bytes = 0;

@@ -100,11 +100,11 @@ pub(super) fn encode_head(series: &[Option<Series>]) -> Vec<u8> {
 
 /// Decodes the first `count` header entries. Returns `None` if the magic or version does not match.
 pub(super) fn decode_head(head: &[u8], count: usize) -> Option<Vec<Option<Series>>> {
-    let entries = head.chunks_exact(ENTRY_BYTES).skip(1).take(count);
+    let entries = head.as_chunks().0.iter().skip(1).take(count);
     head.starts_with(MAGIC).then(|| entries.map(decode_series).collect())
 }
 
-fn decode_series(entry: &[u8]) -> Option<Series> {
+fn decode_series(entry: &[u8; ENTRY_BYTES]) -> Option<Series> {
     let (content, found) = entry.split_last_chunk()?;
     let (subject, newest) = content.split_last_chunk()?;
     let subject = decode_subject(subject)?;
@@ -141,8 +141,8 @@ pub(super) fn encode_slot(subject: Subject, step: u64, sample: &Sample) -> [u8; 
     content[..4].copy_from_slice(&(step as u32).to_le_bytes());
     // Fill the spare values with NaN, so that metrics added in later versions read as missing.
     let values = sample.values().iter().chain(std::iter::repeat(&f32::NAN));
-    for (bytes, value) in content[4..].chunks_exact_mut(4).zip(values) {
-        bytes.copy_from_slice(&value.to_le_bytes());
+    for (bytes, value) in content[4..].as_chunks_mut().0.iter_mut().zip(values) {
+        *bytes = value.to_le_bytes();
     }
     found.copy_from_slice(&slot_check(subject, content).to_le_bytes());
     slot

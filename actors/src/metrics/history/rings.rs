@@ -52,7 +52,7 @@ impl Rings<'_> {
             let count = (last - step + 1).min(until_end).min(SLOTS_PER_READ);
             bytes.resize(count as usize * SLOT_BYTES, 0);
             self.file.read_exact_at(&mut bytes, ring.offset(self.position, step))?;
-            for (slot, step) in bytes.chunks_exact(SLOT_BYTES).zip(step..) {
+            for (slot, step) in bytes.as_chunks::<SLOT_BYTES>().0.iter().zip(step..) {
                 if let Some(sample) = decode_slot(self.subject, step, slot) {
                     each(step, sample);
                 }

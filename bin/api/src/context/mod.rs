@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng as _};
+use rand::{Rng, SeedableRng as _};
 use shoal_actors::api::{Freshness, NodeApi};
 use shoal_model::labels::{ROUTE_MIDDLEWARES, stack_of};
 use shoal_net::pki::sha256;
@@ -210,7 +210,7 @@ impl Context {
     }
 
     /// Calls `f` with the random number generator.
-    pub fn with_rng<T>(&self, f: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+    pub fn with_rng<T>(&self, f: impl FnOnce(&mut dyn Rng) -> T) -> T {
         if let Some(dry_run) = &self.dry_run {
             return f(&mut *dry_run.rng.lock());
         }

@@ -64,7 +64,7 @@ pub(crate) struct KeyVerifier {
 impl KeyVerifier {
     pub(crate) fn new(ca_der: &[u8]) -> Self {
         let name = x509_parser::parse_x509_certificate(ca_der).map(|(_, ca)| ca.subject().as_raw().to_vec());
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = shoal_net::pki::crypto_provider().signature_verification_algorithms;
         Self { hints: name.into_iter().map(DistinguishedName::from).collect(), algorithms }
     }
 }
@@ -120,7 +120,7 @@ pub(crate) fn acceptor(files: &TlsFiles, allows_login: bool) -> Result<tokio_rus
     for certificate in certificates(&files.ca)? {
         roots.add(certificate).map_err(|error| file_error(&files.ca, error))?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_net::pki::crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
     let verifier = if allows_login { verifier.allow_unauthenticated() } else { verifier }
         .build()
@@ -151,7 +151,7 @@ pub(crate) fn acceptor_of(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<tokio_rustls::TlsAcceptor, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = shoal_net::pki::crypto_provider();
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| TlsError::Config(error.to_string()))?

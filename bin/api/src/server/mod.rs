@@ -16,8 +16,6 @@ use futures_util::future::Either;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use shoal_actors::api::NodeApi;
 use shoal_net::handover::receive_connection;
 use shoal_net::limits::LogLimit;
@@ -144,7 +142,7 @@ pub async fn serve(
         engine_facts: Default::default(),
         unread: Default::default(),
         plan_queue: Default::default(),
-        rng: Mutex::new(StdRng::from_os_rng()),
+        rng: Mutex::new(rand::make_rng()),
     };
     let context = Arc::new(Context::new(state, stop));
     let keeping = tokio::spawn(Arc::clone(&context.server.journal).keep(Arc::clone(&context.api)));

@@ -80,7 +80,7 @@ struct Cluster {
     state: State,
     orchestrator: Orchestrator,
     scheduler: Scheduler,
-    rng: StdRng,
+    seed: u64,
     now: Timestamp,
 }
 
@@ -90,7 +90,7 @@ impl Cluster {
             state: State::default(),
             orchestrator: Orchestrator::default(),
             scheduler: Scheduler::default(),
-            rng: StdRng::seed_from_u64(1),
+            seed: 1,
             now: Timestamp(1_800_000_000_000),
         };
         for number in 1..=3 {
@@ -154,11 +154,11 @@ impl Cluster {
             self.now = self.now.plus(Duration::from_millis(100));
             let (orchestrator, plan) = assert_cheap("the orchestrator", of, || {
                 let mut orchestrator = self.orchestrator.clone();
-                let plan = orchestrator.decide(&self.state, self.now, &mut self.rng.clone());
+                let plan = orchestrator.decide(&self.state, self.now, &mut StdRng::seed_from_u64(self.seed));
                 (orchestrator, plan)
             });
             self.orchestrator = orchestrator;
-            self.rng = StdRng::seed_from_u64(self.state.applied());
+            self.seed = self.state.applied();
             self.follow(of, plan);
             let (scheduler, plan) = assert_cheap("the scheduler", of, || {
                 let mut scheduler = self.scheduler.clone();

@@ -20,7 +20,7 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use rand::RngCore as _;
+use rand::Rng as _;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 

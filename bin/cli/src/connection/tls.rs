@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hyper::header::HeaderValue;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
@@ -13,6 +14,12 @@ use crate::error::{CliError, Outcome};
 
 /// Maximum size of a PEM file, a context's metadata or an exported context.
 pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Returns the algorithms for all TLS connections.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but deny.toml allows no other provider")]
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// Certificates or a private key in PEM format.
 #[derive(Clone)]
@@ -85,7 +92,7 @@ impl TlsFiles {
         for root in ca.certificates()? {
             roots.add(root).map_err(|error| unusable(&ca.origin, error))?;
         }
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let builder = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .map_err(CliError::failed)?
             .with_root_certificates(roots);

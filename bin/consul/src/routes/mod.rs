@@ -178,7 +178,8 @@ async fn try_dispatch(api: &ConsulApi, client: Client, path: &str, request: Requ
     // error.
     let received = read(api, client, body).await?;
     // A blocking query must not hold a body and its permits for minutes.
-    let (body, _permits) = Some(received).filter(|_| head.method != Method::GET).unwrap_or_default();
+    let kept = (head.method != Method::GET).then_some(received);
+    let (body, _permits) = kept.unwrap_or_default();
     if is_cross_site_call(&head.headers) {
         return Err(Error::new(StatusCode::FORBIDDEN, "cross-site browser requests are not allowed"));
     }

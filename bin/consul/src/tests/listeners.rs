@@ -144,7 +144,11 @@ async fn tls_listener_needs_no_client_certificate_and_rejects_plain_http() {
 
     let mut roots = rustls::RootCertStore::empty();
     roots.add(identity.cert.der().clone()).unwrap();
-    let config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = rustls::ClientConfig::builder_with_provider(shoal_net::pki::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let stream = connector.connect("consul".try_into().unwrap(), connect(addr).await).await.unwrap();
     assert!(exchange(stream).await.starts_with("HTTP/1.1 404"));

@@ -32,7 +32,7 @@ pub(super) fn interpolate(
         match &mut node.data {
             Data::Text { text, is_plain } if text.contains('$') => {
                 variables.ledger.foreign.clear();
-                let place = Some(path.as_str()).filter(|_| !text.contains('?'));
+                let place = (!text.contains('?')).then_some(path.as_str());
                 let expanded = variables.at(place, |variables| variables.expand(text));
                 if let Err(problem) = budget.spend(expanded.as_ref().map_or_else(String::len, String::len)) {
                     errors.push(location.error(problem));

@@ -160,6 +160,7 @@ impl Sender {
     }
 
     /// Sends a request. The error has the request if no part of it was sent.
+    #[expect(clippy::result_large_err, reason = "hyper's error returns the request for a retry")]
     pub(super) async fn send(
         &mut self,
         mut request: Request<RequestBody>,

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use hyper_rustls::ConfigBuilderExt as _;
 use parking_lot::RwLock;
 use rustls::client::Resumption;
-use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::crypto::ring::Ticketer;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -54,13 +54,13 @@ pub(super) fn challenge_server(name: &str, key_authorization: &str) -> io::Resul
 }
 
 fn presenting(resolver: Arc<dyn ResolvesServerCert>) -> io::Result<ServerConfig> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = ServerConfig::builder_with_provider(crate::pki::crypto_provider());
     let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
     Ok(builder.with_no_client_auth().with_cert_resolver(resolver))
 }
 
 fn client() -> io::Result<ConfigBuilder<ClientConfig, WantsVerifier>> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = ClientConfig::builder_with_provider(crate::pki::crypto_provider());
     builder.with_safe_default_protocol_versions().map_err(io::Error::other)
 }
 

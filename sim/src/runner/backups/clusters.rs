@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use futures_util::stream;
-use rand::Rng as _;
+use rand::RngExt as _;
 use shoal_actors::api::BackupApi as _;
 use shoal_actors::repository::{self, Repository};
 use shoal_control::volume_protection::{Writer, select_cluster_backup};

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;

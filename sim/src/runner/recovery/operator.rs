@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use shoal_actors::api::{LocalState, NodeApi as _};
 use shoal_actors::node::Node;
 use shoal_control::volume_moves::{MoveRequest, cancel_moves, plan_moves};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use shoal_actors::api::{BackupApi as _, NodeApi as _};
 use shoal_actors::node::Node;
 use shoal_state::backup::{BackupKey, BackupWrite};

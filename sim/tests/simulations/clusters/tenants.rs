@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_control::admission::{Facts, ImageFact, ServiceRequest, Target, admit};
 use shoal_model::{EngineNetwork, Mount, MountKind, ObjectId, PortConfig};

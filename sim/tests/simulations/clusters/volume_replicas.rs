@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use shoal_actors::api::BackupApi as _;
 use shoal_model::VolumeStamp;
 use shoal_sim::checkers::VolumeRows;

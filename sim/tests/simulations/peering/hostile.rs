@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, ClusterId, NodeId};

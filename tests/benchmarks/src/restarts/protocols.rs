@@ -9,7 +9,6 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use shoal_tests::postgres;
@@ -48,7 +47,7 @@ pub(crate) fn create_keys(dir: &Path) -> Result<Arc<ClientConfig>> {
     std::fs::write(dir.join("key"), keys.signing_key.serialize_der())?;
     let mut roots = RootCertStore::empty();
     roots.add(keys.cert.der().clone())?;
-    let builder = ClientConfig::builder_with_provider(default_provider().into());
+    let builder = ClientConfig::builder_with_provider(shoal_net::pki::crypto_provider());
     Ok(Arc::new(
         builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth(),
     ))
@@ -159,7 +158,7 @@ pub(crate) fn serve(port: u16) -> Result<()> {
     let read = |name: &str| std::fs::read(Path::new(KEY_DIR).join(name));
     let (certificate, key) =
         (CertificateDer::from(read("certificate")?), PrivatePkcs8KeyDer::from(read("key")?));
-    let builder = ServerConfig::builder_with_provider(default_provider().into());
+    let builder = ServerConfig::builder_with_provider(shoal_net::pki::crypto_provider());
     let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
     let tls = Arc::new(builder.with_single_cert(vec![certificate], key.into())?);
     for stream in TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?.incoming() {

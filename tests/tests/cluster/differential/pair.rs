@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use shoal_tests::http::HttpResponse;
@@ -136,7 +136,7 @@ impl Pair {
         };
         let count = rng.random_range(2..=COMBINED_MAX);
         let mut cases: Vec<_> =
-            with(&[Expected::Same, Expected::Warning]).choose_multiple(rng, count).copied().collect();
+            with(&[Expected::Same, Expected::Warning]).sample(rng, count).copied().collect();
         if rng.random_bool(invalid) {
             cases.extend(with(&[Expected::Invalid]).choose(rng));
         }

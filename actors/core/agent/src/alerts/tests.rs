@@ -1,7 +1,7 @@
 use std::f64::consts::TAU;
 
 use proptest::prelude::*;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use shoal_model::ServiceId;
 

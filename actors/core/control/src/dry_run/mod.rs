@@ -22,7 +22,7 @@ mod world;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 
 pub use effects::{ObjectChange, Prediction, RunningCounts, ServicePrediction, TaskChange, Wave};
 pub use preconditions::object_of;
@@ -54,7 +54,7 @@ pub fn prediction(
     state: &State,
     writes: Vec<Write>,
     now: Timestamp,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> Result<Prediction, ApplyError> {
     let mut world = World::new(state.clone(), now);
     world.run(rng);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_model::{
     ClusterContainer, ContainerState, NodeState, ObjectId, ServiceId, Slot, Task, TaskId, TaskState,
     TaskStatus, Timestamp,
@@ -110,7 +110,7 @@ impl World {
 
     /// Runs the reconcilers, scheduler and nodes until the cluster settles. Returns `false` if it
     /// hits the work limit first.
-    pub(super) fn run(&mut self, rng: &mut dyn RngCore) -> bool {
+    pub(super) fn run(&mut self, rng: &mut dyn Rng) -> bool {
         let mut looks = 0;
         while looks < TASK_VISITS_MAX {
             let tasks = |id: &ServiceId| self.state.count_tasks_of_service(*id);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::labels::{Storage, has_one_writer, overlap_conflict, starts_first};
 use shoal_model::{
@@ -72,7 +72,7 @@ impl HighUsageTasks {
         state: &State,
         cache: &MetricsCache,
         now: Timestamp,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Vec<Action> {
         let healed = state.services().filter_map(|service| {
             let memory = service.spec.settings().heal_memory()?;
@@ -139,7 +139,7 @@ fn replace(
     task: &Task,
     full: &HighUsage,
     now: Timestamp,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> Option<Action> {
     let object = ObjectId::Service(service.id);
     let changes = || state.changes(object).iter().rev();

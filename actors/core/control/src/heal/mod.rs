@@ -16,7 +16,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::{ServiceId, Timestamp};
 use shoal_state::plan::Action;
@@ -41,7 +41,7 @@ impl Healer {
         cache: &MetricsCache,
         responses: &BTreeMap<ServiceId, Comparison>,
         now: Timestamp,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Vec<Action> {
         let mut actions = self.memory.decide(state, cache, now, rng);
         self.responses.record(state, cache, now);

@@ -9,7 +9,7 @@ mod recovery_point;
 mod release;
 mod start;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_model::Timestamp;
 use shoal_state::plan::Plan;
 use shoal_state::store::State;
@@ -19,7 +19,7 @@ pub use self::lookups::{TagLookup, due_lookups};
 
 /// Returns the steps that begin and end schedules, and that advance the pending updates.
 #[must_use]
-pub fn decide(state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
+pub fn decide(state: &State, now: Timestamp, rng: &mut dyn Rng) -> Plan {
     let mut plan = start::pending_updates(state, now, rng);
     plan.steps.extend(lookups::schedule_changes(state, now));
     plan

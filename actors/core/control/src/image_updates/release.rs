@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_model::labels::SCALE;
 use shoal_model::release::{Code, Condition, Origin, Release, ReleaseService};
 use shoal_model::{
@@ -22,7 +22,7 @@ pub(super) fn updated_release(
     base: &Release,
     services: &[&Service],
     update: &ImageUpdate,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> Release {
     let is_target = |wanted: &ReleaseService| services.iter().any(|it| it.spec.name == wanted.spec.name);
     let is_migration = |job: &ReleaseService| {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_model::labels::{applies_image_updates, stack_of};
 use shoal_model::release::{Release, ReleaseService};
 use shoal_model::{AuditRecord, Author, ImageUpdate, ImageUpdatePhase, ObjectId, Service, Timestamp};
@@ -36,7 +36,7 @@ enum StartError {
     Rejected(String),
 }
 
-pub(super) fn pending_updates(state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
+pub(super) fn pending_updates(state: &State, now: Timestamp, rng: &mut dyn Rng) -> Plan {
     let mut plan = Plan::default();
 
     let mut pending = Vec::new();
@@ -102,7 +102,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Returns an empty plan while the update has to wait.
-    fn next(&self, now: Timestamp, rng: &mut dyn RngCore) -> Result<Plan, StartError> {
+    fn next(&self, now: Timestamp, rng: &mut dyn Rng) -> Result<Plan, StartError> {
         let state = self.state;
         let checks = self.services.iter().filter_map(|service| service.image_check.as_ref());
         let checked_at = checks.map(|check| check.at).max().unwrap_or(now);
@@ -165,7 +165,7 @@ impl<'a> Batch<'a> {
         all.filter(|service| stack_of(&service.spec.labels) == Some(self.stack)).collect()
     }
 
-    fn submission(&self, base: &Release, rng: &mut dyn RngCore) -> Result<Step, StartError> {
+    fn submission(&self, base: &Release, rng: &mut dyn Rng) -> Result<Step, StartError> {
         // The next deployment of the file would undo the update.
         if let Some(pinned) = self.released().iter().find(|it| is_pinned(&it.spec.task.container)) {
             return Err(StartError::Pinned(pinned.key.clone()));

@@ -46,7 +46,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::stack_of;
 use shoal_model::{Node, NodeId, ObjectId, ReleaseId, ServiceId, Task, TaskId, TaskState, Timestamp};
@@ -199,7 +199,7 @@ impl Orchestrator {
     ///
     /// Services that produced steps stay dirty, so they are planned again if the steps are not
     /// committed.
-    pub fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn RngCore) -> Plan {
+    pub fn decide(&mut self, state: &State, now: Timestamp, rng: &mut dyn Rng) -> Plan {
         self.take_due(now);
         let evicted = self.evict(state);
         let mut plan = self.expire_windows(state, now);

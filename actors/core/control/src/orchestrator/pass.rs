@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{
     ObjectId, Purpose, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, has_latest_spec,
@@ -71,7 +71,7 @@ pub(super) struct ReconcilePass<'a> {
     since: Timestamp,
     /// Tasks that no longer fit on their nodes, with the reason.
     pub(super) evicted: &'a BTreeMap<TaskId, StopReason>,
-    rng: &'a mut dyn RngCore,
+    rng: &'a mut dyn Rng,
     created: usize,
     handled: BTreeSet<TaskId>,
     source: SpecSource,
@@ -97,7 +97,7 @@ impl<'a> ReconcilePass<'a> {
     pub(super) fn new(
         state: &'a State,
         times: PassTimes,
-        rng: &'a mut dyn RngCore,
+        rng: &'a mut dyn Rng,
         evicted: &'a BTreeMap<TaskId, StopReason>,
     ) -> Self {
         let batch = |most| Batch::new(Vec::new(), most);

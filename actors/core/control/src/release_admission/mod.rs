@@ -19,7 +19,7 @@ mod tests;
 mod uploads;
 mod variables;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_model::one_off::{self, Purpose};
 use shoal_model::release::{Origin, Release, ReleasePhase, ReleaseService};
 use shoal_model::{ServiceId, Timestamp};
@@ -54,7 +54,7 @@ pub fn admit_release(
     tenant: Option<&str>,
     release: &Release,
     now: Timestamp,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> Result<AdmittedRelease, ReleaseError> {
     definition::check(state, release)?;
     let order = order(state, release).map_err(ReleaseError::cycle)?;
@@ -123,7 +123,7 @@ impl<'a> Trial<'a> {
         &mut self,
         service: &ReleaseService,
         origin: Origin,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Result<Vec<String>, Rejection> {
         let rejected = |step, reason| Rejection { key: service.key.clone(), step, reason: Box::new(reason) };
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 use shoal_model::labels::SCALE;
 use shoal_model::release::{
     Code, Origin, ProjectSettings, Release, ReleasePhase, ReleaseService, StepChange, StepKind,
@@ -40,7 +40,7 @@ pub fn rollback(
     to: Option<u32>,
     choice: Option<VariableChoice>,
     author: Author,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> Result<Rollback, RollbackError> {
     let mut target = rollback_target(state, stack, to, rng)?.clone();
     let variables = variables::settle(state, &mut target, choice)?;
@@ -57,7 +57,7 @@ pub fn rollback_target<'a>(
     state: &'a State,
     stack: &str,
     to: Option<u32>,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> Result<&'a Release, RollbackError> {
     if let Some(number) = to {
         return target(state, stack, number);
@@ -76,7 +76,7 @@ pub fn rollback_target<'a>(
 }
 
 /// Like [`rollback`], for a release whose specs already have the intended variables.
-pub fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn RngCore) -> Rollback {
+pub fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dyn Rng) -> Rollback {
     let stack = target.stack.as_str();
     let later: Vec<&Release> =
         state.releases().of_stack(stack).filter(|it| it.number > target.number).map(Arc::as_ref).collect();
@@ -151,7 +151,7 @@ fn restored(
     target: &Release,
     settings: Option<&ProjectSettings>,
     service: &ReleaseService,
-    rng: &mut dyn RngCore,
+    rng: &mut dyn Rng,
 ) -> ReleaseService {
     let current = state.service_named(&service.spec.name);
 

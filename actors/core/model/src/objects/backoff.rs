@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::time_scale::TimeScale;
 
@@ -88,7 +88,7 @@ impl Backoff {
 
     /// Like [`next_delay`](Self::next_delay), but returns a uniformly random duration below that
     /// delay, so that competing callers do not retry at the same time.
-    pub fn next_delay_with_jitter<R: Rng + ?Sized>(&mut self, rng: &mut R) -> Duration {
+    pub fn next_delay_with_jitter<R: RngExt + ?Sized>(&mut self, rng: &mut R) -> Duration {
         let delay = self.next_delay();
         if delay.is_zero() { delay } else { rng.random_range(Duration::ZERO..delay) }
     }

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use rand::RngCore;
+use rand::Rng;
 use serde::{Deserialize, Serialize};
 
 /// Length of an ID in text form.
@@ -56,7 +56,7 @@ macro_rules! id {
 
         impl $name {
             /// Generates a random ID.
-            pub fn random(rng: &mut dyn RngCore) -> Self {
+            pub fn random(rng: &mut dyn Rng) -> Self {
                 let mut bytes = [0; 16];
                 rng.fill_bytes(&mut bytes);
                 Self(u128::from_le_bytes(bytes))

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use rand::RngCore;
+use rand::Rng;
 use serde::{Deserialize, Serialize};
 
 /// A 256-bit secret shared by all managers. It is part of the replicated state, so it is stored on
@@ -23,7 +23,7 @@ impl UnlockKey {
     }
 
     /// Generates a new key. `rng` must be cryptographically secure.
-    pub fn random(rng: &mut dyn RngCore) -> Self {
+    pub fn random(rng: &mut dyn Rng) -> Self {
         let mut bytes = [0; 32];
         rng.fill_bytes(&mut bytes);
         Self(bytes)

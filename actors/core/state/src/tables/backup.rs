@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 use serde::{Deserialize, Serialize};
 use shoal_model::{
     Attachment, BundleError, ClusterContainer, ClusterVolume, KeyDigest, Network, Node, NodeId, ObjectId,
@@ -23,7 +23,7 @@ impl fmt::Debug for BackupKey {
 
 impl BackupKey {
     /// Generates a key. `rng` must be cryptographically secure.
-    pub fn random(rng: &mut dyn RngCore) -> Self {
+    pub fn random(rng: &mut dyn Rng) -> Self {
         let mut bytes = [0; 32];
         rng.fill_bytes(&mut bytes);
         Self(bytes)

@@ -81,7 +81,7 @@ async fn user_certificate_is_not_a_node_certificate() {
     assert!(Identity::of(&certificate).is_err());
     let mut roots = RootCertStore::empty();
     roots.add(team.fake.now().cluster().unwrap().root_ca.cert_der.clone().into()).unwrap();
-    let provider = rustls::crypto::ring::default_provider().into();
+    let provider = shoal_net::pki::crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
     let verified = verifier.verify_client_cert(&certificate, &[], UnixTime::now());
     assert_eq!(verified.err(), Some(CertificateError::UnknownIssuer.into()));

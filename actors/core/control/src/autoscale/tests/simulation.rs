@@ -1,7 +1,7 @@
 //! Long-running load simulations and property tests with arbitrary metrics.
 
 use proptest::prelude::*;
-use rand::{Rng as _, SeedableRng as _};
+use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use shoal_model::ScaleStatus;
 

@@ -2,7 +2,7 @@
 //! always hold, and the cluster must converge.
 
 use proptest::prelude::*;
-use rand::Rng;
+use rand::RngExt;
 use shoal_model::{FailureAction, UpdateOrder};
 
 use super::*;

@@ -59,7 +59,7 @@ fn writes(cluster: &Cluster, step @ (kind, a, b, c): Step) -> Vec<Write> {
         16 | 17 | 21 => external_service(NODES[c.max(2)], &address, NAMES[b as usize - 1], &id),
         18 | 19 | 22 => deregister(NODES[c], if b == 1 { "" } else { &id }, ""),
         23 => update(&format!("service:{id}"), if c < 2 { Health::Passing } else { Health::Warning }),
-        24 => maintenance(Some(id.as_str()).filter(|_| b > 1), c < 2),
+        24 => maintenance((b > 1).then_some(id.as_str()), c < 2),
         _ => Mutation::AgentDeregisterService(id),
     };
     plan(&cluster.state, &caller, &mutation).unwrap_or_default()

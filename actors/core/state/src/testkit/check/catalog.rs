@@ -81,7 +81,7 @@ fn check_members(state: &State, report: &mut impl FnMut(String)) {
 fn workload(state: &State, id: TaskId) -> Option<(NodeId, bool)> {
     if let Some(task) = state.task(id) {
         let is_serving = task.is_running_healthy() && task.desired == TaskState::Running;
-        return Some((task.node_id?, is_serving)).filter(|_| !task.status.state.is_terminal());
+        return (!task.status.state.is_terminal()).then_some((task.node_id?, is_serving));
     }
     match state.container(ContainerId::from_u128(id.as_u128())) {
         Some(container) => Some((container.node?, container.state == ContainerState::Running)),
