@@ -33,6 +33,9 @@ mod worker;
 use anyhow::{Result, bail};
 use clap::Parser;
 use shoal_tests::requirements;
+// Cargo would report it as unused, but it selects the features of other dependencies.
+#[cfg(test)]
+use shoal_workspace_hack as _;
 
 use self::propagation::fake_workers;
 

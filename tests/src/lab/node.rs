@@ -1,7 +1,7 @@
 //! Starts, stops and inspects the Shoal daemon on a lab host.
 
 use std::net::TcpStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -25,12 +25,19 @@ pub fn binary(name: &str) -> Result<PathBuf> {
     }
 }
 
-/// Finds a binary of this build, next to the current executable or one directory up.
+/// Finds a binary of this build.
 pub(crate) fn built_binary(name: &str) -> Result<PathBuf> {
-    let myself = std::env::current_exe()?;
-    let dirs: Vec<_> = myself.ancestors().skip(1).take(2).map(PathBuf::from).collect();
+    find_binary(name, &[profile_dir()?])
+}
 
-    find_binary(name, &dirs)
+/// Returns the directory with the binaries of this build, such as `target/debug`.
+pub(crate) fn profile_dir() -> Result<PathBuf> {
+    let myself = std::env::current_exe()?;
+    let dir = myself.parent().context("failed to find the executable's directory")?;
+
+    // Cargo puts a test in `build/PACKAGE/HASH/out` below it.
+    let build = dir.ancestors().nth(3).filter(|build| build.ends_with("build") && dir.ends_with("out"));
+    Ok(build.and_then(Path::parent).unwrap_or(dir).to_owned())
 }
 
 fn find_binary(name: &str, dirs: &[PathBuf]) -> Result<PathBuf> {
@@ -337,5 +344,15 @@ impl Host {
                 None,
             )
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn profile_dir_is_found_from_a_test() {
+        assert!(profile_dir().unwrap().join(".cargo-lock").is_file());
     }
 }

@@ -255,6 +255,6 @@ impl Bench<'_> {
 
 /// Returns the directory for the logs of failed scenarios, inside Cargo's target directory.
 fn logs_dir() -> PathBuf {
-    let beside = std::env::current_exe().ok().and_then(|exe| exe.ancestors().nth(3).map(PathBuf::from));
+    let beside = crate::lab::profile_dir().ok().and_then(|dir| dir.parent().map(PathBuf::from));
     beside.unwrap_or_else(std::env::temp_dir).join("lab-logs")
 }
