@@ -68,7 +68,8 @@ async fn send(target: &Target, message: &Message, destinations: Destinations) ->
 
     let mut request = post(&url, content.content_type, content.body).map_err(http_error)?;
     for Header { name, value } in content.headers {
-        let value = HeaderValue::try_from(value).map_err(|_| SendError::InvalidHeader { name })?;
+        let value =
+            HeaderValue::from_bytes(value.as_bytes()).map_err(|_| SendError::InvalidHeader { name })?;
         request.headers_mut().insert(name, value);
     }
 

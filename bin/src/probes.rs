@@ -168,7 +168,7 @@ fn request(check: &HttpCheck, uri: &Uri) -> Result<Request<Full<Bytes>>, hyper::
         (CONNECTION, "close"),
     ];
     for (name, value) in defaults {
-        request.headers_mut().entry(name).or_insert(HeaderValue::from_str(value)?);
+        request.headers_mut().entry(name).or_insert(HeaderValue::from_bytes(value.as_bytes())?);
     }
     if !user.is_empty() {
         let mut credentials: Vec<u8> = percent_encoding::percent_decode_str(user).collect();

@@ -40,7 +40,7 @@ pub(crate) fn set(reply: &mut Reply, name: HeaderName, value: &'static str) {
 
 /// Sets a header, unless `value` contains characters that a header cannot.
 pub(crate) fn set_text(reply: &mut Reply, name: &'static str, value: &str) {
-    if let Ok(value) = HeaderValue::from_str(value) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         reply.headers_mut().insert(name, value);
     }
 }

@@ -281,7 +281,7 @@ impl Client {
     ) -> Result<Request<B>, ClientError> {
         let mut request = Request::builder().method(method).uri(path);
         for (name, value) in headers {
-            request = request.header(*name, value);
+            request = request.header(*name, value.as_bytes());
         }
         request.body(body).map_err(|e| self.invalid_response(e))
     }

@@ -5,7 +5,8 @@ use hyper::header::{AsHeaderName, CONNECTION, HeaderName, HeaderValue};
 
 /// Converts a text to a header value. An invalid one becomes empty.
 pub(super) fn value(text: &str) -> HeaderValue {
-    HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""))
+    // `from_str` accepts only ASCII.
+    HeaderValue::from_bytes(text.as_bytes()).unwrap_or(HeaderValue::from_static(""))
 }
 
 /// Returns the items of all headers with this name, which hold comma-separated lists.
@@ -86,4 +87,15 @@ fn is_hop_by_hop(name: &str) -> bool {
             | "upgrade"
             | "http2-settings"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_keeps_non_ascii_text_but_no_line_break() {
+        assert_eq!(value("/café").as_bytes(), "/café".as_bytes());
+        assert_eq!(value("a\r\nb: c"), "");
+    }
 }
