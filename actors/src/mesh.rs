@@ -14,12 +14,12 @@ use shoal_agent::image::{ImageSource, ImageStore};
 use shoal_agent::mesh::{Exclusions, IngressConfig, Options, Origins, Perimeter, Route, RouteOwner, Routes};
 use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
-    StandaloneContainers,
+    StandaloneContainers, startup,
 };
 use shoal_model::template::TaskFile;
 use shoal_model::{
     AttachmentId, BoxFuture, ContainerStatus, GATEWAY_BRIDGE, ListedVolume, NetworkId, NodeDescription,
-    NodeId, ServiceId, Task, TaskId, TaskNetwork,
+    NodeId, Protocol, ServiceId, Task, TaskId, TaskNetwork,
 };
 use shoal_net::dns::DnsStats;
 use shoal_net::gossip::Membership;
@@ -98,6 +98,10 @@ pub trait Mesh: Send + Sync + 'static {
     fn set_resolver(&self, _id: AttachmentId, _resolver: Option<ContainerResolver>) {}
     /// Called after an attempt to start the task's container.
     fn started(&self, _task: &Task) {}
+    /// Waits for a limited time until a started task listens on a port to which clients are sent.
+    fn await_port<'a>(&'a self, _task: &'a Task) -> BoxFuture<'a, ()> {
+        Box::pin(std::future::ready(()))
+    }
     /// Called after the task's container has been removed.
     fn detach(&self, _task: TaskId) {}
     /// Stops routing traffic to a task and waits until it may get its stop signal.
@@ -284,6 +288,16 @@ impl RealMesh {
         )
     }
 
+    /// Returns the TCP ports of a task that are published or have an HTTP route.
+    fn declared_ports(&self, task: &Task) -> BTreeSet<u16> {
+        let known = self.known.lock();
+        let route = known.routes.get(&RouteOwner::Service(task.service_id));
+
+        let published = route.iter().flat_map(|route| &route.ports).chain(&task.ports);
+        let published = published.filter(|port| port.protocol == Protocol::Tcp).map(|port| port.target_port);
+        published.chain(route.iter().flat_map(|route| &route.http.ports).copied()).collect()
+    }
+
     /// Returns the number of connections that other containers have to a task.
     async fn direct_connections(task: &Task, pid: u32) -> u32 {
         let addresses: Vec<IpAddr> = task.networks.iter().flat_map(|it| &it.addresses).copied().collect();
@@ -360,6 +374,26 @@ impl Mesh for RealMesh {
 
     fn started(&self, _task: &Task) {
         self.overlay.bridges_changed();
+    }
+
+    fn await_port<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let (started, ports) = (Instant::now(), self.declared_ports(task));
+            if ports.is_empty() {
+                return;
+            }
+
+            let container = self.controller.inspect(task.id).await.ok();
+            let Some(pid) = container.and_then(|container| container.status.pid) else { return };
+            let look = async || tokio::task::spawn_blocking(move || shoal_net::listeners(pid)).await.ok()?;
+
+            // The sockets of a task in the host's network are unknown.
+            let Some(mut listeners) = look().await else { return };
+            while startup::awaits_port(&ports, &listeners, started.elapsed()) {
+                sleep(startup::poll_delay(started.elapsed())).await;
+                listeners = look().await.unwrap_or_default();
+            }
+        })
     }
 
     fn detach(&self, task: TaskId) {
@@ -515,11 +549,22 @@ impl Controller for ClusterController {
         })
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
-        self.runtime.wait_healthy(task)
+    fn wait_healthy<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<RunState, ControllerError>> {
+        Box::pin(async move {
+            let state = self.runtime.wait_healthy(task).await?;
+            if !task.startup.is_compose() || state != (RunState::Running { healthy: None }) {
+                return Ok(state);
+            }
+
+            tokio::select! {
+                biased;
+                exit = self.runtime.wait(task) => exit.map(RunState::Exited),
+                () = self.mesh.await_port(task) => Ok(state),
+            }
+        })
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
+    fn wait<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         self.runtime.wait(task)
     }
 

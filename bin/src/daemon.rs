@@ -362,7 +362,8 @@ async fn controller(
                     .with_image_cleanup(fetched.clone(), threshold, shoal_config::disk_space)
                     .with_image_owners(owners.clone())
                     .with_image_loads(loads.clone())
-                    .with_upload_store(uploads.clone());
+                    .with_upload_store(uploads.clone())
+                    .with_listeners(shoal_net::all_listeners);
                 let runtime = match &logs {
                     Some((store, thread)) => runtime.with_logs(store.clone(), thread.runtime().clone()),
                     None => runtime,

@@ -69,7 +69,7 @@ pub use host::changes::InterfaceChanges;
 pub use host::inspect;
 pub use host::links::{add_alternative_name, index as interface_index};
 pub use host::namespace::{Namespace, inside};
-pub use host::sockets::{inbound_connections, listeners};
+pub use host::sockets::{all_listeners, inbound_connections, listeners};
 pub use pki::identity::Identity;
 pub use runtime::threads::{EventThread, Threads};
 pub use shoal_wire::Kind;

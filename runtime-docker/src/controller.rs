@@ -1,5 +1,7 @@
 //! The `Controller` implementation for a Docker engine, accessed through its Unix socket.
 
+mod waits;
+
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,6 +17,7 @@ use bollard::query_parameters::{
 };
 use shoal_agent::image::{ImageSource, ImageStore};
 use shoal_agent::logs::LogSink;
+use shoal_agent::task::startup::Listeners;
 use shoal_agent::task::{
     CleanupOutcome, Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers, check_claims,
@@ -29,6 +32,7 @@ use shoal_state::storage::{DrillRunner, ReplicaStore, TaskImage, VolumeError, Vo
 
 use crate::bridges::Bridges;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
+use crate::early_checks::FindListeners;
 use crate::files::Files;
 use crate::freezer::Freezer;
 use crate::gate::{Approved, FilesImage, Gate};
@@ -43,24 +47,15 @@ use crate::processes::Processes;
 use crate::socket::EngineClient;
 use crate::volume_data::{FilesRequest, Replicas, VolumeData, series_of};
 use crate::volumes::{self, VolumeEvents};
-use crate::{config, confinement, describe, labels, networks, state, wait};
+use crate::{config, confinement, describe, labels, networks, state};
 
 /// Effectively disables the client library's timeout. Each call has its own timeout, and streams
 /// may run indefinitely.
 const CLIENT_TIMEOUT_SECS: u64 = 1 << 31;
 /// Time added to the grace period to form the timeout of a stop call.
 const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(30);
-/// Exit code after SIGKILL, whether from the OOM killer or another sender.
-const KILLED: i64 = 137;
-/// How long to wait after a SIGKILL exit for the engine to report an OOM kill, which it may do
-/// late.
-const OOM_REPORT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum time by which finding its mounts delays the inspection of an at-most-one task.
 const LEASED_MOUNTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Health poll interval while a container is starting.
-const HEALTH_POLL: Duration = Duration::from_millis(250);
-/// Interval for checking whether a running container has become unhealthy.
-const UNHEALTHY_POLL: Duration = Duration::from_secs(1);
 
 /// Cached details of a container, which save a lookup on each operation.
 #[derive(Debug, Clone)]
@@ -90,6 +85,7 @@ pub struct DockerController {
     /// files are kept even if no container exists yet.
     given: Mutex<BTreeSet<TaskId>>,
     own: Box<config::OwnAddresses>,
+    find_listeners: FindListeners,
     prober: Prober,
     processes: Processes,
     volume_events: VolumeEvents,
@@ -121,6 +117,7 @@ impl DockerController {
             engine_dir: EngineDirectory::default(),
             given: Mutex::default(),
             own: Box::new(|| Ok(Vec::new())),
+            find_listeners: |_| None,
             prober: Prober::default(),
             processes: Processes::default(),
             volume_events: VolumeEvents::default(),
@@ -170,6 +167,12 @@ impl DockerController {
         Self { own: Box::new(own), ..self }
     }
 
+    /// Sets the function that lists a container's sockets, on which early health checks depend.
+    #[must_use]
+    pub fn with_listeners(self, find_listeners: fn(u32) -> Option<Listeners>) -> Self {
+        Self { find_listeners, ..self }
+    }
+
     /// Records the fetched images in `file`, and removes unused ones when the engine's disk reaches
     /// `threshold`.
     #[must_use]
@@ -214,12 +217,6 @@ impl DockerController {
         if let Some(logs) = self.logs.as_ref().filter(|_| *state != RunState::Created) {
             logs.watch(task, container);
         }
-    }
-
-    fn unhealthy_exit(&self, container: &ContainerInspectResponse) -> Option<ExitStatus> {
-        let exit = state::unhealthy_exit(container)?;
-        self.logs.iter().for_each(|logs| logs.record_health(container));
-        Some(exit)
     }
 
     /// Returns whether a container that the engine lists as unhealthy is so only because of pauses.
@@ -591,80 +588,6 @@ impl DockerController {
         }
     }
 
-    async fn healthy(&self, task: TaskId) -> Result<RunState, ControllerError> {
-        if self.known().get(&task).is_some_and(|known| known.checked == Some(false)) {
-            return Ok(RunState::Running { healthy: None });
-        }
-        loop {
-            let container = self.inspect_state(task).await?;
-            let (run, _) = state::from_inspect(&container);
-            if let Some(exit) = self.unhealthy_exit(&container) {
-                return Ok(RunState::Exited(exit));
-            }
-            if run != (RunState::Running { healthy: Some(false) }) {
-                return Ok(run);
-            }
-            tokio::time::sleep(HEALTH_POLL).await;
-        }
-    }
-
-    async fn ended(&self, task: TaskId) -> Result<ExitStatus, ControllerError> {
-        let id = self.find(task).await?;
-        loop {
-            if self.checked(task).await? {
-                tokio::select! {
-                    biased;
-                    ended = self.not_running(task, &id) => ended?,
-                    unhealthy = self.unhealthy(task) => return unhealthy,
-                }
-            } else {
-                self.not_running(task, &id).await?;
-            }
-            if let (RunState::Exited(exit), _) = state::from_inspect(&self.inspect_state(task).await?) {
-                return if exit.code == KILLED { self.killed(task, exit).await } else { Ok(exit) };
-            }
-            // The container has not started yet, or was restarted externally.
-            tokio::time::sleep(HEALTH_POLL).await;
-        }
-    }
-
-    async fn checked(&self, task: TaskId) -> Result<bool, ControllerError> {
-        let known = self.known().get(&task).and_then(|known| known.checked);
-        if let Some(checked) = known {
-            return Ok(checked);
-        }
-        self.inspect_state(task).await?;
-        Ok(self.known().get(&task).and_then(|known| known.checked).unwrap_or(false))
-    }
-
-    /// Returns the exit status of a killed container. Inspects again after a delay, because the
-    /// engine may report an OOM kill late.
-    async fn killed(&self, task: TaskId, exit: ExitStatus) -> Result<ExitStatus, ControllerError> {
-        if exit.oom_killed {
-            return Ok(exit);
-        }
-        tokio::time::sleep(OOM_REPORT_DELAY).await;
-        match self.inspect_state(task).await.map(|container| state::from_inspect(&container).0) {
-            Ok(RunState::Exited(later)) => Ok(later),
-            _ => Ok(exit),
-        }
-    }
-
-    async fn not_running(&self, task: TaskId, id: &str) -> Result<(), ControllerError> {
-        let ended = wait::not_running(&self.socket, id).await;
-        self.forget_absent(task, ended.map_err(|error| Failure::Engine(error).into_inspect_error(task)))
-    }
-
-    async fn unhealthy(&self, task: TaskId) -> Result<ExitStatus, ControllerError> {
-        loop {
-            tokio::time::sleep(UNHEALTHY_POLL).await;
-            let container = self.inspect_state(task).await?;
-            if let Some(exit) = self.unhealthy_exit(&container) {
-                return Ok(exit);
-            }
-        }
-    }
-
     async fn stopped(&self, task: &Task) -> Result<ExitStatus, ControllerError> {
         let id = self.find(task.id).await?;
         let grace = task.spec.container.stop_grace();
@@ -807,7 +730,7 @@ impl Controller for DockerController {
         Box::pin(self.start_created(task))
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
+    fn wait_healthy<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<RunState, ControllerError>> {
         Box::pin(self.healthy(task))
     }
 
@@ -889,7 +812,7 @@ impl Controller for DockerController {
         })
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
+    fn wait<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(self.ended(task))
     }
 

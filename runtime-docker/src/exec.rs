@@ -1,4 +1,4 @@
-//! Runs shell commands in containers.
+//! Runs commands in containers.
 
 use std::time::Duration;
 
@@ -35,15 +35,25 @@ pub(crate) enum CommandError {
     TimedOut(Duration),
 }
 
-/// Runs a command in a container.
+/// Runs a shell command in a container.
 pub(crate) async fn execute(
     docker: &Docker,
     container: &str,
     command: &str,
     limit: Duration,
 ) -> Result<(), CommandError> {
+    execute_program(docker, container, vec!["sh", "-c", command], limit).await
+}
+
+/// Runs a program in a container. `words` has its name and its arguments.
+pub(crate) async fn execute_program(
+    docker: &Docker,
+    container: &str,
+    words: Vec<&str>,
+    limit: Duration,
+) -> Result<(), CommandError> {
     let options = CreateExecOptions {
-        cmd: Some(vec!["sh", "-c", command]),
+        cmd: Some(words),
         attach_stdout: Some(true),
         attach_stderr: Some(true),
         ..CreateExecOptions::default()

@@ -49,6 +49,7 @@ mod controller;
 mod describe;
 mod drills;
 mod durable;
+mod early_checks;
 mod exec;
 mod files;
 mod freezer;

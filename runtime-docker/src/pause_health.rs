@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use shoal_model::TaskId;
 
 /// The engine's default limit for one check.
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// Checks that overlap pauses count as one failure once the container has run for this many timeouts
 /// during them. Otherwise frequent pauses would hide a check that always hangs.
 const TIMEOUTS_PER_FAILURE: u32 = 2;
@@ -54,7 +54,7 @@ fn between(start: SystemTime, end: SystemTime) -> Duration {
     end.duration_since(start).unwrap_or_default()
 }
 
-fn parse_time(text: Option<&str>) -> Option<SystemTime> {
+pub(crate) fn parse_time(text: Option<&str>) -> Option<SystemTime> {
     let nanos = text?.parse::<jiff::Timestamp>().ok()?.as_nanosecond();
     Some(SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos.try_into().ok()?))
 }

@@ -13,7 +13,7 @@ use crate::config::port_key;
 use crate::labels;
 
 /// The engine's default number of consecutive failures that make a container unhealthy.
-const RETRIES_DEFAULT: i64 = 3;
+pub(crate) const RETRIES_DEFAULT: i64 = 3;
 
 /// Returns the run state and status from an inspect response.
 pub(crate) fn from_inspect(container: &ContainerInspectResponse) -> (RunState, ContainerStatus) {

@@ -31,7 +31,7 @@ fn logs(task: &Task) -> String {
 async fn run(engine: &dyn Controller, task: &Task) -> ExitStatus {
     engine.prepare(task, silent()).await.unwrap();
     engine.start(task).await.unwrap();
-    engine.wait(task.id).await.unwrap()
+    engine.wait(task).await.unwrap()
 }
 
 #[tokio::test]
@@ -176,13 +176,10 @@ async fn passing_health_check_reports_healthy_and_failing_one_reports_exit() {
     assert_eq!(state, RunState::Running { healthy: Some(false) });
     let made = docker(&["exec", &healthy_task.name(), "/bin/busybox", "touch", "/ok"]).status().unwrap();
     assert!(made.success());
-    assert_eq!(
-        engine.wait_healthy(healthy_task.id).await.unwrap(),
-        RunState::Running { healthy: Some(true) }
-    );
-    let exit = engine.wait(unhealthy.id).await.unwrap();
+    assert_eq!(engine.wait_healthy(&healthy_task).await.unwrap(), RunState::Running { healthy: Some(true) });
+    let exit = engine.wait(&unhealthy).await.unwrap();
     assert_eq!((exit.code, exit.error.as_str()), (1, "unhealthy container"));
-    assert_eq!(engine.wait_healthy(unhealthy.id).await.unwrap(), RunState::Exited(exit));
+    assert_eq!(engine.wait_healthy(&unhealthy).await.unwrap(), RunState::Exited(exit));
     for task in [&healthy_task, &unhealthy] {
         engine.remove(task.id).await.unwrap();
     }
@@ -226,8 +223,8 @@ async fn calls_fail_during_engine_outage_and_succeed_after_it() {
     assert!(unavailable(&engine.start(&task).await.unwrap_err()));
     proxy.reconnect();
     let started = engine.start(&task).await.unwrap();
-    let (waiter, id) = (engine.clone(), task.id);
-    let wait = tokio::spawn(async move { waiter.wait(id).await });
+    let (waiter, awaited, id) = (engine.clone(), task.clone(), task.id);
+    let wait = tokio::spawn(async move { waiter.wait(&awaited).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
     proxy.cut();
     assert!(unavailable(&wait.await.unwrap().unwrap_err()));
@@ -248,8 +245,8 @@ async fn every_call_to_hung_engine_fails_as_unavailable() {
     let results = [
         engine.prepare(&task, silent()).await.map(drop),
         engine.start(&task).await.map(drop),
-        engine.wait_healthy(task.id).await.map(drop),
-        engine.wait(task.id).await.map(drop),
+        engine.wait_healthy(&task).await.map(drop),
+        engine.wait(&task).await.map(drop),
         engine.stop(&task).await.map(drop),
         engine.remove(task.id).await.map(drop),
         engine.inspect(task.id).await.map(drop),

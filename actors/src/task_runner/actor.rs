@@ -235,8 +235,8 @@ impl TaskRunnerActor {
         let Some(entry) = self.tasks.get_mut(&id) else { return };
         tracing::debug!(task = %id, ?action, "starting task step");
         let (mut task, controller) = (entry.task.clone(), self.controller.clone());
-        if action == Action::Drain {
-            // The drain depends on the task's health, which the managers may not know yet.
+        if matches!(action, Action::Drain | Action::Wait) {
+            // These depend on the task's health, which the managers may not know yet.
             Arc::make_mut(&mut task).status = entry.local.status.clone();
         }
         let drain_timeout = entry.local.status.is_unhealthy().then_some(UNHEALTHY_DRAIN_TIMEOUT);

@@ -148,11 +148,9 @@ async fn perform(
             };
             Outcome::Started(bounded(START_TIMEOUT, start).await)
         }
-        Action::WaitHealthy => {
-            Outcome::Healthy(volumes.while_running(controller.wait_healthy(task.id)).await)
-        }
+        Action::WaitHealthy => Outcome::Healthy(volumes.while_running(controller.wait_healthy(task)).await),
         Action::Wait => {
-            Outcome::Ended(volumes.after(volumes.while_running(controller.wait(task.id)).await).await)
+            Outcome::Ended(volumes.after(volumes.while_running(controller.wait(task)).await).await)
         }
         Action::Drain => {
             let drained = controller.drain(task);

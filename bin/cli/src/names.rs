@@ -58,17 +58,24 @@ pub(crate) async fn service(client: &Client, name: &str) -> Outcome<Service> {
     }
 }
 
-/// Returns the ID of a running task of `service`. An unhealthy one is the last resort, because it is
-/// what a user wants to examine if there is no other.
+/// Returns the ID of a running task of `service`. One that is unhealthy or not healthy yet is the last
+/// resort, because it is what a user wants to examine if there is no other.
 pub(crate) async fn healthy_task(client: &Client, service: &Service) -> Outcome<String> {
     let mut tasks = get_tasks(client, &[("service", &[service.id()])]).await?;
+    let has_started = |task: &Task| {
+        let container = task.status.as_ref().and_then(|status| status.container_status.as_ref());
+        task.state() == "running"
+            || task.state() == "starting" && container.is_some_and(|it| it.pid > Some(0))
+    };
+
     // Job tasks have the desired state `complete`.
-    tasks.retain(|task| task.state() == "running" && matches!(task.desired_state(), "running" | "complete"));
+    tasks.retain(|task| has_started(task) && matches!(task.desired_state(), "running" | "complete"));
 
     let nodes: Vec<Node> = if tasks.len() > 1 { get_list(client, "/nodes").await? } else { Vec::new() };
     let drawbacks = |task: &Task| {
         let is_unreachable = nodes.iter().any(|node| node.id() == task.node_id() && node.state() != "ready");
-        (is_unreachable, !task.error().is_empty(), task.labels().contains_key(TASK_TRAFFIC.key))
+        let is_unhealthy = task.state() != "running" || !task.error().is_empty();
+        (is_unreachable, is_unhealthy, task.labels().contains_key(TASK_TRAFFIC.key))
     };
 
     let task = tasks.iter().min_by_key(|task| (drawbacks(task), task.slot)).ok_or_else(|| {

@@ -5,6 +5,10 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use shoal_agent::task::startup::Listeners;
+
+/// The flags of a Unix socket that listens.
+const ACCEPTS_CONNECTIONS: &str = "00010000";
 const ESTABLISHED: u8 = 0x01;
 pub(crate) const UNCONNECTED: u8 = 0x07;
 /// The client has closed its sending side, and may still wait for a response.
@@ -46,6 +50,23 @@ pub fn listeners(pid: u32) -> Option<Vec<SocketAddr>> {
     // The kernel lists the listening sockets first.
     let listening = tables.flat_map(|file| read_table(file).take_while(|socket| socket.state == LISTEN));
     Some(listening.map(|socket| socket.local).collect())
+}
+
+/// Returns the TCP and Unix sockets that listen in the container of process `pid`, with the exceptions
+/// of [`listeners`]. Blocks while it reads.
+#[must_use]
+pub fn all_listeners(pid: u32) -> Option<Listeners> {
+    let tcp = listeners(pid)?;
+    let table = File::open(format!("/proc/{pid}/net/unix")).ok()?;
+
+    // A socket's path need not be UTF-8.
+    let mut lines = BufReader::new(table.take(TABLE_BYTES_MAX)).split(b'\n').map_while(Result::ok);
+    let has_unix_socket = lines.any(|line| is_unix_listener(&String::from_utf8_lossy(&line)));
+    Some(Listeners { tcp, has_unix_socket })
+}
+
+fn is_unix_listener(line: &str) -> bool {
+    line.split_whitespace().nth(3) == Some(ACCEPTS_CONNECTIONS)
 }
 
 fn read_table(file: File) -> impl Iterator<Item = SocketEntry> {
@@ -105,6 +126,12 @@ mod tests {
             entry("172.18.0.3:80", "192.0.2.1:4000", ESTABLISHED),
         ];
         assert_eq!(count_inbound(&sockets, &[[10, 0, 0, 5].into()]), 2);
+    }
+
+    #[test]
+    fn connected_unix_socket_is_no_listener() {
+        assert!(is_unix_listener("0000000000000000: 00000002 00000000 00010000 0001 01 7 /run/db.sock"));
+        assert!(!is_unix_listener("0000000000000000: 00000003 00000000 00000000 0001 03 8"));
     }
 
     #[test]

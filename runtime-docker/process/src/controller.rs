@@ -309,9 +309,9 @@ impl Controller for ProcessController {
         Box::pin(self.run(task))
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
+    fn wait_healthy<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<RunState, ControllerError>> {
         // Tasks with health checks are rejected, so any running process counts as healthy.
-        Box::pin(async move { Ok(self.inspect_container(task)?.state) })
+        Box::pin(async move { Ok(self.inspect_container(task.id)?.state) })
     }
 
     fn addresses(&self, _: TaskId) -> BoxFuture<'_, Result<Vec<IpAddr>, ControllerError>> {
@@ -319,8 +319,8 @@ impl Controller for ProcessController {
         Box::pin(std::future::ready(Ok(vec![IpAddr::V4(Ipv4Addr::LOCALHOST)])))
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
-        Box::pin(self.ended(task))
+    fn wait<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
+        Box::pin(self.ended(task.id))
     }
 
     fn stop<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {

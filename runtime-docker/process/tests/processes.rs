@@ -120,7 +120,7 @@ async fn user_workdir_and_environment_are_applied() {
         },
     );
     start(&controller, &task).await;
-    assert_eq!(controller.wait(task.id).await.unwrap(), ExitStatus::default());
+    assert_eq!(controller.wait(&task).await.unwrap(), ExitStatus::default());
     assert_eq!(output(&controller, &task).await, "hello /proc 12 34 none\n");
     wait_for("the stderr output", || log(&controller, &task, "stderr.log") == "bad\n").await;
 }
@@ -151,7 +151,7 @@ async fn leftover_children_are_killed_when_program_exits() {
     let controller = controller(directory.path());
     let task = task(3, shell("sleep 600 & echo $!"));
     start(&controller, &task).await;
-    assert_eq!(controller.wait(task.id).await.unwrap().code, 0);
+    assert_eq!(controller.wait(&task).await.unwrap().code, 0);
     let left = output(&controller, &task).await;
     wait_for("the remaining processes to exit", || !is_running(&left)).await;
 }
@@ -205,7 +205,7 @@ async fn detached_child_holding_stdout_does_not_delay_exit() {
     let task =
         task(12, shell("setsid sh -c 'echo $$; while sleep 0.05; do echo more; done' & sleep 0.5; exit 3"));
     start(&controller, &task).await;
-    let exit = tokio::time::timeout(Duration::from_secs(20), controller.wait(task.id)).await.unwrap();
+    let exit = tokio::time::timeout(Duration::from_secs(20), controller.wait(&task)).await.unwrap();
     assert_eq!(exit.unwrap().code, 3);
     let before = output(&controller, &task).await;
     wait_for("more output", || log(&controller, &task, "stdout.log").len() > before.len()).await;
@@ -250,7 +250,7 @@ async fn restarted_node_adopts_processes_and_reads_exit_codes() {
     assert_eq!((found.state, found.status.pid), (RunState::Running { healthy: None }, pid));
     assert_eq!(second.start(&a).await.unwrap().pid, pid);
     std::fs::write(flag, "").unwrap();
-    assert_eq!(second.wait(a.id).await.unwrap().code, 5);
+    assert_eq!(second.wait(&a).await.unwrap().code, 5);
     assert_eq!(second.stop(&b).await.unwrap().code, 143);
     // A controller for another node ID does not see these tasks.
     let other = ProcessController::open(directory.path(), NodeId::from_u128(6), "x", log_writer()).unwrap();
@@ -335,7 +335,7 @@ async fn mapped_image_name_runs_configured_program() {
     };
     let task = task(8, spec);
     start(&controller, &task).await;
-    controller.wait(task.id).await.unwrap();
+    controller.wait(&task).await.unwrap();
     assert_eq!(output(&controller, &task).await, "own and more\n");
 }
 
@@ -350,7 +350,7 @@ async fn oom_kill_is_reported() {
     let resources = ResourceRequirements { limits, ..ResourceRequirements::default() };
     task.spec = Arc::new(TaskSpec { resources, ..(*task.spec).clone() });
     start(&controller, &task).await;
-    let exit = controller.wait(task.id).await.unwrap();
+    let exit = controller.wait(&task).await.unwrap();
     controller.remove(task.id).await.unwrap();
     assert!(exit.oom_killed && exit.code == 137, "{exit:?}");
     let left = format!("/sys/fs/cgroup/memory/shoal/{}", task.id);

@@ -584,17 +584,17 @@ impl Controller for Engine {
         })
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
+    fn wait_healthy<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<RunState, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            self.long_poll(self.wait_for_outcome(task, true)).await
+            self.long_poll(self.wait_for_outcome(task.id, true)).await
         })
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
+    fn wait<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
             self.respond().await?;
-            match self.long_poll(self.wait_for_outcome(task, false)).await? {
+            match self.long_poll(self.wait_for_outcome(task.id, false)).await? {
                 RunState::Exited(exit) => Ok(exit),
                 state => Err(ControllerError::Unavailable(format!("{state:?} is not a terminal state"))),
             }
@@ -750,7 +750,7 @@ mod tests {
             engine.set_failure_rates(FailureRates { unhealthy: 0.5, ..FailureRates::default() });
             started(&engine, &checked).await;
             assert!(engine.is_unready(checked.id) && engine.is_serving(checked.id));
-            match engine.wait_healthy(checked.id).await.unwrap() {
+            match engine.wait_healthy(&checked).await.unwrap() {
                 RunState::Running { healthy: Some(true) } => assert!(!engine.is_unready(checked.id)),
                 state => {
                     assert!(matches!(&state, RunState::Exited(exit) if exit.code == 1), "{state:?}");
@@ -760,7 +760,7 @@ mod tests {
                     );
                 }
             }
-            match tokio::time::timeout(Duration::from_secs(60), engine.wait(checked.id)).await {
+            match tokio::time::timeout(Duration::from_secs(60), engine.wait(&checked)).await {
                 Ok(exit) => {
                     assert_eq!(exit.unwrap().error, "unhealthy container");
                     unhealthy += 1;

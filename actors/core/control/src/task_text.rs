@@ -21,7 +21,7 @@ pub fn task_message(state: &State, task: &Task) -> String {
     let stop = state.stop_record(task.id).filter(|record| !record.is_routine || task.status.error.is_empty());
     let stop = stop.map(|record| record.reason.as_str());
     let reasons = join_reasons([Some(task.status.error.as_str()), stop, hold_reason(state, task).as_deref()]);
-    if reasons.is_empty() { task.status.message.clone() } else { reasons }
+    if reasons.is_empty() { task.status_message().to_owned() } else { reasons }
 }
 
 /// Joins the non-empty strings with `; `.

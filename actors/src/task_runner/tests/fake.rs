@@ -184,16 +184,16 @@ impl Controller for Fake {
         }))
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
-        self.world().calls.push((Action::WaitHealthy, task));
-        Box::pin(self.watch(task, |state| {
+    fn wait_healthy<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<RunState, ControllerError>> {
+        self.world().calls.push((Action::WaitHealthy, task.id));
+        Box::pin(self.watch(task.id, |state| {
             (*state != RunState::Running { healthy: Some(false) }).then(|| state.clone())
         }))
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
-        self.world().calls.push((Action::Wait, task));
-        Box::pin(self.watch(task, |state| match state {
+    fn wait<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
+        self.world().calls.push((Action::Wait, task.id));
+        Box::pin(self.watch(task.id, |state| match state {
             RunState::Exited(exit) => Some(exit.clone()),
             _ => None,
         }))

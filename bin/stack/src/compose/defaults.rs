@@ -11,9 +11,6 @@ use shoal_model::labels::{
 use super::project::{Draft, Project, Service};
 use crate::json::{object, put};
 
-/// The engine's default is 5 s, for which an update waits with each replica in turn.
-const START_INTERVAL_NANOS: i64 = 1_000_000_000;
-
 /// The settings of an image that affect updates.
 #[derive(Debug, Clone, Default)]
 pub struct ImageFacts {
@@ -36,19 +33,6 @@ impl Project {
             service.set_order(can_overlap(&service.spec, image));
         }
     }
-}
-
-/// Checks a stateless build more often in its start period, in which failures do not count. Other images
-/// may be databases, whose check can pass for a moment while they initialize.
-fn set_start_interval(service: &mut Service, can_overlap: bool) {
-    let has = |key: &str| service.source.get("healthcheck").and_then(|it| it.get(key)).is_some();
-    if service.build.is_none() || !has("start_period") || has("start_interval") {
-        return;
-    }
-
-    let check = service.spec.container_mut().healthcheck.get_or_insert_default();
-    let shorter = check.interval.filter(|nanos| (1..START_INTERVAL_NANOS).contains(nanos));
-    check.start_interval = can_overlap.then(|| shorter.unwrap_or(START_INTERVAL_NANOS));
 }
 
 pub(super) fn set_policies(service: &mut Draft) {
@@ -85,7 +69,6 @@ impl Service {
     fn set_order(&mut self, can_overlap: bool) {
         let order = if can_overlap { "start-first" } else { "stop-first" };
         self.spec.update_config.get_or_insert_default().order = Some(order.to_owned());
-        set_start_interval(self, can_overlap);
     }
 }
 

@@ -257,31 +257,6 @@ services:
 }
 
 #[test]
-fn only_stateless_builds_get_a_start_interval() {
-    let mut project = read(
-        "
-x-check: &check {test: 'true', start_period: 1m}
-services:
-  web: {build: ., healthcheck: *check}
-  frequent: {build: ., healthcheck: {<<: *check, interval: 200ms}}
-  explicit: {build: ., healthcheck: {<<: *check, start_interval: 9s}}
-  no-period: {build: ., healthcheck: {test: 'true'}}
-  pulled: {image: a, healthcheck: *check}
-  data: {build: ., healthcheck: *check}",
-    );
-    let data = ImageFacts { volumes: vec!["/data".into()], ..ImageFacts::default() };
-
-    project.apply_defaults(&BTreeMap::new());
-    project.apply_defaults(&BTreeMap::from([("data".into(), data)]));
-
-    let millis = |key: &str| {
-        task(&project, key)["ContainerSpec"]["Healthcheck"]["StartInterval"].as_i64().map(|it| it / 1_000_000)
-    };
-    assert_eq!(["web", "frequent", "explicit"].map(millis), [Some(1000), Some(200), Some(9000)]);
-    assert_eq!(["no-period", "pulled", "data"].map(millis), [None; 3]);
-}
-
-#[test]
 fn all_errors_are_reported_once_with_their_lines() {
     let found = errors(
         "services:

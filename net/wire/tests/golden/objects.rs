@@ -125,6 +125,7 @@ pub(crate) fn task() -> Task {
         }],
         volumes: [("data".into(), claim())].into(),
         implicit_volumes: BTreeMap::new(),
+        startup: Startup::Swarm,
         desired: TaskState::Running,
         start_after: Some(Timestamp(77)),
         restarts: 0,

@@ -252,6 +252,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("maintenance", maintenance()),
         ("sources", sources::sources()),
         ("stacks", stacks::stacks()),
+        ("task startup", task_startup()),
         ("uploads", uploads::uploads()),
         ("node grant", node_grant()),
         ("kept address", kept_address()),
@@ -273,6 +274,11 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
             bytes(&Write::Catalog(shoal_state::catalog::CatalogWrite::RaiseIndexes(vec!["web".into()]))),
         ),
     ]
+}
+
+fn task_startup() -> Vec<u8> {
+    let task = Task { startup: Startup::Compose { is_replacement: true }, ..task() };
+    codec::encode(&(TaskRecord::of(&task, 0), task), ShoalVersion::new(0, 5)).unwrap()
 }
 
 fn layer_transfer() -> Vec<u8> {

@@ -172,18 +172,18 @@ impl Controller for Engine {
         Box::pin(std::future::ready(self.set(task.id, RunState::Running { healthy: None })))
     }
 
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>> {
-        Box::pin(std::future::ready(self.local(task).map(|found| found.state)))
+    fn wait_healthy<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<RunState, ControllerError>> {
+        Box::pin(std::future::ready(self.local(task.id).map(|found| found.state)))
     }
 
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>> {
+    fn wait<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>> {
         Box::pin(async move {
-            let mut state = self.watch(task)?;
+            let mut state = self.watch(task.id)?;
             loop {
                 if let RunState::Exited(exit) = &*state.borrow_and_update() {
                     return Ok(exit.clone());
                 }
-                state.changed().await.map_err(|_| ControllerError::NotFound(task))?;
+                state.changed().await.map_err(|_| ControllerError::NotFound(task.id))?;
             }
         })
     }

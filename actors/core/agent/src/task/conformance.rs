@@ -71,7 +71,7 @@ async fn check_missing_task(controller: &dyn Controller, task: &Task) -> Verdict
     let inspect = controller.inspect(task.id).await.map(drop);
     let start = controller.start(task).await.map(drop);
     let stop = controller.stop(task).await.map(drop);
-    let wait = controller.wait(task.id).await.map(drop);
+    let wait = controller.wait(task).await.map(drop);
     for (call, result) in [("inspect", inspect), ("start", start), ("stop", stop), ("wait", wait)] {
         ensure(result == Err(absent.clone()), &format!("{call} of an absent task: {result:?}"))?;
     }
@@ -89,7 +89,7 @@ async fn check_lifecycle(controller: &dyn Controller, task: &Task) -> Verdict {
     ensure(started.pid.is_some(), "a started container has no PID")?;
     let again = expect_ok("second start", controller.start(task).await)?;
     ensure(again.pid == started.pid, "a second start started a second process")?;
-    let state = expect_ok("wait_healthy", controller.wait_healthy(task.id).await)?;
+    let state = expect_ok("wait_healthy", controller.wait_healthy(task).await)?;
     ensure(
         state == RunState::Running { healthy: None },
         &format!("unexpected state without a health check: {state:?}"),
@@ -121,7 +121,7 @@ async fn check_lifecycle(controller: &dyn Controller, task: &Task) -> Verdict {
 async fn check_exit_code(controller: &dyn Controller, task: &Task, code: i64) -> Verdict {
     expect_ok("prepare", controller.prepare(task, silent()).await)?;
     expect_ok("start", controller.start(task).await)?;
-    let exit = expect_ok("wait", controller.wait(task.id).await)?;
+    let exit = expect_ok("wait", controller.wait(task).await)?;
     ensure(exit.code == code && !exit.oom_killed, &format!("expected exit code {code}, got {exit:?}"))?;
     let found = expect_ok("inspect", controller.inspect(task.id).await)?;
     ensure(

@@ -138,12 +138,14 @@ pub trait Controller: Send + Sync + 'static {
     fn start<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ContainerStatus, ControllerError>>;
 
     /// Waits until the container is healthy or has exited. Returns immediately without a health
-    /// check. An unhealthy container counts as exited, as in [`wait`](Self::wait).
-    fn wait_healthy(&self, task: TaskId) -> BoxFuture<'_, Result<RunState, ControllerError>>;
+    /// check. An unhealthy container counts as exited, as in [`wait`](Self::wait), unless the task
+    /// has [`Startup::Compose`](shoal_model::Startup::Compose).
+    fn wait_healthy<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<RunState, ControllerError>>;
 
     /// Waits until the container exits. If it becomes unhealthy first, returns a failed exit status
-    /// with an error message, although the container may still be running.
-    fn wait(&self, task: TaskId) -> BoxFuture<'_, Result<ExitStatus, ControllerError>>;
+    /// with an error message, although the container may still be running. The time of the task's
+    /// status is that at which it became ready.
+    fn wait<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, Result<ExitStatus, ControllerError>>;
 
     /// Checks whether the engine responds. Does not return while the engine hangs.
     fn probe(&self) -> BoxFuture<'_, EngineProbe> {

@@ -9,6 +9,7 @@ mod lease;
 mod local;
 mod outage;
 mod standalone;
+pub mod startup;
 mod volume_check;
 mod volume_guard;
 

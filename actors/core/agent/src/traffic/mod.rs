@@ -12,6 +12,7 @@ use shoal_model::{ServiceId, TaskId};
 
 pub use self::log::{Outcome, RouteLog};
 pub use self::ports::{ClosedPort, PortCheck, PortWatch};
+pub(crate) use self::ports::{is_loopback, is_resolver};
 pub use self::responses::{ClientGroup, Counts, Responses};
 
 /// Maximum number of routes, of their tasks, and of port checks in a report.

@@ -36,7 +36,7 @@ impl ClosedPort {
             return None;
         }
 
-        listeners.retain(|addr| RESOLVERS.iter().all(|resolver| addr.ip() != *resolver));
+        listeners.retain(|addr| !is_resolver(addr));
         listeners.sort_by_key(|addr| (addr.port() != port, is_loopback(addr), addr.port(), addr.ip()));
         listeners.dedup();
         Some(Self { duration, listeners })
@@ -53,7 +53,11 @@ impl ClosedPort {
     }
 }
 
-fn is_loopback(addr: &SocketAddr) -> bool {
+pub(crate) fn is_resolver(addr: &SocketAddr) -> bool {
+    RESOLVERS.iter().any(|resolver| addr.ip() == *resolver)
+}
+
+pub(crate) fn is_loopback(addr: &SocketAddr) -> bool {
     addr.ip().to_canonical().is_loopback()
 }
 

@@ -257,7 +257,7 @@ fn progress_times(slot: &SlotTasks<'_>, task: &Task) -> Vec<Timestamp> {
 }
 
 pub(super) fn cause(task: &Task, stuck: bool) -> UpdateFailure {
-    let (id, why) = (task.id, task.status.message.clone());
+    let (id, why) = (task.id, task.status_message().to_owned());
     match (stuck, task.status.state <= TaskState::Pending) {
         (true, true) => UpdateFailure::NoNode { task: id, why },
         (true, false) => UpdateFailure::NoProgress { task: id, why },

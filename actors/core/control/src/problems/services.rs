@@ -39,6 +39,7 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
         }
 
         found.extend(shortage);
+        found.extend(never_healthy_task(state, service, now));
         found.extend(failed_update(state, service).or_else(|| waiting_update(service)));
     }
 
@@ -121,6 +122,24 @@ fn pending_task(state: &State, service: &Service, now: Timestamp) -> Option<Prob
     let separator = if reason.is_empty() { "" } else { ": " };
     let cause = format!("task {} has waited {time} for a node{separator}{reason}", task.slot_name());
     Some(Problem::new(ProblemKind::TaskPending, Subject::service(service), cause))
+}
+
+/// Reports a task that nothing will stop or replace. An update fails at the same deadline instead.
+fn never_healthy_task(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
+    if service.spec.mode.is_job() || service.update.as_ref().is_some_and(|it| it.state.is_under_way()) {
+        return None;
+    }
+
+    let waiting = state.tasks_of_service(service.id).filter(|task| task.is_live() && task.awaits_readiness());
+    let task = waiting.filter(|task| !state.is_on_down_node(task)).min_by_key(|task| task.meta.updated_at)?;
+    let time = now.since(task.meta.updated_at);
+    if time < service.spec.settings().progress_deadline() {
+        return None;
+    }
+
+    let cause = format!("task {} has not become healthy in {}", task.slot_name(), format_duration(time));
+    let problem = Problem::new(ProblemKind::TaskNeverHealthy, Subject::service(service), cause);
+    Some(Problem { task: Some(task.id), ..problem })
 }
 
 /// Returns whether the tasks that do not run yet are on their way, which includes image pulls.

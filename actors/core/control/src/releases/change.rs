@@ -2,12 +2,14 @@
 
 use std::borrow::Borrow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use shoal_agent::image;
 use shoal_model::labels::{applies_image_updates, lease, stack_of};
 use shoal_model::release::{Condition, Origin, Release, ReleaseService, StepChange, StepKind, StepPhase};
 use shoal_model::{
-    Reference, ResolvedImage, Service, ServiceMode, ServiceSpec, TaskSpec, Timestamp, needs_new_containers,
+    ContainerSpec, HealthConfig, Reference, ResolvedImage, Service, ServiceMode, ServiceSpec, TaskSpec,
+    Timestamp, needs_new_containers,
 };
 use shoal_state::plan::Step;
 use shoal_state::rollback::with_manual_rotations;
@@ -17,6 +19,9 @@ use shoal_state::tenancy;
 use crate::admission::{AdmissionError, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
 use crate::autoscale::is_asleep;
 use crate::orchestrator::{JobOutcome, is_run_stopped, job_outcome};
+
+/// The longest start interval that the CLI of version 0.4 has set by default.
+const FORMER_START_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the request that creates the service, or updates the one that has its name.
 #[must_use]
@@ -61,7 +66,22 @@ pub fn merged(service: &Service, wanted: &ReleaseService) -> ServiceSpec {
     if deployed.has_tag_of(&requested) && deployed.digest == requested.digest {
         task.container.image.clone_from(&old.task.container.image);
     }
+
+    keep_start_interval(&old.task.container, &mut task.container);
     spec
+}
+
+/// Keeps the start interval that version 0.4 gave a built service, unless its containers change anyway.
+fn keep_start_interval(old: &ContainerSpec, new: &mut ContainerSpec) {
+    let Some(check) = old.healthcheck.as_ref().filter(|_| !old.uploaded_image.is_empty()) else { return };
+    if check.start_interval.is_zero() || check.start_interval > FORMER_START_INTERVAL {
+        return;
+    }
+
+    let healthcheck = Some(HealthConfig { start_interval: Duration::ZERO, ..check.clone() });
+    if (ContainerSpec { healthcheck, ..old.clone() }).is_equivalent_to(new) {
+        new.healthcheck.clone_from(&old.healthcheck);
+    }
 }
 
 /// Returns whether deploying `wanted` creates the service or replaces its containers.

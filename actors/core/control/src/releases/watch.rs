@@ -135,8 +135,9 @@ fn observe_run(
         return Err(failed(task.id, task_failure(state, task)));
     }
 
-    // Only its own deadline limits a job that runs.
+    // Only its own deadline limits a job that runs. It may never pass the health check of its image.
     if tasks.running.is_empty()
+        && !tasks.waiting.iter().any(|task| task.awaits_readiness() && !state.is_on_down_node(task))
         && let Some(why) = timed_out(pass, service, step)
     {
         return Err(cause(why).into());
@@ -171,7 +172,10 @@ fn observe_rollout(
     }
 
     match timed_out(pass, service, step) {
-        Some(why) => Err(FailureCause::NoProgress(why).into()),
+        Some(why) => {
+            let task = tasks.waiting.iter().find(|task| task.awaits_readiness()).map(|task| task.id);
+            Err(Failure { cause: FailureCause::NoProgress(why), task })
+        }
         None => Ok(StepPhase::Running),
     }
 }

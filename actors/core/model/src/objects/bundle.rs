@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ImplicitMount, Meta, NodeId, PortConfig, ServiceId, Slot, Task, TaskId, TaskNetwork, TaskSpec, TaskState,
-    TaskStatus, Timestamp, VolumeClaim,
+    ImplicitMount, Meta, NodeId, PortConfig, ServiceId, Slot, Startup, Task, TaskId, TaskNetwork, TaskSpec,
+    TaskState, TaskStatus, Timestamp, VolumeClaim,
 };
 use crate::fields::Since;
 
@@ -33,6 +33,8 @@ pub struct TaskRecord {
     volumes: BTreeMap<String, VolumeClaim>,
     #[serde(default, with = "Since::<4>")]
     implicit_volumes: BTreeMap<String, ImplicitMount>,
+    #[serde(default, with = "Since::<5>")]
+    startup: Startup,
     desired: TaskState,
     start_after: Option<Timestamp>,
     restarts: u32,
@@ -55,6 +57,7 @@ impl TaskRecord {
             networks,
             volumes,
             implicit_volumes,
+            startup,
             desired,
             start_after,
             restarts,
@@ -74,6 +77,7 @@ impl TaskRecord {
             networks: networks.clone(),
             volumes: volumes.clone(),
             implicit_volumes: implicit_volumes.clone(),
+            startup: *startup,
             desired: *desired,
             start_after: *start_after,
             restarts: *restarts,
@@ -106,6 +110,7 @@ impl TaskRecord {
             networks: self.networks,
             volumes: self.volumes,
             implicit_volumes: self.implicit_volumes,
+            startup: self.startup,
             desired: self.desired,
             start_after: self.start_after,
             restarts: self.restarts,

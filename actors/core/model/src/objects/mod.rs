@@ -120,7 +120,7 @@ pub use service::{
 };
 pub use stop_record::StopRecord;
 pub use task::{
-    ChosenPort, ContainerFault, ContainerStatus, Slot, Task, TaskState, TaskStatus, has_latest_spec,
+    ChosenPort, ContainerFault, ContainerStatus, Slot, Startup, Task, TaskState, TaskStatus, has_latest_spec,
     is_assigned_to_node,
 };
 pub use text::{Quoted, has_shell_syntax, is_datacenter_name, is_host_name, is_word, sanitize_text};

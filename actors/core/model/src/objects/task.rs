@@ -190,6 +190,26 @@ impl TaskStatus {
     }
 }
 
+/// The rules by which a task whose container has started becomes [`TaskState::Running`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Startup {
+    /// It waits for the engine's health check, and fails if the container becomes unhealthy first.
+    #[default]
+    Swarm,
+    /// It waits for its health check, however often that fails. Without one, it waits for its port.
+    Compose {
+        /// Whether the slot had a running task, which has initialized the data.
+        is_replacement: bool,
+    },
+}
+
+impl Startup {
+    #[must_use]
+    pub const fn is_compose(self) -> bool {
+        matches!(self, Self::Compose { .. })
+    }
+}
+
 /// Minimum run time for a task to count as stable, however short its restart delay was.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
@@ -217,6 +237,9 @@ pub struct Task {
     /// The mounts of those `volumes` that the spec does not name. Set only by `State::apply`.
     #[serde(default, with = "Since::<4>")]
     pub implicit_volumes: BTreeMap<String, ImplicitMount>,
+    /// Follows from the dialect of the service's stack. Set only by `State::apply`.
+    #[serde(default, with = "Since::<5>")]
+    pub startup: Startup,
     /// Desired state: `Ready` (prepare but do not start), `Running`, `Shutdown`, `Failed` (no
     /// further retries) or `Remove`.
     pub desired: TaskState,
@@ -263,6 +286,7 @@ impl Task {
             networks: Vec::new(),
             volumes: BTreeMap::new(),
             implicit_volumes: BTreeMap::new(),
+            startup: Startup::default(),
             desired: TaskState::Running,
             start_after: None,
             restarts: 0,
@@ -311,6 +335,19 @@ impl Task {
     #[must_use]
     pub fn is_unhealthy(&self) -> bool {
         self.status.is_unhealthy()
+    }
+
+    /// Returns whether the container runs and has never been ready, for which its node does not stop it.
+    #[must_use]
+    pub fn awaits_readiness(&self) -> bool {
+        self.startup.is_compose() && self.status.state == TaskState::Starting && self.status.has_started()
+    }
+
+    /// Returns the status message, or what the task waits for if its node has only reported the start.
+    #[must_use]
+    pub fn status_message(&self) -> &str {
+        let is_plain = self.awaits_readiness() && self.status.message == TaskState::Starting.as_str();
+        if is_plain { "started, but not healthy yet" } else { &self.status.message }
     }
 
     /// Returns whether the task is running and not unhealthy.

@@ -410,6 +410,13 @@ kinds! {
         condition: "A task, such as one of a job or an update, has waited 15 minutes for a node",
         remedy: "Run `shoal service explain SERVICE` for the reasons",
     }
+    TaskNeverHealthy = "task-never-healthy" {
+        check: "services",
+        severity: Warning,
+        condition: "A task of a Compose project has not passed its health check within \
+                    `shoal.progress-deadline`. It keeps running, but gets no traffic",
+        remedy: "Read the check's output with `shoal logs --stream health SERVICE`",
+    }
     UpdateFailed = "update-failed" {
         check: "services",
         severity: Critical,

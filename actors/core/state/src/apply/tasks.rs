@@ -4,16 +4,36 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_faults::{Bug, is_injected};
-use shoal_model::labels::{overlap_conflict, starts_first};
+use shoal_model::labels::{overlap_conflict, stack_of, starts_first};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    NodeId, ObjectId, PortConfig, Preemption, ServiceId, ServiceSpec, Slot, Task, TaskId, TaskState,
+    NodeId, ObjectId, PortConfig, Preemption, ServiceId, ServiceSpec, Slot, Startup, Task, TaskId, TaskState,
     TaskStatus, Timestamp,
 };
 
 use super::{ApplyError, Applying};
 use crate::storage::{is_task_held, set_claims};
 use crate::store::addresses::holds;
-use crate::store::{EventKind, InlineTask, NewTask, SpecSource};
+use crate::store::{EventKind, InlineTask, NewTask, SpecSource, State};
+
+/// The version whose nodes know [`Startup::Compose`].
+const STARTUP_SINCE: ShoalVersion = ShoalVersion::new(0, 5);
+/// Maximum number of tasks that are searched for the predecessor of a new one.
+const PREDECESSOR_CANDIDATES_MAX: usize = 256;
+
+/// Returns the rules for a new task. They are not in the spec, so that an upgrade replaces no task,
+/// and a client that updates one service cannot drop them.
+fn startup(state: &State, id: ServiceId, slot: Slot) -> Startup {
+    let stack = state.service(id).and_then(|service| stack_of(&service.spec.labels));
+    let release = stack.and_then(|stack| state.releases.latest(stack));
+    if state.needs() < STARTUP_SINCE || release.is_none_or(|release| release.project.is_none()) {
+        return Startup::Swarm;
+    }
+
+    let mut others = state.tasks_of_service(id).take(PREDECESSOR_CANDIDATES_MAX);
+    let is_replacement = others.any(|task| task.slot == slot && task.status.state == TaskState::Running);
+    Startup::Compose { is_replacement }
+}
 
 impl Applying<'_> {
     pub(super) fn preempt(&mut self, id: TaskId, node: NodeId, victims: &[TaskId]) {
@@ -59,6 +79,7 @@ impl Applying<'_> {
             networks,
             volumes: BTreeMap::new(),
             implicit_volumes: BTreeMap::new(),
+            startup: startup(self.state, service, slot),
             desired,
             start_after,
             restarts,

@@ -2,13 +2,15 @@
 //!
 //! The image decides what a container does. One that contains `bad` fails, `slow` never starts,
 //! `hang` never completes, and `exit` completes even if its service is not a job. The test
-//! itself reports the states of a `manual` one from `Starting` on.
+//! itself reports the states of a `manual` one from `Starting` on, and of a `sick` one once it has a
+//! process.
 
 mod failures;
 mod image_updates;
 mod migrations;
 mod ordering;
 mod property;
+mod startup;
 mod traffic;
 mod undoing;
 
@@ -18,18 +20,20 @@ use std::time::Duration;
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use shoal_agent::metrics_cache::MetricsCache;
-use shoal_model::labels::STACK_LABEL;
+use shoal_model::labels::{MIN_VERSION, STACK_LABEL};
 use shoal_model::one_off::Overrides;
 use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::release::{
     Condition, FailureCause, Origin, Release, ReleasePhase, ReleaseService, StepKind, StepPhase, StepStatus,
 };
 use shoal_model::{
-    Author, Digest, FailureAction, NodeState, PortConfig, ReleaseId, ResolvedImage, RestartCondition,
-    Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, Timestamp, UpdateConfig,
+    Author, ContainerStatus, Digest, FailureAction, NodeState, PortConfig, ReleaseId, ResolvedImage,
+    RestartCondition, Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, TaskStatus, Timestamp,
+    UpdateConfig,
 };
 use shoal_state::releases::ReleaseWrite;
-use shoal_state::testkit::{Cluster, deref_to_cluster, service};
+use shoal_state::store::Write;
+use shoal_state::testkit::{Cluster, cluster_record, deref_to_cluster, service};
 
 use super::{LabelCache, Outlook, decide, decide_with, is_unchanged};
 use crate::orchestrator::Orchestrator;
@@ -118,6 +122,8 @@ struct World {
     reports: Option<fn(&Self) -> MetricsCache>,
     /// Number of passes in which the releases see their own writes before the orchestrator does.
     orchestrator_lag: u32,
+    /// Whether the stack is a Compose project.
+    is_project: bool,
 }
 
 deref_to_cluster!(World, Orchestrator);
@@ -137,7 +143,19 @@ impl World {
             started: Vec::new(),
             reports: None,
             orchestrator_lag: 0,
+            is_project: false,
         }
+    }
+
+    /// Returns a cluster whose minimum version is 0.5.
+    fn upgraded() -> Self {
+        let mut world = Self::new();
+        world.write(Write::Cluster(cluster_record(&[(MIN_VERSION.key, "0.5")])));
+        world
+    }
+
+    fn project() -> Self {
+        Self { is_project: true, ..Self::upgraded() }
     }
 
     fn running(entries: &[Entry]) -> Self {
@@ -150,7 +168,12 @@ impl World {
     fn release(&mut self, entries: &[Entry]) -> Release {
         let services = entries.iter().map(|entry| entry.0.clone()).collect();
         let author = Author::Client { name: "ci".into(), node: "h1".into() };
-        Release { prune: true, ..Release::new(ReleaseId::random(&mut self.rng), STACK, author, services) }
+        let project = self.is_project.then(Arc::default);
+        Release {
+            prune: true,
+            project,
+            ..Release::new(ReleaseId::random(&mut self.rng), STACK, author, services)
+        }
     }
 
     fn submit(&mut self, entries: &[Entry]) {
@@ -187,7 +210,7 @@ impl World {
         }
 
         if self.state.applied() == before {
-            let timers = releases_wake_at.into_iter().chain(tasks.wake_at);
+            let timers = releases_wake_at.into_iter().chain(tasks.wake_at).chain(placements.wake_at);
             self.now = timers.fold(self.now.plus(limit), Timestamp::min).max(Timestamp(self.now.0 + 1));
         }
     }
@@ -218,6 +241,12 @@ impl World {
                 TaskState::Starting
             }
             TaskState::Starting if image.contains("manual") => return,
+            TaskState::Starting if image.contains("sick") && task.status.has_started() => return,
+            TaskState::Starting if image.contains("sick") => {
+                let container = Some(ContainerStatus { pid: Some(7), ..ContainerStatus::default() });
+                return self
+                    .write(Write::TaskStatus(task.id, TaskStatus { container, ..task.status.clone() }));
+            }
             TaskState::Starting if is_broken || image.contains("bad") => TaskState::Failed,
             TaskState::Starting => TaskState::Running,
             TaskState::Running if image.contains("hang") => return,
