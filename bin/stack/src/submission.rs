@@ -149,7 +149,12 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         keep_images,
     } = options;
 
-    let services = project.services.iter().map(|service| release_service(service, &project.contents));
+    // Both are omitted for version 0.4.
+    let may_tolerate_exits = project.dialect.is_compose() && (code.is_some() || variables.is_some());
+    let services = project.services.iter().map(|service| ReleaseService {
+        tolerates_exits: (may_tolerate_exits && service.has_restart_policy()).then_some(true),
+        ..release_service(service, &project.contents)
+    });
     Ok(ReleaseRequest {
         request_id: Some(rand::random()),
         services: Some(services.collect()),
@@ -201,6 +206,7 @@ fn release_service(service: &Service, contents: &[Content]) -> ReleaseService {
         registry_auth: service.registry_auth.clone(),
         depends_on: Some(needs.collect()),
         pre_start: Some(service.pre_start.clone()),
+        tolerates_exits: None,
     }
 }
 

@@ -74,6 +74,9 @@ object! {
         depends_on: BTreeMap<String, String>,
         /// Commands that run once, in order, before the service gets new containers.
         pre_start: Vec<PreStart>,
+        /// In the service's first deployment, exits that are followed by a restart count only at the
+        /// progress deadline.
+        tolerates_exits: bool,
     }
 }
 

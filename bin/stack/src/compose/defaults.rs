@@ -77,6 +77,12 @@ fn can_overlap(spec: &ServiceSpec, image: &ImageFacts) -> bool {
 }
 
 impl<Spec> Service<Spec> {
+    /// Returns whether the file has a policy. Without one, Compose would not restart the service.
+    pub(crate) fn has_restart_policy(&self) -> bool {
+        let deploy = self.source.get("deploy");
+        self.source.get("restart").or_else(|| deploy?.get("restart_policy")).is_some()
+    }
+
     fn has_update_config(&self) -> bool {
         self.source.get("deploy").and_then(|it| it.get("update_config")).is_some()
     }

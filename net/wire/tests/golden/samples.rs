@@ -252,6 +252,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("maintenance", maintenance()),
         ("sources", sources::sources()),
         ("stacks", stacks::stacks()),
+        ("tolerated exits", stack_releases::tolerated_exits()),
         ("task startup", task_startup()),
         ("uploads", uploads::uploads()),
         ("node grant", node_grant()),

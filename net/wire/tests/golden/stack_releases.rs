@@ -5,6 +5,7 @@ use shoal_model::release::{
     Condition, FailureCause, Origin, PathKind, ProjectSettings, Release, ReleaseFailure, ReleasePhase,
     ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
     Author, Digest, ImageCheck, ImageCheckResult, ImageUpdate, ImageUpdatePhase, ObjectId, ReleaseId,
     Service, TaskId, Timestamp,
@@ -76,4 +77,10 @@ pub(crate) fn image_updates() -> Vec<u8> {
         Origin::ImageUpdate { digest: to },
     );
     codec::encode(&all, Releases::SINCE).unwrap()
+}
+
+pub(crate) fn tolerated_exits() -> Vec<u8> {
+    let web =
+        ReleaseService { tolerates_exits: true, ..ReleaseService::new("web", service().id, service().spec) };
+    codec::encode(&web, ShoalVersion::new(0, 5)).unwrap()
 }

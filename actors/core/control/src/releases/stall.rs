@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_model::labels::PROGRESS_DEADLINE;
-use shoal_model::release::StepStatus;
+use shoal_model::release::{StepChange, StepStatus};
 use shoal_model::{Service, Slot, Task, TaskState, Timestamp, has_latest_spec};
 use shoal_state::store::State;
 
@@ -49,6 +49,33 @@ pub(super) fn crash_loop<'a>(state: &'a State, service: &Service, step: &StepSta
     recent()
         .filter(|task| task.slot == looping.slot)
         .max_by_key(|task| (has_exited(task), task.meta.revision))
+}
+
+/// Returns whether the crash loop that `task` explains may continue, and sets a timer for its deadline.
+/// Many projects rely on restarts until their database has initialized, and no version serves yet.
+pub(super) fn tolerates_exits(
+    pass: &mut Pass<'_>,
+    service: &Service,
+    step: &StepStatus,
+    task: &Task,
+) -> bool {
+    let (state, release) = (pass.state, pass.release);
+    let good = state.releases().last_successful(&release.stack);
+    let is_first = step.change != StepChange::Updated
+        && good.is_none_or(|good| good.service_named(&step.service).is_none());
+
+    // Waiting does not help a container that cannot start.
+    let has_run = !task.status.state.is_terminal()
+        || task.status.container.as_ref().is_some_and(|container| container.exit_code.is_some());
+    if !is_first || !has_run || !release.service_named(&step.service).is_some_and(|it| it.tolerates_exits) {
+        return false;
+    }
+
+    let end = step.started_at.max(pass.since).plus(service.spec.settings().progress_deadline());
+    if end > pass.now {
+        pass.wake(end);
+    }
+    end > pass.now || Convergence::of(state, service).is_reached()
 }
 
 /// Returns the reason if nothing has happened to a service for too long. Otherwise sets a timer.

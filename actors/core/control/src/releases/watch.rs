@@ -8,7 +8,7 @@ use shoal_state::store::State;
 
 use super::change::Definition;
 use super::pass::Pass;
-use super::stall::{crash_loop, timed_out};
+use super::stall::{crash_loop, timed_out, tolerates_exits};
 use crate::orchestrator::{Convergence, JobOutcome, job_outcome};
 use crate::task_text::task_failure;
 use crate::traffic::{RouteCache, Verdict, describe_check, verdict};
@@ -153,7 +153,8 @@ fn observe_rollout(
 ) -> Result<StepPhase, Failure> {
     let state = pass.state;
     let tasks = Convergence::of(state, service);
-    if let Some(task) = tasks.failed.or_else(|| crash_loop(state, service, step)) {
+    let looping = crash_loop(state, service, step).filter(|task| !tolerates_exits(pass, service, step, task));
+    if let Some(task) = tasks.failed.or(looping) {
         return Err(Failure { cause: FailureCause::Tasks(task_failure(state, task)), task: Some(task.id) });
     }
 

@@ -90,6 +90,9 @@ pub struct ReleaseService {
     pub needs: BTreeMap<String, Condition>,
     /// Commands that run once, in order, before the service gets new containers.
     pub pre_start: Vec<Overrides>,
+    /// Whether the exits of its tasks fail the service's first deployment only at its deadline.
+    #[serde(with = "InfoSince::<5>")]
+    pub tolerates_exits: bool,
 }
 
 /// The state that a dependency must reach, as in Compose's `depends_on`.
@@ -147,6 +150,7 @@ impl ReleaseService {
             specifies_replicas: true,
             needs: BTreeMap::new(),
             pre_start: Vec::new(),
+            tolerates_exits: false,
         }
     }
 

@@ -3,7 +3,7 @@
 //! The image decides what a container does. One that contains `bad` fails, `slow` never starts,
 //! `hang` never completes, and `exit` completes even if its service is not a job. The test
 //! itself reports the states of a `manual` one from `Starting` on, and of a `sick` one once it has a
-//! process.
+//! process. An `early` one exits until a `sick` one is healthy.
 
 mod failures;
 mod image_updates;
@@ -246,6 +246,11 @@ impl World {
                 let container = Some(ContainerStatus { pid: Some(7), ..ContainerStatus::default() });
                 return self
                     .write(Write::TaskStatus(task.id, TaskStatus { container, ..task.status.clone() }));
+            }
+            TaskState::Starting if image.contains("early") && !self.images().contains(&"sick") => {
+                let container = Some(ContainerStatus { exit_code: Some(1), ..ContainerStatus::default() });
+                let status = TaskStatus { state: TaskState::Failed, container, ..task.status.clone() };
+                return self.write(Write::TaskStatus(task.id, status));
             }
             TaskState::Starting if is_broken || image.contains("bad") => TaskState::Failed,
             TaskState::Starting => TaskState::Running,

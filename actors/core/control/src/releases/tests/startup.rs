@@ -85,6 +85,51 @@ fn job_need_not_pass_the_health_check_of_its_image() {
     assert_eq!(world.settle(), ReleasePhase::Succeeded);
 }
 
+fn restarting(image: &str) -> Entry {
+    app("web", image).with(|it| it.tolerates_exits = true)
+}
+
+#[test]
+fn first_deployment_tolerates_exits_until_the_database_is_ready() {
+    let mut world = World::project();
+    world.submit(&[app("db", "sick"), restarting("early")]);
+    world.run_for(3 * MINUTE);
+
+    let db = live_task(&world, "db").id;
+    world.report(db, TaskState::Running);
+
+    assert_eq!(world.settle(), ReleasePhase::Succeeded);
+}
+
+#[test]
+fn tolerated_exits_count_at_the_deadline() {
+    let mut world = World::project();
+    world.submit(&[restarting("early")]);
+    world.run_for(9 * MINUTE);
+    assert!(world.latest().status.phase.is_active());
+
+    world.run_for(2 * MINUTE);
+
+    assert!(matches!(world.cause(), FailureCause::Tasks(_)));
+}
+
+#[test]
+fn exits_count_at_once_without_a_policy_without_a_start_and_in_an_update() {
+    for (before, entry) in
+        [(None, app("web", "early")), (None, restarting("bad")), (Some("web"), restarting("early"))]
+    {
+        let mut world = World::project();
+        if let Some(image) = before {
+            world.deploy(&[restarting(image)]);
+        }
+
+        world.submit(&[entry]);
+        world.run_for(MINUTE);
+
+        assert_eq!(world.latest().status.phase, ReleasePhase::Failed);
+    }
+}
+
 #[test]
 fn former_default_start_interval_replaces_no_task() {
     let built = |start_interval, upload| {
