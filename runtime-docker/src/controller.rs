@@ -360,6 +360,31 @@ impl DockerController {
         Ok(status)
     }
 
+    /// Fetches what a future task needs, while its predecessor still runs. An error fails the release
+    /// or the move before any task stops, and is shown to the user. `Unavailable` and `Blocked` are retried.
+    async fn prepare_ahead(&self, future: &TaskImage) -> Result<(), ControllerError> {
+        let (TaskImage { task, container, user }, docker) = (future, self.docker()?);
+        let progress: Progress = Arc::new(drop);
+
+        let describe = |cause| format!("failed to fetch image {}: {cause}", container.image);
+        match Box::pin(self.images.get_for(docker, *task, container, user, &progress)).await {
+            Ok(_) => {}
+            Err(ControllerError::Task(cause)) => return Err(ControllerError::Task(describe(cause))),
+            Err(ControllerError::Unavailable(cause)) => {
+                return Err(ControllerError::Unavailable(describe(cause)));
+            }
+            Err(error) => return Err(error),
+        }
+
+        // The images for other architectures are uploads too.
+        for files in
+            container.uploads().filter(|it| !container.uploaded_image.values().any(|image| image == it))
+        {
+            Box::pin(self.images.get_upload(docker, *task, files, &progress)).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the gate for the container of `task`, whose secrets are stored under `key`.
     pub(crate) fn gate<'a>(&'a self, task: &'a Task, key: TaskId) -> Result<Gate<'a>, ControllerError> {
         let numbers = 0..task.spec.container.grants.len();
@@ -774,16 +799,7 @@ impl Controller for DockerController {
     }
 
     fn prefetch_image<'a>(&'a self, image: &'a TaskImage) -> BoxFuture<'a, Result<(), ControllerError>> {
-        Box::pin(async move {
-            let (TaskImage { task, container, user }, docker) = (image, self.docker()?);
-            let progress: Progress = Arc::new(drop);
-            for mount in &container.mounts {
-                if let Some(files) = &mount.files {
-                    self.images.get_upload(docker, *task, files.upload, &progress).await?;
-                }
-            }
-            Box::pin(self.images.get_for(docker, *task, container, user, &progress)).await.map(drop)
-        })
+        Box::pin(self.prepare_ahead(image))
     }
 
     fn volume_store(&self) -> Option<Arc<dyn VolumeStore>> {

@@ -10,6 +10,7 @@ use shoal_agent::image::{
     ImportError, KnownLayer, TransferLimits, UploadContent, UploadImport,
 };
 use shoal_agent::task::Controller;
+use shoal_control::releases::prepared_image;
 use shoal_control::volume_protection::images::built_image;
 use shoal_model::{
     ContainerId, ContainerSpec, Digest, EngineImage, ImageUser, NodeId, NodeState, Reference, ResolvedImage,
@@ -315,8 +316,8 @@ impl Images {
     }
 
     /// Returns the container spec and the image's user of an active task on `node`, of a task whose
-    /// volumes are moving or replicated to `node`, or of a cluster container that `node` is
-    /// creating.
+    /// volumes are moving or replicated to `node`, of a future task that `node` prepares for a release,
+    /// or of a cluster container that `node` is creating.
     async fn container_on(&self, node: NodeId, id: TaskId) -> Option<(ContainerSpec, ImageUser)> {
         let raft = self.raft.get()?;
         let find = |state: State| {
@@ -325,7 +326,9 @@ impl Images {
                 return (is_creating && container.spec.resolved_image.is_some())
                     .then(|| (container.spec.image_spec(), ImageUser::Administrator));
             }
-            let task = state.task(id)?;
+            let Some(task) = state.task(id) else {
+                return prepared_image(&state, node, id).map(|it| (it.container.clone(), it.user.clone()));
+            };
             let is_own = task.node_id == Some(node) && task.occupies_node();
             let mut replicated =
                 state.protection().volumes.iter().filter(|(_, it)| it.replicas.contains_key(&node));

@@ -17,6 +17,7 @@ pub mod healer;
 pub mod image_updates;
 pub mod notifier;
 pub mod orchestrator;
+pub(crate) mod preparations;
 pub(crate) mod previews;
 pub(crate) mod recovery;
 pub(crate) mod releases;

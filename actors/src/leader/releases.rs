@@ -9,6 +9,7 @@ use shoal_state::plan::Plan;
 use shoal_state::store::{Event, State};
 
 use super::actor::Reconciler;
+use super::preparations::SharedResults;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
 
@@ -20,27 +21,34 @@ pub(crate) struct TrafficSource {
     pub(crate) clock: Clock,
 }
 
+#[derive(Clone)]
+pub(crate) struct ReleaseInputs {
+    pub(crate) traffic: Option<TrafficSource>,
+    pub(crate) prepared: SharedResults,
+}
+
 pub(crate) struct ReleaseReconciler {
     since: Timestamp,
-    traffic: Option<TrafficSource>,
+    inputs: ReleaseInputs,
     labels: LabelCache,
 }
 
 impl Reconciler for ReleaseReconciler {
     const NAME: &'static str = "release_reconciler";
-    type Inputs = Option<TrafficSource>;
+    type Inputs = ReleaseInputs;
 
-    fn from_state(_: &State, since: Timestamp, traffic: &Self::Inputs) -> Self {
-        Self { since, traffic: traffic.clone(), labels: LabelCache::default() }
+    fn from_state(_: &State, since: Timestamp, inputs: &Self::Inputs) -> Self {
+        Self { since, inputs: inputs.clone(), labels: LabelCache::default() }
     }
 
     fn observe(&mut self, _: &State, _: &Event) {}
 
     fn decide(&mut self, state: &State, now: Timestamp, _: &mut dyn Rng) -> Plan {
         // Every commit causes a pass, and most need no copy of the metrics.
-        let traffic = self.traffic.as_ref().filter(|_| state.releases().unfinished().next().is_some());
+        let traffic = self.inputs.traffic.as_ref().filter(|_| state.releases().unfinished().next().is_some());
         let cache = traffic.map(|it| it.node_metrics.cache((it.clock)()));
+        let prepared = self.inputs.prepared.lock().clone();
 
-        decide_with(&mut self.labels, state, cache.as_ref(), self.since, now)
+        decide_with(&mut self.labels, state, cache.as_ref(), Some(&prepared), self.since, now)
     }
 }

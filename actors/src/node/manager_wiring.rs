@@ -38,9 +38,10 @@ use crate::leader::certificates::CertificateLoop;
 use crate::leader::healer::HealerLoop;
 use crate::leader::image_updates::ImageUpdateLoop;
 use crate::leader::notifier::Notifications;
+use crate::leader::preparations::{Preparer, SharedResults};
 use crate::leader::previews::PreviewReaper;
 use crate::leader::recovery::{OwnReport, ReportCollector};
-use crate::leader::releases::{ReleaseReconciler, TrafficSource};
+use crate::leader::releases::{ReleaseInputs, ReleaseReconciler, TrafficSource};
 use crate::leader::volume_moves::VolumeMover;
 use crate::leader::volume_protection::VolumeProtector;
 use crate::leader::{
@@ -98,7 +99,8 @@ impl Wiring<'_> {
         let peering = Peering::start(raft.clone(), endpoint.clone(), clock.clone(), *time_scale, scope);
         let sessions = Arc::new(Sessions::new(raft.clone(), *time_scale));
         scope.spawn(session_timers::run(raft.clone(), Arc::clone(&sessions), clock.clone(), *time_scale));
-        let (dispatcher, actors) = self.start_actors();
+        let volumes = self.volume_caller();
+        let (dispatcher, actors) = self.start_actors(&volumes);
         self.start_image_updates();
         scope.spawn(sources::run(raft.clone(), clock.clone()));
         scope.spawn(watch_members(raft.clone(), endpoint.clone()));
@@ -113,7 +115,7 @@ impl Wiring<'_> {
             rng: Mutex::new(self.rng(Purpose::SessionIds)),
             time_scale: *time_scale,
         };
-        let (backups, volumes) = (self.start_backups(), self.volume_caller());
+        let backups = self.start_backups();
         scope.spawn(PreviewReaper { volumes: Arc::clone(&volumes), clock: clock.clone() }.run());
         let (alive, role) = watch::channel(());
         let manager = Arc::new(Manager {
@@ -189,7 +191,7 @@ impl Wiring<'_> {
     }
 
     /// Starts the leader's actors and the loop for the voters, which share the leader's clock.
-    fn start_actors(&self) -> (Addr<DispatcherActor>, [Recipient<StopActor>; 5]) {
+    fn start_actors(&self, caller: &Arc<VolumeCaller>) -> (Addr<DispatcherActor>, [Recipient<StopActor>; 5]) {
         let Self { parts, member, raft, scope, .. } = self;
         let (clock, metrics) = (LeaderClock::new(parts.clock.clone()), &parts.metrics);
         let scheduler =
@@ -203,11 +205,17 @@ impl Wiring<'_> {
             (),
         );
         let node_metrics = member.components.metrics.node_metrics.clone();
+        let traffic =
+            node_metrics.map(|node_metrics| TrafficSource { node_metrics, clock: parts.clock.clone() });
+        let results = SharedResults::default();
         let releases = self.start_reconciler::<ReleaseReconciler>(
             &clock,
             Purpose::Releases,
             &metrics.release_reconciler,
-            node_metrics.map(|node_metrics| TrafficSource { node_metrics, clock: parts.clock.clone() }),
+            ReleaseInputs { traffic, prepared: Arc::clone(&results) },
+        );
+        scope.spawn(
+            Preparer { caller: Arc::clone(caller), results, reconciler: releases.clone().recipient() }.run(),
         );
         let mut secret = [0; 32];
         self.rng(Purpose::Challenges).fill_bytes(&mut secret);

@@ -364,7 +364,7 @@ impl VolumeTransfers {
 
     async fn fetch_image(&self, image: &TaskImage) -> Result<(), VolumeError> {
         self.controller.prefetch_image(image).await.map_err(|error| {
-            let message = format!("failed to fetch image {}: {error}", image.container.image);
+            let message = error.to_string();
             match error {
                 ControllerError::Unavailable(_) | ControllerError::Blocked(_) => {
                     VolumeError::Unavailable(message)

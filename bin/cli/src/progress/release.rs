@@ -193,7 +193,10 @@ impl<'a> ReleaseWatch<'a> {
 /// Returns whether each service has begun a step, or has a reason to wait.
 fn has_started(release: &Release) -> bool {
     let mut services = release.steps.chunk_by(|a, b| a.key == b.key);
-    services.all(|steps| steps.iter().any(|step| step.phase != "waiting" || !step.progress.is_empty()))
+    let is_prepared = release.steps.is_empty() || release.steps.iter().any(|step| step.phase != "waiting");
+
+    is_prepared
+        && services.all(|steps| steps.iter().any(|step| step.phase != "waiting" || !step.progress.is_empty()))
 }
 
 /// Calls an idempotent operation, and retries it while the API is unavailable, as during an election.

@@ -53,7 +53,7 @@ pub enum VolumeCall {
         volume: String,
         new_name: String,
     },
-    /// Fetches the image of a task that runs on the source.
+    /// Fetches the image and the project files of a task that the node is about to get.
     FetchImage {
         task: TaskId,
         container: Box<ContainerSpec>,

@@ -253,6 +253,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("sources", sources::sources()),
         ("stacks", stacks::stacks()),
         ("tolerated exits", stack_releases::tolerated_exits()),
+        ("failed preparation", stack_releases::failed_preparation()),
         ("task startup", task_startup()),
         ("uploads", uploads::uploads()),
         ("node grant", node_grant()),

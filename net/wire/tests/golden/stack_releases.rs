@@ -84,3 +84,7 @@ pub(crate) fn tolerated_exits() -> Vec<u8> {
         ReleaseService { tolerates_exits: true, ..ReleaseService::new("web", service().id, service().spec) };
     codec::encode(&web, ShoalVersion::new(0, 5)).unwrap()
 }
+
+pub(crate) fn failed_preparation() -> Vec<u8> {
+    codec::encode(&FailureCause::Preparation("a".into()), ShoalVersion::new(0, 5)).unwrap()
+}

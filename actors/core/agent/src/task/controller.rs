@@ -107,7 +107,8 @@ pub trait Controller: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(CleanupOutcome::Unsupported)))
     }
 
-    /// Fetches the image of a task that is about to move to this node. Does nothing by default.
+    /// Fetches the image and the project files of a task that this node is about to get, while its
+    /// predecessor still runs. Does nothing by default.
     fn prefetch_image<'a>(&'a self, _image: &'a TaskImage) -> BoxFuture<'a, Result<(), ControllerError>> {
         Box::pin(std::future::ready(Ok(())))
     }

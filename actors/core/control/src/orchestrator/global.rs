@@ -45,6 +45,11 @@ pub(super) fn partition_slots(
     (desired, fill)
 }
 
+/// Returns whether `node` is not drained, and meets the placement rules of the service.
+pub(crate) fn is_eligible(state: &State, service: &Service, node: &Node) -> bool {
+    exclusion_reason(state, service, node).is_none()
+}
+
 /// Returns the reason, if any, why `node` must not run a task of the service. A paused or
 /// unreachable node keeps its task.
 pub(super) fn exclusion_reason(state: &State, service: &Service, node: &Node) -> Option<StopReason> {

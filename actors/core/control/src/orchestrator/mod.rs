@@ -55,6 +55,7 @@ use shoal_state::store::{Event, EventKind, State};
 
 pub(crate) use convergence::Convergence;
 pub use counts::{TaskCounts, task_counts};
+pub(crate) use global::is_eligible;
 pub use job_outcome::{JobOutcome, job_outcome};
 pub(crate) use job_run::is_run_stopped;
 pub use maintenance::{Departure, Evacuee, evacuation};

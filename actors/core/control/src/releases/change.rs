@@ -26,16 +26,22 @@ const FORMER_START_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the request that creates the service, or updates the one that has its name.
 #[must_use]
 pub fn service_request(state: &State, wanted: &ReleaseService) -> ServiceRequest {
+    let spec = requested_spec(state, wanted);
+    match state.service_named(&wanted.spec.name) {
+        None => ServiceRequest::Create { id: wanted.id, spec },
+        Some(service) => ServiceRequest::Release { target: Target::of(service), spec },
+    }
+}
+
+fn requested_spec(state: &State, wanted: &ReleaseService) -> ServiceSpec {
     let mut spec = current_spec(state, wanted);
-    let Some(service) = state.service_named(&wanted.spec.name) else {
-        return ServiceRequest::Create { id: wanted.id, spec };
-    };
+    let exists = state.service_named(&wanted.spec.name).is_some();
 
     // Without a task, a version that cannot start would succeed.
-    if !wanted.specifies_replicas && is_asleep(&spec) && replaces_tasks(state, wanted) {
+    if exists && !wanted.specifies_replicas && is_asleep(&spec) && replaces_tasks(state, wanted) {
         spec.mode = ServiceMode::Replicated { replicas: 1 };
     }
-    ServiceRequest::Release { target: Target::of(service), spec }
+    spec
 }
 
 /// Returns the spec to deploy now. A user may have rotated a secret while the release waited.
@@ -93,13 +99,21 @@ pub fn replaces_tasks(state: &State, wanted: &ReleaseService) -> bool {
 
 /// Returns whether deploying `wanted` gives `service` the containers of `task`.
 pub(super) fn specifies(state: &State, service: &Service, wanted: &ReleaseService, task: &TaskSpec) -> bool {
-    let mut spec = current_spec(state, wanted);
-    if spec.task.container.resolved_image.is_none() {
+    !needs_new_containers(task, &completed(state, Some(service), current_spec(state, wanted)).task)
+}
+
+/// Returns the spec that the service gets if `wanted` is deployed now.
+pub(super) fn future_spec(state: &State, wanted: &ReleaseService) -> ServiceSpec {
+    completed(state, state.service_named(&wanted.spec.name).map(Arc::as_ref), requested_spec(state, wanted))
+}
+
+/// Adds the image and the restrictions that admission gives a spec.
+fn completed(state: &State, service: Option<&Service>, mut spec: ServiceSpec) -> ServiceSpec {
+    if let Some(service) = service.filter(|_| spec.task.container.resolved_image.is_none()) {
         image::inherit(&service.spec, &mut spec);
     }
-    tenancy::confine(state, Some(service), &mut spec);
-
-    !needs_new_containers(task, &spec.task)
+    tenancy::confine(state, service, &mut spec);
+    spec
 }
 
 /// Returns whether the service's tasks run to completion as a part of the release.

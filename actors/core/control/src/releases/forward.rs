@@ -13,10 +13,15 @@ use super::change::{Change, Definition, admitted, current_spec, replaces_tasks};
 use super::endpoints::{EndpointCache, Handovers};
 use super::order::{Order, next_pre_start};
 use super::pass::{Pass, job_id};
+use super::prepare::{PreparationResults, is_prepared};
 use super::undo::has_data;
 use crate::admission::ServiceRequest;
 
-pub(super) fn advance(pass: &mut Pass<'_>, endpoints: &mut EndpointCache) {
+pub(super) fn advance(
+    pass: &mut Pass<'_>,
+    endpoints: &mut EndpointCache,
+    prepared: Option<&PreparationResults>,
+) {
     let (state, release) = (pass.state, pass.release);
     if release.status.phase == ReleasePhase::Waiting {
         if let Some(failure) = lost_migration(pass) {
@@ -25,6 +30,12 @@ pub(super) fn advance(pass: &mut Pass<'_>, endpoints: &mut EndpointCache) {
 
         remove_jobs(pass);
         return pass.enter(ReleasePhase::Running);
+    }
+
+    match prepared.map_or(Ok(true), |results| is_prepared(state, release, results)) {
+        Ok(true) => {}
+        Ok(false) => return,
+        Err(failure) => return pass.refuse(failure),
     }
 
     let definition = Definition::of(state, release);

@@ -5,7 +5,8 @@
 //! replaces the tasks, as after any other update.
 //!
 //! A pass over a release `watch`es the steps that run. It then begins the next ones (`forward`), or
-//! ends a release that has failed or was canceled (`undo`).
+//! ends a release that has failed or was canceled (`undo`). The first step waits until the nodes have
+//! fetched the new images (`prepare`).
 
 mod change;
 mod endpoints;
@@ -13,6 +14,7 @@ mod forward;
 mod order;
 mod outlook;
 mod pass;
+mod prepare;
 mod stall;
 #[cfg(test)]
 mod tests;
@@ -35,6 +37,7 @@ pub(crate) use self::order::order;
 pub use self::outlook::Outlook;
 use self::pass::Pass;
 pub use self::pass::service_of;
+pub use self::prepare::{Preparation, PreparationKey, PreparationResults, preparations, prepared_image};
 pub(crate) use self::undo::has_data;
 pub(crate) use self::watch::is_settled;
 use crate::traffic::RouteCache;
@@ -48,18 +51,20 @@ pub struct LabelCache {
 }
 
 /// Returns the next step of each stack that has an unfinished release. `since` is the start of the
-/// leader's term. Without `cache`, the traffic of new tasks is not checked.
+/// leader's term. Without `cache`, the traffic of new tasks is not checked. Nothing is prepared.
 #[must_use]
 pub fn decide(state: &State, cache: Option<&MetricsCache>, since: Timestamp, now: Timestamp) -> Plan {
-    decide_with(&mut LabelCache::default(), state, cache, since, now)
+    decide_with(&mut LabelCache::default(), state, cache, None, since, now)
 }
 
-/// Like [`decide`], for a caller that repeats it after every commit and keeps `labels`.
+/// Like [`decide`], for a caller that repeats it after every commit and keeps `labels`. With
+/// `prepared`, a release waits for its [`preparations`].
 #[must_use]
 pub fn decide_with(
     labels: &mut LabelCache,
     state: &State,
     cache: Option<&MetricsCache>,
+    prepared: Option<&PreparationResults>,
     since: Timestamp,
     now: Timestamp,
 ) -> Plan {
@@ -86,7 +91,7 @@ pub fn decide_with(
             if release.status.failure.is_some() || release.status.canceled_by.is_some() {
                 undo::wind_down(&mut pass);
             } else {
-                forward::advance(&mut pass, endpoints);
+                forward::advance(&mut pass, endpoints, prepared);
             }
         }
         plan.absorb(pass.finish());

@@ -1,5 +1,7 @@
 //! Describes the steps of a release to clients.
 
+use std::collections::BTreeSet;
+
 use shoal_model::release::{Release, ReleaseService, StepKind};
 use shoal_state::store::State;
 
@@ -7,6 +9,7 @@ use super::change::Definition;
 use super::endpoints::{EndpointCache, Handovers};
 use super::order::{Order, sequence};
 use super::pass::service_of;
+use super::prepare::preparations;
 use super::{stall, watch};
 use crate::traffic::RouteCache;
 
@@ -17,6 +20,8 @@ pub struct Outlook<'a> {
     positions: Vec<usize>,
     /// `None` unless the release is active.
     order: Option<Order<'a>>,
+    /// The names of the services for which nodes fetch images.
+    preparing: BTreeSet<String>,
     routes: RouteCache,
 }
 
@@ -29,7 +34,8 @@ impl<'a> Outlook<'a> {
 
         let is_active = release.status.phase.is_active();
         let order = is_active.then(|| Order::new(&Definition::of(state, release), release, handovers));
-        Self { state, release, positions, order, routes: RouteCache::default() }
+        let preparing = preparations(state, release).into_iter().map(|it| it.service).collect();
+        Self { state, release, positions, order, preparing, routes: RouteCache::default() }
     }
 
     /// Returns the services in the order of their deployment, or as submitted if they form a cycle.
@@ -45,6 +51,9 @@ impl<'a> Outlook<'a> {
         let (state, status, name) = (self.state, &self.release.status, &wanted.spec.name);
         let order = self.order.as_ref()?;
 
+        if self.preparing.contains(name) {
+            return Some("fetching its image before any task stops".to_owned());
+        }
         if let Some(step) = status.steps.iter().find(|it| it.service == *name && !it.phase.is_finished()) {
             let service = service_of(state, self.release, step)?;
             return stall::obstacle(state, service)

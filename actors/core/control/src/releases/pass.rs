@@ -109,7 +109,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Ends a release that has not started.
+    /// Ends a release that has begun no step.
     pub(super) fn refuse(&mut self, failure: ReleaseFailure) {
         self.progress.failure = Some(failure);
         self.enter(ReleasePhase::Failed);

@@ -91,7 +91,7 @@ fn should_roll_back(pass: &Pass<'_>) -> bool {
             failed.any(|service| is_unattended || is_rolling_back(service) || asks_for_rollback(service))
         }
         FailureCause::Changed => failed.any(is_rolling_back),
-        FailureCause::Removed | FailureCause::Restored => false,
+        FailureCause::Removed | FailureCause::Restored | FailureCause::Preparation(_) => false,
     }
 }
 

@@ -275,6 +275,7 @@ impl Scheduler {
             pass.wait(unplaceable, &WaitReason::NoAddress(why), outcome);
         }
         let free = self.place_with_storage(state, pass, free.to_vec(), outcome);
+        let free = self.place_prepared(state, pass, free, outcome);
         if free.is_empty() {
             return;
         }

@@ -27,6 +27,7 @@ mod node_info;
 mod overlaps;
 mod predecessor;
 mod preempt;
+mod prepared;
 mod priority;
 mod queue;
 mod ranking;

@@ -170,20 +170,9 @@ impl Scheduler {
         let writes_files = task.spec.container.mounts.iter().any(|it| it.files.is_some() && !it.read_only);
         if let Some(previous) =
             previous.filter(|_| writes_files || storage.is_writable || !storage.volumes.is_empty())
-            && let Some(node) = previous.node_id
+            && self.place_after(state, pass, task, previous, outcome)
         {
-            if self.place_on_one_of(state, pass, task.id, BTreeSet::from([node]), outcome) {
-                return true;
-            }
-            // If the previous task is still stopping and its node lacks only ports or resources,
-            // keep waiting for that node. The previous task releases them once it has stopped.
-            let is_stopping = previous.occupies_node() && !previous.is_live();
-            let rejections = self.rejections_of(node, pass).unwrap_or_default();
-            let lacks_capacity = !rejections.is_empty()
-                && rejections.iter().all(|(filter, _)| filter.is_fixable_by_preemption());
-            if task.desired == TaskState::Ready && is_stopping && lacks_capacity {
-                return true;
-            }
+            return true;
         }
         let copies = storage.volumes.iter().filter_map(|mount| state.volume(&mount.name));
         let is_unused = |node: &NodeId| {
@@ -191,6 +180,29 @@ impl Scheduler {
         };
         let nodes = copies.flat_map(|volume| volume.copies.keys().copied()).filter(is_unused).collect();
         self.place_on_one_of(state, pass, task.id, nodes, outcome)
+    }
+
+    /// Tries the node of `previous`. Returns whether the task was placed or should wait for that node.
+    pub(super) fn place_after(
+        &mut self,
+        state: &State,
+        pass: &mut PlacementPass<'_>,
+        task: &Task,
+        previous: &Task,
+        outcome: &mut Outcome,
+    ) -> bool {
+        let Some(node) = previous.node_id else { return false };
+        if self.place_on_one_of(state, pass, task.id, BTreeSet::from([node]), outcome) {
+            return true;
+        }
+
+        // If the previous task is still stopping and its node lacks only ports or resources,
+        // keep waiting for that node. The previous task releases them once it has stopped.
+        let is_stopping = previous.occupies_node() && !previous.is_live();
+        let rejections = self.rejections_of(node, pass).unwrap_or_default();
+        let lacks_capacity =
+            !rejections.is_empty() && rejections.iter().all(|(filter, _)| filter.is_fixable_by_preemption());
+        task.desired == TaskState::Ready && is_stopping && lacks_capacity
     }
 
     /// Places the task on one of `nodes`, skipping those on which the service keeps failing.
@@ -259,7 +271,7 @@ fn is_moving(state: &State, service: &Service, task: &Task) -> bool {
 }
 
 /// Returns the newest task of each slot whose container may have started.
-fn previous_tasks<'a>(state: &'a State, service: &Service) -> BTreeMap<Slot, &'a Task> {
+pub(super) fn previous_tasks<'a>(state: &'a State, service: &Service) -> BTreeMap<Slot, &'a Task> {
     let mut tasks: Vec<&Task> =
         state.tasks_of_service(service.id).map(Arc::as_ref).filter(|task| task.may_have_run()).collect();
     tasks.sort_by_key(|task| (task.spec_version, task.meta.created_at));

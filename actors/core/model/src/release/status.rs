@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::fields::VariantSince;
 use crate::objects::{Author, TaskId, Timestamp, UpdateFailure};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,6 +185,8 @@ pub enum FailureCause {
     Restored,
     /// A job that no service awaits failed.
     Job(String),
+    /// A node could not fetch an image or project files, so no step has begun.
+    Preparation(#[serde(with = "VariantSince::<5>")] String),
 }
 
 impl fmt::Display for ReleaseFailure {
@@ -197,6 +200,9 @@ impl fmt::Display for ReleaseFailure {
             FailureCause::NoProgress(why) => write!(f, "{service} is not making progress: {why}"),
             FailureCause::Traffic(why) => write!(f, "{service} does not serve its requests: {why}"),
             FailureCause::Rejected(why) => write!(f, "{service} was rejected: {why}"),
+            FailureCause::Preparation(why) => {
+                write!(f, "failed to prepare {service}, so no task was stopped: {why}")
+            }
             FailureCause::Changed => write!(f, "{service} was changed during the release"),
             FailureCause::Removed => write!(f, "{service} was removed during the release"),
             FailureCause::Restored => {

@@ -14,9 +14,9 @@ pub const MOVES_MAX: usize = 128;
 /// An image that a node fetches before it has the task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskImage {
-    /// A task that runs the image.
+    /// A task that runs the image, or the ID of a release's preparation.
     pub task: TaskId,
-    /// Has only the fields that identify the image.
+    /// Has only the fields that identify the image, and for a release also the mounts.
     pub container: ContainerSpec,
     pub user: ImageUser,
 }

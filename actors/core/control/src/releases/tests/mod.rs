@@ -9,6 +9,7 @@ mod failures;
 mod image_updates;
 mod migrations;
 mod ordering;
+mod preparation;
 mod property;
 mod startup;
 mod traffic;
@@ -35,7 +36,7 @@ use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::Write;
 use shoal_state::testkit::{Cluster, cluster_record, deref_to_cluster, service};
 
-use super::{LabelCache, Outlook, decide, decide_with, is_unchanged};
+use super::{LabelCache, Outlook, PreparationResults, decide, decide_with, is_unchanged};
 use crate::orchestrator::Orchestrator;
 use crate::scheduler::Scheduler;
 
@@ -124,6 +125,8 @@ struct World {
     orchestrator_lag: u32,
     /// Whether the stack is a Compose project.
     is_project: bool,
+    /// Without it, nothing is prepared.
+    prepared: Option<PreparationResults>,
 }
 
 deref_to_cluster!(World, Orchestrator);
@@ -144,6 +147,7 @@ impl World {
             reports: None,
             orchestrator_lag: 0,
             is_project: false,
+            prepared: None,
         }
     }
 
@@ -219,8 +223,10 @@ impl World {
     fn advance_releases(&mut self) -> Option<Timestamp> {
         let cache = self.reports.map(|reports| reports(self));
         let (state, now) = (&self.cluster.state, self.cluster.now);
-        let releases = decide_with(&mut self.labels, state, cache.as_ref(), self.term_start, now);
-        assert_eq!(releases.steps, decide(state, cache.as_ref(), self.term_start, now).steps);
+        let (cache, prepared) = (cache.as_ref(), self.prepared.as_ref());
+        let releases = decide_with(&mut self.labels, state, cache, prepared, self.term_start, now);
+        let uncached = decide_with(&mut LabelCache::default(), state, cache, prepared, self.term_start, now);
+        assert_eq!(releases.steps, uncached.steps);
         self.commit_steps(releases.steps);
         releases.wake_at
     }
