@@ -5,6 +5,7 @@ mod previews;
 mod recovery;
 mod releases;
 mod sources;
+mod startup;
 mod team;
 mod uploads;
 
@@ -19,6 +20,7 @@ use super::{eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("project_becomes_a_site_with_one_command", releases::voting).core(),
     ours("team_shares_the_variables_of_its_stack", team::share_variables).core(),
+    ours("project_waits_for_readiness_and_prepares_before_it_stops", startup::wait_and_prepare),
     ours("project_releases_lose_no_request", releases::under_load).long(),
     ours("project_database_loses_no_row_through_release_drain_and_rollback", releases::database).long(),
     ours("project_containers_observe_the_same_as_with_compose", compose::differential).long(),
