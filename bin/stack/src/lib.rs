@@ -9,7 +9,7 @@
 //!
 //! 1. `json`, `parse`, `placement`, `ports` and `references` edit specifications.
 //! 2. `compose` loads stack files.
-//! 3. `error` and `api` send requests, which `objects` and `versions` use.
+//! 3. `error` and `api` send requests, which `objects`, `versions` and `named` use.
 //! 4. `submission` builds the request for a release, and `deploy` has the stages of `shoal deploy`.
 //!    `traefik` converts Traefik's configuration into settings of the ingress.
 //!
@@ -31,6 +31,7 @@ pub mod compose;
 pub mod deploy;
 mod error;
 pub mod json;
+mod named;
 pub mod objects;
 pub mod parse;
 pub mod placement;

@@ -1,10 +1,11 @@
 //! The objects that make up a deployed stack.
 
 use serde::de::DeserializeOwned;
-use shoal_api_types::v1::operations::RemoveReleases;
+use shoal_api_types::v1::operations::{InspectStack, RemoveReleases};
 use shoal_api_types::{Content, Network, Service};
+use shoal_model::labels::stack_of;
 
-use crate::api::{Request, Transport, encode, filters, get_list};
+use crate::api::{Request, Transport, call, encode, filters, get_list};
 use crate::compose::STACK_LABEL;
 use crate::{Error, Result};
 
@@ -39,6 +40,14 @@ pub async fn remove_releases(api: &dyn Transport, stack: &str) -> Result<bool> {
     }
 }
 
+/// The result of [`Object::remove`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Removal {
+    Removed,
+    /// A project's network stays, because the service with this name is not the project's and uses it.
+    KeptFor(String),
+}
+
 /// A service, secret, config or network of a stack.
 #[derive(Debug)]
 pub struct Object {
@@ -64,15 +73,31 @@ impl Object {
         Ok(all)
     }
 
-    /// Removes the object. Succeeds if it was removed concurrently.
-    pub async fn remove(&self, api: &dyn Transport) -> Result {
+    /// Removes the object of `stack`. Succeeds if it was removed concurrently.
+    pub async fn remove(&self, api: &dyn Transport, stack: &str) -> Result<Removal> {
         let Self { kind, id, name } = self;
         match Request::delete(format!("/{kind}s/{}", encode(id))).send(api).await {
-            Ok(_) | Err(Error::Rejected { status: 404, .. }) => Ok(()),
-            Err(Error::Rejected { status, message }) => {
-                Err(Error::Rejected { status, message: format!("{kind} {name}: {message}") })
-            }
+            Ok(_) | Err(Error::Rejected { status: 404, .. }) => Ok(Removal::Removed),
+            Err(Error::Rejected { status, message }) => match self.other_user(api, stack).await {
+                Some(service) => Ok(Removal::KeptFor(service)),
+                None => Err(Error::Rejected { status, message: format!("{kind} {name}: {message}") }),
+            },
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns a service that shares this network of a Compose project, if one is known.
+    async fn other_user(&self, api: &dyn Transport, stack: &str) -> Option<String> {
+        if self.kind != "network" {
+            return None;
+        }
+        call(api, InspectStack { name: stack.to_owned() }).await.ok()?.settings?;
+
+        let services: Vec<Service> = get_list(api, "/services").await.ok()?;
+        let mut others = services.iter().map(Service::spec).filter(|it| stack_of(it.labels()) != Some(stack));
+        let is_this = |target: &str| target == self.id || target == self.name;
+        others
+            .find(|spec| spec.networks().iter().any(|it| is_this(it.target())))
+            .map(|it| it.name().to_owned())
     }
 }

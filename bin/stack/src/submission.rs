@@ -2,7 +2,6 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Value, json};
 use shoal_api_types::v1::operations::{InspectStack, SubmitRelease};
 use shoal_api_types::v1::{
     ErrorResponse, PlanResponse, ProjectSettings, Rejection, ReleaseCode, ReleaseInput, ReleaseRequest,
@@ -11,10 +10,9 @@ use shoal_api_types::v1::{
 use shoal_api_types::{self as types, ContentSpec, GrantedConfig, GrantedSecret, Swarm};
 use shoal_model::labels::ALLOW;
 
-use crate::api::{Request, Transport, decode, encode, forecast, get, outcome, plain, warnings};
-use crate::compose::{ComposeError, Content, ContentSource, Kind, Location, Network, Project, Service};
-use crate::objects::list_in_stack;
-use crate::{Cause, Error, Result, versions};
+use crate::api::{Request, Transport, decode, forecast, get, outcome, plain, warnings};
+use crate::compose::{ComposeError, Content, ContentSource, Kind, Project, Service};
+use crate::{Cause, Error, Result, named};
 
 /// The parts of a release that do not come from the project.
 #[derive(Clone, Default)]
@@ -67,11 +65,7 @@ impl Submission {
         }
 
         check_host_access(api, &mut project).await?;
-        check_networks(api, stack, &project.networks).await?;
-        for content in project.contents.iter().filter(|it| it.source == ContentSource::External) {
-            let found = versions::current(api, content.kind.noun(), &content.name).await;
-            found.map_err(|error| locate(error, &content.location))?;
-        }
+        named::resolve(api, stack, &mut project).await?;
 
         if options.code.is_some() && options.variables.is_none() && is_version_0_4(api, stack).await? {
             (options.code, options.is_forced) = (None, false);
@@ -245,53 +239,10 @@ async fn check_host_access(api: &dyn Transport, project: &mut Project) -> Result
     Ok(())
 }
 
-/// Fails if an external network is missing, and warns if an existing one has other settings.
-async fn check_networks(api: &dyn Transport, stack: &str, wanted: &[Network]) -> Result {
-    let existing: Vec<types::Network> = list_in_stack(api, "/networks?", stack).await?;
-    for network in wanted {
-        let name = &network.name;
-        match (&network.body, existing.iter().find(|it| it.name() == name)) {
-            (Some(body), Some(existing)) if network_differs(&decode(&json!(body))?, existing) => {
-                let problem = "the existing network has other settings and is kept: remove the stack \
-                               and deploy it again to apply them";
-                api.warn(network.location.error(problem).to_string());
-            }
-            (Some(_), _) => {}
-            // These networks are predefined on every Docker engine.
-            (None, _) if matches!(name.as_str(), "host" | "bridge" | "none") => {}
-            (None, _) => match get::<Value>(api, &format!("/networks/{}", encode(name))).await {
-                Err(Error::Rejected { status: 404, .. }) => {
-                    let problem = format!(
-                        "external network {name} not found: create it with `shoal network create {name}`"
-                    );
-                    return Err(Error::conflict(network.location.error(problem)));
-                }
-                found => drop(found.map_err(|error| locate(error, &network.location))?),
-            },
-        }
-    }
-    Ok(())
-}
-
-/// Attributes a missing object or a missing permission to a key of the stack file.
-fn locate(error: Error, location: &Location) -> Error {
-    match error {
-        Error::Failed(message) => Error::conflict(location.error(message)),
-        Error::Rejected { status: 403, message } => {
-            Error::File { errors: vec![location.error(message)], cause: Cause::Denied }
-        }
-        other => other,
-    }
-}
-
-fn network_differs(wanted: &types::Network, existing: &types::Network) -> bool {
-    let flags = |it: &types::Network| (it.is_attachable(), it.is_internal(), it.has_ipv6());
-    let has_subnet = |subnet: &str| existing.subnets().iter().any(|it| it.subnet() == subnet);
-    flags(wanted) != flags(existing) || !wanted.subnets().iter().all(|it| has_subnet(it.subnet()))
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::compose::{load_untrusted, project};
 

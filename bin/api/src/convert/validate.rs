@@ -1,18 +1,13 @@
 //! Validation of names, signals and image references.
 
 use shoal_model::Availability;
+use shoal_model::limits::{CONTENT_NAME_BYTES_MAX, NETWORK_NAME_BYTES_MAX, SERVICE_NAME_BYTES_MAX};
 
 use super::{name_of, parse_name};
 use crate::http::error::HttpError;
 
-/// Maximum length of a service name, which is used as a DNS label.
-const NAME_LEN_MAX: usize = 63;
 /// Maximum length of a DNS name.
 const DNS_NAME_LEN_MAX: usize = 253;
-/// Maximum length of a network name.
-const NETWORK_NAME_LEN_MAX: usize = 128;
-/// Maximum length of a secret or config name.
-const CONTENT_NAME_LEN_MAX: usize = 64;
 /// Reserved names of Docker's built-in networks.
 const RESERVED_NETWORK_NAMES: [&str; 5] = ["bridge", "host", "none", "ingress", "docker_gwbridge"];
 /// Maximum length of an image reference.
@@ -47,8 +42,11 @@ pub(super) fn name(path: &str, name: &str) -> Result<(), HttpError> {
             ),
         ));
     }
-    if name.len() > NAME_LEN_MAX {
-        return Err(HttpError::field(path, format!("the name must be {NAME_LEN_MAX} characters or fewer")));
+    if name.len() > SERVICE_NAME_BYTES_MAX {
+        return Err(HttpError::field(
+            path,
+            format!("the name must be {SERVICE_NAME_BYTES_MAX} characters or fewer"),
+        ));
     }
     Ok(())
 }
@@ -77,11 +75,11 @@ pub(super) fn signal(path: &str, signal: &str) -> Result<(), HttpError> {
 
 /// Validates a secret or config name.
 pub(super) fn content_name(path: &str, name: &str) -> Result<(), HttpError> {
-    if is_plain(name) && name.len() <= CONTENT_NAME_LEN_MAX {
+    if is_plain(name) && name.len() <= CONTENT_NAME_BYTES_MAX {
         return Ok(());
     }
     let wanted =
-        format!("expected 1 to {CONTENT_NAME_LEN_MAX} letters and digits, with - _ . only between them");
+        format!("expected 1 to {CONTENT_NAME_BYTES_MAX} letters and digits, with - _ . only between them");
     Err(HttpError::field(path, format!("invalid name {name:?}: {wanted}")))
 }
 
@@ -97,8 +95,8 @@ pub(super) fn network_name(path: &str, name: &str) -> Result<(), HttpError> {
             ),
         ));
     }
-    if name.len() > NETWORK_NAME_LEN_MAX {
-        let problem = format!("the name must be {NETWORK_NAME_LEN_MAX} characters or fewer");
+    if name.len() > NETWORK_NAME_BYTES_MAX {
+        let problem = format!("the name must be {NETWORK_NAME_BYTES_MAX} characters or fewer");
         return Err(HttpError::field(path, problem));
     }
     if RESERVED_NETWORK_NAMES.contains(&name) {

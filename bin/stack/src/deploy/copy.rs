@@ -223,17 +223,27 @@ pub(super) fn drop_unused_options(project: &mut Project) {
     }
 }
 
+/// The data that a service may share with its twin: the service with the same key in another stack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sharing {
+    /// The project is a checkout of a repository, which the other stack may have come from.
+    Nothing,
+    /// The project is in no repository, so `external` is taken at its word.
+    ExternalVolumes,
+    /// The user has declared that the stack is no copy.
+    ExternalVolumesAndHostPaths,
+}
+
 /// Rejects a project that would start to use the data of another stack, as a second checkout of the
 /// same files would. `deployed` has the specs of the cluster's services. The cluster itself rejects
-/// another stack's networks, ports and host names.
+/// another stack's ports and host names.
 ///
-/// External volumes and host paths count only if a service with the same key has them, and not if the
-/// user has declared that the stack `is_original`.
+/// External volumes and host paths count only if the service's twin has them.
 pub fn check_takeover(
     project: &mut Project,
     stack: &str,
     deployed: &[ServiceSpec],
-    is_original: bool,
+    sharing: Sharing,
 ) -> Result<(), ComposeErrors> {
     let mut errors = Vec::new();
     for service in &project.services {
@@ -244,13 +254,18 @@ pub fn check_takeover(
             let is_own_volume = project.volumes.iter().any(|it| it.name == source && !it.is_external);
             let has_twin = users.contains(&format!("{owner}_{}", service.key).as_str());
             let is_written = is_data_volume(mount) || host_data(mount).is_some();
+            let may_share = match sharing {
+                Sharing::Nothing => false,
+                Sharing::ExternalVolumes => project.volumes.iter().any(|it| it.name == source),
+                Sharing::ExternalVolumesAndHostPaths => true,
+            };
             let at = service.location("volumes");
 
-            if is_own_volume || is_written && has_twin && !is_original {
-                let sharing = if is_own_volume { "declare it as external" } else { "pass --copy=false" };
+            if is_own_volume || is_written && has_twin && !may_share {
+                let remedy = if is_own_volume { "declare it as external" } else { "pass --copy=false" };
                 errors.push(at.error(format!(
                     "stack {owner} uses {source}: pass `-p {owner}` to update that stack, or --copy for separate \
-                     data. To share it, {sharing}"
+                     data. To share it, {remedy}"
                 )));
             } else if is_written {
                 project.warnings.push(at.error(format!("stack {owner} also uses {source}")).to_string());
@@ -364,15 +379,19 @@ configs: {conf: {name: conf, content: x}}
     #[test]
     fn second_checkout_is_rejected_unless_it_is_a_copy() {
         let deployed = [project("shop").services.remove(0).spec];
-        assert!(check_takeover(&mut project("shop"), "shop", &deployed, false).is_ok());
+        assert!(check_takeover(&mut project("shop"), "shop", &deployed, Sharing::Nothing).is_ok());
 
         let mut second = project("qa");
-        let errors = check_takeover(&mut second, "qa", &deployed, false).unwrap_err().to_string();
+        let errors = check_takeover(&mut second, "qa", &deployed, Sharing::Nothing).unwrap_err().to_string();
         assert!(errors.contains("shop uses pgdata") && errors.contains("shop uses /srv/db:"), "{errors}");
         assert!(errors.contains("shop uses old"), "{errors}");
-        assert_eq!(check_takeover(&mut second, "qa", &deployed, true).unwrap_err().0.len(), 1);
+
+        let mut errors_with = |sharing| check_takeover(&mut second, "qa", &deployed, sharing).unwrap_err();
+        let errors = errors_with(Sharing::ExternalVolumes).to_string();
+        assert!(errors.contains("shop uses /srv/db:") && !errors.contains("shop uses old"), "{errors}");
+        assert_eq!(errors_with(Sharing::ExternalVolumesAndHostPaths).0.len(), 1);
 
         isolate(&mut second, "qa").unwrap();
-        assert!(check_takeover(&mut second, "qa", &deployed, false).is_ok());
+        assert!(check_takeover(&mut second, "qa", &deployed, Sharing::Nothing).is_ok());
     }
 }

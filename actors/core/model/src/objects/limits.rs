@@ -34,6 +34,11 @@ pub const COUNTED_PER_SLOT_MAX: u64 = 1_000;
 /// Maximum hostname length in bytes. DNS allows 253 and the kernel 64.
 pub const HOST_NAME_BYTES_MAX: usize = 253;
 pub const PORT_NAME_BYTES_MAX: usize = 63;
+/// A service's name is used as a DNS label.
+pub const SERVICE_NAME_BYTES_MAX: usize = 63;
+pub const NETWORK_NAME_BYTES_MAX: usize = 128;
+/// Maximum length of the name of a secret or config.
+pub const CONTENT_NAME_BYTES_MAX: usize = 64;
 /// Maximum published ports per service. Every node listens on each of them.
 pub const PORTS_MAX: usize = 1_024;
 /// Maximum routes per service in Shoal's notation.

@@ -21,6 +21,7 @@ use shoal_api_types::{Node, Service, ServiceSpec};
 use shoal_model::preview::tenant_name;
 use shoal_model::variables::{Key, PROJECT, Variables};
 use shoal_stack::api::Transport;
+use shoal_stack::deploy::copy::Sharing;
 use shoal_stack::deploy::record::{self, Record};
 use shoal_stack::deploy::secrets::LocalSecrets;
 use shoal_stack::deploy::variables::data_warnings;
@@ -297,8 +298,12 @@ impl<'a> Deployment<'a> {
         secrets.apply(&mut project, replaces_secrets);
         decrypt_build_secrets(&mut project)?;
 
-        copy::check_takeover(&mut project, stack, &deployed, flags.remembered.copy == Some(false))
-            .map_err(invalid)?;
+        let sharing = match flags.remembered.copy {
+            Some(false) => Sharing::ExternalVolumesAndHostPaths,
+            _ if code.commit.is_some() || inputs.is_confined() => Sharing::Nothing,
+            _ => Sharing::ExternalVolumes,
+        };
+        copy::check_takeover(&mut project, stack, &deployed, sharing).map_err(invalid)?;
         losses::check_variables(&project, &deployed, loaded.unset_variables()).map_err(invalid)?;
         let warnings = [losses::replaced_volumes(&project, &deployed), data_warnings(&project, &deployed)];
         project.warnings.extend(warnings.concat());

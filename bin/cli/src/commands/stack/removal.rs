@@ -6,7 +6,7 @@ use serde_json::Value;
 use shoal_api_types::v1::StoredStack;
 use shoal_api_types::v1::operations::{InspectStack, RemoveStack};
 use shoal_stack::deploy::secrets::kept_for_volumes;
-use shoal_stack::objects::{Object, list_in_stack, remove_releases};
+use shoal_stack::objects::{self, Object, list_in_stack, remove_releases};
 
 use crate::args::ConvergeArgs;
 use crate::client::Client;
@@ -114,7 +114,11 @@ async fn remove_objects(
                 continue;
             }
 
-            object.remove(client).await?;
+            if let objects::Removal::KeptFor(service) = object.remove(client, stack).await? {
+                output::print(&format!("kept network {}, which service {service} uses", object.name));
+                continue;
+            }
+
             output::print(&format!("removed {} {}", object.kind, object.name));
             if object.kind == "service" {
                 started.push((object.id, object.name));

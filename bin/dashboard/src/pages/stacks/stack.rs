@@ -258,7 +258,7 @@ async fn remove(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     let mut objects = Object::all(&client, name).await.map_err(http_error)?;
     objects.retain(|object| !kept.contains(&object.id));
     for (done, object) in objects.iter().enumerate() {
-        object.remove(&client).await.map_err(http_error).map_err(|error| HttpError {
+        object.remove(&client, name).await.map_err(http_error).map_err(|error| HttpError {
             message: format!("removed {done} of {} objects, then failed to remove {error}", objects.len()),
             ..error
         })?;
