@@ -8,7 +8,7 @@ use shoal_model::{Mount, MountKind, ServiceSpec};
 use shoal_state::store::State;
 
 use super::error::{DialectError, Reason, Rejection, ReleaseError};
-use crate::releases::omitted_services;
+use crate::releases::{can_hand_over, omitted_services};
 
 /// Checks that a release is of the same kind as its stack: a Compose project or a stack file.
 ///
@@ -39,7 +39,8 @@ pub(super) fn check(state: &State, release: &Release) -> Result<(), ReleaseError
     let rejections = release.services.iter().filter_map(|service| {
         let is_unique = keys.insert(&service.key) && names.insert(service.spec.name.to_ascii_lowercase());
         let reason = if is_unique {
-            fault(state, release, service).or_else(|| second_writer(state, &orphans, &service.spec))?
+            fault(state, release, service)
+                .or_else(|| second_writer(state, release, &orphans, &service.spec))?
         } else {
             Reason::Duplicate
         };
@@ -79,16 +80,21 @@ fn orphans_by_data<'a>(state: &'a State, release: &'a Release) -> BTreeMap<Data<
         .collect()
 }
 
-/// Rejects a renamed service that still runs under its other name. Pruning comes last in a release,
-/// so it does not help.
-fn second_writer(state: &State, orphans: &BTreeMap<Data<'_>, &str>, spec: &ServiceSpec) -> Option<Reason> {
+/// Rejects a renamed service that could run under both of its names.
+fn second_writer(
+    state: &State,
+    release: &Release,
+    orphans: &BTreeMap<Data<'_>, &str>,
+    spec: &ServiceSpec,
+) -> Option<Reason> {
     if state.service_named(&spec.name).is_some() {
         return None;
     }
 
     written_data(spec).find_map(|(source, target)| {
         let writer = *orphans.get(&(source, target))?;
-        Some(Reason::DataInUse { writer: writer.to_owned(), data: source.to_owned() })
+        let reason = Reason::DataInUse { writer: writer.to_owned(), data: source.to_owned() };
+        (!can_hand_over(state, release, spec, source)).then_some(reason)
     })
 }
 

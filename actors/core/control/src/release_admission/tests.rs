@@ -189,13 +189,15 @@ fn renamed_service_is_rejected_while_the_earlier_one_has_its_data() {
         let mut cluster = Cluster::at(NOW);
         deploy(&mut cluster, vec![old.clone()], ReleasePhase::Succeeded);
 
-        let mut is_rejected = |services, project| {
-            let release = Release { project, prune: true, ..release(&mut cluster, services) };
+        let mut is_rejected = |services, project, prune| {
+            let release = Release { project, prune, ..release(&mut cluster, services) };
             definition::check(&cluster.state, &release).is_err()
         };
-        assert_eq!(is_rejected(vec![new.clone()], Some(Arc::default())), is_data, "{source}");
-        assert!(!is_rejected(vec![old, new.clone()], Some(Arc::default())), "shared on purpose");
-        assert!(!is_rejected(vec![new], None), "a stack file");
+        let project = || Some(Arc::default());
+        assert_eq!(is_rejected(vec![new.clone()], project(), false), is_data, "{source}");
+        assert_eq!(is_rejected(vec![new.clone()], project(), true), source == "/srv/db", "{source}");
+        assert!(!is_rejected(vec![old, new.clone()], project(), true), "shared on purpose");
+        assert!(!is_rejected(vec![new], None, true), "a stack file");
     }
 }
 

@@ -14,6 +14,7 @@ use super::endpoints::{EndpointCache, Handovers};
 use super::order::{Order, next_pre_start};
 use super::pass::{Pass, job_id};
 use super::prepare::{PreparationResults, is_prepared};
+use super::renaming::succeeds;
 use super::undo::has_data;
 use crate::admission::ServiceRequest;
 
@@ -115,8 +116,10 @@ fn begin_ready<'a>(
             continue;
         }
 
-        let mut obstacle =
-            pruned.iter().find(|it| endpoints.deployed(it).overlaps(&endpoints.wanted(release, wanted)));
+        let mut obstacle = pruned.iter().find(|it| {
+            endpoints.deployed(it).overlaps(&endpoints.wanted(release, wanted))
+                || succeeds(pass.state, release, &wanted.spec, &it.spec)
+        });
         if obstacle.is_none()
             && let Err(error) = deploy(pass, definition, wanted)
         {

@@ -15,6 +15,7 @@ mod order;
 mod outlook;
 mod pass;
 mod prepare;
+mod renaming;
 mod stall;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ pub use self::outlook::Outlook;
 use self::pass::Pass;
 pub use self::pass::service_of;
 pub use self::prepare::{Preparation, PreparationKey, PreparationResults, preparations, prepared_image};
+pub(crate) use self::renaming::can_hand_over;
 pub(crate) use self::undo::has_data;
 pub(crate) use self::watch::is_settled;
 use crate::traffic::RouteCache;

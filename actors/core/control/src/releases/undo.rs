@@ -17,6 +17,7 @@ use shoal_state::store::{State, Write};
 
 use super::change::{admitted, merged, replaces_tasks, runs_once, specifies};
 use super::pass::Pass;
+use super::renaming::has_successor;
 use super::stall::{crash_loop, timed_out};
 use super::watch::is_overwritten;
 use crate::admission::{ServiceRequest, Target};
@@ -156,6 +157,10 @@ fn reversal(pass: &Pass<'_>, step: &StepStatus) -> Option<Step> {
         let good = state.releases().last_successful(&pass.release.stack)?;
         // Creating a job would run it again.
         let former = good.service_named(&step.service).filter(|it| !runs_once(it))?;
+        if has_successor(state, pass.release, &former.spec) {
+            return None;
+        }
+
         let spec = restored_spec(state, None, &former.spec, Scope::Stack);
         (former.id, ServiceRequest::Create { id: former.id, spec })
     } else {

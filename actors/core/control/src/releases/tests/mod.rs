@@ -12,6 +12,7 @@ mod ordering;
 mod preparation;
 mod property;
 mod startup;
+mod renaming;
 mod traffic;
 mod undoing;
 
