@@ -35,7 +35,7 @@ use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::early_checks::FindListeners;
 use crate::files::Files;
 use crate::freezer::Freezer;
-use crate::gate::{Approved, FilesImage, Gate};
+use crate::gate::{Approved, FilesImage, Gate, JoinedContainer};
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
 use crate::images::{self, Cleanup, Images, Loads, MeasureDisk, Owners, UploadStore};
@@ -318,8 +318,13 @@ impl DockerController {
         config::set_image(&mut body, task, &image.reference);
         Box::pin(confinement::apply(docker, task, &mut image, &mut body)).await?;
 
+        let joined = Box::pin(self.joined_container(task)).await?;
+        if let Some(joined) = &joined {
+            body.host_config.get_or_insert_default().network_mode = Some(joined.network_mode());
+        }
+
         // The gate also checks the draft, so that nothing is created for a request that it rejects.
-        let gate = self.gate(task, task.id)?;
+        let gate = Gate { joined, ..self.gate(task, task.id)? };
         Box::pin(gate.check(&body, &networks::Names::new())).await?;
 
         Box::pin(self.provide_volumes(task, &image.reference, &mut body)).await?;
@@ -389,7 +394,20 @@ impl DockerController {
     pub(crate) fn gate<'a>(&'a self, task: &'a Task, key: TaskId) -> Result<Gate<'a>, ControllerError> {
         let numbers = 0..task.spec.container.grants.len();
         let secrets = numbers.filter_map(|number| self.files.path(key, number).ok()).collect();
-        Ok(Gate { docker: self.docker()?, images: &self.images, task, secrets })
+        Ok(Gate { docker: self.docker()?, images: &self.images, task, secrets, joined: None })
+    }
+
+    /// Returns the container whose network namespace a task joins, if it joins one.
+    async fn joined_container(&self, task: &Task) -> Result<Option<JoinedContainer>, ControllerError> {
+        let Some(owner) = &task.spec.network_owner else { return Ok(None) };
+        let missing =
+            || ControllerError::Task(format!("failed to join the network of {owner}: its container is gone"));
+
+        match self.inspect_state(task.joined_task.ok_or_else(missing)?).await {
+            Ok(container) => Ok(Some(JoinedContainer::of(container))),
+            Err(ControllerError::NotFound(_)) => Err(missing()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Prepares the implicit volumes of a task, and adds their mounts to `body`.

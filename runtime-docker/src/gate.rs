@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bollard::Docker;
 use bollard::models::{
-    ContainerCreateBody, ContainerCreateResponse, HostConfig, Mount, MountType, MountVolumeOptions, Volume,
+    ContainerCreateBody, ContainerCreateResponse, ContainerInspectResponse, HostConfig, Mount, MountType,
+    MountVolumeOptions, Volume,
 };
 use bollard::query_parameters::CreateContainerOptionsBuilder;
 use serde_json::{Value, json};
@@ -24,8 +25,8 @@ use shoal_state::tenancy::CAPABILITIES;
 use crate::call::{Failure, within};
 use crate::images::{self, Images, Inspected};
 use crate::metadata::Size;
-use crate::networks;
 use crate::volume_data::{self, FilesSource, single_file};
+use crate::{labels, networks};
 
 #[rustfmt::skip]
 const FIELDS: [&str; 16] = [
@@ -156,6 +157,31 @@ impl FilesSource for FilesImage {
     }
 }
 
+/// The container whose network namespace a task joins.
+pub(crate) struct JoinedContainer {
+    id: String,
+    /// The tenant whose request for it has passed the gate, if any.
+    tenant: Option<String>,
+}
+
+impl JoinedContainer {
+    pub(crate) fn of(container: ContainerInspectResponse) -> Self {
+        let mut labels = container.config.and_then(|config| config.labels).unwrap_or_default();
+        // An administrator's container can inherit the label from its image.
+        let is_on_host = container.host_config.and_then(|it| it.network_mode).is_none_or(|it| it == "host");
+
+        Self {
+            id: container.id.unwrap_or_default(),
+            tenant: labels.remove(labels::TENANT).filter(|_| !is_on_host),
+        }
+    }
+
+    /// Returns the value of `NetworkMode` that joins it.
+    pub(crate) fn network_mode(&self) -> String {
+        format!("container:{}", self.id)
+    }
+}
+
 /// Checks the requests for the container of one task.
 pub(crate) struct Gate<'a> {
     pub(crate) docker: &'a Docker,
@@ -163,6 +189,7 @@ pub(crate) struct Gate<'a> {
     pub(crate) task: &'a Task,
     /// The files with the task's secrets and configs.
     pub(crate) secrets: Vec<PathBuf>,
+    pub(crate) joined: Option<JoinedContainer>,
 }
 
 impl Gate<'_> {
@@ -186,6 +213,7 @@ impl Gate<'_> {
             confinement,
             secrets: &self.secrets,
             networks,
+            joined: self.joined.as_ref(),
             volumes: self.volumes(body).await?,
             may_use_image: self.may_use(&image).await?,
             image: &image,
@@ -235,6 +263,7 @@ struct Facts<'a> {
     confinement: &'a Confinement,
     secrets: &'a [PathBuf],
     networks: &'a networks::Names,
+    joined: Option<&'a JoinedContainer>,
     /// Those of the request's named volumes that exist.
     volumes: BTreeMap<String, Volume>,
     image: &'a Inspected,
@@ -276,7 +305,9 @@ impl Facts<'_> {
 
         let endpoints = body.networking_config.iter().flat_map(|it| it.endpoints_config.iter().flatten());
         let mode = host.network_mode.as_deref().unwrap_or("default");
-        for network in endpoints.map(|(name, _)| name.as_str()).chain([mode]) {
+        let own = self.joined.filter(|it| it.tenant.as_ref() == Some(&self.confinement.tenant));
+        let mode = own.is_none_or(|it| it.network_mode() != mode).then_some(mode);
+        for network in endpoints.map(|(name, _)| name.as_str()).chain(mode) {
             require(network == "none" || self.is_own_network(network), "network", network)?;
         }
         Ok(())

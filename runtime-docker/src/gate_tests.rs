@@ -19,6 +19,7 @@ struct Case {
     volumes: BTreeMap<String, Volume>,
     image: Inspected,
     may_use_image: bool,
+    joined: Option<JoinedContainer>,
 }
 
 impl Case {
@@ -47,7 +48,14 @@ impl Case {
         let mut request = json!(body.unwrap());
         request["HostConfig"]["NetworkMode"] = json!("none");
         request["HostConfig"]["Mounts"] = json!([]);
-        Self { task, request, volumes: BTreeMap::new(), image: Inspected::default(), may_use_image: true }
+        Self {
+            task,
+            request,
+            volumes: BTreeMap::new(),
+            image: Inspected::default(),
+            may_use_image: true,
+            joined: None,
+        }
     }
 
     fn with(mut self, field: &str, value: Value) -> Self {
@@ -88,6 +96,7 @@ impl Case {
             confinement: self.task.spec.confinement.as_ref().unwrap(),
             secrets: &[SECRET.into()],
             networks: &networks::Names::new(),
+            joined: self.joined.as_ref(),
             volumes: self.volumes,
             image: &self.image,
             may_use_image: self.may_use_image,
@@ -112,6 +121,22 @@ fn ordinary_request_passes() {
     let case = case.mounting(json!({"Type": "volume", "Target": "/anonymous"}));
 
     assert_eq!(case.with("CapAdd", json!(["chown"])).with("ShmSize", json!(1)).rejection(), "");
+}
+
+#[test]
+fn task_joins_only_the_network_of_its_owner_in_the_same_tenant() {
+    let joining = |id: &str, tenant: &str, network: &str| {
+        let owner = json!({
+            "Id": "owner", "Config": {"Labels": {(labels::TENANT): tenant}}, "HostConfig": {"NetworkMode": network},
+        });
+        let joined = Some(JoinedContainer::of(from_value(owner).unwrap()));
+        Case { joined, ..Case::new() }.with("NetworkMode", json!(format!("container:{id}")))
+    };
+
+    assert_eq!(joining("owner", "team", "shop_default").rejection(), "");
+    assert_names(joining("other", "team", "shop_default"), "container:other");
+    assert_names(joining("owner", "rival", "blog_default"), "container:owner");
+    assert_names(joining("owner", "team", "host"), "container:owner");
 }
 
 #[test]

@@ -29,6 +29,7 @@ pub(crate) fn unsupported_features(task: &Task) -> Vec<&'static str> {
         ("confinement to a tenant", task.spec.confinement.is_some()),
         ("oom score", container.oom_score_adj != 0),
         ("network isolation", has_own_network),
+        ("the network of another service", task.spec.network_owner.is_some()),
         ("mounts", !container.mounts.is_empty()),
         ("port mapping", maps_ports),
         ("hostname", !container.hostname.is_empty()),

@@ -127,6 +127,7 @@ fn inherited_labels(parent: &ServiceSpec) -> Labels {
 fn isolated(parent: &TaskSpec) -> TaskSpec {
     let mut task = TaskSpec {
         restart: RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() },
+        static_addresses: Vec::new(),
         lease: None,
         notation: Notation::default(),
         ..parent.clone()

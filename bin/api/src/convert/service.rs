@@ -1,7 +1,9 @@
 use std::sync::Arc;
 
 use hyper::Uri;
-use shoal_model::labels::{HostAccess, LabelError, ServiceSettings, URL_LABELS, apply_bind_address_labels};
+use shoal_model::labels::{
+    HostAccess, LabelError, ServiceSettings, URL_LABELS, apply_bind_address_labels, apply_network_labels,
+};
 use shoal_model::limits::{
     COUNTED_MAX, COUNTED_PER_SLOT_MAX, HOST_PORTS_MAX, NETWORK_ATTACHMENTS_MAX, PLACEMENTS_MAX, REPLICAS_MAX,
     SERVICE_BYTES_MAX,
@@ -72,6 +74,7 @@ pub(crate) fn service_spec_with_warnings(
     // derives it from the labels. Do the same here, or an unchanged service would differ from the
     // stored one.
     task.lease = shoal_model::labels::lease(&labels);
+    apply_network_labels(&labels, &mut task)?;
     let mut spec = ServiceSpec {
         name,
         labels,
@@ -257,6 +260,8 @@ fn task_spec(path: &str, json: types::TaskSpec, state: &State) -> Result<TaskSpe
         log_driver: log_driver(&at("LogDriver"), json.log_driver.unwrap_or_default())?,
         networks,
         engine_network,
+        network_owner: None,
+        static_addresses: Vec::new(),
         lease: None,
         confinement: None,
         force_update: count(&at("ForceUpdate"), json.force_update, u64::MAX)?,

@@ -1,11 +1,12 @@
 //! The DNS, storage, restart and update policies of a Compose service that sets none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_api_types::{Mount, ServiceSpec};
 use shoal_model::labels::{
-    AT_MOST_ONE, DEVICES, DNS_OWN_ADDRESS, GPUS, PLACEMENT_AFFINITY, VOLUME_SINGLE_HOST,
+    AT_MOST_ONE, DEVICES, DNS_OWN_ADDRESS, GPUS, NETWORK_OWNER, PLACEMENT_AFFINITY, STATIC_ADDRESSES,
+    VOLUME_SINGLE_HOST,
 };
 
 use super::project::{Draft, Project, Service};
@@ -27,10 +28,14 @@ impl Project {
             return;
         }
 
+        // The tasks in the network of another leave the old one as soon as the new one starts.
+        let owners = self.services.iter().filter_map(|it| it.spec.label(NETWORK_OWNER.key));
+        let owners: BTreeSet<String> = owners.map(str::to_owned).collect();
+
         let unknown = ImageFacts::default();
         for service in self.services.iter_mut().filter(|it| !it.spec.is_job() && !it.has_update_config()) {
             let image = images.get(&service.key).unwrap_or(&unknown);
-            service.set_order(can_overlap(&service.spec, image));
+            service.set_order(can_overlap(&service.spec, image) && !owners.contains(&service.name));
         }
     }
 }
@@ -107,6 +112,8 @@ fn is_exclusive(spec: &ServiceSpec) -> bool {
     spec.networks().iter().any(|network| network.target() == "host")
         || spec.ports().iter().any(|port| port.publish_mode() == "host")
         || spec.max_replicas().is_some()
+        || NETWORK_OWNER.is_set(spec.labels())
+        || STATIC_ADDRESSES.is_set(spec.labels())
         || DEVICES.is_set(spec.container_labels())
         || GPUS.is_set(spec.container_labels())
         || spec.label(AT_MOST_ONE.key) == Some("true")

@@ -257,6 +257,35 @@ services:
 }
 
 #[test]
+fn service_in_the_network_of_another_has_none_and_depends_on_it() {
+    let project = read(
+        "services:
+  vpn: {image: a, networks: {default: {ipv4_address: 172.20.0.5}}, deploy: {labels: {team: a}}}
+  app: {image: a, network_mode: 'service:vpn', deploy: {labels: {team: a}}}
+  helper: {image: a, network_mode: 'service:app'}",
+    );
+
+    assert_eq!(spec(&project, "vpn")["Labels"]["shoal.network.addresses"], "172.20.0.5");
+    for key in ["app", "helper"] {
+        assert_eq!(spec(&project, key)["Labels"]["shoal.network.owner"], "app_vpn");
+        assert!(named(&project, key).spec.networks().is_empty());
+        assert_eq!(named(&project, key).needs, [("vpn".to_owned(), Condition::Started)].into());
+    }
+}
+
+#[test]
+fn network_of_a_missing_or_global_service_or_of_a_cycle_is_rejected() {
+    for (other, expected) in [
+        ("c: {image: a}", "b is not defined"),
+        ("b: {image: a, deploy: {mode: global}}", "b is global"),
+        ("b: {image: a, network_mode: 'service:a'}", "its own network"),
+    ] {
+        let found = errors(&format!("services: {{a: {{image: a, network_mode: 'service:b'}}, {other}}}"));
+        assert!(found[0].to_string().contains(expected), "{found:?}");
+    }
+}
+
+#[test]
 fn all_errors_are_reported_once_with_their_lines() {
     let found = errors(
         "services:
@@ -265,11 +294,11 @@ fn all_errors_are_reported_once_with_their_lines() {
     runtime: nvidia
     volumes_from: [db]
     ports: [http]
-    networks: {lan: {ipv4_address: 10.0.0.2}}
+    networks: {lan: {ipv6_address: 'fd00::2'}}
     volumes: [data:/data]
   db:
     imag: a
-    network_mode: service:web
+    network_mode: container:web
 volumes: {data: {drive: local}}
 networks: {lan: {driver: macvlan}}",
     );

@@ -28,6 +28,7 @@ mod load;
 mod merge;
 mod mounted_contents;
 mod mounts;
+mod network_owners;
 mod pre_start;
 mod precedence;
 mod project;

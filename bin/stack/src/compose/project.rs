@@ -23,7 +23,8 @@ use super::service::service;
 use super::tree::{Data, Node};
 use super::variables::Variables;
 use super::{
-    aliases, defaults, dependencies, directives, mounted_contents, recovery, unsupported, volumes_from,
+    aliases, defaults, dependencies, directives, mounted_contents, network_owners, recovery, unsupported,
+    volumes_from,
 };
 use crate::json::{edit_map, object, put};
 
@@ -542,6 +543,7 @@ fn services<'a>(
     if is_compose {
         aliases::resolve(context, &mut services, &skipped);
         directives::resolve(context, &mut services);
+        network_owners::resolve(context, &mut services, &skipped);
         volumes_from::resolve(context, &mut services);
     }
     dependencies::resolve(context, &mut services, &skipped)?;

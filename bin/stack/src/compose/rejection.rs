@@ -1,6 +1,7 @@
 //! Traces the node's rejection of a service spec back to a line of the stack file.
 
 use shoal_api_types::{Mount, terms};
+use shoal_model::labels::{NETWORK_OWNER, STATIC_ADDRESSES};
 
 use super::error::ComposeError;
 use super::fields::At;
@@ -10,6 +11,9 @@ use super::tree::Data;
 
 /// Compose lists whose items have the same order in the file and in the spec.
 const ORDER_PRESERVING_KEYS: [&str; 2] = ["deploy.placement.constraints", "dns"];
+/// Labels, and the keys of a Compose service that they stand for.
+const CONVERTED_KEYS: [(&str, &str); 2] =
+    [(NETWORK_OWNER.key, "network_mode"), (STATIC_ADDRESSES.key, "networks")];
 
 impl Service {
     /// Converts an API error message into an error with the file, line and key that caused it.
@@ -24,6 +28,12 @@ impl<Spec> Service<Spec> {
         let (field, problem) = terms::split_field(message).unwrap_or_default();
         if field == "DependsOn" {
             return self.at_key("depends_on").error(problem);
+        }
+        let label = field.strip_prefix("Spec.Labels.");
+        let converted =
+            CONVERTED_KEYS.iter().find(|(it, key)| label == Some(it) && self.source.get(key).is_some());
+        if let Some((_, key)) = converted {
+            return self.at_key(key).error(problem);
         }
         if let Some(rest) = field.strip_prefix("PreStart") {
             let steps = self.at_key("pre_start");

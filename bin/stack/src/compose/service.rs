@@ -1,12 +1,13 @@
 //! Converts a Compose service into an API service specification.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use shoal_model::labels::{LABEL_PREFIX, SHM_SIZE};
+use shoal_model::labels::{LABEL_PREFIX, NETWORK_OWNER, SHM_SIZE, STATIC_ADDRESSES};
 
 use super::environment::environment;
 use super::error::{ComposeError, Location, Result};
@@ -606,13 +607,19 @@ fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut
             put(spec, "TaskTemplate/Networks", json!([{"Target": name}]));
             return Ok(());
         }
+        let owner = name.strip_prefix("service:").filter(|_| context.dialect.is_compose());
+        if let Some(owner) = owner.filter(|_| networks.as_ref().is_none_or(At::is_empty)) {
+            // `network_owners::resolve` checks it once all services are known.
+            object(spec, "Labels").insert(NETWORK_OWNER.key.to_owned(), context.own(owner).into());
+            return Ok(());
+        }
         context.unsupported(
             &mode,
             "ignored, as in the Docker CLI: only host, bridge and none are supported, and not with networks",
-            "use either networks and the other service's name, or one of host, bridge and none",
+            "use either networks, or one of host, bridge, none and service:NAME",
         );
     }
-    let mut all = Vec::new();
+    let (mut all, mut addresses) = (Vec::new(), Vec::new());
     for (network, at) in networks.as_ref().map(At::entries).transpose()?.unwrap_or_default() {
         let name = match context.networks.get(network) {
             Some(name) => name.clone(),
@@ -629,7 +636,12 @@ fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut
         if !matches!(name.as_str(), "host" | "bridge" | "none") {
             aliases.push(key.to_owned());
         }
-        for key in ["ipv4_address", "ipv6_address", "link_local_ips", "mac_address", "interface_name"] {
+        match fields.take("ipv4_address") {
+            Some(at) if !context.dialect.is_compose() => context.warn(&at, NO_EFFECT),
+            Some(at) if !at.is_empty() => addresses.push(at.read(ipv4_address)?.to_string()),
+            _ => {}
+        }
+        for key in ["ipv6_address", "link_local_ips", "mac_address", "interface_name"] {
             if let Some(at) = fields.take(key) {
                 context.unsupported(
                     &at,
@@ -653,7 +665,16 @@ fn networks(context: &mut Context<'_>, key: &str, spec: &mut Value, fields: &mut
     }
     all.sort_by(|a, b| a["Target"].as_str().cmp(&b["Target"].as_str()));
     put(spec, "TaskTemplate/Networks", all);
+
+    if !addresses.is_empty() {
+        addresses.sort();
+        object(spec, "Labels").insert(STATIC_ADDRESSES.key.to_owned(), addresses.join(",").into());
+    }
     Ok(())
+}
+
+fn ipv4_address(text: &str) -> std::result::Result<Ipv4Addr, String> {
+    text.parse().map_err(|_| format!("invalid address {text:?}: expected an IPv4 address such as 172.20.0.5"))
 }
 
 /// Applies the legacy `restart` key. Only used if there is no `deploy.restart_policy`.

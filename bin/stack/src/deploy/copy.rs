@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_api_types::{Mount, ServiceSpec};
 use shoal_model::labels::{
-    CopyRule, ROUTE, Rules, STACK_LABEL, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_REPLICAS, stack_of,
+    CopyRule, ROUTE, Rules, STACK_LABEL, STATIC_ADDRESSES, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_REPLICAS,
+    stack_of,
 };
 
 use super::spec::{below, host_data, is_data_volume};
@@ -184,6 +185,10 @@ impl Isolation<'_> {
     }
 
     fn labels(&mut self, Service { key, spec, extension, .. }: &mut Service) {
+        if spec.labels_mut().remove(STATIC_ADDRESSES.key).is_some() {
+            self.notes.insert(format!("{key} gets its addresses from the cluster"));
+        }
+
         let count = |spec: &ServiceSpec| spec.labels().len() + spec.container_labels().len();
         let before = count(spec);
 
@@ -298,7 +303,7 @@ mod tests {
   db:
     image: db
     ports: ['127.0.0.1:5432:5432', '8080:80']
-    networks: [back, proxy]
+    networks: {back: {ipv4_address: 172.20.0.5}, proxy: }
     volumes: ['data:/a', 'old:/b', 'nfs:/c', '/srv/db:/d', '/srv/db/logs:/e:ro', '/etc/localtime:/f']
     configs: [conf]
     labels: {traefik.http.routers.a.rule: Host(`a.test`)}
@@ -331,7 +336,7 @@ configs: {conf: {name: conf, content: x}}
         assert_eq!(copy.contents[0].name, "qa_conf");
         assert_eq!(spec.ports().len(), 1);
 
-        for original in ["a.test", "daily", "5432", "8080", "export"] {
+        for original in ["a.test", "daily", "5432", "8080", "export", "172.20"] {
             assert!(!serde_json::json!(spec).to_string().contains(original), "{original} is in {spec:?}");
         }
     }

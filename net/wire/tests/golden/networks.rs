@@ -155,3 +155,13 @@ pub(crate) fn route_patch() -> Routes {
     let patch = (RouteOwner::Service(ServiceId::from_u128(6)), changed, vec![TaskId::from_u128(3)]);
     codec::decode(&[vec![2], bytes(&vec![patch])].concat(), ShoalVersion::BASE).unwrap()
 }
+
+pub(crate) fn task_networks() -> Vec<u8> {
+    let spec = TaskSpec {
+        network_owner: Some("vpn".into()),
+        static_addresses: vec!["10.128.0.3".parse().unwrap()],
+        ..TaskSpec::default()
+    };
+    let task = Task { spec: Arc::new(spec), joined_task: Some(TaskId::from_u128(4)), ..task() };
+    codec::encode(&(TaskRecord::of(&task, 0), task), ShoalVersion::new(0, 5)).unwrap()
+}

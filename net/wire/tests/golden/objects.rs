@@ -126,6 +126,7 @@ pub(crate) fn task() -> Task {
         volumes: [("data".into(), claim())].into(),
         implicit_volumes: BTreeMap::new(),
         startup: Startup::Swarm,
+        joined_task: None,
         desired: TaskState::Running,
         start_after: Some(Timestamp(77)),
         restarts: 0,

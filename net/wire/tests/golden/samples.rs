@@ -231,6 +231,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("empty backup", protection::empty_backup()),
         ("oom kills", oom_kills()),
         ("implicit volumes", mounts::implicit()),
+        ("task networks", task_networks()),
         ("one-off jobs", one_offs::one_offs()),
         ("stopped container", stopped_container()),
         ("writable mounts", mounts::reported()),

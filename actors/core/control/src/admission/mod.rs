@@ -119,6 +119,7 @@ impl<'a> Admission<'a> {
         let requested = Arc::clone(&spec.task);
         self.authorize(None, &mut spec)?;
         rules::check_routes(self.state, id, &spec)?;
+        rules::check_static_addresses(self.state, id, &spec)?;
         rules::check_script_checks(self.state, None, &spec)?;
         let image_warning = self.record_image(None, &mut spec, Refresh::Always)?;
         let warnings = [
@@ -152,6 +153,7 @@ impl<'a> Admission<'a> {
         rules::check_same_kind(old, &spec)?;
         rules::check_constraints(old, &spec)?;
         rules::check_routes(self.state, service.id, &spec)?;
+        rules::check_static_addresses(self.state, service.id, &spec)?;
         rules::check_script_checks(self.state, Some(old), &spec)?;
         rules::check_contents(self.state, &spec)?;
         // A client that rolls back by sending the previous spec also gets that revision's image.
@@ -247,6 +249,7 @@ impl<'a> Admission<'a> {
         ServiceSettings::parse(&spec).map_err(AdmissionError::Label)?;
         self.authorize(Some(service), &mut spec)?;
         rules::check_routes(self.state, service.id, &spec)?;
+        rules::check_static_addresses(self.state, service.id, &spec)?;
         rules::check_script_checks(self.state, Some(&service.spec), &spec)?;
         rules::check_contents(self.state, &spec)?;
         rules::check_strategy(service, &spec)?;

@@ -1,9 +1,11 @@
 //! The checks of a spec against the service's current spec and the rest of the state.
 
 use std::mem::discriminant;
+use std::net::IpAddr;
+use std::sync::Arc;
 
-use shoal_model::labels::{ROUTE, ServiceSettings, has_routes};
-use shoal_model::{Service, ServiceId, ServiceSpec};
+use shoal_model::labels::{ROUTE, STATIC_ADDRESSES, ServiceSettings, has_routes};
+use shoal_model::{Pool, Service, ServiceId, ServiceSpec, Task};
 use shoal_state::store::State;
 use shoal_state::{catalog, tenancy};
 
@@ -48,6 +50,42 @@ pub(super) fn check_routes(state: &State, id: ServiceId, spec: &ServiceSpec) -> 
         ServiceSettings::parse(&unrouted).map_err(AdmissionError::Label)?;
     }
     Ok(())
+}
+
+/// Rejects a static address that the service's task could never get.
+pub(super) fn check_static_addresses(state: &State, id: ServiceId, spec: &ServiceSpec) -> Checked {
+    let networks = spec.task.networks.iter().filter_map(|it| state.network(it.network));
+    let mut pools: Vec<&Pool> = networks.flat_map(|network| &network.spec.pools).collect();
+    let invalid = |problem: String| Err(AdmissionError::Label(STATIC_ADDRESSES.error(problem)));
+
+    for &address in &spec.task.static_addresses {
+        let Some(pool) = pools.iter().position(|it| it.is_usable(address) && it.gateway != address) else {
+            return invalid(format!(
+                "invalid address {address}: expected one in the subnet of each overlay network at most, \
+                 other than its gateway. Set the subnet under `ipam` when the network is created"
+            ));
+        };
+        pools.swap_remove(pool);
+
+        if is_in_use(state, id, address) {
+            return invalid(format!(
+                "address {address} is in use: choose another one, or remove the stack and deploy it again"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether an address is neither free nor about to become so for the service `id`.
+fn is_in_use(state: &State, id: ServiceId, address: IpAddr) -> bool {
+    let leaves = |task: &Arc<Task>| {
+        task.service_id == id || !task.is_live() || task.spec.static_addresses.contains(&address)
+    };
+    let mut tasks = state.tasks_at(address).peekable();
+    let is_passed_on = tasks.peek().is_some() && tasks.all(leaves);
+
+    state.services_with_static_address(address).any(|other| other.id != id)
+        || state.is_address_taken(address) && !is_passed_on
 }
 
 /// Rejects Registrator's script checks while the Consul API is on. While it is off, they may be

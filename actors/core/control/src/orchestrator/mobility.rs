@@ -93,7 +93,9 @@ pub(super) fn is_movable(state: &State, service: &Service, task: &Task) -> bool 
 /// serves clients. Any other single replica may be a worker that relies on running alone.
 pub(super) fn may_overlap(service: &Service) -> bool {
     let spec = &service.spec;
-    spec.task.lease.is_none() && (spec.mode.slots() > Some(1) || starts_first(spec) || is_published(spec))
+    spec.task.lease.is_none()
+        && spec.task.static_addresses.is_empty()
+        && (spec.mode.slots() > Some(1) || starts_first(spec) || is_published(spec))
 }
 
 /// Returns the other node with the fewest replicas that accepts a replacement for `task`.

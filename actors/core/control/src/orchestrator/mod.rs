@@ -94,6 +94,9 @@ pub struct Orchestrator {
     /// Services that are waiting for a task to start running. Any change to one of their tasks
     /// marks them dirty.
     watched: BTreeSet<ServiceId>,
+    /// Services whose tasks depend on others in their stack. Any change to a task of that stack marks
+    /// them dirty.
+    followers: BTreeSet<ServiceId>,
     history_limit: u64,
     /// Nodes that have a maintenance window.
     in_maintenance: BTreeSet<NodeId>,
@@ -154,15 +157,24 @@ impl Orchestrator {
             // Task deletions are ignored. Only the orchestrator deletes tasks, and the service
             // stays dirty after it does.
             ObjectId::Task(id) => {
-                if let Some(task) = state.task(id)
-                    && (event.kind == EventKind::Created
-                        || self.watched.contains(&task.service_id)
-                        || matters(state, task))
+                let Some(task) = state.task(id) else { return };
+                if event.kind == EventKind::Created
+                    || self.watched.contains(&task.service_id)
+                    || task.joined_task.is_some()
+                    || matters(state, task)
                 {
                     self.services.insert(task.service_id);
                 }
+                self.wake_followers(state, task.service_id);
             }
         }
+    }
+
+    /// Marks the followers in the stack of `changed` as dirty, or all of them if it has been removed.
+    fn wake_followers(&mut self, state: &State, changed: ServiceId) {
+        let stack = |id: ServiceId| state.service(id).map(|service| stack_of(&service.spec.labels));
+        let is_affected = |id: &&ServiceId| stack(changed).is_none_or(|it| Some(it) == stack(**id));
+        self.services.extend(self.followers.iter().filter(is_affected));
     }
 
     /// The steps of a release can stop its jobs and hold back its updates.
@@ -218,6 +230,11 @@ impl Orchestrator {
                 self.watched.insert(id);
             } else {
                 self.watched.remove(&id);
+            }
+            if pass.follows_stack {
+                self.followers.insert(id);
+            } else {
+                self.followers.remove(&id);
             }
             let service_plan = pass.finish();
             if service_plan.is_empty() {

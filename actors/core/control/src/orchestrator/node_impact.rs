@@ -59,9 +59,14 @@ pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task:
                 pass.wake(at);
                 NodeImpact::Wait(why)
             }
-            Some(_) if is_serving && task.spec.lease.is_none() => NodeImpact::Overdue(why),
+            Some(_) if is_serving && task.spec.lease.is_none() && task.spec.static_addresses.is_empty() => {
+                NodeImpact::Overdue(why)
+            }
             Some(_) => NodeImpact::Lost(why),
         };
+    }
+    if has_lost_network(pass, service, task) {
+        return NodeImpact::Evict(StopReason::NetworkOwnerReplaced);
     }
     if node.spec.availability == Availability::Drain
         && !is_injected(Bug::DrainIgnored)
@@ -85,6 +90,17 @@ pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task:
         (Some(_), Some(unmet)) => NodeImpact::Evict(node_reason(NodeReason::NoLongerMet(unmet))),
         _ => NodeImpact::Keep,
     }
+}
+
+/// Returns whether the task has joined another network namespace than its service's owner has now.
+/// A job is left to finish, because it may not be safe to run twice.
+fn has_lost_network(pass: &mut ReconcilePass<'_>, service: &Service, task: &Task) -> bool {
+    if task.spec.network_owner.is_none() || service.spec.mode.is_job() {
+        return false;
+    }
+
+    pass.follows_stack = true;
+    pass.state.network_owner_task(service, &task.spec).is_none_or(|owner| Some(owner.id) != task.joined_task)
 }
 
 /// Returns whether an update must skip the task for now. That is the case if its node is

@@ -86,6 +86,8 @@ pub(super) struct ReconcilePass<'a> {
     wake_at: Option<Timestamp>,
     /// Whether the service is waiting for a task to start running.
     pub(super) awaits_running: bool,
+    /// Whether the service's tasks depend on those of other services in its stack.
+    pub(super) follows_stack: bool,
     /// When this leader last abandoned a move of one of the service's tasks.
     pub(super) move_failed_at: Option<Timestamp>,
     /// How many more tasks may leave drained nodes in this pass. Computed on first use.
@@ -120,6 +122,7 @@ impl<'a> ReconcilePass<'a> {
             reasons: Vec::new(),
             wake_at: None,
             awaits_running: false,
+            follows_stack: false,
             move_failed_at: None,
             drain_budget: None,
         }

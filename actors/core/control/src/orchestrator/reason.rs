@@ -19,6 +19,8 @@ pub(crate) enum StopReason {
     MoveAbandoned,
     MemoryFull,
     VolumeOnOtherNode(String),
+    /// The task whose network namespace it has joined is stopped or replaced.
+    NetworkOwnerReplaced,
     Ended(TaskState),
     OutOfMemory,
     NodeRemoved,
@@ -77,6 +79,7 @@ impl StopReason {
             Self::ServiceUpdated
                 | Self::SlotNotDesired
                 | Self::SlotTaken
+                | Self::NetworkOwnerReplaced
                 | Self::Ended(_)
                 | Self::OutOfMemory
                 | Self::RunReplaced
@@ -95,6 +98,7 @@ impl fmt::Display for StopReason {
             Self::SlotTaken => f.write_str("its slot has another task"),
             Self::OriginalKept => f.write_str("the task that it was going to replace is available again"),
             Self::VolumeOnOtherNode(volume) => write!(f, "volume {volume} is pinned to another node"),
+            Self::NetworkOwnerReplaced => f.write_str("the task whose network it uses is replaced"),
             Self::MoveAbandoned => f.write_str("its move has failed, so the old task stays"),
             Self::MemoryFull => f.write_str("its memory is nearly full"),
             Self::Ended(state) => write!(f, "its state is {}", state.as_str()),
@@ -154,6 +158,7 @@ pub(crate) fn examples() -> Vec<String> {
         StopReason::MoveAbandoned,
         StopReason::MemoryFull,
         StopReason::VolumeOnOtherNode("data".into()),
+        StopReason::NetworkOwnerReplaced,
         StopReason::Ended(TaskState::Failed),
         StopReason::OutOfMemory,
         StopReason::NodeRemoved,

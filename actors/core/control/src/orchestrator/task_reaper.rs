@@ -65,7 +65,8 @@ pub(super) fn reap(
 }
 
 /// Returns whether the task is known to have stopped for good. As a side effect, marks a stopping
-/// task as orphaned if its node was removed or has been down for `DOWN_LIMIT`.
+/// task as orphaned if its node was removed or has been down for `DOWN_LIMIT`. For a task with a static
+/// address, its failure delay is the limit.
 fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
     if task.status.state.is_terminal() {
         return true;
@@ -86,12 +87,19 @@ fn is_over(pass: &mut ReconcilePass<'_>, task: &Task) -> bool {
         return false;
     };
     if node.status.state == NodeState::Down {
-        let mut limit = node.status.since.plus(DOWN_LIMIT);
+        let (mut limit, mut why) = (node.status.since.plus(DOWN_LIMIT), StopReason::NodeDownForADay);
+        // The replacement needs the address, which only a task that has ended releases.
+        if !task.spec.static_addresses.is_empty()
+            && let Some(service) = pass.state.service(task.service_id)
+            && let Some(at) = pass.replacement_time(service, task, node)
+        {
+            (limit, why) = (at.min(limit), StopReason::NodeLost);
+        }
         if let StopWait::Until(at) = pass.stop_wait(task) {
             limit = limit.max(at);
         }
         if limit <= pass.now {
-            pass.orphan(task, &StopReason::NodeDownForADay);
+            pass.orphan(task, &why);
         } else {
             pass.wake(limit);
         }

@@ -60,6 +60,10 @@ pub fn admit_release(
     let order = order(state, release).map_err(ReleaseError::cycle)?;
 
     let mut trial = Trial::new(state, tenant, now);
+    if release.services.iter().any(|it| !it.spec.task.static_addresses.is_empty()) {
+        // A stored release keeps its addresses from the virtual IPs. A rejection is reported below.
+        let _ = trial.apply(vec![ReleaseWrite::Submit(release.clone()).into()]);
+    }
     if release.prune {
         let omitted = omitted_services(state, release);
         trial.apply(omitted.map(|service| Write::ServiceRemove(service.id)).collect())?;

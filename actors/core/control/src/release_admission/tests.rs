@@ -9,7 +9,8 @@ use shoal_model::release::{
 };
 use shoal_model::variables::{Key, PROJECT, Usage, Variable, Variables};
 use shoal_model::{
-    Author, Content, ContentId, ContentKind, ContentSpec, Meta, MountKind, ReleaseId, ResolvedImage, Secret,
+    Author, Content, ContentId, ContentKind, ContentSpec, Meta, MountKind, Network, NetworkAttachment,
+    NetworkId, NetworkSpec, Pool, ReleaseId, ResolvedImage, Secret,
 };
 use shoal_state::releases::Progress;
 use shoal_state::stacks::{self, StackWrite};
@@ -199,6 +200,35 @@ fn renamed_service_is_rejected_while_the_earlier_one_has_its_data() {
         assert!(!is_rejected(vec![old, new.clone()], project(), true), "shared on purpose");
         assert!(!is_rejected(vec![new], None, true), "a stack file");
     }
+}
+
+#[test]
+fn static_address_must_be_in_the_subnet_and_is_kept_from_virtual_ips() {
+    let mut cluster = Cluster::at(NOW);
+    let id = NetworkId::from_u128(1);
+    let spec = NetworkSpec {
+        name: "shop_default".into(),
+        labels: [(STACK_LABEL.into(), "shop".into())].into(),
+        pools: vec![Pool::new("172.20.0.0/24".parse().unwrap(), None).unwrap()],
+        ..NetworkSpec::default()
+    };
+    cluster.write(Write::NetworkCreate(Box::new(Network { id, spec, ..Network::default() })));
+
+    let mut rejected = |addresses: [&str; 2]| {
+        let services = [service(1, "a", "a"), service(2, "b", "a")].into_iter().zip(addresses);
+        let services = services.map(|(mut service, address)| {
+            let task = Arc::make_mut(&mut service.spec.task);
+            task.networks = vec![NetworkAttachment::new(id, Vec::new())];
+            task.static_addresses = vec![address.parse().unwrap()];
+            service
+        });
+        rejections(&mut cluster, services.collect(), false)
+    };
+
+    assert_eq!(rejected(["172.20.0.3", "172.20.0.2"]), "");
+    assert!(rejected(["172.20.0.3", "172.20.0.3"]).contains("is in use"));
+    assert!(rejected(["172.20.0.3", "172.20.0.1"]).contains("invalid address"));
+    assert!(rejected(["172.20.0.3", "172.21.0.2"]).contains("invalid address"));
 }
 
 #[test]

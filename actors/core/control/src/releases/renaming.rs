@@ -37,6 +37,7 @@ pub(crate) fn can_hand_over(state: &State, release: &Release, new: &ServiceSpec,
 
 fn are_rivals(new: &ServiceSpec, old: &ServiceSpec) -> bool {
     !written_volumes(new).is_disjoint(&written_volumes(old))
+        || new.task.static_addresses.iter().any(|it| old.task.static_addresses.contains(it))
 }
 
 fn written_volumes(spec: &ServiceSpec) -> BTreeSet<String> {

@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ pub(super) struct Outcome {
     wake_at: Option<Timestamp>,
     /// Number of addresses claimed by this plan, per network.
     addresses: BTreeMap<NetworkId, usize>,
+    /// The static addresses claimed by this plan.
+    static_addresses: BTreeSet<IpAddr>,
     /// Volume pins to commit with each task's assignment.
     pub(super) pins: BTreeMap<TaskId, Vec<Write>>,
     /// A copy of the cluster state that includes the volume locations chosen in this plan. `None`
@@ -160,7 +163,7 @@ impl Scheduler {
         let ports = group.ports_of(service);
         let demand = self.group_demand(state, service, key, &group);
         let first = outcome.assigned.len();
-        let free_addresses = free_addresses(state, &group.spec, &outcome.addresses);
+        let free_addresses = free_addresses(state, &group.spec, outcome);
         let mut pass = PlacementPass {
             demand,
             group: &mut group,
@@ -176,7 +179,10 @@ impl Scheduler {
         // restart or a cron job created it.
         let denied = state.permissions().check(&pass.group.spec).err().map(WaitReason::NotAllowed);
         let is_over_quota = || tenancy::has_too_many_stopping_tasks(state, service.id);
-        if let Some(reason) = denied.or_else(|| is_over_quota().then_some(WaitReason::Quota)) {
+        let spec = &pass.group.spec;
+        let absent = spec.network_owner.clone().filter(|_| state.network_owner_task(service, spec).is_none());
+        let blocked = denied.or_else(|| absent.map(WaitReason::NetworkOwner));
+        if let Some(reason) = blocked.or_else(|| is_over_quota().then_some(WaitReason::Quota)) {
             let tasks: Vec<TaskId> = pass.group.tasks.keys().copied().collect();
             pass.wait(&tasks, &reason, outcome);
             return self.queue.put_back(key.clone(), group, std::iter::empty());
@@ -200,6 +206,7 @@ impl Scheduler {
         for attachment in group.spec.networks.iter().filter(|_| count > 0) {
             *outcome.addresses.entry(attachment.network).or_default() += count;
         }
+        outcome.static_addresses.extend(group.spec.static_addresses.iter().filter(|_| count > 0));
         let placed = outcome.assigned[first..].iter().map(|(id, _, _)| *id);
         self.queue.put_back(key.clone(), group, placed);
     }
@@ -371,18 +378,18 @@ impl Scheduler {
 }
 
 /// Returns how many tasks with this spec can get an address in all their networks, and the reason
-/// further tasks must wait. `counted` holds the number of addresses that the plan has already
-/// claimed.
-fn free_addresses(
-    state: &State,
-    spec: &TaskSpec,
-    counted: &BTreeMap<NetworkId, usize>,
-) -> (usize, Option<NoAddress>) {
+/// further tasks must wait. It counts the addresses that the plan has already claimed.
+fn free_addresses(state: &State, spec: &TaskSpec, outcome: &Outcome) -> (usize, Option<NoAddress>) {
     let counts = spec.networks.iter().map(|attachment| {
         let (count, why) = state.free_addresses(attachment.network);
-        (count.saturating_sub(counted.get(&attachment.network).copied().unwrap_or_default()), Some(why))
+        let counted = outcome.addresses.get(&attachment.network).copied().unwrap_or_default();
+        (count.saturating_sub(counted), Some(why))
     });
-    counts.min_by_key(|(count, _)| *count).unwrap_or((usize::MAX, None))
+    let of_static = spec.static_addresses.iter().map(|address| {
+        let is_taken = state.is_address_taken(*address) || outcome.static_addresses.contains(address);
+        (usize::from(!is_taken), Some(NoAddress::Taken(*address)))
+    });
+    counts.chain(of_static).min_by_key(|(count, _)| *count).unwrap_or((usize::MAX, None))
 }
 
 impl PlacementPass<'_> {

@@ -53,14 +53,14 @@ pub use ranking::container_strategy;
 pub use score::{BranchTasks, Score};
 pub use strategy::Placed;
 
-use shoal_model::{NodeId, ObjectId, Service, Slot, Task, TaskId, Timestamp};
+use shoal_model::{NodeId, ObjectId, Service, Slot, Task, TaskId, TaskSpec, Timestamp};
 use shoal_state::plan::Step;
 use shoal_state::storage::requirement;
 use shoal_state::store::{Event, State, Write};
 use shoal_state::tenancy::{implied_constraints, service_owner};
 
 use self::containers::Containers;
-use self::demand::{VolumeNodes, taken_ports};
+use self::demand::{Rule, VolumeNodes, taken_ports};
 use self::node_info::Held;
 use self::priority::priority_of;
 use self::queue::{Group, GroupKey, Queue, waits};
@@ -150,6 +150,7 @@ impl Scheduler {
         let ports = service.spec.endpoint.host_ports();
         let mut demand = Demand::new(service.id, service.meta.spec_version, &service.spec.task, &ports);
         self.apply_settings(state, service, &mut demand, |_| false);
+        demand.rules.extend(self.network_rule(state, service, &service.spec.task));
         let spec = Arc::clone(&service.spec.task);
         let slot = Slot::Replica(service.spec.mode.slots().unwrap_or_default().saturating_add(1));
         let task = Task::new(TaskId::default(), service.id, &service.spec.name, slot, spec);
@@ -194,6 +195,7 @@ impl Scheduler {
         // pending tasks, so that an anti-affinity does not exclude a task from the node that it has
         // claimed.
         self.apply_settings(state, service, &mut demand, |id| group.tasks.contains_key(&id));
+        demand.rules.extend(self.network_rule(state, service, &group.spec));
         demand.seed = group.tasks.keys().next().map_or(0, |id| id.as_u128());
         demand
     }
@@ -222,6 +224,16 @@ impl Scheduler {
             .map(|it| self.affinity_rule(state, it, owner, &is_ignored))
             .chain(settings.classic_constraints().iter().map(|it| self.table.constraint_rule(it)))
             .collect();
+    }
+
+    /// Returns the rule that keeps a task with the one whose network namespace it joins.
+    fn network_rule(&self, state: &State, service: &Service, spec: &TaskSpec) -> Option<Rule> {
+        let owner = spec.network_owner.as_ref()?;
+        let node = state.network_owner_task(service, spec).and_then(|task| task.node_id);
+
+        let nodes = self.table.select(|_, it| Some(it.id) == node);
+        let rejection = format!("does not run {owner}, whose network the task uses");
+        Some(Rule::new(Filter::Dependency, nodes, owner.clone(), rejection))
     }
 
     fn verdicts(&mut self, state: &State, demand: &Demand, now: Timestamp) -> Vec<NodeVerdict> {

@@ -22,6 +22,8 @@ pub(super) enum WaitReason {
     },
     NoAddress(NoAddress),
     NotAllowed(NotAllowed),
+    /// The named service, whose network namespace the task joins, has no task that has started.
+    NetworkOwner(String),
     /// The stopping tasks of the tenant exceed one of its quotas.
     Quota,
     /// The problem with the task's volume, and its remedy.
@@ -54,6 +56,7 @@ impl fmt::Display for WaitReason {
             }
             Self::NoAddress(reason) => reason.fmt(f),
             Self::NotAllowed(reason) => reason.fmt(f),
+            Self::NetworkOwner(name) => write!(f, "waiting for {name}, whose network it uses, to start"),
             Self::Quota => f.write_str("waiting for the tenant's stopping tasks, which exceed its quota"),
             Self::Volume(problem) => write!(f, "no suitable node: {problem}"),
             Self::OldTask { node } => write!(f, "waiting for the old task on {node} to stop"),
@@ -87,6 +90,8 @@ pub(crate) fn examples() -> Vec<String> {
             network: "back".into(),
             subnet: "10.128.0.0/24".parse().unwrap(),
         }),
+        WaitReason::NoAddress(NoAddress::Taken([10, 128, 0, 5].into())),
+        WaitReason::NetworkOwner("shop_vpn".into()),
         WaitReason::PreemptionTarget { node: "h1".into() },
         WaitReason::NotAllowed(NotAllowed("pid")),
     ]);

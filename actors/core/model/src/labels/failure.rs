@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{AT_MOST_ONE, FAILURE_DELAY, Labels, VOLUME_DISPOSABLE, exclusive_volume};
+use super::{AT_MOST_ONE, FAILURE_DELAY, Labels, STATIC_ADDRESSES, VOLUME_DISPOSABLE, exclusive_volume};
 use crate::objects::{ServiceSpec, UpdateOrder};
 
 /// How long a task stays on an unreachable node before it is replaced.
@@ -55,10 +55,14 @@ pub fn starts_first(spec: &ServiceSpec) -> bool {
 }
 
 /// Returns an error message if old and new tasks of this service must not run side by side: it sets
-/// [`AT_MOST_ONE`], or it has a single-writer volume and its update order is not start-first.
+/// [`AT_MOST_ONE`] or an address, or it has a single-writer volume and its update order is not
+/// start-first.
 pub fn overlap_conflict(spec: &ServiceSpec) -> Option<String> {
     if lease(&spec.labels).is_some() {
         return Some(format!("conflicts with {AT_MOST_ONE}: remove one of the two labels"));
+    }
+    if !spec.task.static_addresses.is_empty() {
+        return Some(format!("conflicts with {STATIC_ADDRESSES}: remove one of the two labels"));
     }
     let is_requested = spec.update.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst);
     let data = exclusive_data(spec).filter(|_| !is_requested)?;

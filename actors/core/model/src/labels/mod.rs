@@ -22,6 +22,7 @@ mod image_update;
 mod job;
 mod label;
 mod mounts;
+mod network;
 mod protection;
 mod reference;
 mod registry;
@@ -53,6 +54,7 @@ pub use mounts::{
     Storage, VolumeMount, exclusive_directory, exclusive_volume, files_volumes, has_one_writer,
     is_disposable, is_disposable_at, is_system_path, paths_overlap, written_volumes,
 };
+pub use network::apply_network_labels;
 pub use protection::{BackupPolicy, PointCommands, ProtectionPolicy};
 pub use reference::{reference_page, reference_text};
 pub use registry::*;

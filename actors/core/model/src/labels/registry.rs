@@ -1,5 +1,6 @@
 //! The definition of every `shoal.*` label.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use croner::Cron;
@@ -226,6 +227,18 @@ registry! {
         GATEWAY: Vec<IpNet> = "shoal.gateway",
             Service, values::SUBNETS,
             { tenants: Forbid, readers: Nodes(4), jobs: Omit, copies: Keep,
+              previews: Keep, rollbacks: Restore };
+        /// The service of the same stack whose network namespace the tasks join. They run beside
+        /// its task, and are replaced with it. `shoal deploy` sets it for `network_mode: service:`.
+        NETWORK_OWNER: String = "shoal.network.owner",
+            Service, text("the name of a service"),
+            { tenants: Allow, readers: Nodes(5), jobs: Omit, copies: Keep,
+              previews: Keep, rollbacks: Restore };
+        /// The addresses of a single replica in its overlay networks. `shoal deploy` sets it for
+        /// `ipv4_address`. Not for tenants.
+        STATIC_ADDRESSES: Vec<IpAddr> = "shoal.network.addresses",
+            Service, values::STATIC_ADDRESSES,
+            { tenants: Forbid, readers: Nodes(5), jobs: Omit, copies: Omit,
               previews: Keep, rollbacks: Restore };
         /// Permits container names and aliases that contain a dot, like public domain names.
         DOMAIN_ALIASES: bool = "shoal.domain-aliases",

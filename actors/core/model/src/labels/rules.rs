@@ -52,7 +52,7 @@ pub enum JobRule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyRule {
     Keep,
-    /// It claims a host name or writes backups.
+    /// It claims a host name or an address, or writes backups.
     Omit,
     /// Only with a route of its own. It must not be omitted then, because it may restrict access.
     IfRouted,

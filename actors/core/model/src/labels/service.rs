@@ -46,6 +46,7 @@ impl<'a> ServiceSettings<'a> {
         super::apply_bind_address_labels(&spec.labels, &mut spec.endpoint.ports.clone())?;
         RolloutSettings::of(spec)?;
         super::mounts::validate(spec)?;
+        super::network::validate(spec)?;
         super::protection::validate(spec)?;
         super::image_update::validate(&spec.labels)?;
         check_failure_policy(spec)?;

@@ -143,9 +143,16 @@ fn gateway_subnets_are_exact_ipv4_ranges() {
     }
 }
 
-/// Returns the keys of the service labels that have a rule, without their common prefix.
+/// Returns the keys of the service labels that have a rule, without their common prefix. Omits those
+/// that the version gate keeps from a manager of 0.4.
 fn keys_with(has_rule: impl Fn(Rules) -> bool) -> String {
-    let entries = REGISTRY.iter().filter(|entry| entry.rules.is_some_and(&has_rule));
+    let is_known = |rules: Rules| match rules.readers {
+        ReaderRule::Any => true,
+        ReaderRule::Managers(since) | ReaderRule::Nodes(since) => {
+            since <= crate::version::ShoalVersion::new(0, 4)
+        }
+    };
+    let entries = REGISTRY.iter().filter(|entry| entry.rules.is_some_and(|it| is_known(it) && has_rule(it)));
     let mut keys = Vec::from_iter(entries.map(|entry| entry.key.trim_start_matches("shoal.")));
 
     keys.sort_unstable();

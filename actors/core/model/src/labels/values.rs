@@ -1,5 +1,6 @@
 //! The value types of labels: their parsers, and their descriptions for errors and the reference.
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -220,6 +221,14 @@ pub(super) const VERSION: ValueType<ShoalVersion> = detailed("a version such as 
 pub(super) const ADDRESSES: ValueType<Vec<IpNet>> =
     detailed("up to 16 IP addresses or subnets, such as 10.0.0.0/8,::1", |text| {
         list(text, "addresses", ADDRESSES_MAX, bind_address)
+    });
+pub(super) const STATIC_ADDRESSES: ValueType<Vec<IpAddr>> =
+    detailed("up to 16 IPv4 addresses, such as 172.20.0.5,172.21.0.5", |text| {
+        list(text, "addresses", ADDRESSES_MAX, |item| {
+            let invalid =
+                |_| format!("invalid address {item:?}: expected an IPv4 address such as 172.20.0.5");
+            item.parse().map(IpAddr::V4).map_err(invalid)
+        })
     });
 pub(super) const SUBNETS: ValueType<Vec<IpNet>> =
     detailed("up to 64 IPv4 subnets, such as 192.168.7.0/24,10.63.0.0/16", |text| {

@@ -30,6 +30,8 @@ pub struct TaskRecord {
     spec_version: u64,
     ports: Vec<PortConfig>,
     networks: Vec<TaskNetwork>,
+    #[serde(default, with = "Since::<5>")]
+    joined_task: Option<TaskId>,
     volumes: BTreeMap<String, VolumeClaim>,
     #[serde(default, with = "Since::<4>")]
     implicit_volumes: BTreeMap<String, ImplicitMount>,
@@ -55,6 +57,7 @@ impl TaskRecord {
             spec_version,
             ports,
             networks,
+            joined_task,
             volumes,
             implicit_volumes,
             startup,
@@ -75,6 +78,7 @@ impl TaskRecord {
             spec_version: *spec_version,
             ports: ports.clone(),
             networks: networks.clone(),
+            joined_task: *joined_task,
             volumes: volumes.clone(),
             implicit_volumes: implicit_volumes.clone(),
             startup: *startup,
@@ -108,6 +112,7 @@ impl TaskRecord {
             spec_version: self.spec_version,
             ports: self.ports,
             networks: self.networks,
+            joined_task: self.joined_task,
             volumes: self.volumes,
             implicit_volumes: self.implicit_volumes,
             startup: self.startup,

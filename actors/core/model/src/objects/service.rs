@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -395,6 +396,12 @@ pub struct TaskSpec {
     pub networks: Vec<NetworkAttachment>,
     /// A predefined network of the engine, used instead of `networks`.
     pub engine_network: Option<EngineNetwork>,
+    /// The name of the service whose network namespace the task joins, instead of any network.
+    #[serde(default, with = "Since::<5>")]
+    pub network_owner: Option<String>,
+    /// The task's addresses in those of its `networks` whose subnets contain one.
+    #[serde(default, with = "Since::<5>")]
+    pub static_addresses: Vec<IpAddr>,
     /// Lease duration for `shoal.failure.at-most-one`: the node stops the task this long after it
     /// last renewed its lease with the leader. Set by `State::apply` from the service's labels.
     pub lease: Option<Duration>,
@@ -629,13 +636,15 @@ pub fn needs_new_containers(a: &TaskSpec, b: &TaskSpec) -> bool {
     #[rustfmt::skip]
     let TaskSpec {
         container, resources, log_driver, networks, engine_network, lease, confinement, force_update,
-        restart: _, placement: _, notation: _, job_name: _,
+        network_owner, static_addresses, restart: _, placement: _, notation: _, job_name: _,
     } = a;
     !container.is_equivalent_to(&b.container)
         || *resources != b.resources
         || *log_driver != b.log_driver
         || (*networks != b.networks && by_network(networks) != by_network(&b.networks))
         || *engine_network != b.engine_network
+        || *network_owner != b.network_owner
+        || *static_addresses != b.static_addresses
         || *lease != b.lease
         || confinement.as_ref().map(|it| &it.tenant) != b.confinement.as_ref().map(|it| &it.tenant)
         || *force_update != b.force_update

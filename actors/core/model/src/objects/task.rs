@@ -231,6 +231,10 @@ pub struct Task {
     pub ports: Vec<PortConfig>,
     /// Network attachments, filled in when the task is scheduled. Set only by `State::apply`.
     pub networks: Vec<TaskNetwork>,
+    /// The task of [`TaskSpec::network_owner`] whose network namespace it joins. Set only by
+    /// `State::apply`.
+    #[serde(default, with = "Since::<5>")]
+    pub joined_task: Option<TaskId>,
     /// The data that the task must find in the volumes that pin it, by name. Set only by
     /// `State::apply`.
     pub volumes: BTreeMap<String, VolumeClaim>,
@@ -284,6 +288,7 @@ impl Task {
             spec_version: 1,
             ports: Vec::new(),
             networks: Vec::new(),
+            joined_task: None,
             volumes: BTreeMap::new(),
             implicit_volumes: BTreeMap::new(),
             startup: Startup::default(),

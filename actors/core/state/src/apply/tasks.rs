@@ -77,6 +77,7 @@ impl Applying<'_> {
             spec_version,
             ports,
             networks,
+            joined_task: None,
             volumes: BTreeMap::new(),
             implicit_volumes: BTreeMap::new(),
             startup: startup(self.state, service, slot),
@@ -176,17 +177,23 @@ impl Applying<'_> {
         if !(waits && placeable && self.state.nodes.contains_key(&node)) {
             return Ok(());
         }
-        if is_task_held(self.state, &task, node) {
+        let service = self.state.service(task.service_id);
+        let owner = service.and_then(|service| self.state.network_owner_task(service, &task.spec));
+        let joined_task = owner.filter(|owner| owner.node_id == Some(node)).map(|owner| owner.id);
+        if is_task_held(self.state, &task, node) || task.spec.network_owner.is_some() && joined_task.is_none()
+        {
             return Err(ApplyError::OutOfSequence(ObjectId::Task(id)));
         }
         self.state.unindex_task(&task);
         let object = Arc::make_mut(&mut task);
         object.node_id = Some(node);
         object.ports = ports;
+        object.joined_task = joined_task;
         set_claims(self.state, object);
 
-        let inherited = self.state.inherit_addresses(object);
-        object.networks = self.state.allocate_addresses(&[], &object.spec.networks, &inherited)?;
+        let mut fixed = self.state.inherit_addresses(object);
+        fixed.extend(&object.spec.static_addresses);
+        object.networks = self.state.allocate_addresses(&[], &object.spec.networks, &fixed)?;
         self.state.record_bridges(node, &object.networks);
 
         object.status = TaskStatus { state: TaskState::Assigned, at, message, ..TaskStatus::default() };

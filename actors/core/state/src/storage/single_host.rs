@@ -62,7 +62,15 @@ impl<'a> Member<'a> {
                 .iter()
                 .any(|it| !(own.read_only && it.read_only) && paths_overlap(&own.source, &it.source))
         };
-        !self.volumes.is_disjoint(&other.volumes) || self.binds.iter().any(is_shared)
+        !self.volumes.is_disjoint(&other.volumes)
+            || self.binds.iter().any(is_shared)
+            || self.joins(other)
+            || other.joins(self)
+    }
+
+    /// Returns whether its tasks use the network namespace of `other`.
+    fn joins(&self, other: &Self) -> bool {
+        self.spec.task.network_owner.as_ref() == Some(&other.spec.name)
     }
 }
 

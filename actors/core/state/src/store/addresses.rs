@@ -20,7 +20,12 @@ use super::{ApplyError, State};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NoAddress {
     NetworkGone(NetworkId),
-    Full { network: String, subnet: IpNet },
+    Full {
+        network: String,
+        subnet: IpNet,
+    },
+    /// The task's static address is still in use.
+    Taken(IpAddr),
 }
 
 impl fmt::Display for NoAddress {
@@ -28,6 +33,7 @@ impl fmt::Display for NoAddress {
         match self {
             Self::NetworkGone(id) => write!(f, "network {id} no longer exists"),
             Self::Full { network, subnet } => write!(f, "no free address in network '{network}' ({subnet})"),
+            Self::Taken(address) => write!(f, "waiting for the address {address}, which is still in use"),
         }
     }
 }
@@ -140,8 +146,8 @@ impl State {
     }
 
     /// Returns the next free address in the network's pool at index `range`, and the offset at
-    /// which the next search starts.
-    fn free(&self, network: &Network, range: usize) -> Option<(IpAddr, u128)> {
+    /// which the next search starts. It avoids the addresses in `spared`.
+    fn free(&self, network: &Network, range: usize, spared: &[IpAddr]) -> Option<(IpAddr, u128)> {
         let pool = network.spec.pools.get(range)?;
         let places = pool.offsets();
         let (first, last) = (*places.start(), *places.end());
@@ -156,14 +162,24 @@ impl State {
         // allocated addresses, even in a huge subnet.
         let free = || (cursor..=last).chain(first..cursor).filter(is_free);
         // A slot without a task loses its address only if the network is otherwise full.
-        let is_spare = |place: &u128| !self.kept_addresses.contains_key(&pool.address_at(*place));
+        let is_spare = |place: &u128| {
+            let address = pool.address_at(*place);
+            !self.kept_addresses.contains_key(&address)
+                && !spared.contains(&address)
+                && !self.is_address_reserved(network, address)
+        };
         let place = free().find(is_spare).or_else(|| free().next())?;
         Some((pool.address_at(place), if place >= last { first } else { place + 1 }))
     }
 
     /// Allocates one address from each pool of the network. An address in `fixed` is used for the
     /// pool whose subnet contains it, even if it is outside the pool's range.
-    fn take(&mut self, id: NetworkId, fixed: &[IpAddr]) -> Result<Vec<IpAddr>, ApplyError> {
+    fn take(
+        &mut self,
+        id: NetworkId,
+        fixed: &[IpAddr],
+        spared: &[IpAddr],
+    ) -> Result<Vec<IpAddr>, ApplyError> {
         let network = self.network(id).cloned().ok_or(ApplyError::NoSuchNetwork(id))?;
         let mut taken = Vec::with_capacity(network.spec.pools.len());
         let mut cursors = network.cursors.clone();
@@ -177,7 +193,7 @@ impl State {
                 continue;
             }
             let full = || ApplyError::NoAddressLeft(network.spec.name.clone());
-            let (address, next) = self.free(&network, range).ok_or_else(full)?;
+            let (address, next) = self.free(&network, range, spared).ok_or_else(full)?;
             *cursor = next;
             taken.push(address);
         }
@@ -210,7 +226,7 @@ impl State {
             let addresses = match (spec.endpoint.mode, had) {
                 (EndpointMode::Dnsrr, _) => Vec::new(),
                 (EndpointMode::Vip, Some(had)) if !had.addresses.is_empty() => had.addresses.clone(),
-                (EndpointMode::Vip, _) => self.take(id, &[])?,
+                (EndpointMode::Vip, _) => self.take(id, &[], &spec.task.static_addresses)?,
             };
             networks.push(ServiceNetwork { network: id, addresses });
         }
@@ -241,7 +257,7 @@ impl State {
                 continue;
             }
             let info = Arc::new(self.network(id).ok_or(ApplyError::NoSuchNetwork(id))?.info());
-            let addresses = self.take(id, fixed)?;
+            let addresses = self.take(id, fixed, &[])?;
             places.push(TaskNetwork { network: info, aliases: attachment.aliases.clone(), addresses });
         }
         Ok(places)

@@ -17,7 +17,8 @@ mod roots;
 mod slot_addresses;
 mod snapshot;
 mod state;
-pub(crate) mod task_specs;
+pub(crate) mod task_networks;
+mod task_specs;
 #[cfg(test)]
 mod tests;
 mod version_gate;

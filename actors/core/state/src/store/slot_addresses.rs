@@ -81,7 +81,8 @@ impl State {
     /// Frees and returns the kept addresses that a task can use on its node. The caller must
     /// allocate them to that task.
     pub(crate) fn inherit_addresses(&mut self, task: &Task) -> Vec<IpAddr> {
-        if self.kept_addresses.is_empty() || written_volumes(task).is_empty() {
+        let is_static = !task.spec.static_addresses.is_empty();
+        if self.kept_addresses.is_empty() || is_static || written_volumes(task).is_empty() {
             return Vec::new();
         }
 
@@ -98,7 +99,7 @@ impl State {
                 && address != pool.gateway
         };
         let mut networks = task.spec.networks.iter().filter_map(|it| self.network(it.network));
-        if !networks.any(|network| network.spec.pools.iter().any(offers)) {
+        if !networks.any(|it| it.spec.pools.iter().any(offers) && !self.is_address_reserved(it, address)) {
             return false;
         }
 

@@ -209,6 +209,7 @@ impl State {
             contents_by_name: _,
             services_by_name: _,
             services_by_network: _,
+            services_by_static_address: _,
             tasks_by_service: _,
             tasks_by_node: _,
             tasks_by_address: _,

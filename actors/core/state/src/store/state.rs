@@ -113,6 +113,7 @@ pub struct State {
     pub(crate) contents_by_name: OrdMap<(ContentKind, String), ContentId>,
     pub(crate) services_by_name: OrdMap<String, ServiceId>,
     pub(crate) services_by_network: OrdSet<(NetworkId, ServiceId)>,
+    pub(crate) services_by_static_address: OrdSet<(IpAddr, ServiceId)>,
     pub(crate) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
     pub(crate) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
     pub(crate) tasks_by_address: OrdSet<(IpAddr, TaskId)>,
@@ -261,12 +262,17 @@ impl State {
     pub(crate) fn index_service(&mut self, service: &Service) {
         self.services_by_name.insert(service.spec.name.clone(), service.id);
         self.services_by_network.extend(service.networks.iter().map(|it| (it.network, service.id)));
+        self.services_by_static_address
+            .extend(service.spec.task.static_addresses.iter().map(|address| (*address, service.id)));
     }
 
     pub(crate) fn unindex_service(&mut self, service: &Service) {
         self.services_by_name.remove(&service.spec.name);
         for membership in &service.networks {
             self.services_by_network.remove(&(membership.network, service.id));
+        }
+        for address in &service.spec.task.static_addresses {
+            self.services_by_static_address.remove(&(*address, service.id));
         }
     }
 

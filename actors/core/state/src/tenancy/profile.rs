@@ -330,7 +330,7 @@ impl Check<'_> {
     fn task(&mut self, service: &str, task: &TaskSpec) {
         #[rustfmt::skip]
         let TaskSpec {
-            container, log_driver, networks, engine_network, resources,
+            container, log_driver, networks, engine_network, network_owner, static_addresses, resources,
             restart: _, placement: _, lease: _, confinement: _, force_update: _, notation: _, job_name: _,
         } = task;
 
@@ -360,8 +360,18 @@ impl Check<'_> {
             self.require(TenantGrant::Resource(kind.clone()), "Spec.TaskTemplate.Resources", kind);
         }
 
+        // The tenant could take an address of a shared network before its owner does.
+        if !static_addresses.is_empty() {
+            self.forbid(NETWORKS, "a static address", &format!("--label-rm {}", keys::STATIC_ADDRESSES));
+        }
+
         if *engine_network == Some(EngineNetwork::Host) {
             self.forbid(NETWORKS, "the host's network", "--network-rm host");
+        } else if let Some(name) = network_owner {
+            if !self.is_owner(self.state.tenants.reserving(name)) {
+                let undo = format!("--label-rm {}", keys::NETWORK_OWNER);
+                self.forbid(NETWORKS, &format!("the network of service {name}"), &undo);
+            }
         } else if networks.is_empty() && *engine_network != Some(EngineNetwork::None) {
             // All owners share the default bridge, and Shoal's packet filter does not apply to it.
             let problem =

@@ -20,6 +20,7 @@ mod rollout_property;
 mod schedules;
 mod single_host;
 mod start_first;
+mod task_networks;
 mod volume_moves;
 mod volume_protection;
 mod volumes;

@@ -47,11 +47,12 @@ pub(super) fn check_unique_allocation(state: &State, found: &mut Vec<Violation>)
     for task in state.tasks().filter(|task| task.node_id.is_some() && !task.status.state.is_terminal()) {
         let is_leaving = task.desired > TaskState::Running || state.service(task.service_id).is_none();
         for membership in &task.networks {
-            membership
-                .addresses
-                .iter()
-                .filter(|address| !is_handing_over(state, task, **address))
-                .for_each(|address| own(membership.network.id, *address, task.name(), is_leaving, false));
+            membership.addresses.iter().filter(|address| !is_handing_over(state, task, **address)).for_each(
+                |address| {
+                    let is_static = task.spec.static_addresses.contains(address);
+                    own(membership.network.id, *address, task.name(), is_leaving, is_static);
+                },
+            );
         }
     }
     for attachment in state.attachments() {
