@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{Availability, Node, NodeId, NodeState, Resources, Service, Task, TaskId};
 use shoal_state::failure_policy::drain_deadline;
-use shoal_state::storage::pinned_volumes;
+use shoal_state::storage::{Bond, followed_volume, pinned_volumes};
 use shoal_state::store::State;
 
 use super::node_loss::{is_lost, is_unreachable};
@@ -68,7 +68,15 @@ pub(super) fn node_impact(pass: &mut ReconcilePass<'_>, service: &Service, task:
     if has_lost_network(pass, service, task) {
         return NodeImpact::Evict(StopReason::NetworkOwnerReplaced);
     }
+    let followed = pass.bond.and_then(|_| followed_volume(pass.state, service, task));
+    if let Some((volume, home)) = &followed
+        && *home != id
+        && (pass.bond == Some(Bond::Network) || has_had_volume(pass.state, id, volume))
+    {
+        return NodeImpact::Evict(StopReason::VolumeOnOtherNode(volume.clone()));
+    }
     if node.spec.availability == Availability::Drain
+        && followed.is_none_or(|(_, home)| home != id)
         && !is_injected(Bug::DrainIgnored)
         && pinned_volumes(pass.state, service, task).is_empty()
     {
@@ -101,6 +109,12 @@ fn has_lost_network(pass: &mut ReconcilePass<'_>, service: &Service, task: &Task
 
     pass.follows_stack = true;
     pass.state.network_owner_task(service, &task.spec).is_none_or(|owner| Some(owner.id) != task.joined_task)
+}
+
+/// Returns whether a task has used the volume on the node. If not, an earlier version has spread the
+/// stack, and its upgrade must not replace tasks.
+fn has_had_volume(state: &State, node: NodeId, volume: &str) -> bool {
+    state.tasks_of_node(node).any(|task| task.volumes.contains_key(volume))
 }
 
 /// Returns whether an update must skip the task for now. That is the case if its node is

@@ -6,7 +6,7 @@ use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::Storage;
 use shoal_model::{Availability, Node, NodeState, Service, Task, Timestamp};
 use shoal_state::failure_policy::{FailurePolicy, fence_time, replacement_delay};
-use shoal_state::storage::{pinned_volumes, unavailable_message};
+use shoal_state::storage::{bond, followed_volume, pinned_volumes, unavailable_message};
 use shoal_state::store::State;
 
 use super::outdated::outdated;
@@ -110,8 +110,11 @@ pub fn hold_reason(state: &State, task: &Task) -> Option<String> {
             "accepts no new tasks, so the update is waiting",
         ));
     }
-    Some(match pinned_volumes(state, service, task).first() {
-        Some(volume) => unavailable_message(state, volume, node.id, "is drained, so the task stays there"),
+
+    let followed = bond(state, service).and_then(|_| followed_volume(state, service, task));
+    let followed = followed.filter(|(_, home)| *home == node.id).map(|(volume, _)| volume);
+    Some(match pinned_volumes(state, service, task).into_iter().next().or(followed) {
+        Some(volume) => unavailable_message(state, &volume, node.id, "is drained, so the task stays there"),
         None => format!("node {name} is draining: the task waits for a replacement to become healthy"),
     })
 }

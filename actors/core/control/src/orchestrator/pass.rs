@@ -11,6 +11,7 @@ use shoal_model::{
     ObjectId, Purpose, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, has_latest_spec,
 };
 use shoal_state::plan::Plan;
+use shoal_state::storage::Bond;
 use shoal_state::store::{Expect, NewTask, SpecSource, State, Write};
 
 use super::reason::StopReason;
@@ -88,6 +89,8 @@ pub(super) struct ReconcilePass<'a> {
     pub(super) awaits_running: bool,
     /// Whether the service's tasks depend on those of other services in its stack.
     pub(super) follows_stack: bool,
+    /// Why the service runs with the data of others.
+    pub(super) bond: Option<Bond>,
     /// When this leader last abandoned a move of one of the service's tasks.
     pub(super) move_failed_at: Option<Timestamp>,
     /// How many more tasks may leave drained nodes in this pass. Computed on first use.
@@ -123,6 +126,7 @@ impl<'a> ReconcilePass<'a> {
             wake_at: None,
             awaits_running: false,
             follows_stack: false,
+            bond: None,
             move_failed_at: None,
             drain_budget: None,
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_model::{Service, ServiceId, ServiceMode, Slot};
+use shoal_state::storage::bond;
 
 use super::pass::ReconcilePass;
 use super::reason::StopReason;
@@ -21,6 +22,8 @@ pub(super) fn reconcile(pass: &mut ReconcilePass<'_>, id: ServiceId) {
         None => slots.values().for_each(|slot| remove_all(pass, slot, &StopReason::ServiceRemoved)),
         Some(service) => {
             pass.relies_on(service);
+            pass.bond = bond(pass.state, service).filter(|_| !service.spec.mode.is_job());
+            pass.follows_stack = pass.bond.is_some();
             serve(pass, service, &slots);
             volume_pins::adopt(pass, service, &slots);
         }

@@ -8,7 +8,7 @@ use shoal_model::constraint::{Attribute, Constraint};
 use shoal_model::labels::bind_addresses_overlap;
 use shoal_model::strategy::Strategy;
 use shoal_model::{ClusterContainer, NodeId, Platform, PortConfig, PortMode, Protocol, ServiceId, TaskSpec};
-use shoal_state::storage::{Requirement, VolumeConflict};
+use shoal_state::storage::{Cause, Requirement, VolumeConflict};
 use shoal_state::store::State;
 
 use super::bits::Bits;
@@ -47,7 +47,8 @@ impl fmt::Display for HostPort {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct VolumeNodes {
     pub(super) nodes: BTreeSet<NodeId>,
-    pub(super) name: String,
+    /// The volume's name, if the nodes are those of one.
+    pub(super) name: Option<String>,
     /// Rejection message for the nodes that do not pass.
     pub(super) rejection: String,
 }
@@ -57,8 +58,12 @@ impl VolumeNodes {
         Some(match found {
             Err(conflict) => Self { rejection: conflict.to_string(), ..Self::default() },
             Ok(found) => {
-                let (nodes, name) = found.nodes.clone().zip(found.cause.clone())?;
-                Self { nodes, rejection: format!("does not have the data of volume {name}"), name }
+                let (nodes, cause) = found.nodes.clone().zip(found.cause.clone())?;
+                let (rejection, name) = match cause {
+                    Cause::Volume(name) => (format!("does not have the data of volume {name}"), Some(name)),
+                    Cause::Service(name) => (format!("is not the node of {name}"), None),
+                };
+                Self { nodes, name, rejection }
             }
         })
     }

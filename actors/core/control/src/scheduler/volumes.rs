@@ -10,13 +10,13 @@ use shoal_model::{
     has_latest_spec,
 };
 use shoal_state::storage::{
-    VolumeConflict, keeps_volumes, pin_change, requirement, storage_of, unavailable_message,
+    VolumeConflict, bond, home, keeps_volumes, pin_change, requirement, storage_of, unavailable_message,
 };
 use shoal_state::store::{State, Write};
 
 use super::Scheduler;
 use super::decide::{ASSIGNED, Outcome, PlacementPass};
-use super::demand::VolumeNodes;
+use super::demand::{Demand, VolumeNodes};
 use super::filter::Filter;
 use super::wait_reason::WaitReason;
 
@@ -57,7 +57,10 @@ impl Scheduler {
     ) -> Vec<TaskId> {
         let service = state.service(pass.demand.service);
         let has_mounts = !pass.group.spec.container.mounts.is_empty();
-        let Some(service) = service.filter(|it| has_mounts || keeps_volumes(state, it)) else {
+        let is_restricted = |it: &Service| {
+            has_mounts || keeps_volumes(state, it) || bond(state, it).is_some() || home(state, it).is_some()
+        };
+        let Some(service) = service.filter(|it| is_restricted(it)) else {
             return tasks;
         };
         let previous = previous_tasks(state, service);
@@ -71,6 +74,11 @@ impl Scheduler {
                 pass.wait(&[*id], &WaitReason::Volume(conflict.to_string()), outcome);
             } else if let Some(at) = first_use_time(state, service, task, &storage, pass) {
                 outcome.wake(at);
+            } else if (previous.is_none() || !pass.pins.is_empty())
+                && let Some(slot) =
+                    self.place_at_home(outcome.with_pins.as_ref().unwrap_or(state), service, pass)
+            {
+                self.assign(state, pass, *id, slot, ASSIGNED, outcome);
             } else if pass.demand.volume.is_some() || !pass.pins.is_empty() {
                 self.place_pinned(state, pass, *id, outcome);
             } else if storage.is_writable
@@ -88,6 +96,41 @@ impl Scheduler {
         tasks
     }
 
+    /// Places a task that has no data yet with the other data of its stack, if all that has to follow it
+    /// fits there too. Returns the node's index.
+    fn place_at_home(
+        &mut self,
+        state: &State,
+        service: &Service,
+        pass: &mut PlacementPass<'_>,
+    ) -> Option<u32> {
+        if pass.demand.is_tied {
+            return None;
+        }
+        let mut home = home(state, service)?;
+
+        let whole = Demand {
+            nano_cpus: home.reservations.nano_cpus,
+            memory_bytes: home.reservations.memory_bytes,
+            ..pass.demand.clone()
+        };
+        let failing = self.table.failures.failing(whole.service, whole.version, pass.now);
+        home.nodes.retain(|id| {
+            let found = self.table.slot(*id).and_then(|slot| Some((slot, self.table.node(slot)?)));
+            found.is_some_and(|(slot, node)| {
+                !failing.contains(&slot) && self.table.rejections(slot, node, &whole).is_empty()
+            })
+        });
+
+        // With this restriction, the assignment becomes visible to the next ones in the plan.
+        pass.demand.volume = Some(VolumeNodes { nodes: home.nodes, ..VolumeNodes::default() });
+        let slot = self.table.place(&pass.demand, 1, pass.now).slots.first().copied();
+        if slot.is_none() {
+            pass.demand.volume = whole.volume;
+        }
+        slot
+    }
+
     fn place_pinned(
         &mut self,
         state: &State,
@@ -102,7 +145,8 @@ impl Scheduler {
         if self.free_capacity(state, pass, id, None, outcome) {
             return;
         }
-        let only = pass.demand.volume.as_ref().and_then(|volume| Some((&volume.name, volume.only_node()?)));
+        let only =
+            pass.demand.volume.as_ref().and_then(|volume| volume.name.as_ref().zip(volume.only_node()));
         let reason = match only {
             Some((volume, node)) => self.why_not_on(state, pass, volume, node),
             None => WaitReason::NoNode(placed.rejections),

@@ -36,13 +36,18 @@ pub const ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock
 /// The extension that the engine's socket gets while Shoal serves its original path.
 pub const MOVED_ENGINE_EXTENSION: &str = "engine";
 
+/// Returns whether `source` is one of the [`ENGINE_SOCKETS`].
+#[must_use]
+pub fn is_engine_socket(source: &str) -> bool {
+    let is_named = |part: &&str| !matches!(*part, "" | ".");
+    ENGINE_SOCKETS.iter().any(|path| path.split('/').filter(is_named).eq(source.split('/').filter(is_named)))
+}
+
 /// Returns a warning if a read-only bind mount of `source` gets the read-only API. In Docker, the
 /// flag has no effect on a socket, so tools that make changes are often documented with it.
 #[must_use]
 pub fn read_only_socket_warning(source: &str) -> Option<String> {
-    let is_named = |part: &&str| !matches!(*part, "" | ".");
-    let is_source = |path: &&str| path.split('/').filter(is_named).eq(source.split('/').filter(is_named));
-    ENGINE_SOCKETS.iter().any(is_source).then(|| {
+    is_engine_socket(source).then(|| {
         format!(
             "{source} is mounted read-only, so the container can only read from the Docker API: if it \
              must make changes or run commands, mount the socket without :ro"

@@ -44,7 +44,7 @@ pub use failure::{FailureDelay, SINGLE_DELAY, lease, start_first_warning};
 pub use failure::{overlap_conflict, starts_first};
 pub use host_access::{
     Device, ENGINE_SOCKETS, Gpus, HostAccess, LOCAL_URLS, MOVED_ENGINE_EXTENSION, NotAllowed, PERMISSIONS,
-    Permissions, read_only_socket_warning,
+    Permissions, is_engine_socket, read_only_socket_warning,
 };
 pub use image_update::{ImageUpdateMode, applies_image_updates, image_update_schedule};
 pub use job::COUNTED_MAX;

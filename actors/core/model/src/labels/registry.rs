@@ -337,7 +337,8 @@ registry! {
         SHARED_ENGINE: bool = "shoal.shared-engine",
             Node, values::BOOLEAN, default "false";
         /// Gives the service's data the meaning that it has on a single host. Replicas and services
-        /// that share a volume or a directory run on one node, and anonymous volumes are kept.
+        /// that share a volume or a directory run on one node, and anonymous volumes are kept. The
+        /// stack's other data prefers that node, and a mount of the engine's socket ties all of it.
         /// `shoal deploy` sets it.
         VOLUME_SINGLE_HOST: bool = "shoal.volume.single-host",
             Service, values::BOOLEAN, default "false",

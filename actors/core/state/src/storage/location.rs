@@ -14,7 +14,7 @@ use shoal_model::{
 use super::claims::{DataFault, data_fault, mounts};
 use super::implicit::{described, implicit_volumes, storage_of};
 use super::remedy::unavailable_remedy;
-use super::single_host::{Companions, is_single_host};
+use super::single_host::{Cause, Companions, is_single_host, node_of};
 use crate::store::State;
 
 type Nodes = BTreeSet<NodeId>;
@@ -29,8 +29,8 @@ const DEPLOYMENT_MAX: Duration = Duration::from_secs(300);
 pub struct Requirement {
     /// The nodes on which the task may start. `None` allows every node.
     pub nodes: Option<Nodes>,
-    /// The name of the volume that restricts `nodes`.
-    pub cause: Option<String>,
+    /// What restricts `nodes`.
+    pub cause: Option<Cause>,
     /// The volumes that must be pinned to the chosen node, and whether each of them is new.
     pub pins: Vec<(String, bool)>,
 }
@@ -109,28 +109,32 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
             }
         };
         let Some(mut nodes) = nodes else { continue };
-        if let (Some(known), Some(first)) = (&requirement.nodes, &requirement.cause) {
+        if let (Some(known), Some(Cause::Volume(first))) = (&requirement.nodes, &requirement.cause) {
             nodes.retain(|node| known.contains(node));
             if nodes.is_empty() {
                 return Err(VolumeConflict::Split { first: first.clone(), second: volume });
             }
         }
         if requirement.nodes.as_ref() != Some(&nodes) {
-            (requirement.nodes, requirement.cause) = (Some(nodes), Some(volume));
+            (requirement.nodes, requirement.cause) = (Some(nodes), Some(Cause::Volume(volume)));
         }
     }
 
     if requirement.pins.iter().all(|(_, is_new)| *is_new) {
-        join_companions(state, service, &mut requirement);
+        let groups = [Companions::of(state, service), Companions::of_socket(state, service)];
+        groups.iter().flatten().for_each(|it| join_companions(state, service, it, &mut requirement));
     }
     Ok(requirement)
 }
 
-/// Keeps a task that has no data yet with the services that it shares data with, unless its
-/// constraints or its shared volumes rule that out.
-fn join_companions(state: &State, service: &Service, requirement: &mut Requirement) {
-    let Some(companions) = Companions::of(state, service) else { return };
-
+/// Keeps a task that has no data yet with its companions, unless its constraints or what it already
+/// requires rule that out.
+fn join_companions(
+    state: &State,
+    service: &Service,
+    companions: &Companions<'_>,
+    requirement: &mut Requirement,
+) {
     let mut nodes = companions.nodes(state);
     nodes.retain(|id| {
         state.node(*id).is_none_or(|node| satisfies(node, service))
@@ -140,6 +144,16 @@ fn join_companions(state: &State, service: &Service, requirement: &mut Requireme
         requirement.nodes = Some(nodes);
         requirement.cause = Some(companions.cause(state));
     }
+}
+
+/// Returns the volume of another service whose node a task without data has to run on, and that node.
+#[must_use]
+pub fn followed_volume(state: &State, service: &Service, task: &Task) -> Option<(String, NodeId)> {
+    let Requirement { nodes, cause, pins } = requirement(state, service, task).ok()?;
+    let Cause::Volume(volume) = cause? else { return None };
+
+    let node = node_of(state, &volume)?;
+    (pins.is_empty() && nodes == Some(Nodes::from([node]))).then_some((volume, node))
 }
 
 /// Returns the names of the volumes that pin an assigned task to its node.

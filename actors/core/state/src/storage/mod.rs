@@ -38,7 +38,7 @@ pub use groups::{follows, group, scope_on, services_of};
 pub use implicit::{described, implicit_volumes, keeps_volumes, storage_of, storage_of_slot};
 pub use location::pin_change;
 pub(crate) use location::set_claims;
-pub use location::{Requirement, VolumeConflict, pinned_volumes, requirement};
+pub use location::{Requirement, VolumeConflict, followed_volume, pinned_volumes, requirement};
 pub use location::{export_source, node_names, unavailable_message};
 pub use moves::{MOVES_MAX, TaskImage, awaited_node, image_of, images_of_move, is_moving_to, is_queued};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
@@ -55,7 +55,7 @@ pub use removal::{
     stack_leftovers, unpin_all,
 };
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
-pub use single_host::is_single_host;
+pub use single_host::{Bond, Cause, Home, bond, home, is_single_host};
 pub use store::{
     CopyOwner, CopyPass, CountedReader, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture,
     VolumeStore,

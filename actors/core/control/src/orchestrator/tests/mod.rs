@@ -11,6 +11,7 @@ mod jobs;
 mod loss;
 mod maintenance;
 mod one_offs;
+mod projects;
 mod property;
 mod rebalance;
 mod replicated;
