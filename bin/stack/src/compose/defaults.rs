@@ -28,6 +28,10 @@ impl Project {
             return;
         }
 
+        for service in &mut self.services {
+            service.image_volumes = images.get(&service.key).map(|image| image.volumes.clone());
+        }
+
         // The tasks in the network of another leave the old one as soon as the new one starts.
         let owners = self.services.iter().filter_map(|it| it.spec.label(NETWORK_OWNER.key));
         let owners: BTreeSet<String> = owners.map(str::to_owned).collect();

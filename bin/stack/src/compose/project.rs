@@ -64,6 +64,8 @@ pub struct Service<Spec = ServiceSpec> {
     pub build: Option<Build>,
     /// Mounts of this machine's paths, which are not in `spec`. Only in the Compose dialect.
     pub project_mounts: Vec<ProjectMount>,
+    /// The paths that its image declares with `VOLUME`, once they are known.
+    pub image_volumes: Option<Vec<String>>,
     pub extension: Option<Extension>,
     /// Dependencies from `depends_on`, by service key.
     pub needs: BTreeMap<String, Condition>,
@@ -92,6 +94,7 @@ impl Draft {
             grants: self.grants,
             build: self.build,
             project_mounts: self.project_mounts,
+            image_volumes: self.image_volumes,
             extension: self.extension,
             needs: self.needs,
             pre_start: self.pre_start,

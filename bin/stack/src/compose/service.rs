@@ -119,6 +119,7 @@ pub(super) fn service(context: &mut Context<'_>, key: &str, at: &At<'_>) -> Resu
         grants,
         build,
         project_mounts,
+        image_volumes: None,
         extension,
         needs,
         pre_start,

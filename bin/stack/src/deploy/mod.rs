@@ -15,6 +15,7 @@ pub mod replay;
 pub mod secrets;
 pub mod settings;
 mod spec;
+pub mod survival;
 pub mod variables;
 
 pub use self::kind::{Isolated, Kind};

@@ -237,7 +237,7 @@ async fn inspect(engine: &LocalEngine, result: &Value) -> Result<Value, String> 
     Err(cause)
 }
 
-fn facts_of(image: &Value) -> ImageFacts {
+pub(super) fn facts_of(image: &Value) -> ImageFacts {
     ImageFacts {
         has_healthcheck: !matches!(text(image, "/Config/Healthcheck/Test/0"), "" | "NONE"),
         volumes: image["Config"]["Volumes"]

@@ -62,7 +62,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
 
     if flags.dry_run {
         let (_, forecast) = plan(client, stack, with_pending_images(&project, &nodes), options).await?;
-        report::changes(&forecast, &deployment.new_ports);
+        Box::pin(deployment.report(&project, &forecast, &nodes)).await;
         if builds.is_some() {
             print_status!("Nothing was built, so every service with a build counts as changed.");
         }
@@ -79,7 +79,7 @@ pub(crate) async fn run(client: &Client, flags: &DeployArgs) -> Outcome {
     let (_, forecast) = plan(client, stack, project.clone(), deployment.options.clone()).await?;
     paths.upload(client, stack).await?;
     if forecast.has_changes {
-        report::changes(&forecast, &deployment.new_ports);
+        Box::pin(deployment.report(&project, &forecast, &nodes)).await;
     }
 
     import::run(client, stack, &project, &forecast, &paths.imports).await?;
@@ -347,6 +347,15 @@ impl<'a> Deployment<'a> {
             project,
             paths,
         ))
+    }
+
+    /// Prints the plan.
+    async fn report(&self, project: &Project, forecast: &Forecast, nodes: &[Node]) {
+        report::changes(forecast, &self.new_ports);
+
+        if self.record.stack.latest_release == 0 && self.inputs.preview.is_none() {
+            report::survival(project.clone(), forecast, nodes).await;
+        }
     }
 
     /// Repeats the checks that a release or an edit since the last call could have invalidated.

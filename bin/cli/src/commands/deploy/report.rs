@@ -1,20 +1,26 @@
 //! Prints what a deployment will change, and where the result can be reached.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use shoal_api_types::v1::Forecast;
 use shoal_api_types::v1::operations::{ListRoutes, ListVolumes};
 use shoal_api_types::{Node, Service};
 use shoal_model::labels::VOLUME_DISPOSABLE;
-use shoal_stack::deploy::{Kind, addresses};
+use shoal_stack::deploy::{Kind, addresses, survival};
 use shoal_stack::objects::list_in_stack;
 
+use super::build::facts_of;
+use super::engine::LocalEngine;
 use crate::client::Client;
 use crate::commands::plan::render;
 use crate::compose::{LoadedProject, Project};
 use crate::error::Outcome;
 use crate::host::{Host, split_port};
-use crate::output;
+use crate::output::{self, sanitize};
+
+/// The plan does not wait longer for the local engine, which only adds a detail.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Warns of anonymous volumes without protection, which the project's files may not even mention.
 pub(super) async fn anonymous_volumes(client: &Client, project: &Project) {
@@ -68,6 +74,25 @@ pub(super) fn changes(forecast: &Forecast, new_ports: &[String]) {
 
     if !new_ports.is_empty() {
         output::print(&format!("These ports will be open:\n  {}", new_ports.join("\n  ")));
+    }
+}
+
+pub(super) async fn survival(mut project: Project, forecast: &Forecast, nodes: &[Node]) {
+    let _ = tokio::time::timeout(INSPECTION_TIMEOUT, inspect_images(&mut project)).await;
+
+    for line in survival::describe(&project, forecast, nodes) {
+        output::print(&sanitize(&line));
+    }
+}
+
+/// Finds the volumes of the images that this machine has, as it does after `docker compose up`.
+async fn inspect_images(project: &mut Project) {
+    let Ok(Some(engine)) = LocalEngine::running().await else { return };
+
+    for service in project.services.iter_mut().filter(|service| service.build.is_none()) {
+        let json = engine.query(&["image", "inspect", "--format", "{{json .}}", "--", service.image()]).await;
+        let image = json.ok().and_then(|json| serde_json::from_str(&json).ok());
+        service.image_volumes = image.map(|image| facts_of(&image).volumes);
     }
 }
 
