@@ -7,6 +7,7 @@ mod releases;
 mod sources;
 mod startup;
 mod team;
+mod together;
 mod uploads;
 
 use anyhow::{Result, ensure};
@@ -24,6 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("project_releases_lose_no_request", releases::under_load).long(),
     ours("project_database_loses_no_row_through_release_drain_and_rollback", releases::database).long(),
     ours("project_containers_observe_the_same_as_with_compose", compose::differential).long(),
+    ours("project_services_share_their_host_and_networks", together::share_host_and_networks),
     ours("project_uploads_omit_layers_of_a_classic_manager", uploads::classic).long(),
     ours("project_uploads_omit_layers_of_a_containerd_manager", uploads::containerd).long(),
     ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light().core(),
