@@ -25,8 +25,8 @@ use shoal_agent::task::{
 use shoal_model::host::CleanupThreshold;
 use shoal_model::template::TaskFile;
 use shoal_model::{
-    BoxFuture, ContainerStatus, DrillId, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode, Task,
-    TaskId, WritableMount,
+    BoxFuture, ContainerStatus, ListedVolume, NetworkId, NodeDescription, NodeId, PortMode, Task, TaskId,
+    WritableMount,
 };
 use shoal_state::storage::{DrillRunner, ReplicaStore, TaskImage, VolumeError, VolumeStore};
 
@@ -35,7 +35,7 @@ use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::early_checks::FindListeners;
 use crate::files::Files;
 use crate::freezer::Freezer;
-use crate::gate::{Approved, FilesImage, Gate, JoinedContainer};
+use crate::gate::{Approved, Gate, JoinedContainer};
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
 use crate::images::{self, Cleanup, Images, Loads, MeasureDisk, Owners, UploadStore};
@@ -45,7 +45,7 @@ use crate::mounts::{self, EngineDirectory};
 use crate::probe::Prober;
 use crate::processes::Processes;
 use crate::socket::EngineClient;
-use crate::volume_data::{FilesRequest, Replicas, VolumeData, series_of};
+use crate::volume_data::{Replicas, VolumeData};
 use crate::volumes::{self, VolumeEvents};
 use crate::{config, confinement, describe, labels, networks, state};
 
@@ -332,6 +332,7 @@ impl DockerController {
         let bridges = self.bridges.create_for_task(docker, &task.networks).await?;
         networks::rename(&mut body, task, &bridges.names);
         mounts::create_missing_sources(&mut body);
+        Box::pin(self.convert_copies(task)).await?;
         if let Some(store) = self.volume_store() {
             check_claims(&*store, task, None).await?;
         }
@@ -368,7 +369,7 @@ impl DockerController {
     /// Fetches what a future task needs, while its predecessor still runs. An error fails the release
     /// or the move before any task stops, and is shown to the user. `Unavailable` and `Blocked` are retried.
     async fn prepare_ahead(&self, future: &TaskImage) -> Result<(), ControllerError> {
-        let (TaskImage { task, container, user }, docker) = (future, self.docker()?);
+        let (TaskImage { task, container, user, check }, docker) = (future, self.docker()?);
         let progress: Progress = Arc::new(drop);
 
         let describe = |cause| format!("failed to fetch image {}: {cause}", container.image);
@@ -387,7 +388,11 @@ impl DockerController {
         {
             Box::pin(self.images.get_upload(docker, *task, files, &progress)).await?;
         }
-        Ok(())
+
+        match check {
+            Some(check) => Box::pin(self.check_checkouts(*task, container, check)).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns the gate for the container of `task`, whose secrets are stored under `key`.
@@ -433,45 +438,6 @@ impl DockerController {
         data.fill_directories(task).await?;
         Box::pin(data.check_mounts(&task.spec.container.mounts)).await.map_err(mount_error)?;
         data.provide(task).await.map_err(volume_error)
-    }
-
-    /// Prepares the project files and the nested data paths that `body` mounts.
-    pub(crate) async fn provide_project_paths(
-        &self,
-        task: &Task,
-        drill: Option<DrillId>,
-        progress: &Progress,
-        body: &mut ContainerCreateBody,
-    ) -> Result<(), ControllerError> {
-        let docker = self.docker()?;
-        let Some((data, _)) = self.volume_stores() else { return Ok(()) };
-
-        for mount in &task.spec.container.mounts {
-            let Some(files) = &mount.files else { continue };
-            let image = Box::pin(self.images.get_upload(docker, task.id, files.upload, progress)).await?;
-            let image = Box::new(FilesImage::check(docker, &image).await?);
-
-            let request = FilesRequest { mount: mount.clone(), files: files.clone(), image, drill };
-            data.mount_files(task, request, body).await.map_err(mount_error)?;
-        }
-        data.provide_subpaths(task, body).await.map_err(mount_error)
-    }
-
-    /// Returns the work that carries over the changes to a container's project files.
-    fn carry_files(
-        &self,
-        container: &ContainerInspectResponse,
-    ) -> Option<BoxFuture<'static, Result<(), VolumeError>>> {
-        let names = container.mounts.iter().flatten().filter_map(|point| point.name.clone());
-        let copies: BTreeSet<_> = names.filter(|name| series_of(name).is_some()).collect();
-        let data = Arc::clone(&self.volume_stores().filter(|_| !copies.is_empty())?.0);
-
-        Some(Box::pin(async move {
-            for volume in copies {
-                data.carry_files(&volume).await?;
-            }
-            Ok(())
-        }))
     }
 
     /// Handles the result of a create request and connects the container's remaining networks.
@@ -562,9 +528,8 @@ impl DockerController {
         config::check_health_command(&container)?;
         // An earlier call may have timed out after the start. A job must not run twice.
         if state::from_inspect(&container).0 == RunState::Created {
-            if let Some(carrying) = self.carry_files(&container) {
-                carrying.await.map_err(mount_error)?;
-            }
+            let points = container.mounts.clone().unwrap_or_default();
+            let _checkouts = Box::pin(self.check_out_for_start(of, &points)).await?;
             if let Some((data, _)) = self.volume_stores() {
                 // The engine resolves these paths at the start, and data can have arrived since.
                 Box::pin(data.check_mounts(&mounts::sources_of(&container))).await.map_err(mount_error)?;
@@ -597,24 +562,7 @@ impl DockerController {
         container: &ContainerInspectResponse,
     ) -> Result<Vec<WritableMount>, ControllerError> {
         let points = container.mounts.as_deref().unwrap_or_default();
-        let all =
-            mounts::writable(self.docker()?, &self.engine_dir, points).await.map_err(Failure::unavailable)?;
-        let Some((data, _)) = self.volume_stores() else { return Ok(all) };
-
-        // Project files are data only once the application has changed them.
-        let mut reported = Vec::new();
-        for mount in all {
-            if series_of(&mount.source).is_none() {
-                reported.push(mount);
-                continue;
-            }
-
-            let covered = mounts::targets_within(points, &mount.target);
-            if let Ok(Some((source, backing))) = Box::pin(data.modified_copy(&mount.source, covered)).await {
-                reported.push(WritableMount { source, backing, ..mount });
-            }
-        }
-        Ok(reported)
+        mounts::writable(self.docker()?, &self.engine_dir, points).await.map_err(Failure::unavailable)
     }
 
     fn start_failure(&self, task: TaskId, failure: Failure) -> ControllerError {
@@ -641,9 +589,8 @@ impl DockerController {
         self.forget_absent(task.id, result.map_err(|failure| failure.into_inspect_error(task.id)))?;
 
         let container = self.inspect_state(task.id).await?;
-        // The successor may be running already. After a failure, the next start makes up for it.
-        if let Some(carrying) = self.carry_files(&container) {
-            tokio::spawn(carrying);
+        if task.spec.container.mounts.iter().any(|mount| mount.upload().is_some()) {
+            self.settle_after_exit(container.mounts.as_deref().unwrap_or_default()).await;
         }
         match state::from_inspect(&container).0 {
             RunState::Exited(exit) => Ok(exit),
@@ -697,7 +644,7 @@ fn volume_error(error: VolumeError) -> ControllerError {
     }
 }
 
-fn mount_error(error: VolumeError) -> ControllerError {
+pub(crate) fn mount_error(error: VolumeError) -> ControllerError {
     match error {
         VolumeError::Unavailable(cause) => ControllerError::Unavailable(cause),
         error => ControllerError::Task(error.to_string()),
@@ -727,10 +674,11 @@ impl Controller for DockerController {
 
     fn remove_unused_images(&self) -> BoxFuture<'_, Result<CleanupOutcome, ControllerError>> {
         Box::pin(async {
+            Box::pin(self.sweep_project_paths()).await;
             if let Some((data, _)) = self.volume_stores()
-                && let Err(error) = data.sweep_files().await.and(data.end_abandoned_imports().await)
+                && let Err(error) = data.end_abandoned_imports().await
             {
-                tracing::info!(%error, "postponed the removal of unused project files and imports");
+                tracing::info!(%error, "postponed the removal of abandoned imports");
             }
 
             if let Err(error) = self.images.owners.prune(self.docker()?).await {
@@ -810,7 +758,8 @@ impl Controller for DockerController {
                 Some((data, _)) => data.list_linked().await.map_err(volume_error)?,
                 None => BTreeMap::new(),
             };
-            let mut listed = volumes::list(self.docker()?, self.node).await?;
+            let mut listed =
+                volumes::list(self.docker()?, self.volume_stores().map(|(data, _)| &**data)).await?;
             listed.extend(linked);
             Ok(listed)
         })

@@ -348,11 +348,16 @@ impl Facts<'_> {
         is_allowed.then_some(()).ok_or_else(|| Rejection::HostPath { source_path: source.to_owned(), target })
     }
 
-    /// Returns whether `path` is where the daemon keeps the single file of one of the task's
-    /// copies.
+    /// Returns whether `path` is where the daemon keeps the single file of one of the task's copies or
+    /// volumes. The mount of that volume is checked as well.
     fn is_project_file(&self, path: &Path) -> bool {
-        let mut copies = self.volumes.values().filter(|volume| self.is_own_copy(volume));
-        copies.any(|copy| volume_data::directory(copy).is_ok_and(|root| single_file::path(&root) == path))
+        let mounts = &self.task.spec.container.mounts;
+        let has_upload =
+            |volume: &Volume| mounts.iter().any(|it| it.source == volume.name && it.upload().is_some());
+
+        let mut volumes =
+            self.volumes.values().filter(|volume| self.is_own_copy(volume) || has_upload(volume));
+        volumes.any(|it| volume_data::directory(it).is_ok_and(|root| single_file::path(&root) == path))
     }
 
     /// Returns whether a volume has project files of this task. The copies of drills name no path.

@@ -69,6 +69,7 @@ mod other_writers;
 mod pause_health;
 mod probe;
 mod processes;
+mod project_paths;
 pub mod raw;
 #[cfg(test)]
 #[path = "../../tests/releases/released.rs"]

@@ -157,12 +157,6 @@ pub(crate) fn sources_of(container: &ContainerInspectResponse) -> Vec<shoal_mode
     container.mounts.iter().flatten().filter_map(source_of).collect()
 }
 
-/// Returns the targets of the mounts below `outer`, relative to it.
-pub(crate) fn targets_within(points: &[MountPoint], outer: &str) -> Vec<PathBuf> {
-    let targets = points.iter().filter_map(|it| Path::new(it.destination.as_ref()?).strip_prefix(outer).ok());
-    targets.filter(|it| !it.as_os_str().is_empty()).map(Path::to_owned).collect()
-}
-
 fn unexamined(point: &MountPoint) -> Option<WritableMount> {
     let target = point.destination.clone().filter(|_| point.rw != Some(false))?;
     let (kind, source) = match point.name.clone().filter(|name| !name.is_empty()) {

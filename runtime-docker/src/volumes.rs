@@ -6,7 +6,7 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::query_parameters::ListVolumesOptions;
 use shoal_agent::task::ControllerError;
-use shoal_model::{ListedVolume, NodeId, VolumeScope, is_anonymous_volume};
+use shoal_model::{ListedVolume, VolumeScope, is_anonymous_volume};
 use shoal_state::storage::ScratchVolume;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 
 use crate::call::{Failure, within};
 use crate::raw::Request;
-use crate::volume_data::{STAGING_PREFIX, directory, reported_name, series_of, stamp};
+use crate::volume_data::{STAGING_PREFIX, VolumeData, directory, series_of, stamp};
 
 /// Timeout for listing volumes. It is long because the engine queries every volume plugin and
 /// retries an unresponsive one for 15 s or more.
@@ -28,13 +28,17 @@ const EVENTS_TARGET: &str = "/events?since=1&filters=%7B%22type%22%3A%5B%22volum
 
 pub(crate) async fn list(
     docker: &Docker,
-    node: NodeId,
+    data: Option<&VolumeData>,
 ) -> Result<BTreeMap<String, ListedVolume>, ControllerError> {
     let listed = within(LIST_TIMEOUT, docker.list_volumes(None::<ListVolumesOptions>)).await;
     let volumes = listed.map_err(Failure::unavailable)?.volumes.unwrap_or_default();
     let unstamped = ListedVolume { scope: VolumeScope::Local, stamp: None };
-    let mut all: BTreeMap<_, _> =
-        volumes.iter().filter_map(|it| Some((reported_name(it, node)?.to_owned(), unstamped))).collect();
+    let mut all = BTreeMap::new();
+    if let Some(data) = data {
+        let names = Box::pin(data.unconverted_volumes(&volumes)).await;
+        let names = names.map_err(|error| ControllerError::Unavailable(error.to_string()))?;
+        all.extend(names.into_iter().map(|name| (name, unstamped)));
+    }
 
     let named = volumes.into_iter().filter(|it| !is_anonymous_volume(&it.name) && !is_temporary(&it.name));
     let classified = named.filter_map(|volume| {

@@ -905,8 +905,8 @@ fn uploads(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
 
 fn project_files(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     let mounts = state.regular_services().flat_map(|service| &service.spec.task.container.mounts);
-    let paths: BTreeSet<_> = mounts.filter(|it| it.files.is_some()).map(|it| &it.source).collect();
-    let modified = state.regular_services().filter_map(|it| protection::modified_files(state, it)).count();
+    let paths: BTreeSet<_> = mounts.filter(|it| it.upload().is_some()).map(|it| &it.source).collect();
+    let unconverted = state.regular_services().filter_map(|it| protection::unconverted_files(it)).count();
 
     out.gauge(
         "shoal_project_files",
@@ -914,9 +914,9 @@ fn project_files(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
         paths.len() as u64,
     )?;
     out.gauge(
-        "shoal_project_files_modified",
-        "Number of services that have written to their project files",
-        modified as u64,
+        "shoal_project_files_unconverted",
+        "Number of services that can write to project files which are in no volume",
+        unconverted as u64,
     )
 }
 

@@ -217,8 +217,8 @@ impl VolumeTransfers {
             VolumeCall::Owner { volume, stack } => {
                 return self.volumes()?.owner(&volume, &stack).await.map(VolumeOutcome::Owner);
             }
-            VolumeCall::FetchImage { task, container, user } => {
-                self.fetch_image(&TaskImage { task, container: *container, user }).await?
+            VolumeCall::FetchImage { task, container, user, check } => {
+                self.fetch_image(&TaskImage { task, container: *container, user, check }).await?
             }
             VolumeCall::Preflight(checks) => self.replicas()?.preflight(&checks).await?,
             VolumeCall::Seed { id, volume } => self.replicas()?.seed(id, &volume).await?,

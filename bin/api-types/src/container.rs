@@ -161,8 +161,10 @@ object! {
         tmpfs_options: TmpfsOptions,
         image_options: Value,
         cluster_options: Value,
-        /// Shoal's extension: the project files that fill the volume.
+        /// Shoal's extension: the project files of which each node mounts a copy.
         files: ProjectFiles,
+        /// Shoal's extension: the project files that the volume follows, next to its data.
+        checkout: Checkout,
     }
 }
 
@@ -173,6 +175,15 @@ object! {
         path: String,
         is_file: bool,
         is_disposable: bool,
+    }
+}
+
+object! {
+    /// A file or directory of a Compose project that a volume follows.
+    Checkout {
+        upload: UploadRef,
+        path: String,
+        is_file: bool,
     }
 }
 

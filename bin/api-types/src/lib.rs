@@ -44,9 +44,9 @@ pub mod terms;
 pub mod v1;
 
 pub use container::{
-    AppArmor, BindOptions, ContainerSpec, DnsConfig, Driver, GrantedConfig, GrantedFile, GrantedSecret,
-    Healthcheck, Mount, Privileges, ProjectFiles, SeLinuxContext, Seccomp, TmpfsOptions, Ulimit, UploadRef,
-    VolumeOptions,
+    AppArmor, BindOptions, Checkout, ContainerSpec, DnsConfig, Driver, GrantedConfig, GrantedFile,
+    GrantedSecret, Healthcheck, Mount, Privileges, ProjectFiles, SeLinuxContext, Seccomp, TmpfsOptions,
+    Ulimit, UploadRef, VolumeOptions,
 };
 pub use content::{Content, ContentCreated, ContentSpec};
 pub use exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};

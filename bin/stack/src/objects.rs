@@ -1,5 +1,7 @@
 //! The objects that make up a deployed stack.
 
+use std::collections::BTreeMap;
+
 use serde::de::DeserializeOwned;
 use shoal_api_types::v1::operations::{InspectStack, RemoveReleases};
 use shoal_api_types::{Content, Network, Service};
@@ -40,12 +42,28 @@ pub async fn remove_releases(api: &dyn Transport, stack: &str) -> Result<bool> {
     }
 }
 
-/// The result of [`Object::remove`].
-#[derive(Debug, PartialEq, Eq)]
-pub enum Removal {
-    Removed,
-    /// A project's network stays, because the service with this name is not the project's and uses it.
-    KeptFor(String),
+/// Returns the IDs of a Compose project's networks that stay when it is removed, each with the name of
+/// another stack's service that uses it. Call this before the releases are removed.
+pub async fn shared_networks(api: &dyn Transport, stack: &str) -> Result<BTreeMap<String, String>> {
+    let is_project = match call(api, InspectStack { name: stack.to_owned() }).await {
+        // Version 0.4 has no records.
+        Err(Error::Rejected { status: 404, .. }) => false,
+        record => record?.settings.is_some(),
+    };
+    if !is_project {
+        return Ok(BTreeMap::new());
+    }
+
+    let networks: Vec<Network> = list_in_stack(api, "/networks?", stack).await?;
+    let services: Vec<Service> = get_list(api, "/services").await?;
+    let user_of = |network: &Network| {
+        let is_this = |target: &str| target == network.id() || target == network.name();
+        let mut others = services.iter().map(Service::spec).filter(|it| stack_of(it.labels()) != Some(stack));
+
+        let user = others.find(|spec| spec.networks().iter().any(|it| is_this(it.target())))?;
+        Some((network.id().to_owned(), user.name().to_owned()))
+    };
+    Ok(networks.iter().filter_map(user_of).collect())
 }
 
 /// A service, secret, config or network of a stack.
@@ -73,31 +91,15 @@ impl Object {
         Ok(all)
     }
 
-    /// Removes the object of `stack`. Succeeds if it was removed concurrently.
-    pub async fn remove(&self, api: &dyn Transport, stack: &str) -> Result<Removal> {
+    /// Removes the object. Succeeds if it was removed concurrently.
+    pub async fn remove(&self, api: &dyn Transport) -> Result {
         let Self { kind, id, name } = self;
         match Request::delete(format!("/{kind}s/{}", encode(id))).send(api).await {
-            Ok(_) | Err(Error::Rejected { status: 404, .. }) => Ok(Removal::Removed),
-            Err(Error::Rejected { status, message }) => match self.other_user(api, stack).await {
-                Some(service) => Ok(Removal::KeptFor(service)),
-                None => Err(Error::Rejected { status, message: format!("{kind} {name}: {message}") }),
-            },
+            Ok(_) | Err(Error::Rejected { status: 404, .. }) => Ok(()),
+            Err(Error::Rejected { status, message }) => {
+                Err(Error::Rejected { status, message: format!("{kind} {name}: {message}") })
+            }
             Err(error) => Err(error),
         }
-    }
-
-    /// Returns a service that shares this network of a Compose project, if one is known.
-    async fn other_user(&self, api: &dyn Transport, stack: &str) -> Option<String> {
-        if self.kind != "network" {
-            return None;
-        }
-        call(api, InspectStack { name: stack.to_owned() }).await.ok()?.settings?;
-
-        let services: Vec<Service> = get_list(api, "/services").await.ok()?;
-        let mut others = services.iter().map(Service::spec).filter(|it| stack_of(it.labels()) != Some(stack));
-        let is_this = |target: &str| target == self.id || target == self.name;
-        others
-            .find(|spec| spec.networks().iter().any(|it| is_this(it.target())))
-            .map(|it| it.name().to_owned())
     }
 }

@@ -40,6 +40,8 @@ pub struct Options {
     pub expected_release: Option<u32>,
     /// Do not resolve deployed tags again.
     pub keep_images: bool,
+    /// `keep` or `replace`, for the files that both the project and an application have changed.
+    pub conflicts: Option<String>,
 }
 
 /// A release that is ready to be submitted or planned.
@@ -141,6 +143,7 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         change_dialect,
         expected_release,
         keep_images,
+        conflicts,
     } = options;
 
     // Both are omitted for version 0.4.
@@ -168,6 +171,7 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         change_dialect: Some(change_dialect),
         expected_release,
         keep_images: keep_images.then_some(true),
+        conflicts,
     })
 }
 

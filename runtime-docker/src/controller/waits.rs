@@ -78,7 +78,9 @@ impl DockerController {
             } else {
                 self.not_running(task, &id).await?;
             }
-            if let (RunState::Exited(exit), _) = state::from_inspect(&self.inspect_state(task).await?) {
+            let container = self.inspect_state(task).await?;
+            if let (RunState::Exited(exit), _) = state::from_inspect(&container) {
+                self.settle_after_exit(container.mounts.as_deref().unwrap_or_default()).await;
                 return if exit.code == KILLED { self.killed(task, exit).await } else { Ok(exit) };
             }
             // The container has not started yet, or was restarted externally.

@@ -9,16 +9,18 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd as _;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{Access, AtFlags, CWD, Dir, Mode, OFlags, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 
 pub(super) const PATH_BYTES_MAX: usize = 4096;
 pub(super) const DEPTH_MAX: usize = 256;
+/// The depth that the longest path can reach.
+const REMOVED_DEPTH_MAX: usize = PATH_BYTES_MAX / 2;
 /// Maximum number of entries in a directory and its ancestors, whose names are held in memory.
 pub(super) const NAMES_MAX: usize = 1_000_000;
 /// Maximum size of the names and values of one entry's extended attributes.
@@ -26,6 +28,7 @@ pub(super) const XATTR_BYTES_MAX: usize = 256 << 10;
 pub(super) const NANOS_PER_SECOND: i128 = 1_000_000_000;
 /// The kernel's limit for one attribute value, and for the list of names.
 const XATTR_BUFFER_BYTES: usize = 64 << 10;
+const MARK_BYTES_MAX: usize = 128;
 /// The attribute with a volume's stamp. Only processes with `CAP_SYS_ADMIN` can see its namespace.
 pub(super) const STAMP_XATTR: &str = "trusted.shoal";
 /// Extended attributes that belong to the host's security modules or file system. They are not
@@ -153,10 +156,42 @@ impl Handle {
     pub(super) fn remove(&self, name: &[u8]) -> io::Result<()> {
         match rustix::fs::unlinkat(&self.0, single(name)?, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
-            // This function follows no link, not even in the last name.
-            Err(Errno::ISDIR) => std::fs::remove_dir_all(self.path().join(OsStr::from_bytes(name))),
+            Err(Errno::ISDIR) => self.remove_tree(name),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// The standard library would recurse, and a container can nest directories until the stack overflows.
+    fn remove_tree(&self, name: &[u8]) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let top = Dir::new(rustix::fs::openat(&self.0, name, flags, Mode::empty())?)?;
+
+        let mut open = vec![(name.to_vec(), top)];
+        while let Some((name, mut directory)) = open.pop() {
+            let Some(entry) = directory.read().transpose()? else {
+                let parent = open.last().map_or_else(|| Ok(self.0.as_fd()), |(_, parent)| parent.fd())?;
+                rustix::fs::unlinkat(parent, &name[..], AtFlags::REMOVEDIR)?;
+                continue;
+            };
+
+            let inner = entry.file_name().to_bytes();
+            let removed = match inner {
+                b"." | b".." => Ok(()),
+                _ => rustix::fs::unlinkat(directory.fd()?, inner, AtFlags::empty()),
+            };
+            let below = match removed {
+                Ok(()) | Err(Errno::NOENT) => None,
+                Err(Errno::ISDIR) if open.len() < REMOVED_DEPTH_MAX => {
+                    Some(Dir::new(rustix::fs::openat(directory.fd()?, inner, flags, Mode::empty())?)?)
+                }
+                Err(Errno::ISDIR) => return Err(invalid("directories are nested too deeply")),
+                Err(error) => return Err(error.into()),
+            };
+
+            open.push((name, directory));
+            open.extend(below.map(|below| (inner.to_vec(), below)));
+        }
+        Ok(())
     }
 
     /// Gives this entry another name.
@@ -256,6 +291,33 @@ impl Handle {
             last_modification: timespec(attributes.modified)?,
         };
         Ok(rustix::fs::utimensat(CWD, &path, &times, AtFlags::empty())?)
+    }
+
+    /// Unlike [`Self::set_attributes`], keeps the times and the inherited ACLs.
+    pub(super) fn set_owner_and_mode(&self, (user, group): (u32, u32), mode: u32) -> io::Result<()> {
+        std::os::unix::fs::chown(self.path(), Some(user), Some(group))?;
+        if self.0.metadata()?.is_symlink() {
+            return Ok(());
+        }
+        std::fs::set_permissions(self.path(), Permissions::from_mode(mode & 0o7777))
+    }
+
+    /// Reads one of the daemon's own extended attributes.
+    pub(super) fn mark(&self, name: &str) -> io::Result<Option<String>> {
+        let mut value = [0; MARK_BYTES_MAX];
+        match rustix::fs::getxattr(self.path(), name, &mut value[..]) {
+            Ok(length) => Ok(Some(String::from_utf8_lossy(&value[..length]).into_owned())),
+            Err(Errno::NODATA | Errno::NOTSUP | Errno::RANGE) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Sets one of the daemon's own extended attributes, unless the host does not support that.
+    pub(super) fn set_mark(&self, name: &str, value: &str) -> io::Result<()> {
+        match rustix::fs::setxattr(self.path(), name, value.as_bytes(), XattrFlags::empty()) {
+            Err(Errno::NOTSUP | Errno::PERM) => Ok(()),
+            result => Ok(result?),
+        }
     }
 }
 

@@ -12,7 +12,7 @@
 mod archive;
 pub mod backup;
 mod capture;
-mod carry;
+mod checkout;
 mod content;
 #[cfg(test)]
 mod cost_tests;
@@ -24,6 +24,7 @@ mod extents;
 mod failure_tests;
 #[cfg(test)]
 mod fake_engine;
+mod files_source;
 mod host_directory;
 #[cfg(test)]
 mod host_directory_tests;
@@ -86,9 +87,11 @@ use shoal_state::storage::{
 };
 use tokio::sync::{Mutex, Notify, RwLock};
 
+pub(crate) use self::checkout::{CheckedOut, CheckoutLock, Direction, Source as CheckoutSource};
+pub(crate) use self::files_source::FilesSource;
 use self::index::{Index, fingerprint};
 use self::project_files::SeriesLocks;
-pub(crate) use self::project_files::{FilesRequest, FilesSource, is_copy_of_owner, reported_name, series_of};
+pub(crate) use self::project_files::{FilesRequest, is_copy_of_owner, series_of};
 use self::receive::{Received, receive_for_move};
 use self::record::{Header, Record};
 pub(crate) use self::replicas::Replicas;

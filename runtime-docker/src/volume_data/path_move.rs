@@ -13,7 +13,7 @@ use super::receive::copy_tree;
 use super::root::Root;
 use super::stamp::random_number;
 use super::tree::split;
-use super::{VolumeData, blocking};
+use super::{VolumeData, blocking, checkout};
 
 /// Carries out a move, and removes or renames the volume that had the restored data.
 pub(super) async fn run(data: VolumeData, request: PathMove) -> Result<PathOutcome, VolumeError> {
@@ -29,8 +29,15 @@ pub(super) async fn run(data: VolumeData, request: PathMove) -> Result<PathOutco
     }
 
     let replaces = replaced_name.is_some();
-    let moving = move || move_path(&restored, &live, path.as_bytes(), replaces);
+    let lock = data.lock_checkout(&to).await;
+    let moving = move || {
+        let (_lock, path) = (lock, path.as_bytes());
+        checkout::restore_path(&restored, &live, path, || {
+            move_path(&restored, &live, path, replaces).map(|it| (it, it != PathOutcome::Exists))
+        })
+    };
     let outcome = blocking("restore into", &to, moving).await?;
+    data.request_sweep();
 
     match (outcome, replaced_name) {
         (PathOutcome::Created, _) => data.remove_staging(&from).await,

@@ -1,31 +1,37 @@
 //! Keeps the node's copies of project files.
 //!
-//! The copies of one project path form a *series*. Each new upload adds a volume at its end, and
-//! what applications have written moves toward that end. The engine fills the volumes, so that a
-//! daemon without access to their directories can still mount project files.
+//! The copies of one project path form a *series*, with a volume for each upload. The engine fills
+//! them, so that a daemon without access to their directories can still mount project files.
 //!
-//! The cluster knows all copies of a path as one volume, which has the name of the mount's source.
+//! A copy has nothing that the upload lacks, or only what may be discarded. The exception is one that
+//! version 0.4 has let an application write to. The cluster knows that as a volume with the name of the
+//! mount's source, which it becomes at the next deployment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bollard::Docker;
-use bollard::models::{ContainerCreateBody, MountVolumeOptions, Volume};
-use bollard::query_parameters::{ListVolumesOptionsBuilder, RemoveContainerOptionsBuilder};
+use bollard::models::{ContainerCreateBody, ContainerSummary, MountPoint, MountVolumeOptions, Volume};
+use bollard::query_parameters::{
+    InspectContainerOptions, ListVolumesOptionsBuilder, RemoveContainerOptionsBuilder,
+};
 use shoal_model::labels::{STACK_LABEL, VOLUME_DISPOSABLE, VOLUME_FILES};
-use shoal_model::{Backing, BoxFuture, DrillId, NodeId, ProjectFiles, Task};
+use shoal_model::{DrillId, Mount, NodeId, ProjectFiles, Task};
 use shoal_state::storage::VolumeError;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use super::carry::{Changes, CopyDirectory};
+use super::checkout::{self, unconverted};
+use super::files_source::{FilesSource, owner_labels};
 use super::index::fingerprint;
 use super::root::Root;
+use super::walk::walk;
+use super::writers::is_running;
 use super::{Labels, VolumeData, blocking, engine_error, single_file};
-use crate::call::{CHANGE_TIMEOUT, Failure, within};
+use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
+use crate::id_map::IdMap;
 use crate::{labels, mounts};
 
 /// Prefix of the copies' volumes.
@@ -34,9 +40,13 @@ const FILES_PREFIX: &str = "shoal-files-";
 const FILLING_SUFFIX: &str = "-filling";
 /// Time for which an unused copy stays. A container or a confirmed removal may be about to need it.
 const UNUSED_GRACE: Duration = Duration::from_secs(120);
+/// The same for the source of a volume's update, which has to outlast the migrations of its release.
+const SOURCE_GRACE: Duration = Duration::from_secs(1800);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of entries above which the whole file system is flushed.
+const FLUSHED_MAX: usize = 64;
 
-/// Whether a sweep leaves unused copies for [`UNUSED_GRACE`].
+/// Whether a sweep leaves unused copies for a while.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Grace {
     Applies,
@@ -49,65 +59,52 @@ pub(super) struct SeriesLocks {
     locks: BTreeMap<String, Arc<Mutex<()>>>,
     /// When a sweep first found each copy without a container.
     unused_since: BTreeMap<String, Instant>,
+    /// Whether each copy of version 0.4 has data, unless a running container can still change that.
+    has_data: BTreeMap<String, bool>,
     swept_at: Option<Instant>,
 }
 
 impl SeriesLocks {
     /// Records whether a copy is in use, and returns whether its grace period is over.
-    fn has_expired(&mut self, copy: &str, is_used: bool, now: Instant) -> bool {
+    fn has_expired(&mut self, copy: &str, is_used: bool, grace: Duration, now: Instant) -> bool {
         if is_used {
             self.unused_since.remove(copy);
             return false;
         }
-        now >= *self.unused_since.entry(copy.to_owned()).or_insert(now) + UNUSED_GRACE
+        now >= *self.unused_since.entry(copy.to_owned()).or_insert(now) + grace
     }
 }
 
-/// An upload of project files that is in the engine.
-pub(crate) trait FilesSource: Send + Sync {
-    /// Returns its ID in the engine.
-    fn id(&self) -> &str;
-
-    /// Has the engine copy the files into a volume, by creating a container with the volume's name.
-    fn copy_into<'a>(&'a self, docker: &'a Docker, volume: &'a str) -> BoxFuture<'a, Result<(), Failure>>;
-}
-
-/// One mount of project files.
+/// One mount of a copy.
 pub(crate) struct FilesRequest {
-    pub(crate) mount: shoal_model::Mount,
+    pub(crate) mount: Mount,
     pub(crate) files: ProjectFiles,
     pub(crate) image: Box<dyn FilesSource>,
     /// A drill has copies of its own, which are discarded.
     pub(crate) drill: Option<DrillId>,
 }
 
-impl FilesRequest {
-    /// Returns the labels that decide who removes the copy.
-    fn labels(&self) -> Labels {
-        let mut labels = Labels::new();
-        if self.drill.is_some() || self.files.is_disposable {
-            labels.insert(VOLUME_DISPOSABLE.key.to_owned(), "*".to_owned());
-        }
-        if self.drill.is_none() {
-            labels.insert(VOLUME_FILES.key.to_owned(), self.mount.source.clone());
-            labels.extend(
-                self.mount.volume_labels.get(STACK_LABEL).map(|it| (STACK_LABEL.to_owned(), it.clone())),
-            );
-        }
-        labels
-    }
+/// Returns the labels of a copy that belongs to a mount.
+fn mount_labels(mount: &Mount) -> Labels {
+    let mut labels = Labels::from([(VOLUME_FILES.key.to_owned(), mount.source.clone())]);
+    labels.extend(mount.volume_labels.get(STACK_LABEL).map(|it| (STACK_LABEL.to_owned(), it.clone())));
+    labels
+}
+
+fn disposable_labels() -> Labels {
+    Labels::from([(VOLUME_DISPOSABLE.key.to_owned(), "*".to_owned())])
 }
 
 /// A volume named `shoal-files-SERIES-NUMBER-UPLOAD`.
 #[derive(Clone)]
-struct FilesCopy {
-    name: String,
+pub(super) struct FilesCopy {
+    pub(super) name: String,
     number: u64,
     upload: String,
-    root: Root,
+    pub(super) root: Root,
     is_disposable: bool,
     /// The labels that name its tenant. An administrator's copy has none.
-    owner: Labels,
+    pub(super) owner: Labels,
 }
 
 impl FilesCopy {
@@ -127,18 +124,24 @@ impl FilesCopy {
     }
 }
 
-fn owner_labels(task: &Task) -> Labels {
-    let Some(confinement) = &task.spec.confinement else { return Labels::new() };
+/// The locked copies of one path, in order.
+struct Series {
+    name: String,
+    copies: Vec<FilesCopy>,
+    _locks: Vec<OwnedMutexGuard<()>>,
+}
 
-    Labels::from([
-        (labels::TENANT.to_owned(), confinement.tenant.clone()),
-        (labels::TENANT_CREATED.to_owned(), confinement.tenant_created_at.0.to_string()),
-    ])
+/// Returns the name of a copy that follows `copies`. The time keeps the name of a removed copy from being
+/// used again.
+fn next_name(series: &str, copies: &[FilesCopy], upload: &str) -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let number = copies.last().map_or(now, |last| now.max(last.number.saturating_add(1)));
+    format!("{FILES_PREFIX}{series}-{number}-{upload}")
 }
 
 /// Returns whether a volume is a copy of project files that was made for the owner of `task`.
 pub(crate) fn is_copy_of_owner(volume: &Volume, task: &Task) -> bool {
-    FilesCopy::of(volume).is_some_and(|copy| copy.owner == owner_labels(task))
+    FilesCopy::of(volume).is_some_and(|copy| copy.owner == owner_labels(&task.spec))
 }
 
 /// Returns a fingerprint of `text` that is different for each owner.
@@ -161,33 +164,46 @@ pub(crate) fn series_of(volume: &str) -> Option<&str> {
 }
 
 /// Returns the name by which the cluster knows a volume, if it is one of the copies of `node`.
-pub(crate) fn reported_name(volume: &Volume, node: NodeId) -> Option<&str> {
+fn reported_name(volume: &Volume, node: NodeId) -> Option<&str> {
     series_of(&volume.name)?;
     let is_own = volume.labels.get(labels::NODE_ID) == Some(&node.to_string());
     volume.labels.get(VOLUME_FILES.key).filter(|_| is_own).map(String::as_str)
 }
 
-/// Carries changes from each copy to the next. With `retries`, the last one also gets those that
-/// had a conflict, which a rollback resolves.
-fn carry_along(copies: &[FilesCopy], retries: bool) {
-    let next = copies.iter().zip(copies.iter().skip(1));
-    let earlier = copies.iter().rev().skip(2).filter(|_| retries);
+/// Gives the files of a new copy the current time, and makes them durable.
+///
+/// Uploads have no times. Browsers and compilers would take a changed file for the one that they have
+/// cached.
+fn finish_copy(root: &Root) -> io::Result<()> {
+    let (now, mut count) = (SystemTime::now(), 0);
 
-    for (from, to) in next.chain(earlier.zip(copies.last().into_iter().cycle())) {
-        let carry = || CopyDirectory::open(&from.root)?.carry_into(&CopyDirectory::open(&to.root)?);
-        if let Err(error) = carry() {
-            tracing::warn!(volume = from.name, %error, "failed to carry changed project files; keeping them");
+    walk(root, &IdMap::default(), |found| {
+        if found.status.is_file() || found.status.is_dir() {
+            let file = found.open()?;
+            file.set_modified(now)?;
+
+            count += 1;
+            if count <= FLUSHED_MAX {
+                file.sync_all()?;
+            }
         }
-    }
+        Ok(())
+    })?;
+
+    if count > FLUSHED_MAX { root.open()?.sync_file_system() } else { Ok(()) }
 }
 
-/// A copy that cannot be examined may have anything.
-fn changes_of(copy: &FilesCopy, covered: &[PathBuf]) -> Changes {
-    CopyDirectory::open(&copy.root).and_then(|it| it.changes(covered)).unwrap_or(Changes::OnlyHere)
+/// Returns whether a container can write to a copy, or to the link of its single file.
+fn writes_to(container: &ContainerSummary, copy: &FilesCopy) -> bool {
+    let is_own = |point: &&MountPoint| {
+        point.name.as_ref() == Some(&copy.name)
+            || point.source.as_ref().is_some_and(|it| Path::new(it).starts_with(copy.root.home()))
+    };
+    container.mounts.iter().flatten().filter(is_own).any(|point| point.rw != Some(false))
 }
 
 impl VolumeData {
-    async fn lock_series(&self, series: &str) -> OwnedMutexGuard<()> {
+    pub(super) async fn lock_series(&self, series: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let locks = &mut self.series.lock().locks;
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
@@ -197,7 +213,7 @@ impl VolumeData {
     }
 
     /// Returns whether the daemon can read and write the files in volumes.
-    pub(super) async fn has_access(&self) -> Result<bool, VolumeError> {
+    pub(crate) async fn has_access(&self) -> Result<bool, VolumeError> {
         Ok(rustix::process::geteuid().is_root() && self.engine_directory().await?.is_some())
     }
 
@@ -228,6 +244,30 @@ impl VolumeData {
         Ok(copies)
     }
 
+    /// Locks the series of a mount.
+    async fn series(
+        &self,
+        mount: &Mount,
+        is_file: bool,
+        drill: Option<DrillId>,
+        owner: &Labels,
+    ) -> Result<Series, VolumeError> {
+        let drill = drill.map(|id| id.to_string()).unwrap_or_default();
+        let identity = format!("{}/{drill}/{is_file}/{}", self.node, mount.source);
+        let first = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
+        let own = format!("{:032x}", owned_fingerprint(&identity, owner));
+
+        let mut locks = vec![self.lock_series(&first).await];
+        if own != first {
+            locks.push(self.lock_series(&own).await);
+        }
+
+        let (first_copies, own_copies) = (self.copies(&first).await?, self.copies(&own).await?);
+        let continues = own_copies.is_empty() && may_continue(&first_copies, owner);
+        let (name, copies) = if continues { (first, first_copies) } else { (own, own_copies) };
+        Ok(Series { name, copies, _locks: locks })
+    }
+
     /// Makes a mount in `body` use a complete copy of its project files.
     pub(crate) async fn mount_files(
         &self,
@@ -236,7 +276,7 @@ impl VolumeData {
         body: &mut ContainerCreateBody,
     ) -> Result<(), VolumeError> {
         let (target, is_file) = (request.mount.target.clone(), request.files.is_file);
-        let owner = owner_labels(task);
+        let owner = owner_labels(&task.spec);
         // The engine finishes its part even if the caller is cancelled, so the lock has to last.
         let data = self.clone();
         let providing = tokio::spawn(async move { data.provide_copy(&request, &owner).await });
@@ -264,80 +304,112 @@ impl VolumeData {
         request: &FilesRequest,
         owner: &Labels,
     ) -> Result<(String, Root), VolumeError> {
-        let drill = request.drill.map(|id| id.to_string()).unwrap_or_default();
-        let identity = format!("{}/{drill}/{}/{}", self.node, request.files.is_file, request.mount.source);
-        let first = format!("{:032x}", fingerprint(&[identity.as_bytes()]));
-        let own = format!("{:032x}", owned_fingerprint(&identity, owner));
+        let FilesRequest { mount, files, image, drill } = request;
+        let series = self.series(mount, files.is_file, *drill, owner).await?;
         // A new owner or setting needs a new copy, because the labels of a volume cannot change.
-        let content = format!("{}/{}", request.image.id(), request.files.is_disposable);
-        let upload = format!("{:016x}", owned_fingerprint(&content, owner) as u64);
+        let upload = format!(
+            "{:016x}",
+            owned_fingerprint(&format!("{}/{}", image.id(), files.is_disposable), owner) as u64
+        );
 
-        let _first_lock = self.lock_series(&first).await;
-        let _own_lock = if own == first { None } else { Some(self.lock_series(&own).await) };
-        let (first_copies, own_copies) = (self.copies(&first).await?, self.copies(&own).await?);
-        let continues = own_copies.is_empty() && may_continue(&first_copies, owner);
-        let (series, copies) = if continues { (first, first_copies) } else { (own, own_copies) };
+        // The services that version 0.4 has deployed share the copy that one of them writes to.
+        let (copies, wanted, id) = (series.copies.clone(), upload.clone(), files.upload);
+        let (may_share, user) = (!files.is_disposable, owner.clone());
+        let finding = move || {
+            let is_usable = |copy: &FilesCopy| match copy.is_disposable {
+                true => copy.upload == wanted,
+                false if !may_share || copy.owner != user => false,
+                // Its directory has become a volume.
+                false if copy.root.has_entries().is_ok_and(|has_entries| !has_entries) => false,
+                false if unconverted::is_updated_in_place(&copy.root) => checkout::has_upload(&copy.root, id),
+                false => copy.upload == wanted,
+            };
+            Ok(copies.into_iter().filter(is_usable).max_by_key(|copy| (!copy.is_disposable, copy.number)))
+        };
 
-        let (name, root) = match self.reusable(&copies, &upload).await? {
-            Some(copy) => (copy.name.clone(), copy.root.clone()),
+        let (name, root) = match blocking("examine", &mount.source, finding).await? {
+            Some(copy) => (copy.name, copy.root),
             None => {
-                // The time keeps the name of a removed copy from being used again.
-                let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-                let number = copies.last().map_or(now, |last| now.max(last.number.saturating_add(1)));
-                let name = format!("{FILES_PREFIX}{series}-{number}-{upload}");
-                let root = Box::pin(self.fill_copy(&name, request, owner)).await?;
+                let keeps_writes = mount.has_unconverted_files() && drill.is_none();
+                let mut labels = if keeps_writes { Labels::new() } else { disposable_labels() };
+                labels.extend(owner.clone());
+                labels.extend(drill.map_or_else(|| mount_labels(mount), |_| Labels::new()));
+
+                let name = next_name(&series.name, &series.copies, &upload);
+                let root =
+                    Box::pin(self.fill_copy(&name, labels, &**image, files.is_file, finish_copy)).await?;
                 (name, root)
             }
         };
 
         self.series.lock().unused_since.remove(&name);
-        if request.files.is_file && self.has_access().await? {
+        if files.is_file && self.has_access().await? {
             let root = root.clone();
-            blocking("mount", &request.mount.source, move || single_file::expose(&root)).await?;
+            blocking("mount", &mount.source, move || single_file::expose(&root)).await?;
         }
         Ok((name, root))
     }
 
-    /// An earlier copy lacks what was written in later ones, unless its tasks have kept running.
-    async fn reusable<'a>(
-        &self,
-        copies: &'a [FilesCopy],
-        upload: &str,
-    ) -> Result<Option<&'a FilesCopy>, VolumeError> {
-        let Some(copy) = copies.iter().rfind(|copy| copy.upload == upload) else { return Ok(None) };
-        let is_current = copies.last().is_some_and(|last| last.name == copy.name)
-            || !self.users(&copy.name, false).await?.is_empty();
-        Ok(is_current.then_some(copy))
+    /// Returns the series with the sources of a volume's updates.
+    pub(super) fn series_of_sources(&self, volume: &str) -> String {
+        format!("{:032x}", fingerprint(&[format!("{}/sources/{volume}", self.node).as_bytes()]))
     }
 
+    /// Returns a copy that no container mounts. The caller has locked [`Self::series_of_sources`].
+    pub(super) async fn provide_source(
+        &self,
+        volume: &str,
+        image: Box<dyn FilesSource>,
+        is_file: bool,
+    ) -> Result<Root, VolumeError> {
+        let series = self.series_of_sources(volume);
+        let upload = format!("{:016x}", fingerprint(&[image.id().as_bytes()]) as u64);
+
+        let copies = self.copies(&series).await?;
+        if let Some(copy) = copies.iter().find(|copy| copy.upload == upload) {
+            self.series.lock().unused_since.remove(&copy.name);
+            return Ok(copy.root.clone());
+        }
+
+        // A rollback needs the latest of the others.
+        for copy in copies.iter().rev().skip(1) {
+            self.remove_from_engine(&copy.name).await?;
+        }
+
+        let finish = |root: &Root| finish_copy(root).and_then(|()| checkout::record_source(root));
+        let name = next_name(&series, &copies, &upload);
+        Box::pin(self.fill_copy(&name, disposable_labels(), &*image, is_file, finish)).await
+    }
+
+    /// Creates a copy, and runs `finish` on it if the daemon has access to it.
     async fn fill_copy(
         &self,
         name: &str,
-        request: &FilesRequest,
-        owner: &Labels,
+        mut labels: Labels,
+        image: &dyn FilesSource,
+        is_file: bool,
+        finish: fn(&Root) -> io::Result<()>,
     ) -> Result<Root, VolumeError> {
-        let mut own = Labels::from([(labels::NODE_ID.to_owned(), self.node.to_string())]);
-        own.extend(owner.clone());
-        own.extend(request.labels());
+        labels.insert(labels::NODE_ID.to_owned(), self.node.to_string());
 
         let marker = format!("{name}{FILLING_SUFFIX}");
-        self.create(&marker, own.clone()).await?;
-        let root = self.create(name, own).await?;
+        self.create(&marker, labels.clone()).await?;
+        let root = self.create(name, labels).await?;
 
-        request.image.copy_into(&self.docker, name).await.map_err(|failure| engine_error(&failure))?;
+        image.copy_into(&self.docker, name).await.map_err(|failure| engine_error(&failure))?;
         self.remove_filler(name).await?;
 
         if self.has_access().await? {
-            let (root, is_file) = (root.clone(), request.files.is_file);
-            let recording = move || {
+            let root = root.clone();
+            let finishing = move || {
                 if is_file {
                     single_file::expose(&root)?;
                 }
-                CopyDirectory::record(&root, SystemTime::now())
+                finish(&root)
             };
 
             // A rejected copy must not become part of the series.
-            if let Err(error) = blocking("fill", &request.mount.source, recording).await {
+            if let Err(error) = blocking("fill", name, finishing).await {
                 self.remove_from_engine(name).await?;
                 self.remove_from_engine(&marker).await?;
                 return Err(error);
@@ -355,47 +427,112 @@ impl VolumeData {
         }
     }
 
-    /// Brings the series of a volume up to date, before a container starts or after it has stopped.
-    pub(crate) async fn carry_files(&self, volume: &str) -> Result<(), VolumeError> {
+    /// Fails if a container's copy is gone. The engine replaces a volume that was pruned just before its
+    /// use with an empty one.
+    pub(crate) async fn require_copy(&self, volume: &str) -> Result<(), VolumeError> {
         let Some(series) = series_of(volume) else { return Ok(()) };
-        let lock = self.lock_series(series).await;
-        let copies = self.copies(series).await?;
 
-        // The engine replaces a volume that was pruned just before its use with an empty one.
-        let Some(own) = copies.iter().find(|copy| copy.name == volume).map(|copy| copy.root.clone()) else {
-            return Err(VolumeError::NotFound(format!("the project files in volume {volume} were removed")));
-        };
-        if !self.has_access().await? {
+        if self.files_volumes(series).await?.iter().any(|copy| copy.name == volume) {
             return Ok(());
         }
-
-        let is_last = copies.last().is_some_and(|last| last.name == volume);
-        blocking("update", volume, move || {
-            let _lock = lock;
-            carry_along(&copies, is_last);
-            single_file::refresh(&own)
-        })
-        .await
+        Err(VolumeError::NotFound(format!("the project files in volume {volume} were removed")))
     }
 
-    /// Returns the first copy in the series of `volume` that has an application's only copy of a
-    /// file outside `covered`. Its backing is unknown if the node cannot tell.
-    pub(crate) async fn modified_copy(
+    /// Returns the copy on which the tasks of a spec from version 0.4 have last run.
+    pub(super) async fn written_copy(
         &self,
-        volume: &str,
-        covered: Vec<PathBuf>,
-    ) -> Result<Option<(String, Backing)>, VolumeError> {
-        let Some(series) = series_of(volume) else { return Ok(None) };
-        let mut copies: Vec<_> = self.files_volumes(series).await?.iter().filter_map(FilesCopy::of).collect();
-        copies.sort_by_key(|copy| copy.number);
-        copies.truncate(copies.iter().position(|copy| copy.name == volume).map_or(0, |at| at + 1));
+        mount: &Mount,
+        is_file: bool,
+        owner: &Labels,
+    ) -> Result<Option<FilesCopy>, VolumeError> {
+        let series = self.series(mount, is_file, None, owner).await?;
 
-        if !self.has_access().await? {
-            return Ok(copies.into_iter().nth_back(1).map(|previous| (previous.name, Backing::Unknown)));
+        let mut ranked = Vec::new();
+        for copy in series.copies.iter().filter(|copy| !copy.is_disposable) {
+            let root = copy.root.clone();
+            let examining =
+                move || Ok((root.has_entries().unwrap_or(false), unconverted::is_updated_in_place(&root)));
+            let (has_entries, is_chosen) = blocking("examine", &copy.name, examining).await?;
+
+            ranked.push(((has_entries, is_chosen, self.last_write(copy).await?, copy.number), copy));
         }
-        let find =
-            move || Ok(copies.into_iter().find(|copy| changes_of(copy, &covered) == Changes::OnlyHere));
-        Ok(blocking("examine", volume, find).await?.map(|copy| (copy.name, Backing::Local)))
+
+        // An empty copy has nothing to convert.
+        ranked.retain(|((has_entries, ..), _)| *has_entries || mount.checkout.is_none());
+        Ok(ranked.into_iter().max_by(|(a, _), (b, _)| a.cmp(b)).map(|(_, copy)| copy.clone()))
+    }
+
+    /// Returns whether a writer of a copy runs, and when the last one has exited, in RFC 3339 format.
+    async fn last_write(&self, copy: &FilesCopy) -> Result<(bool, String), VolumeError> {
+        let mut last = (false, String::new());
+
+        for container in self.users(&copy.name, true).await?.iter().filter(|it| writes_to(it, copy)) {
+            let id = container.id.as_deref().unwrap_or_default();
+            let inspecting = self.docker.inspect_container(id, None::<InspectContainerOptions>);
+            let state = within(INSPECT_TIMEOUT, inspecting).await.ok().and_then(|it| it.state);
+
+            last = last.max((is_running(container), state.and_then(|it| it.finished_at).unwrap_or_default()));
+        }
+        Ok(last)
+    }
+
+    /// Creates an empty copy for the writable mount of a spec from version 0.4.
+    pub(super) async fn create_written_copy(
+        &self,
+        mount: &Mount,
+        is_file: bool,
+        owner: &Labels,
+    ) -> Result<(String, Root), VolumeError> {
+        let series = self.series(mount, is_file, None, owner).await?;
+
+        let mut labels = mount_labels(mount);
+        labels.extend(owner.clone());
+        labels.insert(labels::NODE_ID.to_owned(), self.node.to_string());
+
+        let name = next_name(&series.name, &series.copies, &format!("{:016x}", 0));
+        let root = self.create(&name, labels).await?;
+        Ok((name, root))
+    }
+
+    /// Discards what is known about a copy, because it is about to be used or has been emptied.
+    pub(super) fn forget_copy(&self, name: &str) {
+        let mut state = self.series.lock();
+        state.has_data.remove(name);
+        state.unused_since.remove(name);
+    }
+
+    /// Returns the names under which the cluster has to know the copies that have data.
+    pub(crate) async fn unconverted_volumes(
+        &self,
+        volumes: &[Volume],
+    ) -> Result<BTreeSet<String>, VolumeError> {
+        let mut names = BTreeSet::new();
+
+        for volume in volumes {
+            let Some((name, copy)) = reported_name(volume, self.node).zip(FilesCopy::of(volume)) else {
+                continue;
+            };
+            if !copy.is_disposable && self.has_data(copy).await? {
+                names.insert(name.to_owned());
+            }
+        }
+        Ok(names)
+    }
+
+    async fn has_data(&self, copy: FilesCopy) -> Result<bool, VolumeError> {
+        let known = self.series.lock().has_data.get(&copy.name).copied();
+        if let Some(has_data) = known {
+            return Ok(has_data);
+        }
+
+        let may_change = self.users(&copy.name, false).await?.iter().any(|it| writes_to(it, &copy));
+        let FilesCopy { name, root, .. } = copy;
+        let has_data = blocking("examine", &name, move || Ok(unconverted::has_data(&root))).await?;
+
+        if has_data || !may_change {
+            self.series.lock().has_data.insert(name, has_data);
+        }
+        Ok(has_data)
     }
 
     /// Returns the copies that the cluster knows as the volume `name`, the oldest first.
@@ -413,7 +550,7 @@ impl VolumeData {
         Ok(volumes.iter().filter_map(FilesCopy::of).max_by_key(|copy| copy.number).map(|copy| copy.root))
     }
 
-    /// Deletes all copies that the cluster knows as the volume `name`, with what was written there.
+    /// Deletes all copies that belong to the volume `name`, with what was written there.
     pub(super) async fn delete_files(&self, name: &str) -> Result<(), VolumeError> {
         let volumes = self.reported_as(name).await?;
         for volume in &volumes {
@@ -426,19 +563,34 @@ impl VolumeData {
             self.remove_exited_users(&volume.name).await?;
             self.remove_from_engine(&volume.name).await?;
         }
+
+        let sources = self.series_of_sources(name);
+        let _lock = self.lock_series(&sources).await;
+        for copy in self.copies(&sources).await? {
+            self.remove_from_engine(&copy.name).await?;
+        }
         Ok(())
     }
 
-    /// Removes the unused copies that are disposable or redundant. Does nothing if called too soon.
+    /// Removes the unused copies that have no data.
     pub(crate) async fn sweep_files(&self) -> Result<(), VolumeError> {
-        {
-            let mut state = self.series.lock();
-            if state.swept_at.is_some_and(|at| at.elapsed() < SWEEP_INTERVAL) {
-                return Ok(());
-            }
+        self.sweep(Grace::Applies).await
+    }
+
+    /// Returns whether it is time for the next sweep, which then counts as begun.
+    pub(crate) fn begin_sweep(&self) -> bool {
+        let mut state = self.series.lock();
+
+        let is_due = state.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL);
+        if is_due {
             state.swept_at = Some(Instant::now());
         }
-        self.sweep(Grace::Applies).await
+        is_due
+    }
+
+    /// Makes the next sweep due at once.
+    pub(super) fn request_sweep(&self) {
+        self.series.lock().swept_at = None;
     }
 
     /// Like [`Self::sweep_files`], but at once, for a node that leaves its cluster. No other node ID
@@ -453,7 +605,9 @@ impl VolumeData {
         }
 
         let volumes = self.files_volumes("").await?;
-        self.series.lock().unused_since.retain(|name, _| volumes.iter().any(|it| it.name == *name));
+        let exists = |name: &String| volumes.iter().any(|it| it.name == *name);
+        self.series.lock().unused_since.retain(|name, _| exists(name));
+        self.series.lock().has_data.retain(|name, _| exists(name));
 
         let mut all: Vec<_> = volumes.iter().filter_map(|volume| series_of(&volume.name)).collect();
         all.sort_unstable();
@@ -470,37 +624,22 @@ impl VolumeData {
         let _lock = self.lock_series(series).await;
         let copies = self.copies(series).await?;
 
-        // This comes first, so that nothing can write to a copy after it has been examined.
-        let mut unused = Vec::new();
-        for copy in &copies {
+        for copy in copies {
+            // This comes first, so that nothing can write to a copy after it has been examined.
             let is_used = !self.users(&copy.name, true).await?.is_empty();
-            let has_expired = self.series.lock().has_expired(&copy.name, is_used, Instant::now());
-            if has_expired || !is_used && grace == Grace::Skipped {
-                unused.push(copy.clone());
+
+            let period = if checkout::is_source(&copy.root) { SOURCE_GRACE } else { UNUSED_GRACE };
+            let has_expired = self.series.lock().has_expired(&copy.name, is_used, period, Instant::now());
+            if is_used || !has_expired && grace == Grace::Applies {
+                continue;
+            }
+
+            let FilesCopy { name, root, is_disposable, .. } = copy;
+            if is_disposable || !blocking("examine", &name, move || Ok(unconverted::has_data(&root))).await? {
+                self.remove_from_engine(&name).await?;
             }
         }
-        if unused.is_empty() {
-            return Ok(());
-        }
-
-        let examine = move || {
-            carry_along(&copies, false);
-            unused.retain(|copy| copy.is_disposable || is_redundant(copy, &copies));
-            io::Result::Ok(unused)
-        };
-        for copy in blocking("examine", series, examine).await? {
-            self.remove_from_engine(&copy.name).await?;
-        }
         Ok(())
-    }
-}
-
-fn is_redundant(copy: &FilesCopy, series: &[FilesCopy]) -> bool {
-    match changes_of(copy, &[]) {
-        Changes::None => true,
-        // Someone can have removed the later copy.
-        Changes::Carried => series.last().is_some_and(|last| last.name != copy.name),
-        Changes::OnlyHere => false,
     }
 }
 
@@ -550,7 +689,10 @@ mod tests {
         for (periods, is_used, expected) in
             [(0u32, false, false), (1, true, false), (2, false, false), (3, false, true)]
         {
-            assert_eq!(locks.has_expired("copy", is_used, start + UNUSED_GRACE * periods), expected);
+            assert_eq!(
+                locks.has_expired("copy", is_used, UNUSED_GRACE, start + UNUSED_GRACE * periods),
+                expected
+            );
         }
     }
 

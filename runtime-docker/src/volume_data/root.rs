@@ -107,6 +107,11 @@ impl Root {
             .try_for_each(sync_path)
     }
 
+    /// Creates an empty directory in place of one that was renamed.
+    pub(super) fn recreate(&self) -> io::Result<()> {
+        std::fs::create_dir(self.private_path().ok_or_else(|| invalid("a host directory cannot be renamed"))?)
+    }
+
     /// Returns whether both are on one mount. The kernel compares the mounts before it looks up a
     /// name.
     pub(super) fn can_rename_to(&self, to: &Self) -> bool {

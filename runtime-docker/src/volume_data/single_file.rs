@@ -41,11 +41,6 @@ pub(super) fn expose(copy: &Root) -> io::Result<()> {
     Ok(())
 }
 
-/// Repeats [`expose`] for a copy of a single file, whose file an earlier copy's may have replaced.
-pub(super) fn refresh(copy: &Root) -> io::Result<()> {
-    open_home(copy)?.child(NAME.as_bytes())?.map_or(Ok(()), |_| expose(copy))
-}
-
 fn open_home(copy: &Root) -> io::Result<Handle> {
     Root::private(copy.home()).open()
 }

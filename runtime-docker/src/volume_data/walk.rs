@@ -22,8 +22,6 @@ pub(super) struct Found<'a> {
     pub(super) entry: Entry,
     pub(super) status: Metadata,
     pub(super) handle: &'a Handle,
-    /// The directory that has the entry, unless this is the root.
-    pub(super) parent: Option<&'a Handle>,
 }
 
 impl Found<'_> {
@@ -79,23 +77,16 @@ pub(super) fn walk_with(
     mut visit: impl FnMut(&Found<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut walk = Walk { visit: &mut visit, ids, devices, links: BTreeMap::new(), link_bytes: 0 };
-    walk.descend(&root.open()?, None, &[], 0, NAMES_MAX)
+    walk.descend(&root.open()?, &[], 0, NAMES_MAX)
 }
 
 impl Walk<'_> {
-    fn descend(
-        &mut self,
-        handle: &Handle,
-        parent: Option<&Handle>,
-        path: &[u8],
-        depth: usize,
-        names_max: usize,
-    ) -> io::Result<()> {
-        let names = self.report(handle, parent, path, depth, names_max).map_err(|error| at(path, &error))?;
+    fn descend(&mut self, handle: &Handle, path: &[u8], depth: usize, names_max: usize) -> io::Result<()> {
+        let names = self.report(handle, path, depth, names_max).map_err(|error| at(path, &error))?;
         for name in &names {
             let path = if path.is_empty() { name.clone() } else { [path, &b"/"[..], &name[..]].concat() };
             if let Some(child) = handle.child(name).map_err(|error| at(&path, &error))? {
-                self.descend(&child, Some(handle), &path, depth + 1, names_max - names.len())?;
+                self.descend(&child, &path, depth + 1, names_max - names.len())?;
             }
         }
         Ok(())
@@ -105,7 +96,6 @@ impl Walk<'_> {
     fn report(
         &mut self,
         handle: &Handle,
-        parent: Option<&Handle>,
         path: &[u8],
         depth: usize,
         most: usize,
@@ -123,7 +113,7 @@ impl Walk<'_> {
         let (is_directory, kind) = (status.is_dir(), self.kind(handle, path, &status)?);
         let attributes = owners::to_container(handle.attributes(&status)?, self.ids)?;
         let entry = Entry { path: path.to_vec(), kind, attributes };
-        (self.visit)(&Found { entry, status, handle, parent })?;
+        (self.visit)(&Found { entry, status, handle })?;
         match is_directory.then(|| handle.names(most)) {
             Some(Err(error)) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             names => names.unwrap_or_else(|| Ok(Vec::new())),

@@ -65,7 +65,7 @@ responses! {
     pub struct ProjectSettings {
         /// Whether the stack is a copy of its project, such as staging.
         pub is_copy: bool,
-        /// `files` or `volume`, by mounted path of the project.
+        /// `files`, `disposable` or `volume`, by mounted path of the project.
         pub paths: BTreeMap<String, String>,
         /// Values of the label `shoal.route`, by service key.
         pub routes: BTreeMap<String, String>,

@@ -32,6 +32,9 @@ object! {
         prune: bool,
         /// Keep the deployed digest of each image whose name is unchanged, without asking its registry.
         keep_images: bool,
+        /// `keep` or `replace`. Required if the release changes a file in a volume that an application
+        /// has changed too.
+        conflicts: String,
         /// Store the release even if it changes nothing, so that its commit becomes the live one.
         force: bool,
         /// The commit from which the release was made.
@@ -112,6 +115,9 @@ object! {
         to: u32,
         /// `keep` or `replace`. Required if that release has other values of the stack's variables.
         variables: String,
+        /// `keep` or `replace`. Required if the release changes a file in a volume that an application
+        /// has changed too.
+        conflicts: String,
         /// Who has run the command.
         person: String,
     }

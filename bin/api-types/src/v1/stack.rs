@@ -23,6 +23,8 @@ responses! {
         pub pending: Vec<String>,
         /// Whether deployments ignore untracked files.
         pub ignores_files: bool,
+        /// Whether a node still runs version 0.4, so that a release cannot use the features of 0.5.
+        pub awaits_upgrade: bool,
         /// The number of its latest release, or 0.
         pub latest_release: u32,
         /// The newest release that has succeeded or is unfinished, or null.

@@ -110,13 +110,14 @@ impl Settings {
         json["TaskTemplate"]["ContainerSpec"]["UploadedImage"] = Value::Null;
         for mount in json["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().into_iter().flatten() {
             mount["Files"] = Value::Null;
+            mount["Checkout"] = Value::Null;
         }
 
         let mut settings = Self::default();
         settings.add_renamed("", &json, state);
         settings.add("image.digest", &image_digests(spec), state);
-        for files in spec.task.container.mounts.iter().filter_map(|mount| mount.files.as_ref()) {
-            settings.add(&format!("files.{}", files.path), &json!(upload_text(files.upload)), state);
+        for (upload, path) in spec.task.container.mounts.iter().filter_map(|mount| mount.project_path()) {
+            settings.add(&format!("files.{path}"), &json!(upload_text(upload)), state);
         }
         // This label repeats the image.
         settings.0.remove("deploy.labels.com.docker.stack.image");

@@ -1,7 +1,7 @@
 use shoal_model::limits::MEMORY_BYTES_MAX;
 use shoal_model::{Mount, MountKind};
 
-use super::upload::{project_files, project_files_json};
+use super::upload::{checkout, checkout_json, project_files, project_files_json};
 use super::{count, name_of, non_default, parse_name, signed};
 use crate::http::error::HttpError;
 use shoal_api_types::{self as types, BindOptions, Driver, TmpfsOptions, VolumeOptions};
@@ -47,6 +47,7 @@ pub(super) fn mount(path: &str, json: types::Mount) -> Result<Mount, HttpError> 
     volume(&at("VolumeOptions"), json.volume_options.unwrap_or_default(), &mut mount)?;
     tmpfs(&at("TmpfsOptions"), json.tmpfs_options.unwrap_or_default(), &mut mount)?;
     mount.files = json.files.map(|files| project_files(&at("Files"), files, &mount)).transpose()?;
+    mount.checkout = json.checkout.map(|it| checkout(&at("Checkout"), it, &mount)).transpose()?;
     Ok(mount)
 }
 
@@ -149,6 +150,7 @@ pub(super) fn mount_json(mount: &Mount) -> types::Mount {
         volume_options: non_default(&volume),
         tmpfs_options: non_default(&tmpfs),
         files: mount.files.as_ref().map(project_files_json),
+        checkout: mount.checkout.as_ref().map(checkout_json),
         ..types::Mount::default()
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_api_types::{self as types, v1};
 use shoal_model::labels::PRIVILEGED;
 use shoal_model::one_off::Overrides;
-use shoal_model::release::{Condition, PathKind, ProjectSettings};
+use shoal_model::release::{Condition, ProjectSettings};
 use shoal_model::{ContentKind, Quoted};
 use shoal_state::store::State;
 
@@ -42,24 +42,20 @@ pub(crate) fn project_settings(json: &v1::ProjectSettings) -> Result<ProjectSett
         ));
     }
 
-    let mut paths = BTreeMap::new();
-    for (path, name) in &json.paths {
-        let kind = PathKind::named(name).ok_or_else(|| {
-            HttpError::field(
-                "Project.Paths",
-                format!("invalid kind {}: expected files or volume", Quoted(name)),
-            )
-        })?;
-        paths.insert(path.clone(), kind);
-    }
-
-    Ok(ProjectSettings {
+    let mut settings = ProjectSettings {
         is_copy: json.is_copy,
-        paths,
         routes: json.routes.clone(),
         backups: json.backups.clone(),
         selection: json.selection.clone(),
-    })
+        ..ProjectSettings::default()
+    };
+    for (path, name) in &json.paths {
+        if !settings.add_path(path, name) {
+            let problem = format!("invalid kind {}: expected files, disposable or volume", Quoted(name));
+            return Err(HttpError::field("Project.Paths", problem));
+        }
+    }
+    Ok(settings)
 }
 
 pub(crate) fn check_key(key: &str) -> Result<(), HttpError> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use shoal_api_types as types;
 use shoal_model::constraint::normalize_arch;
-use shoal_model::{Digest, Mount, MountKind, ParseDigestError, ProjectFiles, UploadRef};
+use shoal_model::{Checkout, Digest, Mount, MountKind, ParseDigestError, ProjectFiles, UploadRef};
 
 use super::{check_count, non_default, short};
 use crate::http::error::HttpError;
@@ -54,28 +54,53 @@ pub(super) fn uploaded_image_json(
     images.iter().map(|(architecture, image)| (architecture.clone(), upload_ref_json(*image))).collect()
 }
 
-pub(super) fn project_files(
-    path: &str,
-    json: types::ProjectFiles,
-    mount: &Mount,
-) -> Result<ProjectFiles, HttpError> {
+/// Checks the mount of a project's path, and returns that path.
+fn project_path(path: &str, json: Option<String>, mount: &Mount) -> Result<String, HttpError> {
     if mount.kind != MountKind::Volume || mount.source.is_empty() || mount.volume_driver.is_some() {
         return Err(HttpError::field(path, "only valid for a named volume without a driver"));
     }
 
     let field = format!("{path}.Path");
-    let project_path = json.path.unwrap_or_default();
+    let project_path = json.unwrap_or_default();
     short(&field, &project_path, PATH_BYTES_MAX)?;
     if project_path.contains(char::is_control) {
         return Err(HttpError::field(&field, "invalid path: expected no control characters"));
     }
+    Ok(project_path)
+}
 
+pub(super) fn project_files(
+    path: &str,
+    json: types::ProjectFiles,
+    mount: &Mount,
+) -> Result<ProjectFiles, HttpError> {
     Ok(ProjectFiles {
+        path: project_path(path, json.path, mount)?,
         upload: upload_ref(&format!("{path}.Upload"), &json.upload.unwrap_or_default())?,
-        path: project_path,
         is_file: json.is_file.unwrap_or_default(),
         is_disposable: json.is_disposable.unwrap_or_default(),
     })
+}
+
+pub(super) fn checkout(path: &str, json: types::Checkout, mount: &Mount) -> Result<Checkout, HttpError> {
+    let is_file = json.is_file.unwrap_or_default();
+    if mount.files.is_some() || mount.source.contains("{{") || is_file && !mount.subpath.is_empty() {
+        return Err(HttpError::field(path, "not valid with Files, a template, or the subpath of a file"));
+    }
+
+    Ok(Checkout {
+        path: project_path(path, json.path, mount)?,
+        upload: upload_ref(&format!("{path}.Upload"), &json.upload.unwrap_or_default())?,
+        is_file,
+    })
+}
+
+pub(super) fn checkout_json(checkout: &Checkout) -> types::Checkout {
+    types::Checkout {
+        upload: Some(upload_ref_json(checkout.upload)),
+        path: non_default(&checkout.path),
+        is_file: non_default(&checkout.is_file),
+    }
 }
 
 pub(super) fn project_files_json(files: &ProjectFiles) -> types::ProjectFiles {

@@ -44,6 +44,10 @@ pub struct DeployArgs {
     /// Keep the stack's variables and secrets if local ones differ, or replace them [default: ask].
     #[arg(long, value_name = "CHOICE", value_parser = variable_choice())]
     pub variables: Option<Choice>,
+    /// For files that both the project and the application have changed: keep the application's version,
+    /// or replace it and move it to another volume [default: fail].
+    #[arg(long, value_name = "CHOICE", value_parser = ["keep", "replace"])]
+    pub conflicts: Option<String>,
     /// Deploy even if this checkout lacks the commit of the live release.
     #[arg(long)]
     pub allow_outdated: bool,
@@ -109,9 +113,9 @@ pub struct RememberedArgs {
     /// Back up volumes: hourly, daily, weekly, a duration, or off (repeatable).
     #[arg(long, value_name = "[SERVICE=]INTERVAL")]
     pub backup: Vec<String>,
-    /// Make a mounted path project files, an empty volume or an imported one, or stop sending an
-    /// ignored path (repeatable).
-    #[arg(long, value_name = "PATH=files|empty|import|ignore")]
+    /// Make a mounted path a copy whose writes are discarded (files), a volume that releases update
+    /// (volume), or a volume with only data (empty, import). Or stop sending an ignored path (repeatable).
+    #[arg(long, value_name = "PATH=files|volume|empty|import|ignore")]
     pub path: Vec<PathFlag>,
     /// Use none of the volumes, networks, ports, host names and backups that the files name [default:
     /// true for a new stack whose name is not the project's].

@@ -122,8 +122,9 @@ pub struct SourceProject {
     /// Serve a service on a host name over HTTPS, or off (repeatable). Also grants that name.
     #[arg(long, value_name = "[SERVICE=]HOST[:PORT]")]
     pub route: Vec<String>,
-    /// Make a mounted path project files or an empty volume (repeatable).
-    #[arg(long, value_name = "PATH=files|empty")]
+    /// Make a mounted path a copy whose writes are discarded (files), a volume that releases update
+    /// (volume), or an empty volume (repeatable).
+    #[arg(long, value_name = "PATH=files|volume|empty")]
     pub path: Vec<String>,
     /// Remove services that are no longer in the project. Their volumes are kept.
     #[arg(long, alias = "remove-orphans")]

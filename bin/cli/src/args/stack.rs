@@ -154,4 +154,8 @@ pub struct StackRollback {
     /// Keep the stack's variables if that release has others, or replace them [default: ask].
     #[arg(long, value_name = "CHOICE", value_parser = super::deploy::variable_choice())]
     pub variables: Option<Choice>,
+    /// For files that both the project and the application have changed: keep the application's version,
+    /// or replace it and move it to another volume [default: fail].
+    #[arg(long, value_name = "CHOICE", value_parser = ["keep", "replace"])]
+    pub conflicts: Option<String>,
 }

@@ -8,6 +8,7 @@ pub mod copy;
 pub mod edit;
 mod kind;
 pub mod losses;
+pub mod path_mounts;
 pub mod paths;
 pub mod preview;
 pub mod record;

@@ -1,5 +1,7 @@
-//! Decides which mounted paths of a project are project files and which are data, and adds their
-//! mounts to the services.
+//! Decides which mounted paths of a project are copies and which are volumes.
+//!
+//! A path that a service can write to is a volume, unless its writes may be discarded. If it has project
+//! files, each release also updates those in the volume.
 //!
 //! A path is relative to the project and has slashes, as in `data/db`, `.` or `../shared`.
 //!
@@ -10,17 +12,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use shoal_api_types::{Mount, ProjectFiles, UploadRef, VolumeOptions};
-use shoal_model::labels::{STACK_LABEL, VOLUME_DISPOSABLE};
+use shoal_api_types::{Mount, ServiceSpec};
+use shoal_model::labels::VOLUME_DISPOSABLE;
 use shoal_model::release::PathKind;
 use shoal_model::{is_same_path, path_checksum, path_slug};
 
-use crate::compose::{ComposeError, Location, Project, ProjectMount, Service};
+use crate::compose::{ComposeError, Location, Project, ProjectMount};
 
 /// The user's decision for a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
+    /// Sends the path with each release. What a service writes to a mounted one may be discarded.
     Files,
+    /// Sends the path with each release, into a volume that keeps what services write.
+    Volume,
     Empty,
     Import,
     /// Withdraws `Files` from a path within a mounted directory, so that the ignore rules apply
@@ -32,6 +37,7 @@ impl Choice {
     pub fn named(name: &str) -> Option<Self> {
         match name {
             "files" => Some(Self::Files),
+            "volume" => Some(Self::Volume),
             "empty" => Some(Self::Empty),
             "import" => Some(Self::Import),
             "ignore" => Some(Self::Ignore),
@@ -51,8 +57,10 @@ impl FromStr for PathFlag {
     type Err = String;
 
     fn from_str(flag: &str) -> Result<Self, String> {
-        let invalid =
-            || "expected a path as in the Compose file, and =files, =empty, =import or =ignore".to_owned();
+        let invalid = || {
+            "expected a path as in the Compose file, and =files, =volume, =empty, =import or =ignore"
+                .to_owned()
+        };
         let (path, choice) = flag.rsplit_once('=').ok_or_else(invalid)?;
         let choice = Choice::named(choice).ok_or_else(invalid)?;
         if path.is_empty() || path.starts_with('/') {
@@ -92,6 +100,8 @@ pub struct UsedPath {
 pub struct Known {
     pub stack: String,
     pub remembered: BTreeMap<String, PathKind>,
+    /// The paths whose writes the stack may discard.
+    pub disposable: BTreeSet<String>,
     pub choices: BTreeMap<String, Choice>,
     /// The paths for which the user has chosen `Files` in an earlier deployment from this machine.
     pub consented: BTreeSet<String>,
@@ -101,16 +111,47 @@ pub struct Known {
     pub outside: BTreeSet<String>,
     /// Whether a node's engine cannot mount a subdirectory of a volume.
     pub lacks_subpaths: bool,
+    /// Whether a node runs version 0.4, which can only mount copies of project files.
+    pub awaits_upgrade: bool,
+    /// The specs of the stack's services.
+    pub deployed: Vec<ServiceSpec>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
+    /// A copy for each release.
     Files,
+    /// A volume that follows the project's files.
+    Checkout(Origin),
+    /// A volume that has only data.
     Volume(Start),
     /// A subdirectory in the volume of this path.
     PartOf(String),
+    /// The same, with project files.
+    FilesOf(String),
     /// The user has to choose.
     Undecided,
+}
+
+/// What a volume with project files was at first, which decides its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    New,
+    /// A copy that version 0.4 has let a service write to.
+    Copy,
+    /// A volume that had only data.
+    Data,
+}
+
+impl Origin {
+    /// Returns the volume of a path. The name must never change, because it finds the data.
+    pub fn volume(self, stack: &str, path: &str) -> String {
+        match self {
+            Self::New => name(stack, "project", path),
+            Self::Copy => copy_name(stack, path),
+            Self::Data => volume_name(stack, path),
+        }
+    }
 }
 
 /// The first content of a volume.
@@ -123,13 +164,6 @@ pub enum Start {
 
 /// The role of each path. Paths within an undecided one have none yet.
 pub type Roles = BTreeMap<String, Role>;
-
-/// The upload of a path with project files.
-#[derive(Debug, Clone)]
-pub struct Packed {
-    pub upload: UploadRef,
-    pub is_file: bool,
-}
 
 /// Returns a path as a Compose file writes it.
 pub fn shown(path: &str) -> String {
@@ -150,6 +184,11 @@ pub fn below<'a>(outer: &str, inner: &'a str) -> Option<&'a str> {
 /// Returns the volume of a data path. The name must never change, because it finds the data.
 pub fn volume_name(stack: &str, path: &str) -> String {
     name(stack, "path", path)
+}
+
+/// Returns the usual source of a copy's mount.
+fn copy_name(stack: &str, path: &str) -> String {
+    name(stack, "files", path)
 }
 
 fn name(stack: &str, kind: &str, path: &str) -> String {
@@ -199,7 +238,7 @@ impl Known {
     /// it.
     pub fn has_consent(&self, path: &str) -> bool {
         match self.choices.get(path) {
-            Some(choice) => *choice == Choice::Files,
+            Some(choice) => matches!(choice, Choice::Files | Choice::Volume),
             None => self.was_files(path) && self.consented.contains(path),
         }
     }
@@ -247,15 +286,21 @@ impl Known {
             (Some(Choice::Ignore), _) => {
                 return Err("is mounted or has data: =ignore is for a path within project files".into());
             }
-            (None | Some(Choice::Files), Found::File) => return Ok(Role::Files),
-            (_, Found::File) => return Err("is a file, and only a directory can become a volume".into()),
+            (None | Some(Choice::Files | Choice::Volume), Found::File) | (Some(Choice::Volume), _) => {
+                return Ok(Role::Files);
+            }
+            (_, Found::File) => return Err("is a file: =empty and =import are for a directory".into()),
             (Some(Choice::Files), _) if self.has_volume(path) => {
                 let volume = volume_name(&self.stack, path);
                 return Err(format!("has data in volume {volume}: remove the volume, or rename the path"));
             }
             (Some(Choice::Files), _) => return Ok(Role::Files),
+            (None, _) if self.was_files(path) && !self.awaits_upgrade => return Ok(Role::Files),
             _ if self.has_volume(path) => return Ok(Role::Volume(Start::Existing)),
             (None, _) if self.was_files(path) => return Ok(Role::Files),
+            (None, _) if !self.was_volume(path) && self.existing_checkout(path).is_some() => {
+                return Ok(Role::Files);
+            }
             _ => {}
         }
 
@@ -275,6 +320,131 @@ impl Known {
             (_, Found::Skeleton) => Role::Volume(Start::Imported),
             (_, Found::Untracked) => Role::Undecided,
         })
+    }
+
+    /// Returns the origin of the volume in which services already keep what they write to project files.
+    pub fn existing_checkout(&self, path: &str) -> Option<Origin> {
+        let is_in_use = |volume: &str| {
+            let mut mounts = self.deployed.iter().flat_map(ServiceSpec::mounts);
+            mounts.any(|it| it.source() == volume && (it.checkout.is_some() || is_unconverted(it)))
+        };
+
+        [Origin::Data, Origin::New, Origin::Copy].into_iter().find(|origin| {
+            let volume = origin.volume(&self.stack, path);
+            self.volumes.contains(&volume) || is_in_use(&volume)
+        })
+    }
+
+    /// Returns the source of a copy's mount. Under the name of a converted copy, a node would mount that
+    /// volume instead.
+    pub(super) fn copy_source(&self, path: &str) -> String {
+        let other = name(&self.stack, "copy", path);
+        let is_deployed = self.deployed.iter().flat_map(ServiceSpec::mounts).any(|it| it.source() == other);
+
+        let is_taken = !self.awaits_upgrade && self.existing_checkout(path) == Some(Origin::Copy);
+        if is_taken || is_deployed { other } else { copy_name(&self.stack, path) }
+    }
+
+    /// Returns the volume of a path that no service mounts any longer, and that they still see through the
+    /// mount of an outer directory.
+    fn inner_checkout(&self, project: &Project, path: &str) -> Option<Origin> {
+        self.existing_checkout(path).filter(|_| !self.awaits_upgrade && !is_mounted(project, path))
+    }
+
+    /// Returns a directory above `path` whose volume has project files and is no longer mounted, if `path`
+    /// would get a new volume without the data in it.
+    fn abandoned_above<'a>(&self, path: &'a str, role: &Role, roles: &Roles) -> Option<(&'a str, Origin)> {
+        let is_new =
+            matches!(role, Role::Volume(Start::Empty | Start::Imported) | Role::Checkout(Origin::New))
+                && self.existing_checkout(path).is_none()
+                && !self.was_volume(path)
+                && !self.choices.contains_key(path);
+
+        let outer = path.rmatch_indices('/').map(|(at, _)| &path[..at]).chain(["."]);
+        outer
+            .filter(|outer| is_new && below(outer, path).is_some())
+            .filter(|outer| matches!(roles.get(*outer), None | Some(Role::Files)))
+            .find_map(|outer| Some((outer, self.existing_checkout(outer).filter(|it| *it != Origin::Data)?)))
+    }
+
+    /// Returns whether the user has declared that what services write to `path` may be discarded.
+    pub fn is_disposable(&self, project: &Project, path: &str) -> bool {
+        let is_chosen = match self.choices.get(path) {
+            Some(choice) => *choice == Choice::Files,
+            None => self.disposable.contains(path),
+        };
+        is_chosen && !self.awaits_upgrade || is_listed_as_disposable(project, path)
+    }
+
+    /// Corrects the role of a mounted path that a service can write to, through any mount.
+    fn written_role(
+        &self,
+        project: &Project,
+        used: &UsedPath,
+        found: Found,
+        role: Role,
+        roles: &Roles,
+    ) -> Role {
+        let path = used.path.as_str();
+        let outer = checkout_above(path, roles).filter(|_| found != Found::File);
+        // A volume of its own would hide what the outer one has at that path.
+        let filled = outer.filter(|(outer, _)| self.existing_checkout(outer).is_some());
+
+        if role != Role::Files {
+            let is_new = !self.choices.contains_key(path) && !self.was_volume(path);
+            let filled = filled.filter(|_| is_new && !matches!(role, Role::PartOf(_)));
+            return filled.map_or(role, |(outer, origin)| self.data_within(outer, origin));
+        }
+
+        let own = self.existing_checkout(path);
+        if own == Some(Origin::Data) {
+            return Role::Checkout(Origin::Data);
+        }
+        if self.is_disposable(project, path) || !used.is_written && outer.is_none() {
+            return Role::Files;
+        }
+
+        let is_new = !self.choices.contains_key(path) && !self.was_files(path);
+        match (own, filled) {
+            (Some(origin), _) => Role::Checkout(origin),
+            // The project has no files for it, so it has only what services write through the outer mount.
+            (None, None) if !used.is_written && is_new && matches!(found, Found::Missing | Found::Empty) => {
+                Role::Volume(Start::Empty)
+            }
+            (None, None) => Role::Checkout(Origin::New),
+            // Its services can be tied to other nodes by now.
+            (None, Some((".", Origin::Copy))) if self.was_files(path) && !used.is_written => Role::Files,
+            // The outer upload lacks ignored files.
+            (None, Some(_)) if found == Found::Untracked && used.is_written => Role::Checkout(Origin::New),
+            (None, Some(_)) if found == Found::Untracked => Role::Files,
+            (None, Some((outer, _))) if found == Found::Tracked => Role::FilesOf(outer.to_owned()),
+            (None, Some((outer, origin))) => self.data_within(outer, origin),
+        }
+    }
+
+    /// Returns the role of a directory without project files in the volume of `outer`. Only a mount with a
+    /// checkout converts a copy of version 0.4, and any other would create an empty volume in its place.
+    fn data_within(&self, outer: &str, origin: Origin) -> Role {
+        let volume = origin.volume(&self.stack, outer);
+        let mut mounts = self.deployed.iter().flat_map(ServiceSpec::mounts);
+
+        if origin == Origin::Copy && !mounts.any(|it| it.source() == volume && it.checkout.is_some()) {
+            return Role::FilesOf(outer.to_owned());
+        }
+        Role::PartOf(outer.to_owned())
+    }
+
+    /// Returns whether `=files` may be left over from version 0.4, which needed it to send such a path
+    /// and kept the writes.
+    fn may_discard_by_mistake(&self, project: &Project, used: &UsedPath, found: Found) -> bool {
+        let path = used.path.as_str();
+
+        self.choices.get(path) == Some(&Choice::Files)
+            && used.is_written
+            && (found == Found::Untracked || self.outside.contains(path))
+            && self.existing_checkout(path) == Some(Origin::Copy)
+            && !self.disposable.contains(path)
+            && !is_listed_as_disposable(project, path)
     }
 
     /// Returns whether a mounted path needs an answer before it is sent. An untrusted Compose file
@@ -298,6 +468,21 @@ impl Known {
     }
 }
 
+/// Returns whether a deployed mount is a copy of project files in which a service keeps data.
+fn is_unconverted(mount: &Mount) -> bool {
+    !mount.is_read_only() && mount.files.as_ref().is_some_and(|files| files.is_disposable != Some(true))
+}
+
+/// Returns the nearest directory above `path` whose volume follows the project's files.
+fn checkout_above<'a>(path: &str, roles: &'a Roles) -> Option<(&'a str, Origin)> {
+    let outer = roles.iter().filter(|(outer, _)| below(outer, path).is_some());
+    let checkouts = outer.filter_map(|(outer, role)| match role {
+        Role::Checkout(origin) => Some((outer.as_str(), *origin)),
+        _ => None,
+    });
+    checkouts.max_by_key(|(outer, _)| (*outer != ".", outer.len()))
+}
+
 /// Gives each path a role. `paths` is in the order of [`used_paths`].
 ///
 /// # Errors
@@ -319,20 +504,68 @@ pub fn classify(
             continue;
         }
 
-        let volume = volume_name(&known.stack, path);
-        let problem = match known.role(used, *found, &roles) {
+        let (volume, role) = (volume_name(&known.stack, path), known.role(used, *found, &roles));
+
+        // Without its volume, the outer mount would hide what services have written there.
+        if let Some(origin) = known.inner_checkout(project, path).filter(|_| role == Ok(Role::Files)) {
+            let may_send = matches!(found, Found::Tracked | Found::Missing | Found::Empty)
+                && !known.outside.contains(path);
+            let role =
+                if may_send || known.has_consent(path) { Role::Checkout(origin) } else { Role::Undecided };
+            roles.insert(path.clone(), role);
+            continue;
+        }
+
+        let problem = match role {
             Ok(Role::Volume(_)) if project.volumes.iter().any(|it| it.name == volume) => {
                 format!("needs the name of volume {volume}: rename one of them")
             }
             Ok(Role::Files) if known.has_vanished(project, path, *found) => format!(
                 "is deployed, but does not exist here: create it, or pass --path {}={} to deploy without it",
                 shown(path),
-                if is_mounted { "files" } else { "ignore" }
+                match (is_mounted, used.is_written && !known.is_disposable(project, path)) {
+                    (false, _) => "ignore",
+                    (true, true) => "volume",
+                    (true, false) => "files",
+                }
             ),
+            Ok(_) if !is_mounted && known.choices.get(path) == Some(&Choice::Volume) => {
+                "is not mounted: =volume is for the path of a mount".to_owned()
+            }
+            Ok(_)
+                if is_mounted
+                    && !known.awaits_upgrade
+                    && known.may_discard_by_mistake(project, used, *found) =>
+            {
+                format!(
+                    "keeps what services write, which =files would now discard: pass --path {}=volume instead. \
+                 For a cache, list the mount in the label {VOLUME_DISPOSABLE}",
+                    shown(path)
+                )
+            }
             Ok(role) => {
                 let must_ask = role == Role::Files && is_mounted && known.lacks_consent(used, *found, &roles);
-                roles.insert(path.clone(), if must_ask { Role::Undecided } else { role });
-                continue;
+                let role = match role {
+                    _ if must_ask => Role::Undecided,
+                    role if is_mounted && !known.awaits_upgrade => {
+                        known.written_role(project, used, *found, role, &roles)
+                    }
+                    role => role,
+                };
+
+                let abandoned = known.abandoned_above(path, &role, &roles).filter(|_| !known.awaits_upgrade);
+                let Some((outer, origin)) = abandoned else {
+                    roles.insert(path.clone(), role);
+                    continue;
+                };
+                format!(
+                    "would start without what services have written to it in volume {}: keep a writable mount of {}, \
+                     or pass --path {}={} to leave that data behind",
+                    origin.volume(&known.stack, outer),
+                    shown(outer),
+                    shown(path),
+                    if matches!(role, Role::Volume(_)) { "empty" } else { "volume" }
+                )
             }
             Err(problem) => problem,
         };
@@ -342,7 +575,12 @@ pub fn classify(
 }
 
 /// Returns the decisions that the next deployment has to know.
-pub fn remember(known: &Known, paths: &[(UsedPath, Found)], roles: &Roles) -> BTreeMap<String, PathKind> {
+pub fn remember(
+    project: &Project,
+    known: &Known,
+    paths: &[(UsedPath, Found)],
+    roles: &Roles,
+) -> BTreeMap<String, PathKind> {
     // A volume outlasts its mounts.
     let mut remembered = known.remembered.clone();
     remembered.retain(|_, kind| *kind == PathKind::Volume);
@@ -355,21 +593,39 @@ pub fn remember(known: &Known, paths: &[(UsedPath, Found)], roles: &Roles) -> BT
         };
         match roles.get(path) {
             Some(Role::Volume(_)) => remembered.insert(path.clone(), PathKind::Volume),
-            Some(Role::Files) if is_settled => remembered.insert(path.clone(), PathKind::Files),
+            Some(Role::Checkout(origin)) if *origin == Origin::Data || !is_mounted(project, path) => {
+                remembered.insert(path.clone(), PathKind::Files)
+            }
+            Some(Role::Files | Role::Checkout(_)) if is_settled => {
+                remembered.insert(path.clone(), PathKind::Files)
+            }
             _ => remembered.remove(path),
         };
     }
     remembered
 }
 
+/// Returns the paths whose writes the next deployment may discard without being told again.
+pub fn remember_disposable(
+    project: &Project,
+    known: &Known,
+    paths: &[(UsedPath, Found)],
+    roles: &Roles,
+) -> BTreeSet<String> {
+    let is_chosen = |path: &String| match known.choices.get(path) {
+        Some(choice) => *choice == Choice::Files && !known.awaits_upgrade,
+        None => known.disposable.contains(path),
+    };
+    // For any other path, the choice has only allowed to send it.
+    let is_written = |used: &UsedPath| used.is_written || checkout_above(&used.path, roles).is_some();
+
+    let mounted = paths.iter().map(|(used, _)| used).filter(|used| is_mounted(project, &used.path));
+    mounted.filter(|used| is_chosen(&used.path) && is_written(used)).map(|used| used.path.clone()).collect()
+}
+
 /// Returns whether a service mounts exactly this path.
 pub fn is_mounted(project: &Project, path: &str) -> bool {
     all_mounts(project).any(|mount| mount.path == path)
-}
-
-fn targets(service: &Service) -> impl Iterator<Item = &str> {
-    let own = service.project_mounts.iter().map(|mount| mount.target.as_str());
-    own.chain(service.spec.mounts().iter().map(Mount::target))
 }
 
 /// Returns the places within `path` at which services mount something else, and whether each is a
@@ -392,18 +648,8 @@ pub fn mount_points(project: &Project, path: &str, paths: &[(UsedPath, Found)]) 
     points
 }
 
-/// Adds the mounts of all paths to the services' specs.
-pub fn add_mounts(project: &mut Project, stack: &str, roles: &Roles, packed: &BTreeMap<String, Packed>) {
-    let mounter = Mounter { project, stack, roles, packed };
-    let added: Vec<_> = project.services.iter().map(|service| mounter.of_service(service)).collect();
-
-    for (service, added) in project.services.iter_mut().zip(added).filter(|(_, added)| !added.is_empty()) {
-        service.spec.container_mut().mounts.get_or_insert_default().extend(added);
-    }
-}
-
 /// Returns whether services can write to `path`, and all of them list their mount as disposable.
-fn is_disposable(project: &Project, path: &str) -> bool {
+fn is_listed_as_disposable(project: &Project, path: &str) -> bool {
     let mut is_written = false;
     for service in &project.services {
         let listed = service.spec.label(VOLUME_DISPOSABLE.key).unwrap_or_default();
@@ -418,90 +664,6 @@ fn is_disposable(project: &Project, path: &str) -> bool {
         }
     }
     is_written
-}
-
-struct Mounter<'a> {
-    project: &'a Project,
-    stack: &'a str,
-    roles: &'a Roles,
-    packed: &'a BTreeMap<String, Packed>,
-}
-
-impl Mounter<'_> {
-    fn of_service(&self, service: &Service) -> Vec<Mount> {
-        let mut mounts = Vec::new();
-        for mount in service.project_mounts.iter().filter(|it| !self.is_implied(service, it)) {
-            mounts.push(self.mount(&mount.path, &mount.target, mount.read_only));
-
-            for (inner, rest) in self.volumes_within(&mount.path) {
-                let target = format!("{}/{rest}", mount.target.trim_end_matches('/'));
-                let covers = |other: &str| is_same_path(other, &target) || below(other, &target).is_some();
-                if !targets(service).any(|other| below(&mount.target, other).is_some() && covers(other)) {
-                    mounts.push(self.mount(inner, &target, mount.read_only));
-                }
-            }
-        }
-        mounts
-    }
-
-    /// Returns the data paths that a mount of `outer` shows, and the place of each in it.
-    ///
-    /// A mount of the whole project is for its code. It leaves out the data that other mounts are
-    /// for, which would tie every such service to the database's node.
-    fn volumes_within(&self, outer: &str) -> Vec<(&str, &str)> {
-        let volumes = self.roles.iter().filter(|(_, role)| matches!(role, Role::Volume(_)));
-        let is_code = outer == "." && self.packed.contains_key(outer);
-        let visible = volumes.filter(|(inner, _)| !is_code || !is_mounted(self.project, inner));
-        visible.filter_map(|(inner, _)| Some((inner.as_str(), below(outer, inner)?))).collect()
-    }
-
-    /// Returns whether the mount of a volume already has this part of it at the same place.
-    fn is_implied(&self, service: &Service, part: &ProjectMount) -> bool {
-        let Some(Role::PartOf(whole)) = self.roles.get(&part.path) else { return false };
-        service.project_mounts.iter().any(|outer| {
-            outer.path == *whole
-                && outer.read_only == part.read_only
-                && below(&outer.target, &part.target) == below(whole, &part.path)
-        })
-    }
-
-    fn mount(&self, path: &str, target: &str, read_only: bool) -> Mount {
-        let labels = Some([(STACK_LABEL.to_owned(), self.stack.to_owned())].into());
-        let mount = Mount {
-            kind: Some("volume".to_owned()),
-            target: Some(target.to_owned()),
-            read_only: read_only.then_some(true),
-            ..Mount::default()
-        };
-
-        if let Some(Packed { upload, is_file }) = self.packed.get(path) {
-            let files = ProjectFiles {
-                upload: Some(upload.clone()),
-                path: Some(path.to_owned()),
-                is_file: Some(*is_file),
-                is_disposable: is_disposable(self.project, path).then_some(true),
-            };
-            return Mount {
-                source: Some(name(self.stack, "files", path)),
-                files: Some(files),
-                volume_options: Some(VolumeOptions { labels, ..VolumeOptions::default() }),
-                ..mount
-            };
-        }
-
-        let whole = match self.roles.get(path) {
-            Some(Role::PartOf(whole)) => whole,
-            _ => path,
-        };
-        let options = VolumeOptions {
-            // A bind mount hides the image's files.
-            no_copy: Some(true),
-            labels,
-            subpath: below(whole, path).map(str::to_owned),
-            driver_config: None,
-        };
-        Mount { source: Some(volume_name(self.stack, whole)), volume_options: Some(options), ..mount }
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
+use shoal_api_types::UploadRef;
+
 use super::*;
 use crate::compose::testing::compose_project;
+use crate::deploy::path_mounts::{Layout, Packed, add_mounts};
 
 /// Creates a project with one service for each list of mounts.
 fn project(services: &[&str]) -> Project {
@@ -28,22 +31,45 @@ fn role(services: &[&str], known: &Known, found: Found) -> Result<Role, String> 
     roles.map(|roles| roles.into_values().next().unwrap()).map_err(|errors| errors[0].to_string())
 }
 
-/// Returns the mounts of each service, as `SOURCE[SUBPATH]:TARGET`.
-fn mounts(services: &[&str], known: &Known, found: &[Found]) -> Vec<String> {
-    let mut project = project(services);
+/// Returns the project with its mounts.
+fn mounted(mut project: Project, known: &Known, found: &[Found]) -> Project {
     let roles = classify(&project, known, &examined(&project, known, found)).unwrap();
-    let files = roles.iter().filter(|(_, role)| **role == Role::Files);
+    let files = roles.iter().filter(|(_, role)| matches!(role, Role::Files | Role::Checkout(_)));
     let packed =
         files.map(|(path, _)| (path.clone(), Packed { upload: UploadRef::pending(), is_file: false }));
-    add_mounts(&mut project, "app", &roles, &packed.collect());
 
+    add_mounts(&mut project, known, &roles, &packed.collect());
+    project
+}
+
+/// Returns the mounts of each service, as `SOURCE[SUBPATH]:TARGET`. A checkout has a `+`.
+fn mounts(services: &[&str], known: &Known, found: &[Found]) -> Vec<String> {
     let one = |it: &Mount| {
         let source = if it.files.is_none() { it.source() } else { "files" };
         let subpath = it.volume_options.as_ref().and_then(|options| options.subpath.as_deref());
-        format!("{source}[{}]:{}", subpath.unwrap_or_default(), it.target())
+        let mark = if it.checkout.is_some() { "+" } else { "" };
+        format!("{source}{mark}[{}]:{}", subpath.unwrap_or_default(), it.target())
     };
+
+    let project = mounted(project(services), known, found);
     project.services.iter().map(|it| Vec::from_iter(it.spec.mounts().iter().map(one)).join(" ")).collect()
 }
+
+/// Returns what is known after a deployment of `project`.
+fn after(project: Project, first: &Known, found: &[Found]) -> Known {
+    let paths = examined(&project, first, found);
+    let roles = classify(&project, first, &paths).unwrap();
+
+    Known {
+        remembered: remember(&project, first, &paths, &roles),
+        disposable: remember_disposable(&project, first, &paths, &roles),
+        consented: first.choices.keys().filter(|path| first.has_consent(path)).cloned().collect(),
+        deployed: mounted(project, first, found).services.into_iter().map(|it| it.spec).collect(),
+        ..known(&[])
+    }
+}
+
+const WRITTEN: Role = Role::Checkout(Origin::New);
 
 #[test]
 fn content_decides_the_role_of_a_new_path() {
@@ -51,8 +77,8 @@ fn content_decides_the_role_of_a_new_path() {
         (Found::Missing, Role::Volume(Start::Empty)),
         (Found::Empty, Role::Volume(Start::Empty)),
         (Found::Skeleton, Role::Volume(Start::Imported)),
-        (Found::File, Role::Files),
-        (Found::Tracked, Role::Files),
+        (Found::File, WRITTEN),
+        (Found::Tracked, WRITTEN),
         (Found::Untracked, Role::Undecided),
     ] {
         assert_eq!(role(&["./data:/a:ro", "./data:/b"], &known(&[]), found), Ok(expected));
@@ -73,18 +99,133 @@ fn existing_volume_is_never_replaced() {
 
 #[test]
 fn answer_is_remembered_and_deployed_files_cannot_vanish() {
-    let after = |flag: &str| {
-        let (project, first) = (project(&["./data:/a"]), known(&[flag]));
-        let paths = examined(&project, &first, &[Found::Untracked]);
-        let roles = classify(&project, &first, &paths).unwrap();
-        let consented = first.choices.keys().filter(|path| first.has_consent(path)).cloned().collect();
-        Known { remembered: remember(&first, &paths, &roles), consented, ..known(&[]) }
-    };
+    let after = |flag: &str| after(project(&["./data:/a"]), &known(&[flag]), &[Found::Untracked]);
 
     let next = |flag, found| role(&["./data:/a"], &after(flag), found);
     assert_eq!(next("data=import", Found::Untracked), Ok(Role::Volume(Start::Existing)));
     assert_eq!(next("data=files", Found::Untracked), Ok(Role::Files));
-    assert!(next("data=files", Found::Missing).unwrap_err().contains("does not exist here"));
+    assert_eq!(next("data=volume", Found::Untracked), Ok(WRITTEN));
+    for flag in ["data=files", "data=volume"] {
+        assert!(next(flag, Found::Missing).unwrap_err().contains("does not exist here"));
+    }
+}
+
+#[test]
+fn reader_shares_the_volume_of_a_writer() {
+    let found = mounts(&["./site:/a", "./site:/b:ro"], &known(&[]), &[Found::Tracked]);
+    assert_eq!(found, ["app_project-site+[]:/a", "app_project-site+[]:/b"]);
+
+    let found = mounts(&["./site:/a", "./site/public:/b:ro"], &known(&[]), &[Found::Tracked; 2]);
+    assert_eq!(
+        found,
+        ["app_project-site+[]:/a app_project-site-public+[]:/a/public", "app_project-site-public+[]:/b"]
+    );
+}
+
+#[test]
+fn new_mount_hides_nothing_in_an_existing_volume() {
+    let known = after(project(&["./site:/a"]), &known(&[]), &[Found::Tracked]);
+
+    for (found, expected) in [
+        (Found::Tracked, "app_project-site+[up]:/b"),
+        (Found::Missing, "app_project-site[up]:/b"),
+        (Found::Untracked, "app_project-site[up]:/b"),
+    ] {
+        let found = mounts(&["./site:/a", "./site/up:/b"], &known, &[Found::Tracked, found]);
+        assert_eq!(found, ["app_project-site+[]:/a", expected]);
+    }
+}
+
+#[test]
+fn removed_mount_hides_nothing_in_the_directory_around_it() {
+    let both = ["./site:/a ./site/conf:/conf"];
+    let mut known = after(project(&both), &known(&[]), &[Found::Tracked; 2]);
+    known.volumes = ["app_project-site".to_owned(), "app_project-site-conf".to_owned()].into();
+
+    for found in [Found::Tracked, Found::Missing, Found::Missing] {
+        let found = [Found::Tracked, found];
+        assert_eq!(
+            mounts(&["./site:/a"], &known, &found),
+            ["app_project-site+[]:/a app_project-site-conf+[]:/a/conf"]
+        );
+        known.remembered = after(project(&["./site:/a"]), &known, &found).remembered;
+    }
+
+    // Another deployer can have created the volume, in order to get ignored files.
+    let project = project(&["./site:/a"]);
+    let roles = classify(&project, &known, &examined(&project, &known, &[Found::Tracked, Found::Untracked]));
+    assert_eq!(roles.unwrap()["site/conf"], Role::Undecided);
+}
+
+#[test]
+fn part_of_an_abandoned_volume_starts_anew_only_on_request() {
+    let with = |flags: &[&str]| Known { volumes: ["app_project-site".to_owned()].into(), ..known(flags) };
+
+    assert!(role(&["./site/up:/a"], &with(&[]), Found::Missing).unwrap_err().contains("app_project-site:"));
+    assert_eq!(
+        role(&["./site/up:/a"], &with(&["site/up=empty"]), Found::Missing),
+        Ok(Role::Volume(Start::Empty))
+    );
+}
+
+#[test]
+fn copy_never_has_the_name_of_a_volume() {
+    let known = Known { volumes: ["app_files-site".to_owned()].into(), ..known(&[]) };
+    let next = after(project(&["./site:/a:ro"]), &known, &[Found::Tracked]);
+
+    assert_eq!([known.copy_source("site"), next.copy_source("site")], ["app_copy-site"; 2]);
+    assert_eq!(known.copy_source("other"), "app_files-other");
+}
+
+#[test]
+fn volume_with_project_files_is_found_without_the_settings() {
+    let known = Known { volumes: ["app_project-site".to_owned()].into(), ..known(&[]) };
+    assert_eq!(role(&["./site:/a"], &known, Found::Empty), Ok(WRITTEN));
+}
+
+#[test]
+fn permission_to_send_does_not_allow_to_discard_later_writes() {
+    let known = after(project(&["./site:/a:ro"]), &known(&["site=files"]), &[Found::Tracked]);
+    assert_eq!(role(&["./site:/a"], &known, Found::Tracked), Ok(WRITTEN));
+}
+
+#[test]
+fn written_copy_of_version_0_4_becomes_the_volume() {
+    let old = Known { awaits_upgrade: true, ..known(&["site=files"]) };
+    assert_eq!(mounts(&["./site:/a"], &old, &[Found::Untracked]), ["files[]:/a"]);
+
+    let mut known = after(project(&["./site:/a"]), &old, &[Found::Untracked]);
+    assert_eq!(mounts(&["./site:/a"], &known, &[Found::Untracked]), ["app_files-site+[]:/a"]);
+
+    let found = mounts(&["./site:/a", "./site/up:/b:ro"], &known, &[Found::Untracked, Found::Missing]);
+    assert_eq!(found[1], "app_files-site+[up]:/b");
+
+    known.choices = old.choices;
+    assert!(role(&["./site:/a"], &known, Found::Untracked).unwrap_err().contains("would now discard"));
+}
+
+#[test]
+fn volume_pins_replicas_only_with_consent() {
+    let project = |mode: &str, other: &str| {
+        let text = format!(
+            "services: {{web: {{image: a, volumes: [./site:/a, {other}], deploy: {mode}}}}}\nvolumes: {{v: }}"
+        );
+        compose_project("app", &[("compose.yaml", &text)]).0
+    };
+    let asks = |project: &Project, known: &Known| {
+        let roles = classify(project, known, &examined(project, known, &[Found::Tracked])).unwrap();
+        !Layout { project, known, roles: &roles }.pinned_services("site").is_empty()
+    };
+    let (single, spread) = (project("{replicas: 1}", ""), project("{replicas: 2}", ""));
+
+    assert!(asks(&spread, &known(&[])) && asks(&project("{mode: global}", "v:/v"), &known(&[])));
+    assert!(!asks(&single, &known(&[])) && !asks(&project("{replicas: 2}", "v:/v"), &known(&[])));
+    assert!(asks(&spread, &after(single, &known(&[]), &[Found::Tracked])));
+
+    for flag in ["site=volume", "site=files"] {
+        assert!(!asks(&spread, &known(&[flag])));
+        assert!(!asks(&spread, &after(spread.clone(), &known(&[flag]), &[Found::Tracked])));
+    }
 }
 
 #[test]
@@ -99,8 +240,11 @@ fn data_appears_in_the_project_files_around_it() {
 
     let shared = mounts(&["./www:/www:ro", "./www/up:/up"], &known(&[]), &found);
     assert_eq!(shared[0], "files[]:/www app_path-www-up[]:/www/up");
-    assert_eq!(mounts(&[".:/app"], &known(&["up=empty"]), &found), ["files[]:/app app_path-up[]:/app/up"]);
-    assert_eq!(mounts(&[".:/app", "./db:/db"], &known(&[]), &found)[0], "files[]:/app");
+    assert_eq!(mounts(&[".:/app:ro"], &known(&["up=empty"]), &found), ["files[]:/app app_path-up[]:/app/up"]);
+    assert_eq!(mounts(&[".:/app:ro", "./db:/db"], &known(&[]), &found)[0], "files[]:/app");
+    assert!(
+        mounts(&[".:/app", "./up:/up"], &known(&[]), &found)[0].ends_with("+[]:/app app_path-up[]:/app/up")
+    );
 }
 
 #[test]
@@ -139,7 +283,7 @@ fn remembered_answer_counts_only_together_with_the_local_one() {
         };
 
         assert_eq!([role(true, false), role(false, true)], [Role::Undecided, Role::Undecided], "{path}");
-        assert_eq!(role(true, true), Role::Files, "{path}");
+        assert!(matches!(role(true, true), Role::Files | WRITTEN), "{path}");
     }
 }
 
@@ -174,7 +318,7 @@ fn files_are_disposable_only_if_all_writers_list_them() {
 
     for (at, listed, expected) in [(0usize, "*", false), (1, "/a", false), (1, "/tmp, /b", true)] {
         project.services[at].spec.labels = Some([(VOLUME_DISPOSABLE.key.into(), listed.into())].into());
-        assert_eq!(is_disposable(&project, "www"), expected, "{listed}");
+        assert_eq!(is_listed_as_disposable(&project, "www"), expected, "{listed}");
     }
-    assert!(!is_disposable(&project, "conf"));
+    assert!(!is_listed_as_disposable(&project, "conf"));
 }

@@ -53,6 +53,7 @@ impl Record {
         let stack = StoredStack {
             name: name.to_owned(),
             settings,
+            awaits_upgrade: true,
             latest_release: releases.first().map_or(0, |release| release.number),
             live_release: releases.into_iter().find(|it| it.is_current || !it.is_finished()),
             ..StoredStack::default()

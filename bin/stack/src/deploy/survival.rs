@@ -10,6 +10,7 @@ use shoal_model::labels::{
     paths_overlap,
 };
 
+use super::paths::shown;
 use super::spec::host_data;
 use crate::compose::{Project, Service};
 
@@ -82,7 +83,8 @@ impl<'a> Placed<'a> {
         for mount in spec.mounts().iter().filter(|it| is_kept(it.target())) {
             let (source, target) = (mount.source(), mount.target());
             if pins(tasks, mount) {
-                let path = project_mounts.iter().find(|it| it.target == target).map(|it| it.path.as_str());
+                let own = project_mounts.iter().find(|it| it.target == target).map(|it| it.path.as_str());
+                let path = own.or_else(|| mount.checkout.as_ref()?.path.as_deref());
                 let key = project.volumes.iter().find(|it| it.name == source).map_or(source, |it| &it.key);
 
                 self.ties
@@ -164,11 +166,10 @@ fn is_single_host(spec: &ServiceSpec) -> bool {
 
 /// Only the cluster knows whether a volume is on shared storage.
 fn pins(tasks: &[TaskChange], mount: &Mount) -> bool {
-    let (start, is_template) =
-        mount.source().split_once("{{").map_or((mount.source(), false), |it| (it.0, true));
-    let mut volumes = tasks.iter().flat_map(|task| &task.volumes);
+    let start = mount.source().split_once("{{").map(|(start, _)| start);
+    let is_mounted = |name: &String| name == mount.source() || start.is_some_and(|it| name.starts_with(it));
 
-    mount.kind() == "volume" && volumes.any(|name| name == start || is_template && name.starts_with(start))
+    mount.kind() == "volume" && tasks.iter().flat_map(|task| &task.volumes).any(is_mounted)
 }
 
 /// Returns whether the mount has a path of the host to which any of the project's services writes.
@@ -189,15 +190,6 @@ fn may_satisfy(node: &Node, Constraint { attribute, equal, value }: &Constraint)
         }
     };
     actual.eq_ignore_ascii_case(value) == *equal
-}
-
-/// Returns a path of the project as a Compose file has it.
-fn shown(path: &str) -> String {
-    if path == "." || path.starts_with("..") || path.starts_with('~') {
-        path.to_owned()
-    } else {
-        format!("./{path}")
-    }
 }
 
 #[cfg(test)]

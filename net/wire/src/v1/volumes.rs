@@ -7,8 +7,8 @@ use shoal_model::{ContainerSpec, DrillId, ImageUser, MoveId, NodeId, TaskId, Vol
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
 use shoal_state::storage::{
-    CopyOwner, CopyPass, DrillCheck, PathMove, PathOutcome, PointDigest, Preflight, Round, ScratchVolume,
-    TaskImage, VolumeError,
+    CheckoutCheck, CopyOwner, CopyPass, DrillCheck, PathMove, PathOutcome, PointDigest, Preflight, Round,
+    ScratchVolume, TaskImage, VolumeError,
 };
 
 /// A random value that the leader gives to the source and the target for one pass or round. The
@@ -59,6 +59,8 @@ pub enum VolumeCall {
         container: Box<ContainerSpec>,
         #[serde(with = "InfoSince::<5>")]
         user: ImageUser,
+        #[serde(with = "Since::<5>")]
+        check: Option<CheckoutCheck>,
     },
     Seal {
         volume: String,
@@ -163,8 +165,8 @@ pub enum VolumeCall {
 }
 
 impl From<TaskImage> for VolumeCall {
-    fn from(TaskImage { task, container, user }: TaskImage) -> Self {
-        Self::FetchImage { task, container: Box::new(container), user }
+    fn from(TaskImage { task, container, user, check }: TaskImage) -> Self {
+        Self::FetchImage { task, container: Box::new(container), user, check }
     }
 }
 

@@ -148,6 +148,7 @@ pub(crate) fn volume_moves() -> Vec<u8> {
             task: TaskId::from_u128(5),
             container: Box::default(),
             user: Default::default(),
+            check: None,
         },
     ];
     let reply =

@@ -257,6 +257,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("failed preparation", stack_releases::failed_preparation()),
         ("task startup", task_startup()),
         ("uploads", uploads::uploads()),
+        ("checkouts", uploads::checkouts()),
         ("node grant", node_grant()),
         ("kept address", kept_address()),
         ("state digest", state_digest()),
@@ -280,7 +281,8 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn task_startup() -> Vec<u8> {
-    let task = Task { startup: Startup::Compose { is_replacement: true }, ..task() };
+    let task =
+        Task { startup: Startup::Compose { is_replacement: true }, has_outdated_files: true, ..task() };
     codec::encode(&(TaskRecord::of(&task, 0), task), ShoalVersion::new(0, 5)).unwrap()
 }
 
@@ -308,7 +310,8 @@ fn image_users() -> Vec<u8> {
 
     let user = ImageUser::Tenant(["shop".to_owned()].into());
     let permits = ImageCall::Permits(ImageUse { id: Digest([1; 32]), user: user.clone() });
-    let fetch = VolumeCall::FetchImage { task: TaskId::from_u128(5), container: Box::default(), user };
+    let fetch =
+        VolumeCall::FetchImage { task: TaskId::from_u128(5), container: Box::default(), user, check: None };
     codec::encode(&(permits, fetch), ImageUse::SINCE).unwrap()
 }
 

@@ -26,6 +26,7 @@ pub(crate) fn releases() -> Vec<u8> {
     let project = ProjectSettings {
         is_copy: true,
         paths: [("data".into(), PathKind::Volume)].into(),
+        disposable_paths: Default::default(),
         routes: [("web".into(), "a.test:80".into())].into(),
         backups: [("db".into(), "daily".into())].into(),
         selection: [("env-file".into(), vec!["qa.env".into()])].into(),

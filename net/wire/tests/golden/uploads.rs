@@ -1,12 +1,17 @@
 //! The records of uploads.
 
+use shoal_model::release::{ProjectSettings, Release};
+use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    ContainerSpec, Digest, Mount, NodeId, ProjectFiles, Timestamp, Upload, UploadLayer, UploadRef,
+    Author, Checkout, ConflictChoice, ContainerSpec, Digest, Mount, NodeId, ProjectFiles, ReleaseId,
+    Timestamp, Upload, UploadLayer, UploadRef,
 };
+use shoal_state::storage::CheckoutCheck;
 use shoal_state::store::{ApplyError, Record, Write};
 use shoal_state::tenancy::Quota;
 use shoal_state::uploads::{UploadWrite, Uploads};
 use shoal_wire::codec;
+use shoal_wire::v1::VolumeCall;
 
 pub(crate) fn uploads() -> Vec<u8> {
     let image = UploadRef { id: Digest([1; 32]), manifest: Digest([2; 32]) };
@@ -36,4 +41,26 @@ pub(crate) fn uploads() -> Vec<u8> {
     let variants = (Quota::Uploads, Quota::TotalMemory, ApplyError::UnknownUpload("e".into()));
     let all = (writes.map(Write::from), Record::Upload(upload.into()), container, variants);
     codec::encode(&all, Uploads::SINCE).unwrap()
+}
+
+pub(crate) fn checkouts() -> Vec<u8> {
+    let upload = UploadRef { id: Digest([1; 32]), manifest: Digest([2; 32]) };
+    let checkout = Some(Checkout { upload, path: "app.ini".into(), is_file: true });
+    let call = VolumeCall::FetchImage {
+        task: Default::default(),
+        container: Box::new(ContainerSpec {
+            mounts: vec![Mount { checkout, ..Mount::default() }],
+            ..ContainerSpec::default()
+        }),
+        user: Default::default(),
+        check: Some(CheckoutCheck { confinement: None, on_conflict: Some(ConflictChoice::Keep) }),
+    };
+
+    let project = ProjectSettings { disposable_paths: ["cache".into()].into(), ..ProjectSettings::default() };
+    let release = Release {
+        project: Some(project.into()),
+        on_conflict: Some(ConflictChoice::Replace),
+        ..Release::new(ReleaseId::from_u128(3), "shop", Author::Cluster, Vec::new())
+    };
+    codec::encode(&(call, release), ShoalVersion::new(0, 5)).unwrap()
 }

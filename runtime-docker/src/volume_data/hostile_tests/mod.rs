@@ -194,6 +194,7 @@ impl Node {
         let upload = UploadRef { id: Digest([0; 32]), manifest: Digest([0; 32]) };
         let files = ProjectFiles { upload, path: "conf".into(), is_file, is_disposable: false };
         let mount = Mount { source: "app_files".into(), target: "/m".into(), ..Mount::default() };
+        Box::pin(self.check_out(number, tree.clone(), is_file)).await;
         let image = Box::new(Upload { id: number.to_string(), tree, host: self.path.clone() });
 
         let mounts = json!({"HostConfig": {"Mounts": [{"Type": "volume", "Target": "/m"}]}});
@@ -208,8 +209,7 @@ impl Node {
         self.data.provide_subpaths(&task, &mut body).await.ok()?;
         let mounts = body.host_config?.mounts?;
         let copy = mounts[0].source.clone()?;
-        self.data.carry_files(&copy).await.ok()?;
-        self.data.modified_copy(&copy, Vec::new()).await.ok()?;
+        self.data.require_copy(&copy).await.ok()?;
 
         for bind in mounts.iter().filter(|mount| mount.typ == Some(MountType::BIND)) {
             let source = bind.source.as_deref()?;
@@ -218,6 +218,24 @@ impl Node {
         }
         self.writable.extend((!is_file).then(|| self.path.join("engine/volumes").join(copy).join("_data")));
         Some(())
+    }
+
+    /// Updates a volume that containers write to, and replaces what they have changed.
+    async fn check_out(&mut self, number: usize, tree: Tree, is_file: bool) -> Option<()> {
+        let upload = UploadRef { id: Digest([number as u8; 32]), manifest: Digest([0; 32]) };
+        let checkout = shoal_model::Checkout { upload, path: "conf".into(), is_file };
+        let source = format!("app_project-{is_file}");
+        let mount = Mount { source: source.clone(), checkout: Some(checkout.clone()), ..Mount::default() };
+        let image = Box::new(Upload { id: number.to_string(), tree, host: self.path.clone() });
+
+        let lock = self.data.lock_checkout(&source).await;
+        let volume = lock.provide(&Default::default(), &mount, &checkout).await.ok()?;
+        self.writable.push(self.path.join("engine/volumes").join(&source).join("_data"));
+
+        let files = lock.source(&checkout, image).await.ok()?;
+        volume.check(&checkout, Arc::clone(&files), Some(shoal_model::ConflictChoice::Replace)).await.ok()?;
+        volume.update(&checkout, files, Direction::Unknown).await.ok()?;
+        volume.expose(&checkout).await.ok()
     }
 
     async fn import(&mut self, number: usize, tree: &Tree, subpath: &str) -> Option<()> {

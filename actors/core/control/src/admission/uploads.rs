@@ -40,9 +40,14 @@ fn inherit_image(old: &ContainerSpec, task: &mut TaskSpec) {
 
 fn inherit_files(old: &ContainerSpec, new: &mut ContainerSpec) {
     for mount in &mut new.mounts {
-        if mount.kind == MountKind::Volume && mount.volume_driver.is_none() && mount.files.is_none() {
-            let candidates = old.mount_at(&mount.target).into_iter().chain(&old.mounts);
-            mount.files = candidates.filter(|it| it.source == mount.source).find_map(|it| it.files.clone());
+        if mount.kind != MountKind::Volume || mount.volume_driver.is_some() || mount.upload().is_some() {
+            continue;
+        }
+
+        let mut candidates = old.mount_at(&mount.target).into_iter().chain(&old.mounts);
+        if let Some(before) = candidates.find(|it| it.source == mount.source) {
+            mount.files.clone_from(&before.files);
+            mount.checkout.clone_from(&before.checkout);
         }
     }
 }

@@ -35,7 +35,9 @@ impl Leaving<'_> {
         let state = self.state;
         let users: Vec<_> = state.services().filter(|service| has_mount(state, service, name)).collect();
         let is_used = !users.is_empty();
-        if self.is_outdated(name, volume, node.id) || is_used && users.iter().all(|it| can_recreate(it, name))
+        let is_stamped = volume.found_on(node.id).stamp().is_some();
+        if self.is_outdated(name, volume, node.id)
+            || is_used && users.iter().all(|it| can_recreate(it, name, is_stamped))
         {
             return None;
         }
@@ -140,13 +142,14 @@ impl Leaving<'_> {
     }
 }
 
-/// Returns whether a volume is disposable for a service, or has its project files.
-fn can_recreate(service: &Service, volume: &str) -> bool {
+/// Returns whether a volume is disposable for a service, or is a copy of its project files. Version 0.4
+/// reports all such copies, and never stamps one.
+fn can_recreate(service: &Service, volume: &str, is_stamped: bool) -> bool {
     service.spec.task.container.mounts.iter().any(|mount| {
         let is_volume = match mount.source.split_once("{{") {
             Some((prefix, _)) => !prefix.is_empty() && volume.starts_with(prefix),
             None => mount.source == volume,
         };
-        is_volume && (mount.files.is_some() || is_disposable(mount, &service.spec.labels))
+        is_volume && (mount.files.is_some() && !is_stamped || is_disposable(mount, &service.spec.labels))
     })
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use shoal_model::labels::{is_published, starts_first};
+use shoal_model::labels::{is_published, starts_first, unconverted_mounts};
 use shoal_model::{Availability, Node, NodeId, NodeState, Service, Task, TaskState, Timestamp};
 use shoal_state::storage::{described, storage_of};
 use shoal_state::store::State;
@@ -60,7 +60,7 @@ pub(super) fn obstacle(state: &State, service: &Service, task: &Task) -> Option<
     if let Some(volume) = storage.volumes.first() {
         return Some(Obstacle::Volume(described(state, &volume.name)));
     }
-    if storage.is_writable {
+    if storage.is_writable || unconverted_mounts(task, &service.spec.labels).next().is_some() {
         return Some(Obstacle::WritableMount);
     }
 

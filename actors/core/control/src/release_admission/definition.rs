@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_model::labels::{is_system_path, stack_of};
 use shoal_model::release::{Condition, Release, ReleaseService};
-use shoal_model::{Mount, MountKind, ServiceSpec};
+use shoal_model::{Mount, MountKind, Service, ServiceSpec, Slot, Task};
+use shoal_state::storage::{VolumeConflict, requirement};
 use shoal_state::store::State;
 
 use super::error::{DialectError, Reason, Rejection, ReleaseError};
@@ -64,8 +65,25 @@ fn fault(state: &State, release: &Release, service: &ReleaseService) -> Option<R
         return Some(Reason::NotAJob);
     }
 
+    if let Some(conflict) = unplaceable_checkout(state, service) {
+        return Some(Reason::Volume(conflict));
+    }
+
     let unknown = service.needs.keys().find(|key| release.service(key).is_none());
     unknown.cloned().map(Reason::UnknownDependency)
+}
+
+/// Returns why a service could not be placed with the volume of a project's path. Version 0.4 can have
+/// left data for it on several nodes, and only a user can choose.
+fn unplaceable_checkout(state: &State, wanted: &ReleaseService) -> Option<VolumeConflict> {
+    wanted.spec.task.container.mounts.iter().find(|mount| mount.checkout.is_some())?;
+
+    let id = state.service_named(&wanted.spec.name).map_or(wanted.id, |service| service.id);
+    let (service, task) =
+        (Service::new(id, wanted.spec.clone()), Task::sample(id, &wanted.spec, Slot::Replica(1)));
+
+    let conflict = requirement(state, &service, &task).err();
+    conflict.filter(|it| matches!(it, VolumeConflict::Ambiguous { .. } | VolumeConflict::Split { .. }))
 }
 
 /// The source and the target of a mount.

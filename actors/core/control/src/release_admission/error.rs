@@ -1,6 +1,7 @@
 //! The reasons why a release or a rollback is not admitted.
 
 use shoal_model::labels::STACK_LABEL;
+use shoal_state::storage::VolumeConflict;
 use shoal_state::store::ApplyError;
 
 use crate::admission::AdmissionError;
@@ -49,6 +50,8 @@ pub enum Reason {
          first run `shoal service rm {writer}`, which keeps that data"
     )]
     DataInUse { writer: String, data: String },
+    #[error("Spec.TaskTemplate.ContainerSpec.Mounts: {0}")]
+    Volume(VolumeConflict),
     #[error("Spec.Mode: expected a job, because another service waits for this one to complete")]
     NotAJob,
     #[error("DependsOn: invalid dependency {0:?}: expected a service of the release")]

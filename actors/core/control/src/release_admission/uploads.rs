@@ -11,9 +11,12 @@ use shoal_state::store::State;
 pub fn mark_pending_uploads(state: &State, release: &mut Release) {
     for service in &mut release.services {
         let container = &mut Arc::make_mut(&mut Arc::make_mut(service).spec.task).container;
-        let files = container.mounts.iter_mut().filter_map(|mount| mount.files.as_mut());
+        let files = container.mounts.iter_mut().flat_map(|mount| {
+            let copied = mount.files.as_mut().map(|files| &mut files.upload);
+            copied.into_iter().chain(mount.checkout.as_mut().map(|checkout| &mut checkout.upload))
+        });
 
-        for image in container.uploaded_image.values_mut().chain(files.map(|files| &mut files.upload)) {
+        for image in container.uploaded_image.values_mut().chain(files) {
             if state.uploads().get(&release.stack, image.id).is_none() {
                 *image = UploadRef::PENDING;
             }

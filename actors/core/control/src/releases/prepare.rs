@@ -10,8 +10,8 @@ use shoal_model::labels::stack_of;
 use shoal_model::one_off::{Purpose, derive};
 use shoal_model::release::{FailureCause, Release, ReleaseFailure, ReleasePhase, ReleaseService};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{Node, NodeId, NodeState, Role, Service, Slot, Task, TaskId};
-use shoal_state::storage::{TaskImage, image_of, requirement};
+use shoal_model::{Mount, Node, NodeId, NodeState, Role, Service, Slot, Task, TaskId};
+use shoal_state::storage::{CheckoutCheck, TaskImage, image_of, requirement};
 use shoal_state::store::State;
 
 use super::change::{Definition, future_spec, replaces_tasks};
@@ -53,13 +53,21 @@ pub fn preparations(state: &State, release: &Release) -> Vec<Preparation> {
         return Vec::new();
     }
 
+    // A volume outlasts its services, and the node has to learn what to do about conflicts.
+    let updates_volume = |wanted: &ReleaseService| {
+        let mut mounts = wanted.spec.task.container.mounts.iter();
+        mounts.any(|mount| follows_project(mount) && state.volume(&mount.source).is_some())
+    };
+    // An earlier release can have set the spec, and then failed because of a conflict.
+    let decides = |wanted: &ReleaseService| release.on_conflict.is_some() && updates_volume(wanted);
+
     let definition = Definition::of(state, release);
     let mut changed = definition.services.clone();
-    changed.retain(|wanted| !definition.skips(wanted) && replaces_tasks(state, wanted));
+    changed.retain(|wanted| !definition.skips(wanted) && (replaces_tasks(state, wanted) || decides(wanted)));
 
     let exists = |wanted: &&ReleaseService| state.service_named(&wanted.spec.name).is_some();
     let prunes = release.prune && !definition.omitted().is_empty();
-    if !prunes && !changed.iter().any(exists) {
+    if !prunes && !changed.iter().any(|wanted| exists(wanted) || updates_volume(wanted)) {
         return Vec::new();
     }
 
@@ -69,7 +77,7 @@ pub fn preparations(state: &State, release: &Release) -> Vec<Preparation> {
 
     let mut planned = Vec::new();
     for (wanted, service, position) in services.chain(commands) {
-        if service.spec.mode.slots() != Some(0) {
+        if service.spec.mode.slots() != Some(0) || updates_volume(wanted) {
             let id = TaskId::from_u128(job_id(release, wanted, position).as_u128());
             planned.push((wanted, id, known_nodes(state, &service), service));
         }
@@ -86,7 +94,7 @@ pub fn preparations(state: &State, release: &Release) -> Vec<Preparation> {
             nodes.extend(any_node(state, &service, &busy));
         }
 
-        let image = Arc::new(image_and_mounts(id, &service));
+        let image = Arc::new(image_and_mounts(id, &service, release));
         let on = |node| Preparation { service: wanted.spec.name.clone(), node, image: Arc::clone(&image) };
         found.extend(nodes.into_iter().map(on));
     }
@@ -123,6 +131,11 @@ pub(super) fn is_prepared(
     Ok(is_done)
 }
 
+/// A release that version 0.4 has stored can also return a volume to its files.
+fn follows_project(mount: &Mount) -> bool {
+    mount.checkout.is_some() || mount.has_unconverted_files()
+}
+
 fn future_service(state: &State, wanted: &ReleaseService) -> Service {
     let spec = future_spec(state, wanted);
     match state.service_named(&spec.name) {
@@ -146,9 +159,14 @@ fn commands_with_images<'a>(
 }
 
 /// Omits the variables, secrets and other settings, because the node may never get the task.
-fn image_and_mounts(id: TaskId, service: &Service) -> TaskImage {
+fn image_and_mounts(id: TaskId, service: &Service, release: &Release) -> TaskImage {
     let mut image = image_of(&Task { id, ..Task::sample(service.id, &service.spec, Slot::Replica(1)) });
     image.container.mounts.clone_from(&service.spec.task.container.mounts);
+
+    if image.container.mounts.iter().any(follows_project) {
+        let confinement = service.spec.task.confinement.clone();
+        image.check = Some(CheckoutCheck { confinement, on_conflict: release.on_conflict });
+    }
     image
 }
 

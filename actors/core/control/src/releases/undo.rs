@@ -265,7 +265,12 @@ pub(crate) fn has_data(state: &State, service: &Service) -> bool {
 /// Returns whether new containers may have stored data that the previous image cannot read.
 fn may_have_written(state: &State, service: &Service, step: &StepStatus) -> bool {
     let mut new = state.tasks_of_service(service.id).filter(|task| has_latest_spec(service, task));
-    has_data(state, service)
+
+    // The services of a project share the volumes with its code, so they have to return together.
+    let mut other = service.clone();
+    Arc::make_mut(&mut other.spec.task).container.mounts.retain(|mount| mount.checkout.is_none());
+
+    has_data(state, &other)
         && service.task_spec_version >= step.index
         && new.any(|task| task.status.state >= TaskState::Assigned || task.attempts > 0)
 }

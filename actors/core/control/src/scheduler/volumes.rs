@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::labels::Storage;
+use shoal_model::labels::{Storage, has_one_writer, unconverted_mounts};
 use shoal_model::{
     Availability, NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskId, TaskState, Timestamp,
     has_latest_spec,
@@ -74,6 +74,10 @@ impl Scheduler {
                 pass.wait(&[*id], &WaitReason::Volume(conflict.to_string()), outcome);
             } else if let Some(at) = first_use_time(state, service, task, &storage, pass) {
                 outcome.wake(at);
+            } else if pass.pins.is_empty()
+                && let Some(node) = node_of_unconverted_files(state, service, task, previous)
+            {
+                self.place_only_on(state, pass, *id, node, outcome);
             } else if (previous.is_none() || !pass.pins.is_empty())
                 && let Some(slot) =
                     self.place_at_home(outcome.with_pins.as_ref().unwrap_or(state), service, pass)
@@ -210,8 +214,7 @@ impl Scheduler {
         previous: Option<&Task>,
         outcome: &mut Outcome,
     ) -> bool {
-        // A task's changes to its project files exist only on its node.
-        let writes_files = task.spec.container.mounts.iter().any(|it| it.files.is_some() && !it.read_only);
+        let writes_files = task.spec.container.mounts.iter().any(|it| it.has_unconverted_files());
         if let Some(previous) =
             previous.filter(|_| writes_files || storage.is_writable || !storage.volumes.is_empty())
             && self.place_after(state, pass, task, previous, outcome)
@@ -298,6 +301,25 @@ impl Outcome {
             self.pins.insert(*id, pins);
         }
     }
+}
+
+/// Returns the node that has what a spec from version 0.4 has written to its project files. After a
+/// rollback, that can be in a volume. Several replicas that each have a copy stay free to move.
+fn node_of_unconverted_files(
+    state: &State,
+    service: &Service,
+    task: &Task,
+    previous: Option<&Task>,
+) -> Option<NodeId> {
+    let mounts: Vec<_> = unconverted_mounts(task, &service.spec.labels).collect();
+    if mounts.is_empty() || service.spec.mode.is_global() {
+        return None;
+    }
+
+    let volumes = mounts.iter().filter_map(|mount| state.volume(&mount.source));
+    let pinned = volumes.flat_map(|volume| volume.pins.values()).map(|pin| pin.node);
+    let earlier = previous.and_then(|it| it.node_id).filter(|_| has_one_writer(&service.spec.mode));
+    pinned.chain(earlier).find(|node| state.node(*node).is_some())
 }
 
 /// Returns the task's node if it is in maintenance, and will therefore return with the task's data.

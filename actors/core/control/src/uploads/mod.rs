@@ -83,9 +83,9 @@ pub(crate) fn unavailable(state: &State, spec: &ServiceSpec) -> Option<String> {
 
     let container = &spec.task.container;
     let lost = container.uploads().find(is_lost)?;
-    let mut files = container.mounts.iter().filter_map(|mount| mount.files.as_ref());
-    Some(match files.find(|files| files.upload == lost) {
-        Some(files) => format!("project files {}", files.path),
+    let mut paths = container.mounts.iter().filter_map(|mount| mount.project_path());
+    Some(match paths.find(|(upload, _)| *upload == lost) {
+        Some((_, path)) => format!("project files {path}"),
         None => format!("image {}", container.image),
     })
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use shoal_model::labels::SHM_SIZE;
 use shoal_model::template::{Expansion, NodeAttributes, TaskFile, TemplateError};
 use shoal_model::{
-    ContainerSpec, EngineNetwork, ImplicitMount, Mount, MountKind, Node, Service, Slot, Task, TaskId,
-    TaskSpec, is_same_path,
+    Checkout, ContainerSpec, EngineNetwork, ImplicitMount, Mount, MountKind, Node, ProjectFiles, Service,
+    Slot, Task, TaskId, TaskSpec, is_same_path,
 };
 use shoal_state::protection::{Drills, Group, ServiceCheck, drill_interval, drill_node, drills_of};
 use shoal_state::storage::{DrillCheck, implicit_volumes, storage_of_slot};
@@ -173,11 +173,18 @@ fn isolate_mount(mount: Mount, scratch: &BTreeMap<String, String>) -> Option<Mou
     match (scratch.get(&mount.source), mount.kind) {
         // The image's files must not make an empty backup pass.
         (Some(name), _) => {
-            Some(Mount { source: name.clone(), subpath: mount.subpath, no_copy: true, ..anonymous })
+            let Mount { subpath, checkout, .. } = mount;
+            Some(Mount { source: name.clone(), subpath, checkout, no_copy: true, ..anonymous })
         }
         // The node gives a drill a copy of its own.
         (None, MountKind::Volume) if mount.files.is_some() => Some(mount),
-        (None, MountKind::Volume) => Some(anonymous),
+        (None, MountKind::Volume) => match mount.checkout.filter(|_| mount.subpath.is_empty()) {
+            Some(Checkout { upload, path, is_file }) => {
+                let files = Some(ProjectFiles { upload, path, is_file, is_disposable: true });
+                Some(Mount { source: mount.source, files, ..anonymous })
+            }
+            None => Some(anonymous),
+        },
         (None, MountKind::Tmpfs) => Some(mount),
         // Older engines leave the submounts of a read-only mount writable.
         (None, MountKind::Bind) if mount.read_only => {

@@ -52,7 +52,7 @@ pub use job::{JobOptions, Overlap, Schedule};
 pub use label::{Entry, Label, LabelError, Labels, Scope};
 pub use mounts::{
     Storage, VolumeMount, exclusive_directory, exclusive_volume, files_volumes, has_one_writer,
-    is_disposable, is_disposable_at, is_system_path, paths_overlap, written_volumes,
+    is_disposable, is_disposable_at, is_system_path, paths_overlap, unconverted_mounts, written_volumes,
 };
 pub use network::apply_network_labels;
 pub use protection::{BackupPolicy, PointCommands, ProtectionPolicy};

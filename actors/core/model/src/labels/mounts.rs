@@ -97,6 +97,12 @@ pub fn files_volumes(task: &Task) -> impl Iterator<Item = &str> {
     task.spec.container.mounts.iter().filter(|it| it.files.is_some()).map(|it| it.source.as_str())
 }
 
+/// Returns the mounts in which a task keeps data that is only on its node, and in no volume. See
+/// [`Mount::has_unconverted_files`].
+pub fn unconverted_mounts<'a>(task: &'a Task, labels: &'a Labels) -> impl Iterator<Item = &'a Mount> {
+    task.spec.container.mounts.iter().filter(|it| it.has_unconverted_files() && !is_disposable(it, labels))
+}
+
 /// Returns whether the service runs one task at a time, except during updates.
 #[must_use]
 pub const fn has_one_writer(mode: &ServiceMode) -> bool {

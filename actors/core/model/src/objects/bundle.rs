@@ -37,6 +37,8 @@ pub struct TaskRecord {
     implicit_volumes: BTreeMap<String, ImplicitMount>,
     #[serde(default, with = "Since::<5>")]
     startup: Startup,
+    #[serde(default, with = "Since::<5>")]
+    has_outdated_files: bool,
     desired: TaskState,
     start_after: Option<Timestamp>,
     restarts: u32,
@@ -61,6 +63,7 @@ impl TaskRecord {
             volumes,
             implicit_volumes,
             startup,
+            has_outdated_files,
             desired,
             start_after,
             restarts,
@@ -82,6 +85,7 @@ impl TaskRecord {
             volumes: volumes.clone(),
             implicit_volumes: implicit_volumes.clone(),
             startup: *startup,
+            has_outdated_files: *has_outdated_files,
             desired: *desired,
             start_after: *start_after,
             restarts: *restarts,
@@ -116,6 +120,7 @@ impl TaskRecord {
             volumes: self.volumes,
             implicit_volumes: self.implicit_volumes,
             startup: self.startup,
+            has_outdated_files: self.has_outdated_files,
             desired: self.desired,
             start_after: self.start_after,
             restarts: self.restarts,

@@ -127,7 +127,7 @@ pub use text::{Quoted, has_shell_syntax, is_datacenter_name, is_host_name, is_wo
 pub use time::Timestamp;
 pub use unlock_key::UnlockKey;
 pub use update::{Promotion, RollbackCause, UpdateFailure, UpdateState, UpdateStatus};
-pub use upload::{ProjectFiles, Upload, UploadLayer, UploadRef};
+pub use upload::{Checkout, ConflictChoice, ProjectFiles, Upload, UploadLayer, UploadRef};
 pub use volume::{ListedVolume, PinCause, PinChange, Volume, VolumeCopy, VolumePin, VolumeScope};
 pub use volume_move::{MovePhase, MoveWrite, VolumeMove};
 pub use volume_stamp::{CopyFault, FoundCopy, StampChange, VolumeClaim, VolumeStamp};

@@ -13,9 +13,9 @@ use super::constraint::{Attribute, Constraint, normalize_arch};
 use super::label_keys::SCHEDULE;
 use super::writable_mount::is_same_path;
 use super::{
-    Confinement, EngineNetwork, Grant, ImageCheck, Meta, NetworkAttachment, NetworkId, Notation, OneOff,
-    Platform, Privileges, ProjectFiles, Purpose, ResolvedImage, ResourceRequirements, Secret, ServiceId,
-    ServiceNetwork, UpdateStatus, UploadRef,
+    Checkout, Confinement, EngineNetwork, Grant, ImageCheck, Meta, NetworkAttachment, NetworkId, Notation,
+    OneOff, Platform, Privileges, ProjectFiles, Purpose, ResolvedImage, ResourceRequirements, Secret,
+    ServiceId, ServiceNetwork, UpdateStatus, UploadRef,
 };
 use crate::fields::{ManagersSince, NEXT, Since};
 
@@ -108,6 +108,31 @@ pub struct Mount {
     /// The project files with which each node fills the volume.
     #[serde(default, with = "Since::<4>")]
     pub files: Option<ProjectFiles>,
+    /// The project files that the volume follows, next to what applications write to it.
+    #[serde(default, with = "Since::<5>")]
+    pub checkout: Option<Checkout>,
+}
+
+impl Mount {
+    /// Returns the upload with the mount's project files, and their path in the project.
+    #[must_use]
+    pub fn project_path(&self) -> Option<(UploadRef, &str)> {
+        let copied = self.files.as_ref().map(|files| (files.upload, files.path.as_str()));
+        copied.or_else(|| self.checkout.as_ref().map(|checkout| (checkout.upload, checkout.path.as_str())))
+    }
+
+    /// Returns the upload with the mount's project files.
+    #[must_use]
+    pub fn upload(&self) -> Option<UploadRef> {
+        self.project_path().map(|(upload, _)| upload)
+    }
+
+    /// Returns whether an application keeps data in a copy of project files, as version 0.4 let it.
+    /// Nothing can move or back up that data until a deployment makes it a volume.
+    #[must_use]
+    pub fn has_unconverted_files(&self) -> bool {
+        !self.read_only && self.files.as_ref().is_some_and(|files| !files.is_disposable)
+    }
 }
 
 impl ContainerSpec {
@@ -132,8 +157,7 @@ impl ContainerSpec {
 
     /// Returns all uploads that the container needs: its images and its project files.
     pub fn uploads(&self) -> impl Iterator<Item = UploadRef> {
-        let files = self.mounts.iter().filter_map(|mount| mount.files.as_ref());
-        self.uploaded_image.values().copied().chain(files.map(|files| files.upload))
+        self.uploaded_image.values().copied().chain(self.mounts.iter().filter_map(Mount::upload))
     }
 }
 

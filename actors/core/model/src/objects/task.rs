@@ -244,6 +244,10 @@ pub struct Task {
     /// Follows from the dialect of the service's stack. Set only by `State::apply`.
     #[serde(default, with = "Since::<5>")]
     pub startup: Startup,
+    /// Whether one of its [checkouts](crate::Mount::checkout) was already meant to have another upload when
+    /// the task was created. Set only by `State::apply`.
+    #[serde(default, with = "Since::<5>")]
+    pub has_outdated_files: bool,
     /// Desired state: `Ready` (prepare but do not start), `Running`, `Shutdown`, `Failed` (no
     /// further retries) or `Remove`.
     pub desired: TaskState,
@@ -292,6 +296,7 @@ impl Task {
             volumes: BTreeMap::new(),
             implicit_volumes: BTreeMap::new(),
             startup: Startup::default(),
+            has_outdated_files: false,
             desired: TaskState::Running,
             start_after: None,
             restarts: 0,

@@ -57,7 +57,7 @@ impl Upload {
     }
 }
 
-/// The content of a mount that comes from a file or directory of a Compose project.
+/// A file or directory of a Compose project, of which each node makes a copy for each upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProjectFiles {
     pub upload: UploadRef,
@@ -65,7 +65,7 @@ pub struct ProjectFiles {
     pub path: String,
     /// Whether the path is a single file.
     pub is_file: bool,
-    /// Whether all services that can write to the path list it as disposable.
+    /// Whether services can write to the path, and their writes may be discarded.
     pub is_disposable: bool,
 }
 
@@ -77,4 +77,38 @@ impl ProjectFiles {
     /// An empty file next to a single file that is data. The application's version of that file
     /// wins over the upload's.
     pub const DATA_MARKER: &str = ".shoal-data";
+    /// The first bytes of an SQLite database, whose version in a volume also wins.
+    pub const SQLITE_HEADER: [u8; 16] = *b"SQLite format 3\0";
+}
+
+/// A file or directory of a Compose project that an ordinary volume follows. Its node applies the
+/// project's changes, and keeps the application's. The upload has the layout of [`ProjectFiles`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkout {
+    pub upload: UploadRef,
+    /// The path within the project, with slashes.
+    pub path: String,
+    /// Whether the path is a single file.
+    pub is_file: bool,
+}
+
+/// What a release does with a file that both the project and the application have changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConflictChoice {
+    /// The application's version stays.
+    Keep,
+    /// The application's version moves to a new volume.
+    Replace,
+}
+
+impl ConflictChoice {
+    /// Returns the choice called `keep` or `replace`.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        match name {
+            "keep" => Some(Self::Keep),
+            "replace" => Some(Self::Replace),
+            _ => None,
+        }
+    }
 }

@@ -596,12 +596,11 @@ kinds! {
         remedy: "Keep the data in a volume or a local directory, or list the mount's path in the label \
                  shoal.volume.disposable",
     }
-    ProjectFilesModified = "project-files-modified" {
+    ProjectFilesUnconverted = "project-files-unconverted" {
         check: "volumes",
         severity: Warning,
-        condition: "A service has written to its project files",
-        remedy: "Copy its data out, and run `shoal deploy --path DIRECTORY=import`. For caches, list the \
-                 mount's path in the label shoal.volume.disposable",
+        condition: "A service can write to project files that version 0.4 has deployed",
+        remedy: "Finish the upgrade and run `shoal deploy`, which makes them a volume",
     }
     VolumeUnsupported = "volume-unsupported" {
         check: "volumes",

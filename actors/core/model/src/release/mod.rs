@@ -18,7 +18,7 @@ pub use self::status::{
     FailureCause, ReleaseFailure, ReleasePhase, ReleaseStatus, StepChange, StepKind, StepPhase, StepStatus,
 };
 use crate::fields::{InfoSince, ManagersSince};
-use crate::objects::{Author, Digest, Meta, ReleaseId, ServiceId, ServiceSpec};
+use crate::objects::{Author, ConflictChoice, Digest, Meta, ReleaseId, ServiceId, ServiceSpec};
 use crate::one_off::Overrides;
 
 /// Maximum number of releases that a stack retains.
@@ -51,6 +51,9 @@ pub struct Release {
     pub services: Vec<Arc<ReleaseService>>,
     /// Whether the stack's other services are removed.
     pub prune: bool,
+    /// Without a choice, a file that both the project and an application have changed fails the release.
+    #[serde(with = "ManagersSince::<5>")]
+    pub on_conflict: Option<ConflictChoice>,
     pub status: ReleaseStatus,
 }
 
@@ -122,6 +125,7 @@ impl Release {
             project: None,
             services: services.into_iter().map(Arc::new).collect(),
             prune: false,
+            on_conflict: None,
             status: ReleaseStatus::default(),
         }
     }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use shoal_faults::{Bug, is_injected};
 use shoal_model::labels::{overlap_conflict, stack_of, starts_first};
+use shoal_model::release::ReleasePhase;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    NodeId, ObjectId, PortConfig, Preemption, ServiceId, ServiceSpec, Slot, Startup, Task, TaskId, TaskState,
-    TaskStatus, Timestamp,
+    Mount, NodeId, ObjectId, PortConfig, Preemption, ServiceId, ServiceSpec, Slot, Startup, Task, TaskId,
+    TaskSpec, TaskState, TaskStatus, Timestamp,
 };
 
 use super::{ApplyError, Applying};
@@ -33,6 +34,39 @@ fn startup(state: &State, id: ServiceId, slot: Slot) -> Startup {
     let mut others = state.tasks_of_service(id).take(PREDECESSOR_CANDIDATES_MAX);
     let is_replacement = others.any(|task| task.slot == slot && task.status.state == TaskState::Running);
     Startup::Compose { is_replacement }
+}
+
+/// Returns whether a volume of a new task is meant to have other project files than `spec` names.
+///
+/// Those are the files of the release in progress, or else of the service that has changed last. A job
+/// never decides, because it ends.
+fn has_outdated_files(state: &State, id: ServiceId, spec: &TaskSpec) -> bool {
+    let Some(service) = state.service(id) else { return false };
+    let stack = stack_of(&service.spec.labels);
+    let is_rolling_back = service.update.as_ref().is_some_and(|update| update.state.is_rollback());
+
+    let wanted = |volume: &str| {
+        let upload = |spec: &ServiceSpec| {
+            spec.task.container.mounts.iter().filter(|it| it.source == volume).find_map(Mount::upload)
+        };
+
+        let mut releases = state.releases.unfinished().filter(|it| Some(it.stack.as_str()) == stack);
+        let release = releases
+            .find(|it| matches!(it.status.phase, ReleasePhase::Running | ReleasePhase::AwaitingPromotion));
+        let released = release.and_then(|release| release.services.iter().find_map(|it| upload(&it.spec)));
+
+        released.filter(|_| !is_rolling_back).or_else(|| {
+            let services = state
+                .regular_services()
+                .filter(|it| !it.spec.mode.is_job() && stack_of(&it.spec.labels) == stack);
+            let uploads = services.filter_map(|it| Some((it.task_spec_version, upload(&it.spec)?)));
+            uploads.max().map(|(_, upload)| upload)
+        })
+    };
+
+    let mut checkouts =
+        spec.container.mounts.iter().filter_map(|it| Some((&it.source, it.checkout.as_ref()?)));
+    checkouts.any(|(volume, own)| wanted(volume).is_some_and(|upload| upload != own.upload))
 }
 
 impl Applying<'_> {
@@ -68,6 +102,7 @@ impl Applying<'_> {
             self.resolve_source(source, service, slot)?;
         self.insert_task(Arc::new(Task {
             meta: self.fresh(),
+            has_outdated_files: has_outdated_files(self.state, service, &spec),
             id,
             service_id: service,
             service_name,

@@ -26,7 +26,7 @@ pub use drill::{
 pub use emptying::{Emptying, LastFiles, kept_name};
 pub use group::{Group, groups};
 pub use mounts::{
-    UnprotectedMount, modified_files, mounts_lost_with, unknown_mounts_warning, unprotected_mounts,
+    UnprotectedMount, mounts_lost_with, unconverted_files, unknown_mounts_warning, unprotected_mounts,
     unprotected_mounts_of,
 };
 pub use read_only::{READ_ONLY, fork, record_read_only, resume_backups};

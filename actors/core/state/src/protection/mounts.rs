@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use shoal_model::labels::{ENGINE_SOCKETS, ProtectionPolicy, Storage, is_disposable_at};
+use shoal_model::labels::{ENGINE_SOCKETS, ProtectionPolicy, Storage, is_disposable, is_disposable_at};
 use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
@@ -53,7 +53,16 @@ pub fn unprotected_mounts_of(state: &State, task: &Task) -> Vec<UnprotectedMount
         return Vec::new();
     };
 
+    // Version 0.4 reports a copy of project files only if it had changed when the task started.
     let mut mounts = task.status.mounts().to_vec();
+    let unconverted = task.spec.container.mounts.iter().filter(|it| it.has_unconverted_files());
+    for Mount { source, target, .. } in unconverted {
+        mounts.retain(|it| !is_same_path(&it.target, target));
+
+        let (source, target) = (source.clone(), target.clone());
+        mounts.push(WritableMount { kind: WritableKind::Named, source, target, backing: Backing::Local });
+    }
+
     if !is_protected(service) {
         let mut found = classify(state, service, task, mounts);
         found.retain(|it| !matches!(it.reason, Uncovered::Shared | Uncovered::System | Uncovered::Unknown));
@@ -81,25 +90,22 @@ pub fn mounts_lost_with(state: &State, lost: &BTreeSet<NodeId>) -> Vec<Unprotect
     distinct(mounts.filter(|it| it.mount.backing != Backing::Shared))
 }
 
-/// Returns the problem of a service that has written to its project files.
+/// Returns the problem of a service that can write to a copy of its project files.
 #[must_use]
-pub fn modified_files(state: &State, service: &Service) -> Option<Problem> {
-    service.spec.task.container.mounts.iter().find(|it| it.files.is_some() && !it.read_only)?;
+pub fn unconverted_files(service: &Service) -> Option<Problem> {
+    let ServiceSpec { task, labels, .. } = &service.spec;
+    let mount =
+        task.container.mounts.iter().find(|it| it.has_unconverted_files() && !is_disposable(it, labels))?;
 
-    let cause = state.tasks_of_service(service.id).find_map(|task| {
-        let found =
-            unprotected_mounts_of(state, task).into_iter().find(|it| it.reason == Uncovered::ProjectFiles);
-        let WritableMount { source, target, .. } = found?.mount;
-        let node = state.node(task.node_id?)?.name();
-        Some(format!("its changes to the project files at {target} are only in volume {source} on {node}"))
-    })?;
-    Some(Problem::new(ProblemKind::ProjectFilesModified, Subject::service(service), cause))
+    let cause =
+        format!("what it writes to {} is in no volume, so it cannot be moved or backed up", mount.target);
+    Some(Problem::new(ProblemKind::ProjectFilesUnconverted, Subject::service(service), cause))
 }
 
 /// Returns a problem for each protected service whose copies lack some of its data, and for each
 /// service with data in its project files.
 pub(super) fn problems(state: &State) -> Vec<Problem> {
-    let mut found: Vec<_> = state.regular_services().filter_map(|it| modified_files(state, it)).collect();
+    let mut found: Vec<_> = state.regular_services().filter_map(|it| unconverted_files(it)).collect();
     for service in state.services().filter(|service| is_protected(service)) {
         let mut causes: Vec<_> = unprotected_mounts(state, service).iter().map(ToString::to_string).collect();
 
@@ -225,10 +231,8 @@ fn check(state: &State, service: &Service, task: &Task, mount: &WritableMount) -
         return Ok(());
     }
 
-    // A node reports project files only if they may have been changed.
-    if task.spec.container.mount_at(&mount.target).is_some_and(|it| it.files.is_some()) {
-        let is_examined = backing != Backing::Unknown;
-        return Err(if is_examined { Uncovered::ProjectFiles } else { Uncovered::EarlierProjectFiles });
+    if let Some(files) = task.spec.container.mount_at(&mount.target).and_then(|it| it.files.as_ref()) {
+        return if files.is_disposable { Ok(()) } else { Err(Uncovered::ProjectFiles) };
     }
 
     let scope = task.node_id.and_then(|node| scope_on(state, &mount.source, node));

@@ -396,18 +396,44 @@ fn locate(state: &State, service: &Service, task: &Task, mount: &VolumeMount) ->
     if !local.iter().all(is_outdated) {
         local.retain(|node| !is_outdated(node));
     }
+    // All services that mount a project's path mean the same data, whichever has written it first.
+    let is_project_path =
+        task.spec.container.mounts.iter().any(|it| it.source == mount.name && it.checkout.is_some());
+    let is_global = |name: &str| state.service_named(name).is_some_and(|it| it.spec.mode.is_global());
     let is_foreign = |node: &NodeId| {
         let creator = volume.copies.get(node).and_then(|copy| copy.created_by.as_ref());
-        creator.is_some_and(|creator| creator != service.workload_name())
+        creator.is_some_and(|creator| {
+            creator != service.workload_name() && (!is_project_path || is_global(creator))
+        })
     };
     let (foreign, candidates): (Nodes, Nodes) = local.into_iter().partition(is_foreign);
     match (candidates.is_empty(), shared.is_empty()) {
         (false, _) => choose(state, service, &candidates | &shared),
         (true, false) => Location::Shared(shared),
-        (true, true) if foreign.is_empty() => Location::New(common_nodes(state, service, mount)),
+        (true, true) if foreign.is_empty() => {
+            let writers = is_project_path.then(|| unconverted_writers(state, service, &mount.name));
+            Location::New(writers.filter(|it| !it.is_empty()).or_else(|| common_nodes(state, service, mount)))
+        }
         (true, true) if is_deployed_with_creators(state, service, volume) => Location::New(Some(foreign)),
         (true, true) => choose(state, service, foreign),
     }
+}
+
+/// Returns the nodes on which a stack's tasks write to copies of project files that are about to become
+/// the volume `name`. Such a copy can have changed since its node's last report.
+fn unconverted_writers(state: &State, service: &Service, name: &str) -> Nodes {
+    let stack = service.spec.labels.get(STACK_LABEL);
+    let writes = |task: &&Arc<Task>| {
+        let mut mounts = task.spec.container.mounts.iter();
+        task.may_have_run() && mounts.any(|it| it.source == name && it.has_unconverted_files())
+    };
+
+    let services = state.regular_services().filter(|it| it.spec.labels.get(STACK_LABEL) == stack);
+    let latest = services.filter_map(|it| {
+        state.tasks_of_service(it.id).filter(writes).max_by_key(|task| (task.is_live(), task.meta.created_at))
+    });
+    let nodes = latest.filter_map(|task| state.node(task.node_id?));
+    nodes.filter(|node| satisfies(node, service)).map(|node| node.id).collect()
 }
 
 /// Returns whether all copies of the volume were created by services that were deployed in the same

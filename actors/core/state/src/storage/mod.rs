@@ -40,7 +40,9 @@ pub use location::pin_change;
 pub(crate) use location::set_claims;
 pub use location::{Requirement, VolumeConflict, followed_volume, pinned_volumes, requirement};
 pub use location::{export_source, node_names, unavailable_message};
-pub use moves::{MOVES_MAX, TaskImage, awaited_node, image_of, images_of_move, is_moving_to, is_queued};
+pub use moves::{
+    CheckoutCheck, MOVES_MAX, TaskImage, awaited_node, image_of, images_of_move, is_moving_to, is_queued,
+};
 pub use moves::{is_being_renamed, is_pinned_to, is_task_held, overlaps, pinned_services, tasks_on};
 pub(crate) use naming::{
     Named, enclosing_directory, implicit_volume_at, is_reported_within, name_mount, nesting_depth,

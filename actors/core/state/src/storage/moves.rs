@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use shoal_model::{ContainerSpec, ImageUser, MovePhase, Node, NodeId, NodeState, Task, TaskId, VolumeMove};
+use serde::{Deserialize, Serialize};
+use shoal_model::{
+    Confinement, ConflictChoice, ContainerSpec, ImageUser, MovePhase, Node, NodeId, NodeState, Task, TaskId,
+    VolumeMove,
+};
 
 use super::claims::mounts;
 use super::location::pinned_volumes;
@@ -19,6 +23,16 @@ pub struct TaskImage {
     /// Has only the fields that identify the image, and for a release also the mounts.
     pub container: ContainerSpec,
     pub user: ImageUser,
+    /// Set for a release whose mounts have a checkout.
+    pub check: Option<CheckoutCheck>,
+}
+
+/// Has a node look for the files that both a release and an application have changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckoutCheck {
+    /// The future task's restrictions, which say whose volumes it may examine.
+    pub confinement: Option<Arc<Confinement>>,
+    pub on_conflict: Option<ConflictChoice>,
 }
 
 /// Returns whether a move waits for an earlier one. A node takes part in one copy at a time, which
@@ -54,7 +68,7 @@ pub fn image_of(task: &Task) -> TaskImage {
         registry_auth: own.registry_auth.clone(),
         ..ContainerSpec::default()
     };
-    TaskImage { task: task.id, container, user: ImageUser::of(&task.spec) }
+    TaskImage { task: task.id, container, user: ImageUser::of(&task.spec), check: None }
 }
 
 /// Returns the images that the target needs.

@@ -54,16 +54,10 @@ pub enum Uncovered {
     )]
     Waiting,
     #[error(
-        "it has project files that the service has changed. The changes are kept, but only on this \
-         node. Copy data out and run `shoal deploy --path DIRECTORY=import`, or list the path in the label \
-         shoal.volume.disposable"
+        "version 0.4 has deployed it as a copy of project files, so what the service writes there is only \
+         on this node. Run `shoal deploy`, which makes it a volume"
     )]
     ProjectFiles,
-    #[error(
-        "it has the previous project files, and anything that the service wrote to them. To carry that \
-         over, run the daemon as root on the engine's host"
-    )]
-    EarlierProjectFiles,
 }
 
 /// The implicit volume for a mount.

@@ -88,7 +88,7 @@ impl From<Task> for NewTask {
         let Task {
             id, service_id: service, slot, desired, start_after, restarts, attempts,
             service_name, node_id, spec, spec_version, ports, networks, mut status, meta: _, volumes: _,
-            implicit_volumes: _, startup: _, joined_task: _,
+            implicit_volumes: _, startup: _, has_outdated_files: _, joined_task: _,
         } = task;
         let message = std::mem::take(&mut status.message);
         let inline = InlineTask { service_name, node_id, spec, spec_version, ports, networks, status };

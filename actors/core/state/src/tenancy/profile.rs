@@ -491,7 +491,7 @@ impl Check<'_> {
             kind, source, target, volume_labels, volume_driver, tmpfs_options,
             read_only: _, propagation: _, no_copy: _, tmpfs_size_bytes: _, tmpfs_mode: _, consistency: _,
             non_recursive: _, create_source: _, read_only_non_recursive: _, read_only_force_recursive: _, subpath: _,
-            files: _,
+            files: _, checkout: _,
         } = mount;
         let undo = format!("--mount-rm {target}");
 

@@ -61,7 +61,7 @@ fn changed_variables(state: &State, release: &Release) -> Vec<String> {
 pub(crate) fn project_json(settings: &ProjectSettings) -> v1::ProjectSettings {
     v1::ProjectSettings {
         is_copy: settings.is_copy,
-        paths: settings.paths.iter().map(|(path, kind)| (path.clone(), kind.as_str().to_owned())).collect(),
+        paths: settings.path_names(),
         routes: settings.routes.clone(),
         backups: settings.backups.clone(),
         selection: settings.selection.clone(),

@@ -91,7 +91,7 @@ fn http_error(reason: Reason) -> HttpError {
     match reason {
         Reason::Admission(error) => error.into(),
         Reason::Apply(error) => error.into(),
-        Reason::NameTaken(_) | Reason::DataInUse { .. } | Reason::Cycle(_) => {
+        Reason::NameTaken(_) | Reason::DataInUse { .. } | Reason::Volume(_) | Reason::Cycle(_) => {
             HttpError::conflict(reason.to_string())
         }
         Reason::Duplicate | Reason::NotAJob | Reason::OtherStack(_) | Reason::UnknownDependency(_) => {

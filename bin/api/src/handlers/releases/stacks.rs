@@ -64,6 +64,7 @@ fn stack_json(context: &Context, state: &State, name: &str) -> v1::StoredStack {
         variables: record.variables.iter().map(|(key, _)| variable(key)).collect(),
         pending: variables::names(&pending),
         ignores_files: record.variables.is_only_source(),
+        awaits_upgrade: !context.can_store_stacks(state),
         latest_release: state.releases().latest(name).map_or(0, |release| release.number),
         live_release: stacks::live_release(state, name).map(|it| release_json(state, it, audience(context))),
     }

@@ -11,6 +11,7 @@ use shoal_control::release_admission::{
     rollback_to, share_uploads,
 };
 use shoal_control::releases::{omitted_services, runs_pre_start};
+use shoal_model::ConflictChoice;
 use shoal_model::Quoted;
 use shoal_model::release::Release;
 use shoal_model::variables::Variables;
@@ -97,6 +98,7 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
     let mut variables = variables(&state, call)?;
     let mut draft = Draft::new(context, state, &call.name);
     let mut release = draft.convert(&call.request).await?;
+    release.on_conflict = conflict_choice(call.request.conflicts.as_deref())?;
 
     let state = draft.state()?;
     if context.dry_run.is_some() {
@@ -131,6 +133,7 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
         keep_secrets(&state, &mut rendered);
 
         let mut rollback = context.with_rng(|rng| rollback_to(&state, &rendered, release.author, rng));
+        rollback.release.on_conflict = release.on_conflict;
         name_person(&mut rollback.release, release.code.as_ref().map(|code| &code.person));
 
         let prepared = prepare_rollback(context, &state, rollback, release.request_id).await?;
@@ -195,9 +198,17 @@ pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackS
 
     call.request.person.iter().try_for_each(|person| stack::check_text("Person", person))?;
     name_person(&mut rollback.release, call.request.person.as_ref());
+    rollback.release.on_conflict = conflict_choice(call.request.conflicts.as_deref())?;
 
     let prepared = prepare_rollback(context, state, rollback, call.request.request_id).await?;
     Ok(Reply::json(&prepared.commit(context).await?))
+}
+
+fn conflict_choice(name: Option<&str>) -> Result<Option<ConflictChoice>, HttpError> {
+    let invalid = |name| {
+        HttpError::field("Conflicts", format!("invalid value {}: expected keep or replace", Quoted(name)))
+    };
+    name.map(|name| ConflictChoice::named(name).ok_or_else(|| invalid(name))).transpose()
 }
 
 fn name_person(release: &mut Release, person: Option<&String>) {

@@ -61,6 +61,8 @@ fn companions(path: &str) -> Vec<Value> {
         ("Mounts[].TmpfsOptions", container(json!({"Mounts": [{"Type": "tmpfs", "Source": ""}]}))),
         ("Mounts[].Files", container(json!({"Mounts": [{"Files": {"Upload": upload}}]}))),
         ("Mounts[].Files", json!({"Labels": {STACK_LABEL: "shop"}})),
+        ("Mounts[].Checkout", container(json!({"Mounts": [{"Checkout": {"Upload": upload}}]}))),
+        ("Mounts[].Checkout", json!({"Labels": {STACK_LABEL: "shop"}})),
         ("UploadedImage", json!({"Labels": {STACK_LABEL: "shop"}})),
         ("ContainerSpec.Secrets[]", container(json!({"Secrets": [grant("Secret")]}))),
         ("ContainerSpec.Configs[]", container(json!({"Configs": [grant("Config")]}))),

@@ -112,7 +112,7 @@ pub(crate) async fn print(flags: &DeployArgs) -> Outcome {
     report::sources(&loaded, &inputs.stack, &[]);
 
     let kind = kind_of(&inputs, None);
-    convert(None, &inputs, &kind, &mut project, &mut ProjectSettings::default(), &[]).await?;
+    convert(None, &inputs, &kind, &mut project, &mut ProjectSettings::default(), &[], false).await?;
 
     let Project { services, networks, .. } = &project;
     output::print(&output::json(&json!({
@@ -208,6 +208,7 @@ async fn convert(
     project: &mut Project,
     settings: &mut ProjectSettings,
     deployed: &[ServiceSpec],
+    awaits_upgrade: bool,
 ) -> Outcome<(Paths, Vec<String>)> {
     let RememberedArgs { route, backup, path, copy: _ } = &inputs.flags.remembered;
     let usage = |flag: &'static str| move |problem: String| CliError::Usage(format!("{flag}: {problem}"));
@@ -222,7 +223,15 @@ async fn convert(
     let isolated = kind.isolate(project, &inputs.stack, settings).map_err(invalid)?;
     report::kind(&inputs.stack, kind, &isolated.notes);
 
-    let mut paths = files::resolve(client, &inputs.stack, project, &settings.paths, path).await?;
+    let is_preview = kind.preview().is_some();
+    let target = files::Target {
+        stack: &inputs.stack,
+        remembered: &settings.paths,
+        deployed,
+        awaits_upgrade,
+        is_preview,
+    };
+    let mut paths = files::resolve(client, target, project, path).await?;
     settings.paths = std::mem::take(&mut paths.remembered);
     isolated.complete(project);
     settings::check_removed_routes(project, route).map_err(usage("--route"))?;
@@ -292,8 +301,16 @@ impl<'a> Deployment<'a> {
             check_not_meant_for_copy(client, stack, files, &values).await?;
         }
 
-        let (paths, hosts) =
-            convert(Some(client), inputs, &kind, &mut project, &mut settings, &deployed).await?;
+        let (paths, hosts) = convert(
+            Some(client),
+            inputs,
+            &kind,
+            &mut project,
+            &mut settings,
+            &deployed,
+            record.stack.awaits_upgrade,
+        )
+        .await?;
         let with_local_secrets = project.clone();
         secrets.apply(&mut project, replaces_secrets);
         decrypt_build_secrets(&mut project)?;
@@ -337,6 +354,7 @@ impl<'a> Deployment<'a> {
             expected_release: flags.source.expect_release,
             // An unrelated commit must not restart a database because its tag has moved.
             keep_images: inputs.is_confined(),
+            conflicts: flags.conflicts.clone().filter(|_| !record.stack.awaits_upgrade),
             ..Options::default()
         };
 

@@ -17,7 +17,7 @@ use crate::output;
 use crate::progress::{ProgressDisplay, ReleaseWatch, call_with_retries, is_transient};
 
 pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &ConvergeArgs) -> Outcome {
-    let StackRollback { stack, to, variables } = target;
+    let StackRollback { stack, to, variables, conflicts } = target;
     // Fails at once on a wrong host, where the submission would be retried.
     let releases = client.call(ListReleases { name: stack.clone() }).await?;
 
@@ -30,7 +30,8 @@ pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &Con
 
     // Version 0.4 rejects this field.
     let person = (target.to > 0).then(code::current_person);
-    let mut request = RollbackRequest { request_id: Some(rand::random()), to, variables: None, person };
+    let mut request =
+        RollbackRequest { request_id: Some(rand::random()), to, variables: None, conflicts, person };
     if !target.variables.is_empty() {
         let findings =
             [format!("Release {} has other values of {}.", target.to, target.variables.join(", "))];
@@ -49,7 +50,7 @@ pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &Con
 
         let earlier = releases.iter().find(|release| release.number == target.to);
         if let Some(earlier) = earlier.filter(|_| choice == Choice::Keep && target.has_input) {
-            return Box::pin(roll_back_code(client, earlier, flags)).await;
+            return Box::pin(roll_back_code(client, earlier, request.conflicts, flags)).await;
         }
         request =
             RollbackRequest { to: Some(target.to), variables: Some(choice.as_str().to_owned()), ..request };
@@ -60,7 +61,12 @@ pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &Con
 }
 
 /// Renders an earlier release with the stack's current variables, and submits that as a rollback.
-async fn roll_back_code(client: &Client, earlier: &Release, flags: &ConvergeArgs) -> Outcome {
+async fn roll_back_code(
+    client: &Client,
+    earlier: &Release,
+    conflicts: Option<String>,
+    flags: &ConvergeArgs,
+) -> Outcome {
     let Release { stack, number, project: settings, .. } = earlier;
     let record = Record::fetch(client, stack, stack).await?;
 
@@ -102,6 +108,7 @@ async fn roll_back_code(client: &Client, earlier: &Release, flags: &ConvergeArgs
         variables: Some(record.replacement(&record.variables)),
         input: Some(input),
         rollback_to: Some(*number),
+        conflicts,
         code: Some(Code::of_release(earlier).details),
         settings: settings.clone(),
         ..Options::default()

@@ -6,7 +6,7 @@ use serde_json::Value;
 use shoal_api_types::v1::StoredStack;
 use shoal_api_types::v1::operations::{InspectStack, RemoveStack};
 use shoal_stack::deploy::secrets::kept_for_volumes;
-use shoal_stack::objects::{self, Object, list_in_stack, remove_releases};
+use shoal_stack::objects::{Object, list_in_stack, remove_releases, shared_networks};
 
 use crate::args::ConvergeArgs;
 use crate::client::Client;
@@ -102,6 +102,7 @@ async fn remove_objects(
 ) -> Outcome {
     let mut started = Vec::new();
     for stack in stacks {
+        let shared = shared_networks(client, stack).await?;
         let had_releases = remove_releases(client, stack).await?;
         let objects = Object::all(client, stack).await?;
         if objects.is_empty() && !had_releases {
@@ -113,12 +114,12 @@ async fn remove_objects(
                 output::print(&format!("kept secret {} for the stack's volumes", object.name));
                 continue;
             }
-
-            if let objects::Removal::KeptFor(service) = object.remove(client, stack).await? {
+            if let Some(service) = shared.get(&object.id) {
                 output::print(&format!("kept network {}, which service {service} uses", object.name));
                 continue;
             }
 
+            object.remove(client).await?;
             output::print(&format!("removed {} {}", object.kind, object.name));
             if object.kind == "service" {
                 started.push((object.id, object.name));

@@ -13,7 +13,7 @@ use shoal_model::{
     ContentKind, Network, RollbackCause, Service, Task, TaskId, TaskState, UpdateState, UpdateStatus,
 };
 use shoal_stack::deploy::secrets::kept_for_volumes;
-use shoal_stack::objects::{Object, remove_releases};
+use shoal_stack::objects::{Object, remove_releases, shared_networks};
 use shoal_state::stacks;
 
 use super::{Stack, git, previews, release, release_actions};
@@ -253,12 +253,13 @@ async fn remove(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     visit.context.require(Permission::Deploy)?;
     let client = Client::new(&visit.context);
     let kept = kept_for_volumes(&client, name).await.map_err(http_error)?;
+    let shared = shared_networks(&client, name).await.map_err(http_error)?;
     remove_releases(&client, name).await.map_err(http_error)?;
 
     let mut objects = Object::all(&client, name).await.map_err(http_error)?;
-    objects.retain(|object| !kept.contains(&object.id));
+    objects.retain(|object| !kept.contains(&object.id) && !shared.contains_key(&object.id));
     for (done, object) in objects.iter().enumerate() {
-        object.remove(&client, name).await.map_err(http_error).map_err(|error| HttpError {
+        object.remove(&client).await.map_err(http_error).map_err(|error| HttpError {
             message: format!("removed {done} of {} objects, then failed to remove {error}", objects.len()),
             ..error
         })?;

@@ -78,22 +78,56 @@ fn lose_node(world: &mut World) {
     world.wait(seconds(600));
 }
 
-#[test]
-fn project_files_are_reported_once_changed_and_never_pin_a_task() {
+fn with_copy(is_disposable: bool) -> TaskSpec {
     let mut task = with_mount(MountKind::Volume, "app_files-src");
     let files =
-        ProjectFiles { upload: UploadRef::PENDING, path: "src".into(), is_file: false, is_disposable: false };
+        ProjectFiles { upload: UploadRef::PENDING, path: "src".into(), is_file: false, is_disposable };
     task.container.mounts[0].files = Some(files);
-    let mut world = running(1, task);
-    assert_eq!(reasons(&world), []);
+    task
+}
 
-    report(&mut world, &[WritableMount { kind: WritableKind::Named, ..bind(Backing::Local) }]);
+#[test]
+fn written_copy_of_version_0_4_keeps_its_task() {
+    let mut world = running(1, with_copy(false));
     assert_eq!(reasons(&world), [Uncovered::ProjectFiles]);
 
-    // The copy can be traced to its stack, and does not keep the task on its node.
-    let node = n(world.placement(S).into_iter().next().unwrap());
-    world.report_volume(node, "app_files-src", shoal_model::VolumeScope::Local);
-    assert!(shoal_state::storage::creators(&world.state, node).contains_key("app_files-src"));
+    // The copy can be traced to its stack.
+    world.report_volume(n(3), "app_files-src", shoal_model::VolumeScope::Local);
+    assert!(shoal_state::storage::creators(&world.state, n(3)).contains_key("app_files-src"));
+
+    lose_node(&mut world);
+    assert!(world.live().iter().all(|task| task.node_id.is_none_or(|node| node == n(3))));
+}
+
+#[test]
+fn conversion_follows_the_copy_with_data() {
+    use shoal_state::storage::{VolumeConflict, requirement};
+
+    let mut world = running(1, with_copy(false));
+    let nodes = |world: &World| {
+        let mut service = Service::clone(world.state.service(S).unwrap());
+        let mount = &mut Arc::make_mut(&mut service.spec.task).container.mounts[0];
+        mount.files = None;
+        mount.checkout =
+            Some(shoal_model::Checkout { upload: UploadRef::PENDING, path: "src".into(), is_file: false });
+
+        let task = Task::sample(S, &service.spec, Slot::Replica(1));
+        requirement(&world.state, &service, &task).map(|it| it.nodes.unwrap())
+    };
+    assert_eq!(nodes(&world), Ok([n(3)].into()));
+
+    world.report_volume(n(1), "app_files-src", shoal_model::VolumeScope::Local);
+    assert_eq!(nodes(&world), Ok([n(1)].into()));
+
+    world.report_volume(n(3), "app_files-src", shoal_model::VolumeScope::Local);
+    assert!(matches!(nodes(&world), Err(VolumeConflict::Ambiguous { .. })));
+}
+
+#[test]
+fn disposable_copy_never_pins_a_task() {
+    let mut world = running(1, with_copy(true));
+    report(&mut world, &[WritableMount { kind: WritableKind::Named, ..bind(Backing::Local) }]);
+    assert_eq!(reasons(&world), []);
 
     lose_node(&mut world);
     assert!(world.live().iter().any(|task| task.node_id.is_some_and(|node| node != n(3))));

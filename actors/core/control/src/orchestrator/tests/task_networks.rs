@@ -68,8 +68,7 @@ fn task_follows_every_replacement_of_its_network_owner() {
 #[test]
 fn task_does_not_join_a_service_of_another_stack() {
     let mut world = joined();
-    world.set_label(STACK_LABEL, "other");
-    world.force_update();
+    world.change(OTHER, |spec| drop(spec.labels.insert(STACK_LABEL.into(), "other".into())));
     world.wait(seconds(60));
 
     assert!(world.placement(OTHER).is_empty());

@@ -5,14 +5,15 @@
 //! itself reports the states of a `manual` one from `Starting` on, and of a `sick` one once it has a
 //! process. An `early` one exits until a `sick` one is healthy.
 
+mod checkouts;
 mod failures;
 mod image_updates;
 mod migrations;
 mod ordering;
 mod preparation;
 mod property;
-mod startup;
 mod renaming;
+mod startup;
 mod traffic;
 mod undoing;
 

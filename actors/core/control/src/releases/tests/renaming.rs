@@ -11,7 +11,10 @@ fn database(key: &str, image: &str) -> Entry {
 
 /// Replaces the service `before` with `after`, and checks that the two never exist together.
 fn rename(after: Entry) -> World {
-    let mut world = World::running(&[database("before", "db:1")]);
+    let mut world = World::new();
+    world.submit(&[database("before", "db:1")]);
+    world.run_for(30 * SECOND);
+
     let release = Release { project: Some(Arc::default()), ..world.release(&[after]) };
     world.write(ReleaseWrite::Submit(release).into());
 

@@ -12,13 +12,13 @@ use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
 use shoal_api_types::v1::operations::ListVolumes;
-use shoal_api_types::{Node, UploadRef};
+use shoal_api_types::{Node, ServiceSpec, UploadRef};
 use shoal_image_archive::SavedImage;
-use shoal_model::release::PathKind;
+use shoal_model::labels::STACK_LABEL;
+use shoal_model::release::ProjectSettings;
 use shoal_stack::compose::{ComposeErrors, Host, Project};
-use shoal_stack::deploy::paths::{
-    self, Found, Known, Packed, PathFlag, Role, Roles, Start, UsedPath, below, shown,
-};
+use shoal_stack::deploy::path_mounts::{Layout, Packed, add_mounts};
+use shoal_stack::deploy::paths::{self, Found, Known, PathFlag, Role, Roles, Start, UsedPath, below, shown};
 
 use self::consent::Consents;
 use self::inspect::Checkout;
@@ -58,19 +58,38 @@ impl Paths {
     }
 }
 
+/// The stack for which paths are resolved.
+pub(super) struct Target<'a> {
+    pub(super) stack: &'a str,
+    /// The names of the paths' kinds in the stack's settings.
+    pub(super) remembered: &'a BTreeMap<String, String>,
+    /// The specs of the cluster's services.
+    pub(super) deployed: &'a [ServiceSpec],
+    pub(super) awaits_upgrade: bool,
+    /// A preview need not survive the loss of a node.
+    pub(super) is_preview: bool,
+}
+
 /// Classifies and packs the project's paths, and adds their mounts. Without a client, it asks
 /// nothing, and treats undecided paths as data.
 pub(super) async fn resolve(
     client: Option<&Client>,
-    stack: &str,
+    target: Target<'_>,
     project: &mut Project,
-    remembered: &BTreeMap<String, String>,
     flags: &[PathFlag],
 ) -> Outcome<Paths> {
-    let kinds = remembered.iter().filter_map(|(path, kind)| Some((path.clone(), PathKind::named(kind)?)));
+    let Target { stack, remembered, deployed, awaits_upgrade, is_preview } = target;
+    let mut settings = ProjectSettings::default();
+    for (path, name) in remembered {
+        settings.add_path(path, name);
+    }
+
     let mut known = Known {
         stack: stack.to_owned(),
-        remembered: kinds.collect(),
+        remembered: settings.paths,
+        disposable: settings.disposable_paths,
+        awaits_upgrade,
+        deployed: deployed.iter().filter(|it| it.label(STACK_LABEL) == Some(stack)).cloned().collect(),
         choices: flags.iter().map(|flag| (flag.path.clone(), flag.choice)).collect(),
         ..Known::default()
     };
@@ -110,12 +129,12 @@ pub(super) async fn resolve(
         Some(_) if io::stdin().is_terminal() && io::stderr().is_terminal() => Asking::Terminal,
         Some(_) => Asking::Fail,
     };
-    let roles = decide(project, &checkout, &mut known, &examined, asking)?;
+    let roles = decide(project, &checkout, &mut known, &examined, asking, !is_preview)?;
     consents.replace(examined.iter().map(|(used, _)| used).filter(|used| known.has_consent(&used.path)));
 
     let plan = Plan { project, checkout: &checkout, known: &known, examined: &examined, roles: &roles };
     let (prepared, packed) = plan.prepare()?;
-    paths::add_mounts(project, stack, &roles, &packed);
+    add_mounts(project, &known, &roles, &packed);
     Ok(Paths { consents, ..prepared })
 }
 
@@ -137,13 +156,15 @@ enum Asking {
     Assume,
 }
 
-/// Asks until every path has a role, and none lacks the user's consent.
+/// Asks until every path has a role, and none lacks the user's consent. With `wants_spread`, that
+/// includes the consent to keep several tasks of a service on one node.
 fn decide(
     project: &Project,
     checkout: &Checkout,
     known: &mut Known,
     examined: &[(UsedPath, Found)],
     asking: Asking,
+    wants_spread: bool,
 ) -> Outcome<Roles> {
     let invalid = |errors| CliError::Usage(ComposeErrors(errors).to_string());
     loop {
@@ -154,6 +175,11 @@ fn decide(
             let withheld = Plan { project, checkout, known, examined, roles: &roles }.withheld()?;
             let withheld = examined.iter().filter(|(used, _)| withheld.contains(&used.path));
             open.extend(withheld.map(|(used, _)| Question::about_ignored(used)));
+        }
+        if open.is_empty() && wants_spread {
+            let layout = Layout { project, known, roles: &roles };
+            let pinning = examined.iter().map(|(used, _)| (used, layout.pinned_services(&used.path)));
+            open.extend(pinning.filter_map(|(used, services)| Question::about_pinning(used, &services)));
         }
 
         if open.is_empty() {
@@ -180,25 +206,39 @@ struct Plan<'a> {
 
 impl Plan<'_> {
     fn prepare(&self) -> Outcome<(Paths, BTreeMap<String, Packed>)> {
-        let remembered = paths::remember(self.known, self.examined, self.roles).into_iter();
-        let remembered = remembered.map(|(path, kind)| (path, kind.as_str().to_owned())).collect();
-        let (mut prepared, mut packed) = (Paths { remembered, ..Paths::default() }, BTreeMap::new());
+        let settings = ProjectSettings {
+            paths: paths::remember(self.project, self.known, self.examined, self.roles),
+            disposable_paths: paths::remember_disposable(self.project, self.known, self.examined, self.roles),
+            ..ProjectSettings::default()
+        };
+        let mut prepared = Paths { remembered: settings.path_names(), ..Paths::default() };
+        let mut packed = BTreeMap::new();
 
         for (used, found) in self.examined {
             let failed = |error| unreadable(used, &error);
             match self.roles.get(&used.path) {
                 Some(Role::Volume(start)) => {
+                    self.report_unsent(used, *found);
                     prepared.imports.extend(self.import(used, *start).map_err(failed)?)
                 }
-                Some(Role::Files) if paths::is_mounted(self.project, &used.path) => {
-                    let image = self.pack(used, *found).map_err(failed)?;
+                Some(role @ (Role::Files | Role::Checkout(_)))
+                    if *role != Role::Files || paths::is_mounted(self.project, &used.path) =>
+                {
+                    self.report_kind(used, role);
+
+                    // A service can also write to it through the mount of an outer directory.
+                    let is_written = used.is_written || *role != Role::Files;
+                    let image =
+                        self.pack(&UsedPath { is_written, ..used.clone() }, *found).map_err(failed)?;
                     let own = image.upload_ref().map_err(failed)?;
                     let upload = UploadRef { id: own.id.to_string(), manifest: own.manifest.to_string() };
 
                     packed.insert(used.path.clone(), Packed { upload, is_file: *found == Found::File });
                     prepared.images.push((used.path.clone(), image));
                 }
-                Some(Role::PartOf(whole)) if self.known.choices.contains_key(&used.path) => {
+                Some(Role::PartOf(whole) | Role::FilesOf(whole))
+                    if *found == Found::Untracked || self.known.choices.contains_key(&used.path) =>
+                {
                     print_status!(
                         "{} is part of {}, and gets its data from there",
                         shown(&used.path),
@@ -209,6 +249,39 @@ impl Plan<'_> {
             }
         }
         Ok((prepared, packed))
+    }
+
+    /// Describes a path with project files whose writes are treated differently from now on.
+    fn report_kind(&self, used: &UsedPath, role: &Role) {
+        let (Known { stack, deployed, .. }, path) = (self.known, shown(&used.path));
+        let mounts = || deployed.iter().flat_map(ServiceSpec::mounts);
+        let is_followed =
+            mounts().filter_map(|it| it.checkout.as_ref()).any(|it| it.path.as_ref() == Some(&used.path));
+
+        match (role, self.known.existing_checkout(&used.path)) {
+            (Role::Checkout(origin), _) if !is_followed => print_status!(
+                "{path} is writable, so it is volume {}: releases update the project's files in it",
+                origin.volume(stack, &used.path)
+            ),
+            (Role::Files, Some(origin)) if !self.known.awaits_upgrade => print_status!(
+                "warning: {path} is a copy for each release. Services do not see what they have written to \
+                 volume {}, which stays until you remove it",
+                origin.volume(stack, &used.path)
+            ),
+            _ => {}
+        }
+    }
+
+    fn report_unsent(&self, used: &UsedPath, found: Found) {
+        if found == Found::Tracked
+            && !self.known.choices.contains_key(&used.path)
+            && paths::is_mounted(self.project, &used.path)
+        {
+            print_status!(
+                "{0} is data, so releases do not send its tracked files. To send them, pass --path {0}=volume",
+                shown(&used.path)
+            );
+        }
     }
 
     /// Describes a data path, and returns the import that creates its volume, if it needs one.
@@ -244,10 +317,11 @@ impl Plan<'_> {
             .examined
             .iter()
             .map(|(used, _)| used)
-            .filter(|it| self.roles.get(&it.path) == Some(&Role::Files));
+            .filter(|it| matches!(self.roles.get(&it.path), Some(Role::Files | Role::Checkout(_))));
         let (mounted, mut inner): (Vec<_>, Vec<_>) =
             files.partition(|it| paths::is_mounted(self.project, &it.path));
-        inner.retain(|it| !self.known.has_consent(&it.path));
+        inner
+            .retain(|it| self.roles.get(&it.path) == Some(&Role::Files) && !self.known.has_consent(&it.path));
 
         let mut withheld = BTreeSet::new();
         for outer in mounted {
@@ -273,10 +347,25 @@ impl Plan<'_> {
         let mount_points = paths::mount_points(self.project, &used.path, self.examined);
         let mut selection = Selection { mount_points, ..Selection::default() };
 
-        for (inner, role) in self.roles {
-            let Some(rest) = below(&used.path, inner) else { continue };
-            if *role != Role::Files {
+        let layout = Layout { project: self.project, known: self.known, roles: self.roles };
+        let is_checkout = |path: &String| matches!(self.roles.get(path), Some(Role::Checkout(_)));
+
+        for (inner, found) in self.examined.iter().map(|(used, found)| (&used.path, *found)) {
+            let (Some(rest), Some(role)) = (below(&used.path, inner), self.roles.get(inner)) else {
+                continue;
+            };
+            let is_data = match role {
+                // The results of a local run must never reach the data of the cluster.
+                Role::PartOf(_) | Role::FilesOf(_) if found == Found::Untracked => true,
+                Role::Files | Role::FilesOf(_) => false,
+                Role::Checkout(_) => layout.shows(&used.path, inner),
+                Role::PartOf(whole) => !is_checkout(whole),
+                Role::Volume(_) | Role::Undecided => true,
+            };
+
+            if is_data {
                 selection.data.insert(rest.to_owned());
+                selection.mount_points.insert(rest.to_owned(), found == Found::File);
             } else if !paths::is_mounted(self.project, inner) && self.known.has_consent(inner) {
                 selection.included.insert(rest.to_owned());
             }
@@ -305,6 +394,13 @@ impl Plan<'_> {
                 "warning: {path} is deployed without its SOPS files: {}. To send one decrypted, pass --path \
                  {path}/{first}=files",
                 layer.encrypted[..layer.encrypted.len().min(NAMES_MAX)].join(", ")
+            );
+        }
+        let has_volume = matches!(self.roles.get(&used.path), Some(Role::Checkout(_)));
+        for name in layer.data_files.iter().filter(|_| has_volume).take(NAMES_MAX) {
+            let file = if found == Found::File { path.clone() } else { format!("{path}/{name}") };
+            print_status!(
+                "{file} counts as data: your version never replaces one that a service has changed"
             );
         }
         SavedImage::from_layer(layer.file)

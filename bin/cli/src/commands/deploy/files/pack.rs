@@ -16,6 +16,7 @@ use crate::platform;
 
 /// In a layer, such a name deletes a file.
 const WHITEOUT_PREFIX: &str = ".wh.";
+const SQLITE_PAGE_BYTES_MIN: u64 = 512;
 
 /// Exceptions for the paths within a directory, which are relative to it.
 #[derive(Default)]
@@ -34,6 +35,8 @@ pub(super) struct Layer {
     pub(super) omitted: Vec<String>,
     /// The SOPS files that were left out.
     pub(super) encrypted: Vec<String>,
+    /// The files of a writable path for which the application's version wins.
+    pub(super) data_files: Vec<String>,
 }
 
 enum Entry {
@@ -95,9 +98,11 @@ pub(super) fn pack(checkout: &Checkout, used: &UsedPath, selection: &Selection) 
     let Walk { mut entries, mut omitted, .. } = Walk::run(checkout, used, selection)?;
     let encrypted = decrypt(checkout, used, selection, &mut entries)?;
 
+    let data_files = data_files(&entries, used.is_written);
+
     let data = selection.data.iter().map(|path| (path.as_str(), false));
     let points = selection.mount_points.iter().map(|(path, is_file)| (path.as_str(), *is_file));
-    for (path, is_file) in data.chain(points).chain([("", false)]) {
+    for (path, is_file) in points.chain(data).chain([("", false)]) {
         for (end, _) in path.match_indices('/') {
             entries.entry(path[..end].to_owned()).or_insert(Entry::Placeholder { is_file: false });
         }
@@ -112,7 +117,22 @@ pub(super) fn pack(checkout: &Checkout, used: &UsedPath, selection: &Selection) 
     file.rewind()?;
 
     omitted.sort();
-    Ok(Layer { file, omitted, encrypted })
+    Ok(Layer { file, omitted, encrypted, data_files })
+}
+
+/// Returns the SQLite databases, or the single file that Git does not track.
+fn data_files(entries: &BTreeMap<String, Entry>, is_written: bool) -> Vec<String> {
+    let is_data = |entry: &Entry| {
+        let Entry::Local { path, status, .. } = entry else { return false };
+        let mut header = [0; ProjectFiles::SQLITE_HEADER.len()];
+
+        status.is_file()
+            && (entries.contains_key(ProjectFiles::DATA_MARKER)
+                || status.len().is_multiple_of(SQLITE_PAGE_BYTES_MIN)
+                    && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
+                    && header == ProjectFiles::SQLITE_HEADER)
+    };
+    entries.iter().filter(|(_, entry)| is_written && is_data(entry)).map(|(name, _)| name.clone()).collect()
 }
 
 /// Replaces the SOPS files that the user has named with their plaintext. Removes the others, which can

@@ -10,10 +10,14 @@ use crate::error::{CliError, Outcome};
 /// The name and the effect of a choice.
 type Answer = (&'static str, &'static str);
 
+const EMPTY: Answer = ("empty", "start with an empty volume");
+const IMPORT: Answer = ("import", "copy it into a volume once");
 const FILES: Answer = ("files", "send it with every release");
-const FOR_DIRECTORY: &[Answer] =
-    &[("empty", "start with an empty volume"), ("import", "copy it into a volume once"), FILES];
+const KEPT: Answer = ("volume", "send it with every release, and keep what services write");
+const DISCARDED: Answer = ("files", "send it with every release, and discard what services write");
 const FOR_IGNORED: &[Answer] = &[("ignore", "deploy without the ignored files"), FILES];
+const FOR_PINNING: &[Answer] =
+    &[("volume", "accept that, and keep what services write"), ("files", "discard what services write")];
 
 pub(super) struct Question<'a> {
     pub(super) used: &'a UsedPath,
@@ -28,7 +32,24 @@ impl<'a> Question<'a> {
         let reason = if is_outside { "is outside the project" } else { "has files that Git does not track" };
         let reason = if known.was_files(&used.path) { unconfirmed(reason) } else { reason.to_owned() };
 
-        Self { used, reason, answers: if found == Found::File { &[FILES] } else { FOR_DIRECTORY } }
+        let answers: &[Answer] = match (found, used.is_written) {
+            (Found::File, false) => &[FILES],
+            (Found::File, true) => &[KEPT, DISCARDED],
+            (_, false) => &[EMPTY, IMPORT, FILES],
+            (_, true) => &[EMPTY, IMPORT, KEPT, DISCARDED],
+        };
+        Self { used, reason, answers }
+    }
+
+    /// Asks about a path whose volume would keep `services` from spreading, if there are any.
+    pub(super) fn about_pinning(used: &'a UsedPath, services: &[&str]) -> Option<Self> {
+        let reason = format!(
+            "is writable, so it becomes a volume. Replicas then run on one node, and a global service has \
+             separate files on each. This affects {}. If nothing writes to it, add :ro to its mounts{}",
+            services.join(", "),
+            if used.is_written { "" } else { " and those of the directories around it" }
+        );
+        (!services.is_empty()).then_some(Self { used, reason, answers: FOR_PINNING })
     }
 
     /// Asks about a path within a mounted directory, which only the stack's settings name.

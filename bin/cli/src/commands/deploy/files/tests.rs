@@ -60,8 +60,8 @@ impl Fixture {
         let checkout = self.checkout();
         let examine = |used: UsedPath| (used.clone(), checkout.examine(&used.local).unwrap());
         let examined = Vec::from_iter(used_paths(&project, &known).into_iter().map(examine));
-        let roles =
-            decide(&project, &checkout, &mut known, &examined, Asking::Fail).map_err(|it| it.to_string())?;
+        let roles = decide(&project, &checkout, &mut known, &examined, Asking::Fail, true)
+            .map_err(|it| it.to_string())?;
 
         let plan = Plan {
             project: &project,
@@ -71,7 +71,7 @@ impl Fixture {
             roles: &roles,
         };
         let names = self.names(".", &plan.selection(&examined[0].0));
-        Ok((names, remember(&known, &examined, &roles).into_keys().collect()))
+        Ok((names, remember(&project, &known, &examined, &roles).into_keys().collect()))
     }
 
     fn names(&self, path: &str, selection: &Selection) -> String {
