@@ -265,7 +265,7 @@ create_project() {
 
 deploy() {
   local flags=()
-  ! grep -q volumes app/compose.yaml || flags=(--path ./files=files)
+  ! grep -q volumes app/compose.yaml || flags=(--path ./files=volume)
   (cd app && h1 deploy "${flags[@]}")
 }
 

@@ -63,7 +63,7 @@ pub fn run(stage: &Stage<'_>, plan: &Plan, dir: &Path) -> Result<Outcome> {
 
     if let Err(error) = operator.follow(plan, &mut step) {
         let (rule, message) = (Rule::of(&error), format!("{error:#}"));
-        let known = known::name(&plan.project, &operator.outcome.steps, rule, &message).map(str::to_owned);
+        let known = known::name(&operator.outcome.steps, &message).map(str::to_owned);
 
         operator.note(&format!("{rule:?}: {message}"));
         operator.describe_cluster();

@@ -1,6 +1,7 @@
 //! `shoal deploy`, run by a deployer whose laptop shares no files with the nodes.
 
 mod compose;
+mod life;
 mod previews;
 mod recovery;
 mod releases;
@@ -9,6 +10,7 @@ mod startup;
 mod team;
 mod together;
 mod uploads;
+mod written;
 
 use anyhow::{Result, ensure};
 use shoal_tests::cluster::Cluster;
@@ -22,10 +24,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("project_becomes_a_site_with_one_command", releases::voting).core(),
     ours("team_shares_the_variables_of_its_stack", team::share_variables).core(),
     ours("project_waits_for_readiness_and_prepares_before_it_stops", startup::wait_and_prepare),
+    ours("project_volume_keeps_writes_through_releases", written::releases).core(),
+    ours("project_volume_keeps_writes_through_moves_and_restores", written::moves_and_restores).long(),
     ours("project_releases_lose_no_request", releases::under_load).long(),
     ours("project_database_loses_no_row_through_release_drain_and_rollback", releases::database).long(),
     ours("project_containers_observe_the_same_as_with_compose", compose::differential).long(),
     ours("project_services_share_their_host_and_networks", together::share_host_and_networks),
+    ours("project_has_the_same_files_as_with_compose_through_its_life", life::differential).long(),
     ours("project_uploads_omit_layers_of_a_classic_manager", uploads::classic).long(),
     ours("project_uploads_omit_layers_of_a_containerd_manager", uploads::containerd).long(),
     ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light().core(),

@@ -17,14 +17,16 @@ pub(super) fn wait_and_prepare(lab: &mut Lab, peer: Peer) -> Result<()> {
     let project = check_out(&cluster, LAPTOP, "tests/projects/startup")?;
     project.run("shoal deploy --detach")?;
 
-    eventually("a task that waits for its port", || project.run("shoal exec unchecked true"))?;
-    ensure!(cluster.running_tasks("app_unchecked")?.is_empty(), "a task is ready before it listens");
-    project.run("shoal exec unchecked touch /go")?;
-
     eventually("a failed check and a crash loop", || {
         ensure!(cluster.tasks(1, "app_web")?.len() > 3, "{}", cluster.why("app_web"));
         ensure_contains(&project.run("shoal logs --stream health db 2>&1")?, "the health check exited")
     })?;
+
+    for key in ["unchecked", "temporary"] {
+        eventually("a started container", || project.run(&format!("shoal exec {key} true")))?;
+        ensure!(cluster.running_tasks(&format!("app_{key}"))?.is_empty(), "{key} is ready too early");
+        project.run(&format!("shoal exec {key} touch /go"))?;
+    }
 
     for host in [1, 2] {
         cluster.kill(host)?;
