@@ -24,9 +24,8 @@ engine() {
   timeout 10 docker --host "unix://$socket" info --format "$1" 2>/dev/null || true
 }
 
-# Calls a function, and returns once its changes would survive a power loss.
-durably() {
-  "$@"
+# Returns once the changes of the preceding call would survive a power loss.
+sync_changes() {
   sync --file-system /etc /var/lib
 }
 

@@ -102,12 +102,15 @@ impl Session {
 
     /// Calls a function that changes the host, and then syncs the host's settings and data.
     pub(super) async fn call_durably(&self, call: &[&str]) -> Checked<Facts> {
-        self.call(&[&["durably"], call].concat(), CHANGE_TIMEOUT).await
+        self.run_script(&format!("{}; sync_changes\n", script(call).trim_end()), CHANGE_TIMEOUT).await
     }
 
     /// Calls a function with arguments, which appear on no command line.
     pub(super) async fn call(&self, call: &[&str], limit: Duration) -> Checked<Facts> {
-        let script = script(call);
+        self.run_script(&script(call), limit).await
+    }
+
+    async fn run_script(&self, script: &str, limit: Duration) -> Checked<Facts> {
         let output = self.run(r#"sh -s -- "$SSH_CONNECTION""#, script.as_bytes(), limit).await?;
         Ok(Facts::parse(&String::from_utf8_lossy(&output)))
     }
