@@ -630,6 +630,8 @@ impl DockerController {
             Ok(()) | Err(ControllerError::NotFound(_)) => {
                 self.known().remove(&task);
                 self.logs.iter().for_each(|logs| logs.forget(task));
+                // It may have been the last user of a copy of project files.
+                self.volume_stores().iter().for_each(|(data, _)| data.request_sweep());
                 Ok(())
             }
             Err(error) => Err(error),

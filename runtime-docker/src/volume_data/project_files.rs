@@ -38,7 +38,7 @@ use crate::{labels, mounts};
 const FILES_PREFIX: &str = "shoal-files-";
 /// Suffix of an empty volume that exists for as long as a copy is incomplete.
 const FILLING_SUFFIX: &str = "-filling";
-/// Time for which an unused copy stays. A container or a confirmed removal may be about to need it.
+/// Time for which an unused copy stays if a container or a confirmed removal may be about to need it.
 const UNUSED_GRACE: Duration = Duration::from_secs(120);
 /// The same for the source of a volume's update, which has to outlast the migrations of its release.
 const SOURCE_GRACE: Duration = Duration::from_secs(1800);
@@ -59,6 +59,8 @@ pub(super) struct SeriesLocks {
     locks: BTreeMap<String, Arc<Mutex<()>>>,
     /// When a sweep first found each copy without a container.
     unused_since: BTreeMap<String, Instant>,
+    /// The copies that were provided for a container that has not started yet.
+    awaited: BTreeSet<String>,
     /// Whether each copy of version 0.4 has data, unless a running container can still change that.
     has_data: BTreeMap<String, bool>,
     swept_at: Option<Instant>,
@@ -343,6 +345,7 @@ impl VolumeData {
         };
 
         self.series.lock().unused_since.remove(&name);
+        self.series.lock().awaited.insert(name.clone());
         if files.is_file && self.has_access().await? {
             let root = root.clone();
             blocking("mount", &mount.source, move || single_file::expose(&root)).await?;
@@ -433,6 +436,7 @@ impl VolumeData {
         let Some(series) = series_of(volume) else { return Ok(()) };
 
         if self.files_volumes(series).await?.iter().any(|copy| copy.name == volume) {
+            self.series.lock().awaited.remove(volume);
             return Ok(());
         }
         Err(VolumeError::NotFound(format!("the project files in volume {volume} were removed")))
@@ -589,7 +593,7 @@ impl VolumeData {
     }
 
     /// Makes the next sweep due at once.
-    pub(super) fn request_sweep(&self) {
+    pub(crate) fn request_sweep(&self) {
         self.series.lock().swept_at = None;
     }
 
@@ -628,7 +632,13 @@ impl VolumeData {
             // This comes first, so that nothing can write to a copy after it has been examined.
             let is_used = !self.users(&copy.name, true).await?.is_empty();
 
-            let period = if checkout::is_source(&copy.root) { SOURCE_GRACE } else { UNUSED_GRACE };
+            let period = if checkout::is_source(&copy.root) {
+                SOURCE_GRACE
+            } else if copy.is_disposable && !self.series.lock().awaited.contains(&copy.name) {
+                Duration::ZERO
+            } else {
+                UNUSED_GRACE
+            };
             let has_expired = self.series.lock().has_expired(&copy.name, is_used, period, Instant::now());
             if is_used || !has_expired && grace == Grace::Applies {
                 continue;
@@ -637,6 +647,7 @@ impl VolumeData {
             let FilesCopy { name, root, is_disposable, .. } = copy;
             if is_disposable || !blocking("examine", &name, move || Ok(unconverted::has_data(&root))).await? {
                 self.remove_from_engine(&name).await?;
+                self.series.lock().awaited.remove(&name);
             }
         }
         Ok(())
