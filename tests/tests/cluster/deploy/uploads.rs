@@ -32,12 +32,13 @@ fn missing_layers(lab: &mut Lab, peer: Peer, image_store: ImageStore) -> Result<
     let hosts: Vec<_> = cluster.lab.hosts().iter().collect();
     let megabytes = if runner::runs_long() { 200 } else { 10 };
 
+    // The laptops' repositories have no commit in common.
     for laptop in [4, 5] {
         let project = check_out(&cluster, laptop, SITE)?;
         project.run(&format!(
             "echo MEGABYTES={megabytes} >.env
             echo '    deploy: {{mode: global, update_config: {{parallelism: 0}}}}' >>compose.yaml
-            shoal deploy"
+            shoal deploy --allow-outdated"
         ))?;
         repeat(&cluster, project, &["app_web"])?;
 
