@@ -157,6 +157,9 @@ impl DockerController {
                             .map_err(mount_error)?;
                     }
                 }
+                if drill.is_some() {
+                    Box::pin(lock.remove_sources()).await.map_err(mount_error)?;
+                }
                 volume.mount(&mount.target, &checkout, body).await.map_err(mount_error)?;
             } else if let Some((files, checkout)) = mount.files.as_ref().zip(copied_files(mount)) {
                 // A reader that version 0.4 has deployed follows its writer into the volume.

@@ -568,9 +568,13 @@ impl VolumeData {
             self.remove_from_engine(&volume.name).await?;
         }
 
-        let sources = self.series_of_sources(name);
-        let _lock = self.lock_series(&sources).await;
-        for copy in self.copies(&sources).await? {
+        let _lock = self.lock_series(&self.series_of_sources(name)).await;
+        self.remove_sources(name).await
+    }
+
+    /// Removes the sources of a volume's updates. The caller has locked [`Self::series_of_sources`].
+    pub(super) async fn remove_sources(&self, volume: &str) -> Result<(), VolumeError> {
+        for copy in self.copies(&self.series_of_sources(volume)).await? {
             self.remove_from_engine(&copy.name).await?;
         }
         Ok(())

@@ -341,6 +341,11 @@ impl CheckoutLock {
         Ok(self.volume(mount, &name, root))
     }
 
+    /// Removes the unpacked uploads of a volume that gets no further update.
+    pub(crate) async fn remove_sources(&self) -> Result<(), VolumeError> {
+        self.data.remove_sources(&self.source).await
+    }
+
     /// Unpacks the upload of `checkout`, unless the node still has it.
     pub(crate) async fn source(
         &self,
