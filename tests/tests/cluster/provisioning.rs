@@ -198,6 +198,7 @@ fn tutorial(lab: &mut Lab, _: Peer) -> Result<()> {
     let server = "mkdir /www; echo ok >/www/health; echo listening; exec httpd -f -p 8000 -h /www";
     let (commands, stack) = read_tutorial(&[
         ("root@h1 root@h2 root@h3", format!("{hosts} --package current --yes")),
+        ("--role deployer --stack shop", "--role deployer --stack shop --yes".to_owned()),
         ("--acme-email", format!("{} --acme-email", pebble.flags)),
         ("s3:https://s3.example.com/my-bucket/production", s3.url),
         ("--access-key-id AKIA... --secret-key-file s3-secret.txt", s3.flags),
