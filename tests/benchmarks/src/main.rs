@@ -19,6 +19,7 @@ mod mesh;
 mod migrate;
 mod options;
 mod overlay;
+mod project;
 mod propagation;
 mod recovery;
 mod releases;
@@ -83,6 +84,8 @@ enum Benchmark {
     Migrate(migrate::Options),
     /// Overlay network throughput and latency
     Overlay(overlay::Options),
+    /// The release of a Django project, compared with Docker Compose
+    Project(project::Options),
     /// The time until a route change reaches all nodes
     Propagation(propagation::Options),
     /// The restore of three managers, and the cost of the volume identity check
@@ -131,6 +134,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Mesh(options) => mesh::run(&options),
         Benchmark::Migrate(options) => migrate::run(&options),
         Benchmark::Overlay(options) => overlay::run(&options),
+        Benchmark::Project(options) => project::run(&options),
         Benchmark::Propagation(options) => propagation::run(&options),
         Benchmark::Recovery => recovery::run(),
         Benchmark::Releases(options) => releases::run(&options),

@@ -1,0 +1,3 @@
+FROM django:lab
+WORKDIR /app
+COPY . .
