@@ -630,8 +630,7 @@ impl DockerController {
             Ok(()) | Err(ControllerError::NotFound(_)) => {
                 self.known().remove(&task);
                 self.logs.iter().for_each(|logs| logs.forget(task));
-                // It may have been the last user of a copy of project files.
-                self.volume_stores().iter().for_each(|(data, _)| data.request_sweep());
+                self.volume_stores().iter().for_each(|(data, _)| data.release_copies());
                 Ok(())
             }
             Err(error) => Err(error),

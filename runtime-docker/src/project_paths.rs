@@ -21,6 +21,14 @@ use crate::volume_data::{
 /// Maximum time by which returning a volume to its earlier files delays the end of a task.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The container whose paths are provided.
+struct PathRequest<'a> {
+    data: &'a VolumeData,
+    task: &'a Task,
+    drill: Option<DrillId>,
+    progress: &'a Progress,
+}
+
 fn copied_files(mount: &Mount) -> Option<Checkout> {
     mount.files.clone().map(|files| Checkout {
         upload: files.upload,
@@ -120,11 +128,11 @@ impl DockerController {
     pub(crate) async fn convert_copies(&self, task: &Task) -> Result<(), ControllerError> {
         let Some((data, _)) = self.volume_stores() else { return Ok(()) };
 
-        for (mount, checkout) in
-            checkouts(data, &task.spec).await?.into_iter().filter(|(mount, _)| mount.checkout.is_some())
-        {
+        for mount in &task.spec.container.mounts {
+            let Some(checkout) = &mount.checkout else { continue };
+
             let lock = data.lock_checkout(&mount.source).await;
-            Box::pin(lock.convert(&task.spec, mount, &checkout)).await.map_err(mount_error)?;
+            Box::pin(lock.convert(&task.spec, mount, checkout)).await.map_err(mount_error)?;
         }
         Ok(())
     }
@@ -139,47 +147,68 @@ impl DockerController {
     ) -> Result<(), ControllerError> {
         let Some((data, _)) = self.volume_stores() else { return Ok(()) };
 
+        let request = PathRequest { data, task, drill, progress };
         for mount in &task.spec.container.mounts {
-            let checkout =
-                if drill.is_some() { mount.checkout.clone() } else { checkout_of(data, mount).await? };
+            let checkout = match drill {
+                Some(_) => mount.checkout.clone(),
+                None => checkout_of(data, mount).await?,
+            };
 
-            if let Some(checkout) = checkout {
-                let lock = data.lock_checkout(&mount.source).await;
-                let volume =
-                    Box::pin(lock.provide(&task.spec, mount, &checkout)).await.map_err(mount_error)?;
-
-                if !volume.has(checkout.upload).await.map_err(mount_error)? {
-                    let source = self.checkout_source(&lock, task.id, &checkout, progress).await?;
-                    // The task's predecessor may still run, so any other update waits for the start.
-                    if drill.is_some() || volume.is_unfilled(&checkout).await.map_err(mount_error)? {
-                        Box::pin(volume.update(&checkout, source, Direction::Unknown))
-                            .await
-                            .map_err(mount_error)?;
-                    }
-                }
-                if drill.is_some() {
-                    Box::pin(lock.remove_sources()).await.map_err(mount_error)?;
-                }
-                volume.mount(&mount.target, &checkout, body).await.map_err(mount_error)?;
-            } else if let Some((files, checkout)) = mount.files.as_ref().zip(copied_files(mount)) {
-                // A reader that version 0.4 has deployed follows its writer into the volume.
-                if drill.is_none() && !files.is_disposable {
-                    let lock = data.lock_checkout(&mount.source).await;
-                    let found =
-                        Box::pin(lock.find_converted(&task.spec, mount)).await.map_err(mount_error)?;
-
-                    if let Some(volume) = found {
-                        volume.mount(&mount.target, &checkout, body).await.map_err(mount_error)?;
-                        continue;
-                    }
-                }
-
-                let image = self.files_image(task.id, files.upload, progress).await?;
-                let request = FilesRequest { mount: mount.clone(), files: files.clone(), image, drill };
-                data.mount_files(task, request, body).await.map_err(mount_error)?;
+            match checkout {
+                Some(checkout) => Box::pin(self.provide_checkout(&request, mount, &checkout, body)).await?,
+                None => Box::pin(self.provide_copy(&request, mount, body)).await?,
             }
         }
         data.provide_subpaths(task, body).await.map_err(mount_error)
+    }
+
+    async fn provide_checkout(
+        &self,
+        &PathRequest { data, task, drill, progress }: &PathRequest<'_>,
+        mount: &Mount,
+        checkout: &Checkout,
+        body: &mut ContainerCreateBody,
+    ) -> Result<(), ControllerError> {
+        let lock = data.lock_checkout(&mount.source).await;
+        let volume = Box::pin(lock.provide(&task.spec, mount, checkout)).await.map_err(mount_error)?;
+
+        if !volume.has(checkout.upload).await.map_err(mount_error)? {
+            let source = self.checkout_source(&lock, task.id, checkout, progress).await?;
+            // The task's predecessor may still run, so any other update waits for the start.
+            if drill.is_some() || volume.is_unfilled(checkout).await.map_err(mount_error)? {
+                Box::pin(volume.update(checkout, source, Direction::Unknown)).await.map_err(mount_error)?;
+            }
+        }
+
+        // The volume of a drill gets no further update.
+        if drill.is_some() {
+            Box::pin(lock.remove_sources()).await.map_err(mount_error)?;
+        }
+        volume.mount(&mount.target, checkout, body).await.map_err(mount_error)
+    }
+
+    /// Provides the copy of a mount, if it has project files.
+    async fn provide_copy(
+        &self,
+        &PathRequest { data, task, drill, progress }: &PathRequest<'_>,
+        mount: &Mount,
+        body: &mut ContainerCreateBody,
+    ) -> Result<(), ControllerError> {
+        let Some((files, checkout)) = mount.files.as_ref().zip(copied_files(mount)) else { return Ok(()) };
+
+        // A reader that version 0.4 has deployed follows its writer into the volume.
+        if drill.is_none() && !files.is_disposable {
+            let lock = data.lock_checkout(&mount.source).await;
+            let found = Box::pin(lock.find_converted(&task.spec, mount)).await.map_err(mount_error)?;
+
+            if let Some(volume) = found {
+                return volume.mount(&mount.target, &checkout, body).await.map_err(mount_error);
+            }
+        }
+
+        let image = self.files_image(task.id, files.upload, progress).await?;
+        let request = FilesRequest { mount: mount.clone(), files: files.clone(), image, drill };
+        data.mount_files(task, request, body).await.map_err(mount_error)
     }
 
     /// Gives the volumes of a task its files. They keep them for as long as the result is held, which

@@ -9,8 +9,9 @@ use shoal_agent::task::CreateFailure;
 use shoal_control::containers::{Job, JobKind, JobQueue};
 use shoal_model::ClusterContainer;
 use shoal_state::store::{ApplyError, ContainerChange};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
+use super::commits::next_batch;
 use super::term::while_leading;
 use crate::containers::{ClusterContainers, unavailable};
 use crate::error::ApiError;
@@ -37,11 +38,6 @@ async fn run_term(containers: &ClusterContainers, term: u64) {
         for job in jobs {
             running.push(async move { (run_job(containers, term, &job).await, job) });
         }
-        let committed = async {
-            applied.changed().await.ok()?;
-            sleep(BATCH_DELAY).await;
-            Some(())
-        };
         tokio::select! {
             biased;
             Some((result, job)) = running.next() => {
@@ -52,7 +48,7 @@ async fn run_term(containers: &ClusterContainers, term: u64) {
                 queue.finish(&job, result, started.elapsed());
             }
             () = sleep_until(started + wake_at.unwrap_or_default()), if wake_at.is_some() => {}
-            committed = committed => if committed.is_none() {
+            committed = next_batch(&mut applied, BATCH_DELAY) => if committed.is_none() {
                 return;
             }
         }

@@ -12,6 +12,7 @@ mod actor;
 pub(crate) mod announce;
 pub mod autoscaler;
 pub mod certificates;
+mod commits;
 pub(crate) mod container_jobs;
 pub mod healer;
 pub mod image_updates;

@@ -16,6 +16,7 @@ use shoal_state::storage::{TaskImage, VolumeError};
 use tokio::time::{sleep, timeout};
 
 use super::actor::Committed;
+use super::commits::next_batch;
 use super::term::while_leading;
 use crate::volumes::{CallData, VolumeCaller};
 
@@ -66,18 +67,13 @@ impl Preparer {
                 });
             }
 
-            let committed = async {
-                applied.changed().await.ok()?;
-                sleep(BATCH_DELAY).await;
-                Some(())
-            };
             tokio::select! {
                 biased;
                 Some(ended) = calls.next() => if let Ok((key, result)) = ended {
                     self.results.lock().insert(key, result);
                     self.reconciler.do_send(Committed::Events(Arc::default()));
                 },
-                committed = committed => if committed.is_none() {
+                committed = next_batch(&mut applied, BATCH_DELAY) => if committed.is_none() {
                     return;
                 }
             }

@@ -16,6 +16,7 @@ use shoal_state::store::{Command, Write};
 use shoal_wire::v1::{VolumeCall, VolumeTicket};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::commits::next_batch;
 use super::term::while_leading;
 use crate::clock::Clock;
 use crate::volumes::{CallData, VolumeCaller, unavailable};
@@ -70,15 +71,10 @@ async fn run_term(mover: &VolumeMover, term: u64) {
             }
         }
         drop(state);
-        let committed = async {
-            applied.changed().await.ok()?;
-            sleep(BATCH_DELAY).await;
-            Some(())
-        };
         tokio::select! {
             biased;
             Some(id) = drivers.next() => drop(driven.remove(&id)),
-            committed = committed => if committed.is_none() {
+            committed = next_batch(&mut applied, BATCH_DELAY) => if committed.is_none() {
                 return;
             }
         }
@@ -144,10 +140,9 @@ impl Driver<'_> {
             if self.next().is_none_or(|(_, next)| next != *action) {
                 return;
             }
-            if applied.changed().await.is_err() {
+            if next_batch(&mut applied, BATCH_DELAY).await.is_none() {
                 std::future::pending::<()>().await;
             }
-            sleep(BATCH_DELAY).await;
         }
     }
 

@@ -32,9 +32,7 @@ pub(super) async fn run(data: VolumeData, request: PathMove) -> Result<PathOutco
     let lock = data.lock_checkout(&to).await;
     let moving = move || {
         let (_lock, path) = (lock, path.as_bytes());
-        checkout::restore_path(&restored, &live, path, || {
-            move_path(&restored, &live, path, replaces).map(|it| (it, it != PathOutcome::Exists))
-        })
+        checkout::restore_path(&restored, &live, path, || move_path(&restored, &live, path, replaces))
     };
     let outcome = blocking("restore into", &to, moving).await?;
     data.request_sweep();

@@ -63,6 +63,8 @@ pub(super) struct SeriesLocks {
     awaited: BTreeSet<String>,
     /// Whether each copy of version 0.4 has data, unless a running container can still change that.
     has_data: BTreeMap<String, bool>,
+    /// Whether the last sweep has found any copy, or one has been made since.
+    has_copies: bool,
     swept_at: Option<Instant>,
 }
 
@@ -398,6 +400,7 @@ impl VolumeData {
         let marker = format!("{name}{FILLING_SUFFIX}");
         self.create(&marker, labels.clone()).await?;
         let root = self.create(name, labels).await?;
+        self.series.lock().has_copies = true;
 
         image.copy_into(&self.docker, name).await.map_err(|failure| engine_error(&failure))?;
         self.remove_filler(name).await?;
@@ -596,6 +599,14 @@ impl VolumeData {
         is_due
     }
 
+    /// Makes the next sweep due at once, if the node has copies that a removed container can have used.
+    pub(crate) fn release_copies(&self) {
+        let mut state = self.series.lock();
+        if state.has_copies {
+            state.swept_at = None;
+        }
+    }
+
     /// Makes the next sweep due at once.
     pub(crate) fn request_sweep(&self) {
         self.series.lock().swept_at = None;
@@ -613,6 +624,8 @@ impl VolumeData {
         }
 
         let volumes = self.files_volumes("").await?;
+        self.series.lock().has_copies = !volumes.is_empty();
+
         let exists = |name: &String| volumes.iter().any(|it| it.name == *name);
         self.series.lock().unused_since.retain(|name, _| exists(name));
         self.series.lock().has_data.retain(|name, _| exists(name));

@@ -204,7 +204,7 @@ impl Policies {
 
 /// Returns the service's update config, or its rollback config during a rollback.
 fn rollout(service: &Service) -> UpdateConfig {
-    let is_rolling_back = service.update.as_ref().is_some_and(|update| update.state.is_rollback());
+    let is_rolling_back = service.is_rolling_back();
     let config = if is_rolling_back { &service.spec.rollback } else { &service.spec.update };
     config.clone().unwrap_or_default()
 }

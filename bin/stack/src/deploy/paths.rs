@@ -171,6 +171,12 @@ pub fn shown(path: &str) -> String {
     if is_complete { path.to_owned() } else { format!("./{path}") }
 }
 
+/// Returns the project's directories that contain `path`, starting with the nearest.
+fn directories_above(path: &str) -> impl Iterator<Item = &str> {
+    let outer = path.rmatch_indices('/').map(|(at, _)| &path[..at]).chain(["."]);
+    outer.filter(move |outer| below(outer, path).is_some())
+}
+
 /// Returns the rest of `inner` if it is below `outer`.
 pub fn below<'a>(outer: &str, inner: &'a str) -> Option<&'a str> {
     let rest = match outer {
@@ -253,8 +259,7 @@ impl Known {
 
     /// Returns the nearest directory above `path` that has a volume, even if nothing mounts it now.
     fn volume_above<'a>(&self, path: &'a str, roles: &Roles) -> Option<&'a str> {
-        let outer = path.rmatch_indices('/').map(|(at, _)| &path[..at]).chain(["."]);
-        outer.filter(|outer| below(outer, path).is_some()).find(|outer| match roles.get(*outer) {
+        directories_above(path).find(|outer| match roles.get(*outer) {
             Some(role) => matches!(role, Role::Volume(_)),
             None => self.was_volume(outer),
         })
@@ -360,14 +365,13 @@ impl Known {
                 && !self.was_volume(path)
                 && !self.choices.contains_key(path);
 
-        let outer = path.rmatch_indices('/').map(|(at, _)| &path[..at]).chain(["."]);
-        outer
-            .filter(|outer| is_new && below(outer, path).is_some())
+        directories_above(path)
+            .filter(|_| is_new)
             .filter(|outer| matches!(roles.get(*outer), None | Some(Role::Files)))
             .find_map(|outer| Some((outer, self.existing_checkout(outer).filter(|it| *it != Origin::Data)?)))
     }
 
-    /// Returns whether the user has declared that what services write to `path` may be discarded.
+    /// Returns whether the user has declared that writes to `path` may be discarded.
     pub fn is_disposable(&self, project: &Project, path: &str) -> bool {
         let is_chosen = match self.choices.get(path) {
             Some(choice) => *choice == Choice::Files,
@@ -605,7 +609,7 @@ pub fn remember(
     remembered
 }
 
-/// Returns the paths whose writes the next deployment may discard without being told again.
+/// Returns the paths whose writes the next deployment may discard without a flag.
 pub fn remember_disposable(
     project: &Project,
     known: &Known,

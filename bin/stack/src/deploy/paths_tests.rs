@@ -158,7 +158,7 @@ fn removed_mount_hides_nothing_in_the_directory_around_it() {
 }
 
 #[test]
-fn part_of_an_abandoned_volume_starts_anew_only_on_request() {
+fn part_of_an_abandoned_volume_starts_empty_only_on_request() {
     let with = |flags: &[&str]| Known { volumes: ["app_project-site".to_owned()].into(), ..known(flags) };
 
     assert!(role(&["./site/up:/a"], &with(&[]), Found::Missing).unwrap_err().contains("app_project-site:"));

@@ -1,4 +1,4 @@
-//! Tells which services of a new stack can survive the loss of a host, and what ties the others to it.
+//! Describes which services of a new stack can survive the loss of a host, and why the others cannot.
 
 use std::collections::BTreeSet;
 

@@ -77,7 +77,7 @@ pub(super) struct Update {
     plan: Plan,
     /// The keys of the conflicts that the project wins.
     replaced: BTreeSet<String>,
-    /// The keys of the conflicts that nobody has decided, and that the next release has to ask about.
+    /// The keys of the conflicts without a decision, for which the next release needs one.
     undecided: BTreeSet<String>,
     /// The names of the volumes from which entries return, by key.
     pub(super) returning: BTreeMap<String, String>,
@@ -241,7 +241,7 @@ impl Directory {
 
     /// Decides how the directory gets the files of `source`.
     ///
-    /// An automatic rollback and the first start after a restore have nobody to ask, and have to end an
+    /// An automatic rollback and the first start after a restore cannot ask a user, and have to end an
     /// outage. They keep the application's versions.
     pub(super) fn prepare(&self, source: &Source) -> io::Result<Result<Update, Conflicts>> {
         let plan = self.compare(source)?;
@@ -553,7 +553,7 @@ impl Writer<'_> {
             });
         }
 
-        // The owner of the checkout stands for the owner of the volume, whoever deploys it.
+        // The owner of the checkout stands for the owner of the volume, regardless of who deploys it.
         let top = self.source.manifest.get("").and_then(|it| it.permissions);
         let is_of_checkout = top.is_some_and(|top| top.owner == own.owner);
         let owner = if is_of_checkout { Permissions::of(&self.root.0.metadata()?).owner } else { own.owner };

@@ -22,7 +22,7 @@ use bollard::models::{ContainerCreateBody, MountPoint};
 use serde::{Deserialize, Serialize};
 use shoal_model::labels::STACK_LABEL;
 use shoal_model::{Checkout, ConflictChoice, Mount, ProjectFiles, Task, TaskId, TaskSpec, UploadRef};
-use shoal_state::storage::VolumeError;
+use shoal_state::storage::{PathOutcome, VolumeError};
 use tokio::sync::OwnedMutexGuard;
 
 pub(crate) use self::directory::Source;
@@ -39,8 +39,8 @@ const USERS_FILE: &str = "shoal-checkout-users.json";
 /// Maximum number of files that an error names.
 const NAMED_MAX: usize = 5;
 
-/// The tasks that have started on a volume, in that order. Their containers cannot say so themselves, because an image
-/// can have any label.
+/// The tasks that have started on a volume, in that order. The labels of their containers are not
+/// trusted for this, because an image can have any label.
 #[derive(Serialize, Deserialize)]
 struct Users {
     /// The volume's name in the tasks' specs.
@@ -105,22 +105,24 @@ pub(super) fn has_upload(copy: &Root, upload: UploadRef) -> bool {
     directory.is_some_and(|it| it.upload() == Some(&upload.id.to_string()))
 }
 
-/// Runs `restore`, which moves `path` from `backup` into a volume and returns whether it has. The next
-/// update then replaces the project files that came with it.
-pub(super) fn restore_path<T>(
+/// Runs `restore`, which moves `path` from `backup` into a volume. The next update then replaces the
+/// project files that came with it.
+pub(super) fn restore_path(
     backup: &Root,
     volume: &Root,
     path: &[u8],
-    restore: impl FnOnce() -> io::Result<(T, bool)>,
-) -> io::Result<T> {
+    restore: impl FnOnce() -> io::Result<PathOutcome>,
+) -> io::Result<PathOutcome> {
     let directory = Directory::open(volume)?;
     let outdated = directory.as_ref().map(|it| it.outdated_by(backup, path)).transpose()?;
 
-    let (result, is_restored) = restore()?;
-    if let Some((mut directory, outdated)) = directory.zip(outdated).filter(|_| is_restored) {
+    let outcome = restore()?;
+    if let Some((mut directory, outdated)) =
+        directory.zip(outdated).filter(|_| outcome != PathOutcome::Exists)
+    {
         directory.add_outdated(outdated)?;
     }
-    Ok(result)
+    Ok(outcome)
 }
 
 /// Returns the keys at which a container mounts something within its mounts of a volume. Each is relative
@@ -503,7 +505,7 @@ impl CheckedOut {
 
         let is_outdated = match mount.checkout {
             Some(_) => task.has_outdated_files,
-            // Managers of version 0.4 do not say so.
+            // Managers of version 0.4 do not set that field.
             None => others().any(|it| it.spec_version > task.spec_version),
         };
         let yields = is_outdated && others().next().is_some();

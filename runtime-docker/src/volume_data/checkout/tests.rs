@@ -7,6 +7,7 @@ use bollard::models::MountPoint;
 use proptest::prelude::*;
 use serde_json::json;
 use shoal_model::ConflictChoice::{self, Keep, Replace};
+use shoal_state::storage::PathOutcome;
 use tempfile::TempDir;
 
 use super::directory::{Conflicts, Directory, Shelves, Source};
@@ -305,7 +306,7 @@ fn restored_path_gets_the_current_code() {
     let (from, to) = (backup.root(), volume.root());
     let replace = || {
         fs::remove_dir_all(volume.data().join("d"))?;
-        fs::rename(backup.data().join("d"), volume.data().join("d")).map(|()| ((), true))
+        fs::rename(backup.data().join("d"), volume.data().join("d")).map(|()| PathOutcome::Replaced)
     };
     restore_path(&from, &to, b"d", replace).unwrap();
     assert_eq!(Directory::open(&to).unwrap().unwrap().upload(), None);

@@ -73,7 +73,7 @@ pub(super) fn forget(root: &Root) -> io::Result<()> {
     [LEGACY_RECORD_FILE, RECORD_FILE].iter().try_for_each(|name| home.remove(name.as_bytes()))
 }
 
-/// Returns whether a copy may have another upload than its name says.
+/// Returns whether a copy may have another upload than the one in its name.
 pub(in crate::volume_data) fn is_updated_in_place(root: &Root) -> bool {
     has_private(root, RECORD_FILE)
 }

@@ -28,7 +28,7 @@ pub(super) fn holds(state: &State, service: &Service, old: &Task) -> bool {
 fn awaits_traffic(state: &State, service: &Service) -> bool {
     let release = stack_of(&service.spec.labels).and_then(|stack| state.releases().active(stack));
     let step = release.and_then(|release| release.status.step(&service.spec.name, StepKind::Deploy));
-    let is_rollback = service.update.as_ref().is_some_and(|update| update.state.is_rollback());
+    let is_rollback = service.is_rolling_back();
 
     !is_rollback && step.is_some_and(|step| step.awaits_traffic)
 }

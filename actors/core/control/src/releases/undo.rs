@@ -89,15 +89,11 @@ fn should_roll_back(pass: &Pass<'_>) -> bool {
         FailureCause::Traffic(_) | FailureCause::NoProgress(_) => failed.next().is_some(),
         FailureCause::Update(_) | FailureCause::Tasks(_) => {
             let is_unattended = matches!(pass.release.origin, Origin::ImageUpdate { .. });
-            failed.any(|service| is_unattended || is_rolling_back(service) || asks_for_rollback(service))
+            failed.any(|service| is_unattended || service.is_rolling_back() || asks_for_rollback(service))
         }
-        FailureCause::Changed => failed.any(is_rolling_back),
+        FailureCause::Changed => failed.any(Service::is_rolling_back),
         FailureCause::Removed | FailureCause::Restored | FailureCause::Preparation(_) => false,
     }
-}
-
-fn is_rolling_back(service: &Service) -> bool {
-    service.update.as_ref().is_some_and(|update| update.state.is_rollback())
 }
 
 fn asks_for_rollback(service: &Service) -> bool {
@@ -165,7 +161,7 @@ fn reversal(pass: &Pass<'_>, step: &StepStatus) -> Option<Step> {
         (former.id, ServiceRequest::Create { id: former.id, spec })
     } else {
         let service = pass.service(step)?;
-        if is_rolling_back(service) {
+        if service.is_rolling_back() {
             return Some(Step::default());
         }
 

@@ -635,6 +635,12 @@ impl Service {
         }
     }
 
+    /// Returns whether the latest update is a rollback, which may have ended.
+    #[must_use]
+    pub fn is_rolling_back(&self) -> bool {
+        self.update.as_ref().is_some_and(|update| update.state.is_rollback())
+    }
+
     /// Returns whether this is a one-off job with that purpose.
     #[must_use]
     pub fn has_purpose(&self, purpose: Purpose) -> bool {

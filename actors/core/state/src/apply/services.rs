@@ -56,7 +56,7 @@ fn keeps_rollback_target(before: &ServiceSpec, former: Option<&ServiceSpec>, now
     now.spec.labels.contains_key(Rule::Errors.label())
         && before.task == now.spec.task
         && former.is_some_and(|former| former.task != before.task)
-        && now.update.as_ref().is_none_or(|update| !update.state.is_rollback())
+        && !now.is_rolling_back()
 }
 
 /// Applies the non-task changes between `before` and `now` to `former`, so that a rollback keeps

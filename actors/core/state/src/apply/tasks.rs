@@ -43,19 +43,18 @@ fn startup(state: &State, id: ServiceId, slot: Slot) -> Startup {
 fn has_outdated_files(state: &State, id: ServiceId, spec: &TaskSpec) -> bool {
     let Some(service) = state.service(id) else { return false };
     let stack = stack_of(&service.spec.labels);
-    let is_rolling_back = service.update.as_ref().is_some_and(|update| update.state.is_rollback());
+    let release = stack.and_then(|stack| state.releases.active(stack));
+    let release =
+        release.filter(|it| it.status.phase != ReleasePhase::RollingBack && !service.is_rolling_back());
 
     let wanted = |volume: &str| {
         let upload = |spec: &ServiceSpec| {
             spec.task.container.mounts.iter().filter(|it| it.source == volume).find_map(Mount::upload)
         };
 
-        let mut releases = state.releases.unfinished().filter(|it| Some(it.stack.as_str()) == stack);
-        let release = releases
-            .find(|it| matches!(it.status.phase, ReleasePhase::Running | ReleasePhase::AwaitingPromotion));
         let released = release.and_then(|release| release.services.iter().find_map(|it| upload(&it.spec)));
 
-        released.filter(|_| !is_rolling_back).or_else(|| {
+        released.or_else(|| {
             let services = state
                 .regular_services()
                 .filter(|it| !it.spec.mode.is_job() && stack_of(&it.spec.labels) == stack);
