@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use futures_util::future::try_join_all;
 use shoal_control::volume_protection::retention::Series;
 use shoal_control::volume_protection::{
     Snapshot, SourceDigests, StoredBackup, Volumes, content_mark, images, is_in_future,
@@ -165,16 +164,18 @@ impl OffsiteBackups {
     pub(crate) async fn check(&self, destination: &Destination, key: &BackupKey) -> Result<(), OffsiteError> {
         (self.open)(destination, key).initialize().await?;
 
+        // Each check writes a lock and removes it. restic waits for a lock that disappears after it has
+        // been listed, so the checks must not overlap.
         let state = self.caller.raft.state();
-        let mut checks = Vec::new();
         for node in state.nodes() {
             if node.manager.is_some() && node.status.is_connected() && node.id != self.caller.node {
                 let destination = Box::new(destination.clone());
                 let call = VolumeCall::CheckDestination { destination, key: key.clone() };
-                checks.push(self.caller.call(node.id, call, CallData::default()));
+                let checked = self.caller.call(node.id, call, CallData::default()).await;
+                checked.map_err(OffsiteError::OtherManager)?;
             }
         }
-        try_join_all(checks).await.map(drop).map_err(OffsiteError::OtherManager)
+        Ok(())
     }
 
     /// Asks the source what it has last sent to the replicas.

@@ -92,6 +92,11 @@ struct Restic {
     access: OnceCell<()>,
 }
 
+/// restic lists the locks, and then retries reading one that another process has removed in between.
+fn has_waited_for_removed_lock(error: &RepositoryError) -> bool {
+    mentions(error, "timed out") && mentions(error, "key does not exist")
+}
+
 /// Returns whether an error contains `text`. Older versions of restic have only one exit code for
 /// all failures.
 fn mentions(error: &RepositoryError, text: &str) -> bool {
@@ -173,6 +178,9 @@ impl Restic {
     /// Runs a command that locks the repository. A manager that was lost can have left its lock.
     async fn run_locked(&self, action: &str, args: &[&str], limit: Duration) -> Result<(), RepositoryError> {
         let Err(error) = self.run(action, args, limit).await else { return Ok(()) };
+        if has_waited_for_removed_lock(&error) {
+            return self.run(action, args, limit).await.map(drop);
+        }
         if !mentions(&error, "lock") || self.has_lock_with_reused_pid().await? {
             return Err(error);
         }
