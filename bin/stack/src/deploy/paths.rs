@@ -109,6 +109,8 @@ pub struct Known {
     pub volumes: BTreeSet<String>,
     /// The paths that are in neither the project nor its repository.
     pub outside: BTreeSet<String>,
+    /// The paths of single files that Git tracks.
+    pub tracked_files: BTreeSet<String>,
     /// Whether a node's engine cannot mount a subdirectory of a volume.
     pub lacks_subpaths: bool,
     /// Whether a node runs version 0.4, which can only mount copies of project files.
@@ -284,8 +286,31 @@ impl Known {
         Role::Volume(if found == Found::Missing { Start::Empty } else { own })
     }
 
+    /// Returns the role of a new mount of a single file within the data path `outer`. The local file is
+    /// not the one that services write to.
+    fn nested_file_role(&self, path: &str, outer: &str, roles: &Roles) -> Result<Role, String> {
+        if roles.get(outer) != Some(&Role::Volume(Start::Empty)) {
+            return Ok(Role::PartOf(outer.to_owned()));
+        }
+
+        Err(format!(
+            "is in the volume of {}, which starts empty: mount its directory instead, or pass --path {}=files \
+             to send your own file",
+            shown(outer),
+            shown(path)
+        ))
+    }
+
     fn role(&self, used: &UsedPath, found: Found, roles: &Roles) -> Result<Role, String> {
         let (path, choice) = (used.path.as_str(), self.choices.get(&used.path).copied());
+
+        let is_new = choice.is_none() && !self.was_files(path) && self.existing_checkout(path).is_none();
+        let is_source = self.tracked_files.contains(path) && !used.is_written;
+        if let Some(outer) =
+            self.volume_above(path, roles).filter(|_| found == Found::File && is_new && !is_source)
+        {
+            return self.nested_file_role(path, outer, roles);
+        }
 
         match (choice, found) {
             (Some(Choice::Ignore), _) => {
@@ -390,13 +415,14 @@ impl Known {
         roles: &Roles,
     ) -> Role {
         let path = used.path.as_str();
-        let outer = checkout_above(path, roles).filter(|_| found != Found::File);
+        // A file that is only read stays a copy, so that a proxy's configuration does not pin it.
+        let is_separate_file = found == Found::File && (!used.is_written || self.was_own_file(path));
+        let outer = checkout_above(path, roles).filter(|_| !is_separate_file);
+
         // A volume of its own would hide what the outer one has at that path.
         let filled = outer.filter(|(outer, _)| self.existing_checkout(outer).is_some());
-
         if role != Role::Files {
-            let is_new = !self.choices.contains_key(path) && !self.was_volume(path);
-            let filled = filled.filter(|_| is_new && !matches!(role, Role::PartOf(_)));
+            let filled = filled.filter(|_| !self.was_volume(path) && !matches!(role, Role::PartOf(_)));
             return filled.map_or(role, |(outer, origin)| self.data_within(outer, origin));
         }
 
@@ -418,12 +444,45 @@ impl Known {
             (None, None) => Role::Checkout(Origin::New),
             // Its services can be tied to other nodes by now.
             (None, Some((".", Origin::Copy))) if self.was_files(path) && !used.is_written => Role::Files,
-            // The outer upload lacks ignored files.
-            (None, Some(_)) if found == Found::Untracked && used.is_written => Role::Checkout(Origin::New),
-            (None, Some(_)) if found == Found::Untracked => Role::Files,
-            (None, Some((outer, _))) if found == Found::Tracked => Role::FilesOf(outer.to_owned()),
+            (None, Some((outer, origin))) if found == Found::Untracked => {
+                self.ignored_role(used, outer, origin)
+            }
+            (None, Some((outer, _))) if matches!(found, Found::Tracked | Found::File) => {
+                Role::FilesOf(outer.to_owned())
+            }
             (None, Some((outer, origin))) => self.data_within(outer, origin),
         }
+    }
+
+    /// Returns the role of a directory in the existing volume of `outer` that has ignored files here. They
+    /// can be the output of a build, or the data of a local run.
+    fn ignored_role(&self, used: &UsedPath, outer: &str, origin: Origin) -> Role {
+        let path = used.path.as_str();
+        let is_part = self.is_deployed_part(path, outer, origin);
+
+        if self.has_consent(path) && (used.is_written || is_part || self.choices.contains_key(path)) {
+            Role::FilesOf(outer.to_owned())
+        } else if self.was_files(path) && !is_part {
+            Role::Files
+        } else if is_part && !self.was_files(path) {
+            self.data_within(outer, origin)
+        } else {
+            Role::Undecided
+        }
+    }
+
+    /// Returns whether a service mounts `path` as a part of the volume of `outer`.
+    fn is_deployed_part(&self, path: &str, outer: &str, origin: Origin) -> bool {
+        let volume = origin.volume(&self.stack, outer);
+        let subpath = |mount: &Mount| mount.volume_options.as_ref().and_then(|it| it.subpath.clone());
+
+        let mut mounts = self.deployed.iter().flat_map(ServiceSpec::mounts);
+        mounts.any(|it| it.source() == volume && subpath(it).as_deref() == below(outer, path))
+    }
+
+    /// Returns whether a single file has been deployed apart from the directory around it.
+    fn was_own_file(&self, path: &str) -> bool {
+        self.existing_checkout(path).is_some() || self.choices.get(path) == Some(&Choice::Files)
     }
 
     /// Returns the role of a directory without project files in the volume of `outer`. Only a mount with a
@@ -512,7 +571,8 @@ pub fn classify(
 
         // Without its volume, the outer mount would hide what services have written there.
         if let Some(origin) = known.inner_checkout(project, path).filter(|_| role == Ok(Role::Files)) {
-            let may_send = matches!(found, Found::Tracked | Found::Missing | Found::Empty)
+            let may_send = (matches!(found, Found::Tracked | Found::Missing | Found::Empty)
+                || known.tracked_files.contains(path))
                 && !known.outside.contains(path);
             let role =
                 if may_send || known.has_consent(path) { Role::Checkout(origin) } else { Role::Undecided };
@@ -587,7 +647,7 @@ pub fn remember(
 ) -> BTreeMap<String, PathKind> {
     // A volume outlasts its mounts.
     let mut remembered = known.remembered.clone();
-    remembered.retain(|_, kind| *kind == PathKind::Volume);
+    remembered.retain(|path, kind| *kind == PathKind::Volume || known.existing_checkout(path).is_some());
 
     for (UsedPath { path, .. }, found) in paths {
         let is_settled = match found {
@@ -598,6 +658,9 @@ pub fn remember(
         match roles.get(path) {
             Some(Role::Volume(_)) => remembered.insert(path.clone(), PathKind::Volume),
             Some(Role::Checkout(origin)) if *origin == Origin::Data || !is_mounted(project, path) => {
+                remembered.insert(path.clone(), PathKind::Files)
+            }
+            Some(Role::FilesOf(_)) if known.has_consent(path) => {
                 remembered.insert(path.clone(), PathKind::Files)
             }
             Some(Role::Files | Role::Checkout(_)) if is_settled => {

@@ -137,6 +137,63 @@ fn new_mount_hides_nothing_in_an_existing_volume() {
 }
 
 #[test]
+fn local_files_never_hide_a_part_of_an_existing_volume() {
+    let first = || after(project(&["./site:/a"]), &known(&[]), &[Found::Tracked]);
+    let (reader, ignored) = (["./site:/a", "./site/up:/b:ro"], [Found::Tracked, Found::Untracked]);
+
+    // A local run has written to a directory that was deployed before.
+    let deployed = after(project(&reader), &first(), &[Found::Tracked, Found::Missing]);
+    assert_eq!(mounts(&reader, &deployed, &ignored)[1], "app_project-site[up]:/b");
+
+    // For a new mount, the files could also be the output of a build.
+    let new = project(&reader);
+    let roles = classify(&new, &first(), &examined(&new, &first(), &ignored));
+    assert_eq!(roles.unwrap()["site/up"], Role::Undecided);
+
+    for (choice, expected) in [
+        ("empty", "app_project-site[up]:/b"),
+        ("import", "app_project-site[up]:/b"),
+        ("volume", "app_project-site+[up]:/b"),
+        ("files", "files[]:/b"),
+    ] {
+        let chosen = Known { choices: known(&[&format!("./site/up={choice}")]).choices, ..first() };
+        assert_eq!(mounts(&reader, &chosen, &ignored)[1], expected, "{choice}");
+
+        let later = after(project(&reader), &chosen, &ignored);
+        assert_eq!(mounts(&reader, &later, &ignored)[1], expected, "after {choice}");
+    }
+}
+
+#[test]
+fn new_mount_of_a_file_shows_the_one_in_the_volume() {
+    let found = [Found::Tracked, Found::File];
+    let site = after(project(&["./site:/a"]), &known(&[]), &[Found::Tracked]);
+    assert_eq!(
+        mounts(&["./site:/a", "./site/db:/db"], &site, &found),
+        ["app_project-site+[]:/a", "app_project-site+[db]:/db"]
+    );
+
+    let (services, found) = (["./data:/a", "./data/db:/db:ro"], [Found::Untracked, Found::File]);
+    let data = after(project(&["./data:/a"]), &known(&["./data=empty"]), &[Found::Untracked]);
+    assert_eq!(mounts(&services, &data, &found)[1], "app_path-data[db]:/db");
+
+    let (new, empty) = (project(&services), known(&["./data=empty"]));
+    assert!(classify(&new, &empty, &examined(&new, &empty, &found)).is_err());
+}
+
+#[test]
+fn inner_volume_is_remembered_while_nothing_mounts_it() {
+    let mut known = after(project(&["./site/conf:/conf"]), &known(&[]), &[Found::Tracked]);
+    known.volumes = ["app_project-site-conf".to_owned()].into();
+    known.remembered = after(project(&["./other:/o:ro"]), &known, &[Found::Tracked]).remembered;
+
+    assert_eq!(
+        mounts(&["./site:/a"], &known, &[Found::Tracked; 2]),
+        ["app_project-site+[]:/a app_project-site-conf+[]:/a/conf"]
+    );
+}
+
+#[test]
 fn removed_mount_hides_nothing_in_the_directory_around_it() {
     let both = ["./site:/a ./site/conf:/conf"];
     let mut known = after(project(&both), &known(&[]), &[Found::Tracked; 2]);

@@ -48,7 +48,8 @@ impl Checkout {
         }
     }
 
-    fn has_source(&self, local: &Path) -> io::Result<bool> {
+    /// Returns whether a path is or contains a build context, or has a file that Git tracks.
+    pub(super) fn has_source(&self, local: &Path) -> io::Result<bool> {
         if self.build_contexts.iter().chain([&self.directory]).any(|it| it.starts_with(local)) {
             return Ok(true);
         }
@@ -96,7 +97,7 @@ fn content(directory: &Path) -> io::Result<Found> {
         let entry = entry?;
         if entry.file_type()?.is_dir() && content(&entry.path()).is_ok_and(|it| it != Found::Untracked) {
             found = Found::Skeleton;
-        } else if PLACEHOLDERS.iter().all(|name| entry.file_name() != *name) {
+        } else if is_source(&entry.file_name().to_string_lossy()) {
             return Ok(Found::Untracked);
         }
     }

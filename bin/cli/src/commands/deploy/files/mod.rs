@@ -124,6 +124,10 @@ pub(super) async fn resolve(
         Err(error) => Err(unreadable(&used, &error)),
     };
     let examined = used.into_iter().map(examine).collect::<Outcome<Vec<_>>>()?;
+    let files = examined.iter().filter(|(_, found)| *found == Found::File).map(|(used, _)| used);
+    let tracked = files.filter(|used| checkout.has_source(&used.local).is_ok_and(|is_tracked| is_tracked));
+    known.tracked_files = tracked.map(|used| used.path.clone()).collect();
+
     let asking = match client {
         None => Asking::Assume,
         Some(_) if io::stdin().is_terminal() && io::stderr().is_terminal() => Asking::Terminal,
@@ -225,6 +229,7 @@ impl Plan<'_> {
                     if *role != Role::Files || paths::is_mounted(self.project, &used.path) =>
                 {
                     self.report_kind(used, role);
+                    self.report_separate_file(used, *found, role);
 
                     // A service can also write to it through the mount of an outer directory.
                     let is_written = used.is_written || *role != Role::Files;
@@ -237,7 +242,8 @@ impl Plan<'_> {
                     prepared.images.push((used.path.clone(), image));
                 }
                 Some(Role::PartOf(whole) | Role::FilesOf(whole))
-                    if *found == Found::Untracked || self.known.choices.contains_key(&used.path) =>
+                    if !self.known.has_consent(&used.path)
+                        && (*found == Found::Untracked || self.known.choices.contains_key(&used.path)) =>
                 {
                     print_status!(
                         "{} is part of {}, and gets its data from there",
@@ -269,6 +275,25 @@ impl Plan<'_> {
                 origin.volume(stack, &used.path)
             ),
             _ => {}
+        }
+    }
+
+    /// Warns about a new copy of a file that services can change through the directory around it.
+    fn report_separate_file(&self, used: &UsedPath, found: Found, role: &Role) {
+        let path = used.path.as_str();
+        if found != Found::File || *role != Role::Files || self.known.was_files(path) {
+            return;
+        }
+
+        let mut volumes =
+            self.roles.iter().filter(|(_, it)| matches!(it, Role::Checkout(_) | Role::Volume(_)));
+        if let Some((outer, _)) = volumes.find(|(outer, _)| below(outer, path).is_some()) {
+            print_status!(
+                "{} is a copy for each release, and does not show what services write to it through {}. If it \
+                 should, mount its directory",
+                shown(path),
+                shown(outer)
+            );
         }
     }
 
@@ -354,7 +379,12 @@ impl Plan<'_> {
             let (Some(rest), Some(role)) = (below(&used.path, inner), self.roles.get(inner)) else {
                 continue;
             };
+            // Mounting a single file is the consent to send it.
+            let is_sent_part =
+                matches!(role, Role::FilesOf(_)) && (found == Found::File || self.known.has_consent(inner));
+
             let is_data = match role {
+                _ if is_sent_part => false,
                 // The results of a local run must never reach the data of the cluster.
                 Role::PartOf(_) | Role::FilesOf(_) if found == Found::Untracked => true,
                 Role::Files | Role::FilesOf(_) => false,
@@ -366,7 +396,8 @@ impl Plan<'_> {
             if is_data {
                 selection.data.insert(rest.to_owned());
                 selection.mount_points.insert(rest.to_owned(), found == Found::File);
-            } else if !paths::is_mounted(self.project, inner) && self.known.has_consent(inner) {
+            } else if is_sent_part || !paths::is_mounted(self.project, inner) && self.known.has_consent(inner)
+            {
                 selection.included.insert(rest.to_owned());
             }
         }
@@ -384,9 +415,12 @@ impl Plan<'_> {
         if let Some(first) = layer.omitted.first() {
             let more = if layer.omitted.len() > NAMES_MAX { ", ..." } else { "" };
             let names = layer.omitted[..layer.omitted.len().min(NAMES_MAX)].join(", ");
+            // An existing volume is never filled again.
+            let is_new = self.known.existing_checkout(&used.path).is_none();
+            let import = if is_new { ", or =import for a directory with data" } else { "" };
             print_status!(
                 "{path} is deployed without its ignored files: {names}{more}. To send one, pass \
-                 --path {path}/{first}=files, or =import for a directory with data"
+                 --path {path}/{first}=files{import}"
             );
         }
         if let Some(first) = layer.encrypted.first() {
