@@ -16,6 +16,7 @@ use crate::gate::FilesImage;
 use crate::labels;
 use crate::volume_data::{
     CheckedOut, CheckoutLock, CheckoutSource, Direction, FilesRequest, FilesSource, VolumeData,
+    conflict_error,
 };
 
 /// Maximum time by which returning a volume to its earlier files delays the end of a task.
@@ -110,6 +111,7 @@ impl DockerController {
         let CheckoutCheck { confinement, on_conflict } = check.clone();
         let spec = &TaskSpec { container: container.clone(), confinement, ..TaskSpec::default() };
 
+        let mut conflicts = Vec::new();
         for (mount, checkout) in checkouts(data, spec).await? {
             let lock = data.lock_checkout(&mount.source).await;
             let Some(volume) = Box::pin(lock.find(spec, mount, &checkout)).await.map_err(mount_error)? else {
@@ -118,10 +120,11 @@ impl DockerController {
 
             if !volume.has(checkout.upload).await.map_err(mount_error)? {
                 let source = self.checkout_source(&lock, task, &checkout, &no_progress()).await?;
-                volume.check(&checkout, source, on_conflict).await.map_err(mount_error)?;
+                conflicts.extend(volume.check(&checkout, source, on_conflict).await.map_err(mount_error)?);
             }
         }
-        Ok(())
+
+        if conflicts.is_empty() { Ok(()) } else { Err(mount_error(conflict_error(&conflicts))) }
     }
 
     /// Makes volumes of the copies that version 0.4 has left. The task's claims refer to those volumes.

@@ -87,7 +87,9 @@ use shoal_state::storage::{
 };
 use tokio::sync::{Mutex, Notify, RwLock};
 
-pub(crate) use self::checkout::{CheckedOut, CheckoutLock, Direction, Source as CheckoutSource};
+pub(crate) use self::checkout::{
+    CheckedOut, CheckoutLock, Direction, Source as CheckoutSource, conflict_error,
+};
 pub(crate) use self::files_source::FilesSource;
 use self::index::{Index, fingerprint};
 use self::project_files::SeriesLocks;

@@ -81,19 +81,14 @@ pub(super) struct Update {
     undecided: BTreeSet<String>,
     /// The names of the volumes from which entries return, by key.
     pub(super) returning: BTreeMap<String, String>,
-    /// The keys at which running containers mount something else, relative to any directory. The kernel
-    /// detaches such a mount if its entry is removed or replaced.
+    /// The keys of the entries that running containers mount, or at which they mount something else.
+    /// Such a mount breaks if its entry is removed or replaced.
     pub(super) mount_points: BTreeSet<String>,
 }
 
 impl Update {
     pub(super) fn replaces_anything(&self) -> bool {
         !self.replaced.is_empty()
-    }
-
-    fn may_be_mount_point(&self, key: &str) -> bool {
-        let mut suffixes = key.match_indices('/').map(|(at, _)| &key[at + 1..]).chain([key]);
-        suffixes.any(|suffix| self.mount_points.contains(suffix))
     }
 }
 
@@ -242,7 +237,8 @@ impl Directory {
     /// Decides how the directory gets the files of `source`.
     ///
     /// An automatic rollback and the first start after a restore cannot ask a user, and have to end an
-    /// outage. They keep the application's versions.
+    /// outage. They keep the application's versions, except where the rollback brings back the one that
+    /// its release has replaced.
     pub(super) fn prepare(&self, source: &Source) -> io::Result<Result<Update, Conflicts>> {
         let plan = self.compare(source)?;
         let (mut replaced, mut undecided) = (BTreeSet::new(), BTreeSet::new());
@@ -251,6 +247,11 @@ impl Directory {
         // A single file is written in place, so a crash can leave a mixture of both versions.
         let may_be_torn = source.is_file && self.record.journal.contains_key(ProjectFiles::FILE_NAME);
 
+        let has_earlier_version = |key: &String| {
+            let wanted = source.manifest.get(key).map(|it| &it.content);
+            is_return && self.record.set_aside.get(key).is_some_and(|it| it.base.as_ref() == wanted)
+        };
+
         let conflicts = conflicts(&plan);
         match self.decision_for(&source.upload).map(|decision| decision.choice) {
             _ if conflicts.is_empty() => {}
@@ -258,14 +259,12 @@ impl Directory {
             Some(Some(ConflictChoice::Keep)) => {}
             Some(Some(ConflictChoice::Replace)) => replaced = conflicts,
             None if self.record.is_partial => {}
-            None if is_return => undecided = conflicts,
+            None if is_return => (replaced, undecided) = conflicts.into_iter().partition(has_earlier_version),
             Some(None) | None => return Ok(Err(Conflicts(conflicts.into_iter().collect()))),
         }
 
-        let returning = self.record.set_aside.iter().filter(|(key, set_aside)| {
-            is_return
-                && plan.get(*key) == Some(&Action::Update)
-                && set_aside.base.as_ref() == source.manifest.get(*key).map(|it| &it.content)
+        let returning = self.record.set_aside.iter().filter(|(key, _)| {
+            has_earlier_version(key) && (plan.get(*key) == Some(&Action::Update) || replaced.contains(*key))
         });
         let returning = returning.map(|(key, set_aside)| (key.clone(), set_aside.volume.clone())).collect();
         Ok(Ok(Update { plan, replaced, undecided, returning, mount_points: BTreeSet::new() }))
@@ -297,7 +296,8 @@ impl Directory {
         record.journal.entry(String::new()).or_default();
 
         if let Some((volume, _)) = &shelves.new {
-            for key in &update.replaced {
+            // After a crash, the record must still lead to the version that returns.
+            for key in update.replaced.iter().filter(|key| !update.returning.contains_key(*key)) {
                 let base = record.files.get(key).map(|it| it.content.clone());
                 record.set_aside.insert(key.clone(), SetAside { volume: volume.clone(), base });
             }
@@ -338,6 +338,10 @@ impl Directory {
     }
 }
 
+fn with_key<T>(key: &str, result: io::Result<T>) -> io::Result<T> {
+    result.map_err(|error| at(key.as_bytes(), &error))
+}
+
 fn conflicts(plan: &Plan) -> BTreeSet<String> {
     plan.iter().filter(|(_, action)| **action == Action::Conflict).map(|(key, _)| key.clone()).collect()
 }
@@ -356,7 +360,6 @@ impl Writer<'_> {
         let Update { plan, replaced, .. } = self.update;
         let is_kept = |key: &str| plan.get(key) == Some(&Action::Conflict) && !replaced.contains(key);
         let keys = plan.keys().filter(|key| !is_kept(key) && !ancestors(key).any(is_kept));
-        let with_key = |key: &str, result: io::Result<()>| result.map_err(|error| at(key.as_bytes(), &error));
 
         // A directory takes its entries along.
         for key in replaced.iter().filter(|key| ancestors(key).all(|it| !replaced.contains(it))) {
@@ -370,7 +373,16 @@ impl Writer<'_> {
         for key in keys.clone().rev().filter(|key| !self.source.manifest.contains_key(*key)) {
             with_key(key, self.remove(key))?;
         }
+        let mut returned = BTreeSet::new();
         for key in keys {
+            if ancestors(key).any(|it| returned.contains(it)) {
+                continue;
+            }
+            if with_key(key, self.return_directory(key))? {
+                returned.insert(key.as_str());
+                continue;
+            }
+
             let result = match plan.get(key) {
                 Some(Action::Adjust) => self.adjust(key),
                 _ => self.write(key),
@@ -411,6 +423,11 @@ impl Writer<'_> {
             return Err(invalid("the replaced version cannot be kept"));
         };
 
+        // The application has deleted it.
+        if parent.child(&name)?.is_none() {
+            return Ok(());
+        }
+
         let mut directory = shelf.open()?;
         for outer in ancestors(key).collect::<Vec<_>>().into_iter().rev().skip(1) {
             let name = split_last(&path_of(outer)).1.to_vec();
@@ -430,11 +447,11 @@ impl Writer<'_> {
     fn mounted_file(&self, key: &str, parent: &Handle, name: &[u8]) -> io::Result<Option<Handle>> {
         let is_mounted = self.source.is_file && key == ProjectFiles::FILE_NAME;
         let file = regular(parent.child(name)?).ok();
-        Ok(file.filter(|_| is_mounted || self.update.may_be_mount_point(key)))
+        Ok(file.filter(|_| is_mounted || self.update.mount_points.contains(key)))
     }
 
     fn remove(&self, key: &str) -> io::Result<()> {
-        let place = self.place(key)?.filter(|_| !self.update.may_be_mount_point(key));
+        let place = self.place(key)?.filter(|_| !self.update.mount_points.contains(key));
         let Some((parent, name)) = place else { return Ok(()) };
 
         match unlink(&parent, &name) {
@@ -460,10 +477,29 @@ impl Writer<'_> {
         mark_origin(&entry, key, &next.content)
     }
 
-    /// Returns the application's version of a file that an earlier update has replaced.
+    /// Returns the volume with the application's version of an entry that an earlier update has replaced.
+    fn shelf_of(&self, key: &str) -> Option<&Root> {
+        self.update.returning.get(key).and_then(|volume| self.shelves.earlier.get(volume))
+    }
+
+    /// Moves such a version back with all of its entries, and returns `true`, if it is a directory.
+    fn return_directory(&self, key: &str) -> io::Result<bool> {
+        let Some((shelf, outer)) = self.shelf_of(key).zip(ancestors(key).next()) else { return Ok(false) };
+        let Some((from, (parent, name))) = open_entry(&shelf.open()?, outer)?.zip(self.place(key)?) else {
+            return Ok(false);
+        };
+        if from.subdirectory(&name)?.is_none() {
+            return Ok(false);
+        }
+
+        unlink(&parent, &name)?;
+        rustix::fs::renameat(&from.0, &name[..], &parent.0, &name[..])?;
+        Ok(true)
+    }
+
+    /// Returns such a version, if it is a file.
     fn returning(&self, key: &str) -> io::Result<Option<Handle>> {
-        let shelf = self.update.returning.get(key).and_then(|volume| self.shelves.earlier.get(volume));
-        let Some(shelf) = shelf else { return Ok(None) };
+        let Some(shelf) = self.shelf_of(key) else { return Ok(None) };
 
         Ok(regular(open_entry(&shelf.open()?, key)?).ok())
     }

@@ -14,11 +14,12 @@ pub(super) mod unconverted;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use bollard::models::{ContainerCreateBody, MountPoint};
+use bollard::models::{ContainerCreateBody, ContainerInspectResponse, MountPoint};
+use bollard::query_parameters::InspectContainerOptions;
 use serde::{Deserialize, Serialize};
 use shoal_model::labels::STACK_LABEL;
 use shoal_model::{Checkout, ConflictChoice, Mount, ProjectFiles, Task, TaskId, TaskSpec, UploadRef};
@@ -30,7 +31,8 @@ use self::directory::{Conflicts, Directory, Shelves};
 use self::manifest::{has_private, path_of, read_private, write_private};
 use super::files_source::{FilesSource, owner_labels};
 use super::root::Root;
-use super::{Labels, VolumeData, blocking, single_file, stamp};
+use super::{Labels, VolumeData, blocking, engine_error, single_file, stamp};
+use crate::call::{INSPECT_TIMEOUT, within};
 use crate::labels::task_of;
 use crate::mounts;
 
@@ -125,21 +127,32 @@ pub(super) fn restore_path(
     Ok(outcome)
 }
 
-/// Returns the keys at which a container mounts something within its mounts of a volume. Each is relative
-/// to such a mount, which can show a subdirectory.
-fn nested_mount_points(points: &[MountPoint], volume: &Root) -> Vec<String> {
-    let is_own = |point: &&MountPoint| {
-        point.source.as_ref().is_some_and(|it| Path::new(it).starts_with(volume.home()))
-    };
-    let targets = || points.iter().filter_map(|point| point.destination.as_deref());
+/// Returns the keys of the entries that a container mounts, or at which it mounts something else.
+fn mount_points(container: &ContainerInspectResponse, volume: &Root) -> Vec<String> {
+    let points = || container.mounts.iter().flatten();
+    let requested = || container.host_config.iter().flat_map(|it| it.mounts.iter().flatten());
 
-    let outer = points.iter().filter(is_own).filter_map(|point| point.destination.as_deref());
-    let inner =
-        outer.flat_map(|outer| targets().filter_map(move |it| Path::new(it).strip_prefix(outer).ok()));
-    inner
-        .map(|path| manifest::key(path.as_os_str().as_encoded_bytes()))
-        .filter(|key| !key.is_empty())
-        .collect()
+    let mut paths = Vec::new();
+    for point in points() {
+        let Some((source, target)) = point.source.as_deref().zip(point.destination.as_deref()) else {
+            continue;
+        };
+        let Some(bound) = volume.private_path().and_then(|it| Path::new(source).strip_prefix(it).ok()) else {
+            continue;
+        };
+
+        // The engine reports the source of a volume's mount without its subpath.
+        let options = requested().find(|it| it.target.as_deref() == Some(target));
+        let subpath = options.and_then(|it| it.volume_options.as_ref()?.subpath.as_deref());
+        let shown = subpath.map_or(bound, Path::new);
+
+        let targets = points().filter_map(|it| it.destination.as_deref());
+        let inner = targets.filter_map(|it| Path::new(it).strip_prefix(target).ok());
+        paths.extend(inner.map(|rest| PathBuf::from_iter(shown.components().chain(rest.components()))));
+    }
+
+    let keys = paths.iter().map(|path| manifest::key(path.as_os_str().as_encoded_bytes()));
+    keys.filter(|key| !key.is_empty()).collect()
 }
 
 fn stack_labels(mount: &Mount) -> Labels {
@@ -151,17 +164,23 @@ fn stack_labels(mount: &Mount) -> Labels {
         .collect()
 }
 
-fn conflict_error(checkout: &Checkout, Conflicts(keys): &Conflicts) -> VolumeError {
+/// Returns the paths of conflicting entries, as the project has them.
+fn conflict_paths(checkout: &Checkout, Conflicts(keys): &Conflicts) -> Vec<String> {
     let shown = |key: &String| match checkout.path.as_str() {
-        path if checkout.is_file => format!("{path:?}"),
-        "." => format!("{:?}", String::from_utf8_lossy(&path_of(key))),
-        path => format!("{:?}", format!("{path}/{}", String::from_utf8_lossy(&path_of(key)))),
+        path if checkout.is_file => path.to_owned(),
+        "." => String::from_utf8_lossy(&path_of(key)).into_owned(),
+        path => format!("{path}/{}", String::from_utf8_lossy(&path_of(key))),
     };
+    keys.iter().map(shown).collect()
+}
 
-    let mut names = Vec::from_iter(keys.iter().take(NAMED_MAX).map(shown)).join(", ");
-    if keys.len() > NAMED_MAX {
-        names += &format!(" and {} more", keys.len() - NAMED_MAX);
+/// Returns the error for paths that need the user's choice.
+pub(crate) fn conflict_error(paths: &[String]) -> VolumeError {
+    let mut names = Vec::from_iter(paths.iter().take(NAMED_MAX).map(|path| format!("{path:?}"))).join(", ");
+    if paths.len() > NAMED_MAX {
+        names += &format!(" and {} more", paths.len() - NAMED_MAX);
     }
+
     VolumeError::Conflict(format!(
         "both the project and the application have changed {names}: pass `--conflicts keep` to keep the \
          application's version, or `--conflicts replace` to move it to another volume"
@@ -395,26 +414,25 @@ impl CheckedOut {
         self.lock.run("examine", examining).await
     }
 
-    /// Announces a release, without changing any file.
-    ///
-    /// # Errors
-    /// Returns [`VolumeError::Conflict`] with the files that need a `choice`, if there is none.
+    /// Announces a release, without changing any file. Returns the paths that need a `choice`, if there
+    /// is none.
     pub(crate) async fn check(
         &self,
         checkout: &Checkout,
         source: Arc<Source>,
         choice: Option<ConflictChoice>,
-    ) -> Result<(), VolumeError> {
+    ) -> Result<Vec<String>, VolumeError> {
         let root = self.root.clone();
         let checking = move || Directory::open_for(&root, &source)?.check(&source, choice);
 
-        self.lock.run("examine", checking).await?.map_err(|conflicts| conflict_error(checkout, &conflicts))
+        let conflicts = self.lock.run("examine", checking).await?.err();
+        Ok(conflicts.map(|it| conflict_paths(checkout, &it)).unwrap_or_default())
     }
 
     /// Gives the volume the files of `source`.
     ///
     /// # Errors
-    /// Returns [`VolumeError::Conflict`] like [`Self::check`], and then has changed nothing.
+    /// Returns [`VolumeError::Conflict`] if a file needs a choice, and then has changed nothing.
     pub(crate) async fn update(
         &self,
         checkout: &Checkout,
@@ -431,11 +449,9 @@ impl CheckedOut {
         };
         let prepared = self.lock.run("examine", preparing).await?;
         let (mut directory, mut update) =
-            prepared.map_err(|conflicts| conflict_error(checkout, &conflicts))?;
+            prepared.map_err(|conflicts| conflict_error(&conflict_paths(checkout, &conflicts)))?;
 
-        let containers = self.lock.data.users(&self.name, false).await?;
-        let mounts = containers.iter().filter_map(|it| it.mounts.as_deref());
-        update.mount_points = mounts.flat_map(|points| nested_mount_points(points, &self.root)).collect();
+        update.mount_points = self.mount_points().await?;
 
         let (data, mut shelves) = (&self.lock.data, Shelves::default());
         if update.replaces_anything() {
@@ -450,6 +466,21 @@ impl CheckedOut {
         }
 
         self.lock.run("update", move || directory.apply(&source, &update, &shelves)).await
+    }
+
+    /// Returns the keys of the entries that running containers depend on.
+    async fn mount_points(&self) -> Result<BTreeSet<String>, VolumeError> {
+        let (data, mut keys) = (&self.lock.data, BTreeSet::new());
+
+        for id in data.users(&self.name, false).await?.into_iter().filter_map(|it| it.id) {
+            let inspecting = data.docker.inspect_container(&id, None::<InspectContainerOptions>);
+            match within(INSPECT_TIMEOUT, inspecting).await {
+                Ok(container) => keys.extend(mount_points(&container, &self.root)),
+                Err(failure) if failure.status() == Some(404) => {}
+                Err(failure) => return Err(engine_error(&failure)),
+            }
+        }
+        Ok(keys)
     }
 
     /// Makes the mount at `target` in `body` use this volume.

@@ -66,7 +66,10 @@ impl Versions<'_> {
 
         match (found, self.next) {
             (None, None) => None,
-            (None, Some(_)) => is_wanted.then_some(Action::Update),
+            (None, Some(_)) if !is_wanted => None,
+            // An application can delete its installer for security.
+            (None, Some(_)) if self.base.is_some() && self.journal.is_none() => Some(Action::Conflict),
+            (None, Some(_)) => Some(Action::Update),
             (Some(found), Some(next)) if found == next => Some(Action::Adjust),
             (Some(found), next) if !is_wanted => {
                 next.filter(|it| it.has_same_type(found)).map(|_| Action::Adjust)
@@ -108,6 +111,11 @@ impl Comparison<'_> {
         for key in keys {
             let versions = Versions { is_needed: needed.contains(key), ..self.versions(key) };
             let action = self.action(key, &versions).map_err(|error| at(key.as_bytes(), &error))?;
+
+            // The choice for a directory also decides about the entries that it is meant to have.
+            let follows_directory = versions.next.is_some()
+                && ancestors(key).any(|outer| plan.get(outer) == Some(&Action::Conflict));
+            let action = action.map(|action| if follows_directory { Action::Update } else { action });
             plan.extend(action.map(|action| (key.to_owned(), action)));
         }
         Ok(plan)

@@ -3,7 +3,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-use bollard::models::MountPoint;
+use bollard::models::{ContainerInspectResponse, MountPoint};
 use proptest::prelude::*;
 use serde_json::json;
 use shoal_model::ConflictChoice::{self, Keep, Replace};
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::directory::{Conflicts, Directory, Shelves, Source};
 use super::manifest::{self, Permissions, RECORD_FILE};
 use super::plan::adjusted;
-use super::{nested_mount_points, restore_path, unconverted};
+use super::{mount_points, restore_path, unconverted};
 use crate::volume_data::root::Root;
 
 const DATABASE: &str = "SQLite format 3\0";
@@ -239,27 +239,76 @@ fn single_file_keeps_its_inode() {
 
 #[test]
 fn mount_points_of_running_containers_keep_their_inodes() {
-    let mut volume = Volume::new(&files(&[("conf", "1"), ("www/modules/a", "1")]));
+    let mut volume = Volume::new(&files(&[("conf", "1"), ("www/modules/a", "1"), ("spool/conf", "1")]));
     let point = |source: PathBuf, target: &str| MountPoint {
         source: Some(source.display().to_string()),
         destination: Some(target.to_owned()),
         ..MountPoint::default()
     };
-    let points = [
+    let points = vec![
         point(volume.data(), "/app"),
         point(volume.data().join("www"), "/www"),
+        point(volume.data(), "/spool"),
         point("/other".into(), "/app/conf"),
         point("/other".into(), "/www/modules"),
         point("/other".into(), "/application"),
     ];
-    volume.mount_points = nested_mount_points(&points, &volume.root()).into_iter().collect();
-    assert_eq!(Vec::from_iter(&volume.mount_points), ["conf", "modules"]);
+    let requested = json!({"Mounts": [{"Target": "/spool", "VolumeOptions": {"Subpath": "spool"}}]});
+    let container = ContainerInspectResponse {
+        mounts: Some(points),
+        host_config: serde_json::from_value(requested).unwrap(),
+        ..ContainerInspectResponse::default()
+    };
+    volume.mount_points = mount_points(&container, &volume.root()).into_iter().collect();
+    assert_eq!(Vec::from_iter(&volume.mount_points), ["conf", "spool", "www", "www/modules"]);
 
-    let open = ["conf", "www/modules"].map(|path| fs::File::open(volume.data().join(path)).unwrap());
+    let open = ["conf", "spool", "www/modules"].map(|path| fs::File::open(volume.data().join(path)).unwrap());
     volume.release(&files(&[("conf", "2")]), None).unwrap();
 
     assert_eq!(volume.files(), files(&[("conf", "2")]));
     assert!(open.iter().all(|file| file.metadata().unwrap().nlink() > 0));
+}
+
+#[test]
+fn file_that_the_application_has_deleted_returns_only_on_request() {
+    let next = files(&[("index", "1"), ("install/setup", "2")]);
+
+    for (choice, expected) in [(Keep, files(&[("index", "1")])), (Replace, next.clone())] {
+        let mut volume = Volume::new(&files(&[("index", "1"), ("install/setup", "1")]));
+        fs::remove_dir_all(volume.data().join("install")).unwrap();
+
+        assert!(volume.release(&next, None).is_err());
+        volume.release(&next, Some(choice)).unwrap();
+
+        assert_eq!(volume.files(), expected);
+        assert_eq!(volume.data().join("install").exists(), choice == Replace);
+    }
+}
+
+#[test]
+fn automatic_rollback_brings_back_the_replaced_version_of_a_rewritten_file() {
+    let first = files(&[("app.ini", "1")]);
+    let mut volume = Volume::new(&first);
+    volume.write("app.ini", "1 with secrets");
+
+    volume.release(&files(&[("app.ini", "2")]), Some(Replace)).unwrap();
+    volume.write("app.ini", "2 with other secrets");
+    volume.start(&first).unwrap();
+
+    assert_eq!(volume.files(), files(&[("app.ini", "1 with secrets")]));
+    assert_eq!(read(&volume.directory("shelf2")), files(&[("app.ini", "2 with other secrets")]));
+}
+
+#[test]
+fn rollback_brings_back_a_replaced_directory() {
+    let first = files(&[("sub/code", "1")]);
+    let mut volume = Volume::new(&first);
+    volume.write("sub/upload", "data");
+
+    volume.release(&files(&[("sub", "file")]), Some(Replace)).unwrap();
+    volume.release(&first, None).unwrap();
+
+    assert_eq!(volume.files(), files(&[("sub/code", "1"), ("sub/upload", "data")]));
 }
 
 #[test]
