@@ -25,7 +25,7 @@ impl DockerController {
         if self.known().get(&task.id).is_some_and(|known| known.checked == Some(false)) {
             return Ok(RunState::Running { healthy: None });
         }
-        let Startup::Compose { is_replacement } = task.startup else {
+        let Startup::Compose { is_replacement, awaits_engine: false } = task.startup else {
             return self.healthy_for_engine(task).await;
         };
 

@@ -16,8 +16,8 @@ use shoal_state::plan::Step;
 use shoal_state::protection::unprotected_mounts_of;
 use shoal_state::storage::{
     DataFault, MOVES_MAX, PinError, PinRequest, Uncovered, VolumeError, awaited_node, data_fault, follows,
-    group, is_pinned_by, is_pinned_to, is_queued, mounts, node_names, overlaps, pin, pinned_services,
-    scope_on, services_of, tasks_on, users,
+    group, is_pinned_by, is_pinned_to, is_queued, mounts, moving_group, network_partners, node_names,
+    overlaps, pin, pinned_services, scope_on, services_of, tasks_on, users,
 };
 use shoal_state::store::{State, Write};
 
@@ -157,7 +157,7 @@ pub(crate) fn plan_move(
 ) -> Result<VolumeMove, MoveError> {
     let mut planned = VolumeMove {
         id: MoveId::default(),
-        volumes: group(state, source, volume),
+        volumes: moving_group(state, source, volume),
         source,
         target: source,
         phase: MovePhase::Copying,
@@ -486,7 +486,11 @@ fn verdicts(
     now: Timestamp,
 ) -> Vec<(String, NodeVerdict)> {
     let mut all = Vec::new();
-    for (name, service) in services_of(state, &moving.volumes, moving.source) {
+    let mut services = services_of(state, &moving.volumes, moving.source);
+    let partners = Vec::from_iter(services.values().flat_map(|service| network_partners(state, service)));
+    services.extend(partners.into_iter().map(|partner| (partner.spec.name.as_str(), partner)));
+
+    for (name, service) in services {
         all.extend(scheduler.explain(state, service, now).into_iter().map(|it| (name.to_owned(), it)));
     }
     all
@@ -508,7 +512,9 @@ fn check_target(
         });
     }
     let rejection = verdicts.iter().filter(|(_, it)| it.node == target).find_map(|(service, verdict)| {
-        let rejection = verdict.rejections.iter().find(|it| it.filter != Filter::Volume)?;
+        // The owner of a network namespace follows the volumes.
+        let follows = |filter| matches!(filter, Filter::Volume | Filter::Dependency);
+        let rejection = verdict.rejections.iter().find(|it| !follows(it.filter))?;
         Some(format!("the scheduler rejects it for service {service} ({})", rejection.why))
     });
     let rejection = rejection.or_else(|| {

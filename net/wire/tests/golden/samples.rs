@@ -281,8 +281,11 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn task_startup() -> Vec<u8> {
-    let task =
-        Task { startup: Startup::Compose { is_replacement: true }, has_outdated_files: true, ..task() };
+    let task = Task {
+        startup: Startup::Compose { is_replacement: true, awaits_engine: false },
+        has_outdated_files: true,
+        ..task()
+    };
     codec::encode(&(TaskRecord::of(&task, 0), task), ShoalVersion::new(0, 5)).unwrap()
 }
 

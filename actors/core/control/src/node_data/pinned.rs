@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_model::units::format_size;
 use shoal_model::{FoundCopy, MovePhase, Node, NodeId, VolumeScope};
 use shoal_state::protection::{Group, check_replaceable, has_inconsistent_replica, lost_time, promotion};
-use shoal_state::storage::{group, pinned_services, plan_removal, recovery_remedy, scope_on};
+use shoal_state::storage::{group, moving_group, pinned_services, plan_removal, recovery_remedy, scope_on};
 
 use super::{Leaving, NodeData, Rescue};
 use crate::scheduler::Scheduler;
@@ -29,7 +29,9 @@ impl Leaving<'_> {
                 None if is_dead => self.recovery(name, node.id),
                 None => self.relocation(&mut scheduler, name, node.id),
             };
-            found.push(self.volume_data(node.id, group(state, node.id, name), rescue));
+            let volumes =
+                if is_dead { group(state, node.id, name) } else { moving_group(state, node.id, name) };
+            found.push(self.volume_data(node.id, volumes, rescue));
         }
         found
     }

@@ -63,6 +63,13 @@ pub fn rollback_target<'a>(
         return target(state, stack, number);
     }
 
+    // Repeating a rollback that has failed must not lead to the release that it was meant to leave.
+    let latest =
+        state.releases().latest(stack).filter(|it| it.status.phase.is_finished() && !has_succeeded(it));
+    if let Some(Origin::Rollback { to }) = latest.map(|it| it.origin) {
+        return target(state, stack, to);
+    }
+
     // After a failure, going further back would undo the release that still works.
     let mut releases = state.releases().of_stack(stack).rev().map(Arc::as_ref);
     let is_settled = releases.next().is_some_and(has_succeeded);

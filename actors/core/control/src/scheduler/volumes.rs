@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use shoal_model::labels::{Storage, has_one_writer, unconverted_mounts};
 use shoal_model::{
-    Availability, NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskId, TaskState, Timestamp,
-    has_latest_spec,
+    Availability, EngineNetwork, NodeId, NodeState, PinCause, PinChange, Service, Slot, Task, TaskId,
+    TaskState, Timestamp, has_latest_spec,
 };
 use shoal_state::storage::{
-    VolumeConflict, bond, home, keeps_volumes, pin_change, requirement, storage_of, unavailable_message,
+    VolumeConflict, bond, home, is_single_host, keeps_volumes, pin_change, requirement, storage_of,
+    unavailable_message,
 };
 use shoal_state::store::{State, Write};
 
@@ -58,7 +59,13 @@ impl Scheduler {
         let service = state.service(pass.demand.service);
         let has_mounts = !pass.group.spec.container.mounts.is_empty();
         let is_restricted = |it: &Service| {
-            has_mounts || keeps_volumes(state, it) || bond(state, it).is_some() || home(state, it).is_some()
+            let shares_host = it.spec.task.engine_network == Some(EngineNetwork::Host);
+
+            has_mounts
+                || shares_host && is_single_host(state, &it.spec)
+                || keeps_volumes(state, it)
+                || bond(state, it).is_some()
+                || home(state, it).is_some()
         };
         let Some(service) = service.filter(|it| is_restricted(it)) else {
             return tasks;

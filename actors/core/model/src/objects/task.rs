@@ -200,6 +200,9 @@ pub enum Startup {
     Compose {
         /// Whether the slot had a running task, which has initialized the data.
         is_replacement: bool,
+        /// Whether only the engine's own checks count, because a proxy ignores a container until the
+        /// engine reports it as healthy.
+        awaits_engine: bool,
     },
 }
 

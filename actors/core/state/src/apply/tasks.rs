@@ -8,12 +8,12 @@ use shoal_model::labels::{overlap_conflict, stack_of, starts_first};
 use shoal_model::release::ReleasePhase;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    Mount, NodeId, ObjectId, PortConfig, Preemption, ServiceId, ServiceSpec, Slot, Startup, Task, TaskId,
-    TaskSpec, TaskState, TaskStatus, Timestamp,
+    Mount, NodeId, ObjectId, PortConfig, Preemption, Service, ServiceId, ServiceSpec, Slot, Startup, Task,
+    TaskId, TaskSpec, TaskState, TaskStatus, Timestamp,
 };
 
 use super::{ApplyError, Applying};
-use crate::storage::{is_task_held, set_claims};
+use crate::storage::{has_socket_in_stack, is_task_held, set_claims};
 use crate::store::addresses::holds;
 use crate::store::{EventKind, InlineTask, NewTask, SpecSource, State};
 
@@ -33,19 +33,33 @@ fn startup(state: &State, id: ServiceId, slot: Slot) -> Startup {
 
     let mut others = state.tasks_of_service(id).take(PREDECESSOR_CANDIDATES_MAX);
     let is_replacement = others.any(|task| task.slot == slot && task.status.state == TaskState::Running);
-    Startup::Compose { is_replacement }
+    let awaits_engine = state.service(id).is_some_and(|service| is_routed_by_stack(state, service));
+    Startup::Compose { is_replacement, awaits_engine }
+}
+
+/// Returns whether a proxy in the service's stack routes to its containers by their labels.
+fn is_routed_by_stack(state: &State, service: &Service) -> bool {
+    service.spec.task.container.labels.keys().any(|key| key.starts_with("traefik."))
+        && has_socket_in_stack(state, service)
 }
 
 /// Returns whether a volume of a new task is meant to have other project files than `spec` names.
 ///
 /// Those are the files of the release in progress, or else of the service that has changed last. A job
-/// never decides, because it ends.
+/// never decides, because it ends, and neither does a service that the project no longer has.
 fn has_outdated_files(state: &State, id: ServiceId, spec: &TaskSpec) -> bool {
     let Some(service) = state.service(id) else { return false };
     let stack = stack_of(&service.spec.labels);
     let release = stack.and_then(|stack| state.releases.active(stack));
     let release =
         release.filter(|it| it.status.phase != ReleasePhase::RollingBack && !service.is_rolling_back());
+
+    let is_orphan = |name: &str| {
+        let good = stack.and_then(|stack| state.releases.last_successful(stack));
+        let latest = stack.and_then(|stack| state.releases.latest(stack));
+        good.into_iter().chain(latest).all(|release| release.service_named(name).is_none())
+            && latest.is_some()
+    };
 
     let wanted = |volume: &str| {
         let upload = |spec: &ServiceSpec| {
@@ -55,9 +69,9 @@ fn has_outdated_files(state: &State, id: ServiceId, spec: &TaskSpec) -> bool {
         let released = release.and_then(|release| release.services.iter().find_map(|it| upload(&it.spec)));
 
         released.or_else(|| {
-            let services = state
-                .regular_services()
-                .filter(|it| !it.spec.mode.is_job() && stack_of(&it.spec.labels) == stack);
+            let services = state.regular_services().filter(|it| {
+                !it.spec.mode.is_job() && stack_of(&it.spec.labels) == stack && !is_orphan(&it.spec.name)
+            });
             let uploads = services.filter_map(|it| Some((it.task_spec_version, upload(&it.spec)?)));
             uploads.max().map(|(_, upload)| upload)
         })

@@ -1,6 +1,7 @@
 //! Finds the volumes that have to stay together, because the same tasks mount them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use shoal_model::labels::Storage;
 use shoal_model::{NodeId, Service, Slot, VolumeScope};
@@ -69,6 +70,39 @@ pub fn group(state: &State, node: NodeId, volume: &str) -> BTreeSet<String> {
         }
         if volumes.len() == before {
             return volumes;
+        }
+    }
+}
+
+/// Returns the other services that share a network namespace with `service`.
+pub fn network_partners<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Service> {
+    let owner = |it: &'a Service| it.spec.task.network_owner.as_ref().unwrap_or(&it.spec.name);
+
+    let others = state.regular_services().map(Arc::as_ref).filter(move |it| it.id != service.id);
+    others.filter(move |other| owner(other) == owner(service))
+}
+
+/// Like [`group`], and includes the volumes of services that share a network namespace, because they
+/// cannot run on different nodes.
+#[must_use]
+pub fn moving_group(state: &State, node: NodeId, volume: &str) -> BTreeSet<String> {
+    let mut volumes = group(state, node, volume);
+
+    loop {
+        let services = services_of(state, &volumes, node);
+        let mut partners = services.values().flat_map(|service| network_partners(state, service));
+        let missing = partners.find_map(|partner| {
+            let is_left = |name: &String| {
+                !volumes.contains(name)
+                    && state.volume_pin(name, &partner.spec.name).is_some_and(|pin| pin.node == node)
+                    && scope_on(state, name, node) == Some(VolumeScope::Local)
+            };
+            storages(state, partner).flat_map(|it| it.volumes).map(|mount| mount.name).find(is_left)
+        });
+
+        match missing {
+            Some(name) => volumes.extend(group(state, node, &name)),
+            None => return volumes,
         }
     }
 }

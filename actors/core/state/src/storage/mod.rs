@@ -34,7 +34,7 @@ pub use backup_files::{
 pub use claims::{DataFault, data_fault, lost_writes, mounts};
 pub(crate) use claims::{chosen_claim, takeover};
 pub use drill::{DrillCheck, DrillRunner, ScratchVolume};
-pub use groups::{follows, group, scope_on, services_of};
+pub use groups::{follows, group, moving_group, network_partners, scope_on, services_of};
 pub use implicit::{described, implicit_volumes, keeps_volumes, storage_of, storage_of_slot};
 pub use location::pin_change;
 pub(crate) use location::set_claims;
@@ -57,6 +57,7 @@ pub use removal::{
     stack_leftovers, unpin_all,
 };
 pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
+pub(crate) use single_host::has_socket_in_stack;
 pub use single_host::{Bond, Cause, Home, bond, home, is_single_host};
 pub use store::{
     CopyOwner, CopyPass, CountedReader, DataReader, DataWriter, StreamError, VolumeError, VolumeFuture,

@@ -10,6 +10,7 @@
 //! both, the first two must already choose the same node, before their release creates the third.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use shoal_model::labels::{
     PLACEMENT_AFFINITY, PLACEMENT_CONSTRAINT, PLACEMENT_STRATEGY, Storage, VOLUME_DISPOSABLE,
@@ -18,13 +19,15 @@ use shoal_model::labels::{
 };
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    Mount, MountKind, NodeId, Resources, Service, ServiceId, ServiceMode, ServiceSpec, Slot, VolumeScope,
+    EngineNetwork, Mount, MountKind, NodeId, Resources, Service, ServiceId, ServiceMode, ServiceSpec, Slot,
+    VolumeScope, is_same_path,
 };
 
 use super::implicit::storage_of_slot;
 use crate::store::State;
 
 const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
+const RUNTIME_DIRECTORIES: [&str; 3] = ["/dev/shm", "/run", "/var/run"];
 
 type Nodes = BTreeSet<NodeId>;
 
@@ -45,6 +48,22 @@ pub(super) fn node_of(state: &State, name: &str) -> Option<NodeId> {
 
 fn has_socket(spec: &ServiceSpec) -> bool {
     spec.task.container.mounts.iter().any(|it| it.kind == MountKind::Bind && is_engine_socket(&it.source))
+}
+
+/// Returns whether a service of the same Compose project mounts the engine's socket.
+pub(crate) fn has_socket_in_stack(state: &State, service: &Service) -> bool {
+    specs_of_stack(state, service).values().any(|spec| has_socket(spec))
+}
+
+/// Returns whether a mount is for a directory in which services keep their sockets or shared memory.
+fn is_runtime_directory(mount: &Mount) -> bool {
+    let is_within = |parent: &&str| Path::new(&mount.source).starts_with(parent);
+    let is_whole = ["/run", "/var/run"].iter().any(|it| is_same_path(it, &mount.source));
+
+    mount.kind == MountKind::Bind
+        && RUNTIME_DIRECTORIES.iter().any(is_within)
+        && !is_whole
+        && !is_engine_socket(&mount.source)
 }
 
 /// Returns whether a service has rules for its nodes other than constraints. They win over defaults.
@@ -93,6 +112,25 @@ impl<'a> Member<'a> {
             || self.binds.iter().any(is_shared)
             || self.joins(other)
             || other.joins(self)
+            || self.spec.name != other.spec.name && self.meets_on_host(other)
+    }
+
+    /// Returns whether both can reach each other only through their host: its loopback interface, or a
+    /// directory with sockets.
+    fn meets_on_host(&self, other: &Self) -> bool {
+        let uses_host_network = |it: &Self| it.spec.task.engine_network == Some(EngineNetwork::Host);
+        let directories =
+            |it: &Self| it.spec.task.container.mounts.iter().filter(|it| is_runtime_directory(it));
+        let is_shared = |own: &Mount| {
+            directories(other)
+                .any(|it| !(own.read_only && it.read_only) && paths_overlap(&own.source, &it.source))
+        };
+
+        // Each of them would otherwise be meant for particular nodes.
+        let is_free = |it: &Self| it.spec.task.placement.constraints.is_empty() && !places_itself(it.spec);
+        is_free(self)
+            && is_free(other)
+            && (uses_host_network(self) && uses_host_network(other) || directories(self).any(is_shared))
     }
 
     /// Returns whether its tasks use the network namespace of `other`.
@@ -194,9 +232,9 @@ impl<'a> Companions<'a> {
 
         let mut specs = self.members.iter().map(|member| member.spec);
         let with_socket = specs.clone().find(|spec| has_socket(spec)).map(|spec| spec.name.clone());
-        Cause::Service(
-            with_socket.or_else(|| specs.find_map(|it| it.task.network_owner.clone())).unwrap_or_default(),
-        )
+        let owner = specs.clone().find_map(|it| it.task.network_owner.clone());
+        let other = specs.nth(1).map(|it| it.name.clone());
+        Cause::Service(with_socket.or(owner).or(other).unwrap_or_default())
     }
 
     fn node(&self, state: &State) -> Option<NodeId> {

@@ -1,12 +1,15 @@
 //! Tests which services of a Compose project stay together, and which spread.
 
-use shoal_model::MountKind;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
 use shoal_model::labels::{MIN_VERSION, STACK_LABEL, VOLUME_SINGLE_HOST};
+use shoal_model::{EngineNetwork, MountKind};
 use shoal_state::storage::{PinRequest, pin};
 use shoal_state::testkit::{cluster_record, service};
 
 use super::with_scheduler::*;
 use super::*;
+use crate::volume_moves::{MoveRequest, plan_moves};
 
 const SOCKET: &str = "/var/run/docker.sock";
 
@@ -128,5 +131,32 @@ fn bound_service_stays_with_the_data_during_a_drain_and_follows_it() {
         world.commit_steps([step]);
         world.wait(seconds(60));
         assert_eq!(nodes(&world, [1, 2]), [second]);
+    }
+}
+
+#[test]
+fn services_that_meet_on_their_host_share_a_node() {
+    let in_host_network = TaskSpec { engine_network: Some(EngineNetwork::Host), ..spec("app") };
+
+    for task in [in_host_network, with_mount(MountKind::Bind, "/var/run/postgresql")] {
+        assert_eq!(nodes(&run(vec![(1, task); 3]), 1..=3).len(), 1);
+    }
+}
+
+#[test]
+fn volumes_of_one_network_namespace_move_together() {
+    let joining = TaskSpec { network_owner: Some("shop_s1".into()), ..with_volume("data") };
+
+    for (owner, expected) in [(spec("vpn"), &["data"][..]), (with_volume("keys"), &["data", "keys"])] {
+        let mut world = run(vec![(1, owner), (1, joining.clone())]);
+        let [first] = nodes(&world, [1, 2])[..] else { panic!("the project is spread") };
+        for volume in expected {
+            world.report_copy(n(first), volume, world.found(n(first), volume));
+        }
+
+        let request = MoveRequest { name: Some("data"), source: None, target: Some(n(first % 3 + 1)) };
+        let moves = plan_moves(&world.state, request, world.now, &mut StdRng::seed_from_u64(1)).unwrap();
+
+        assert_eq!(Vec::from_iter(&moves[0].volumes), expected);
     }
 }

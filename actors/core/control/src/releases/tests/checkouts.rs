@@ -95,6 +95,21 @@ fn failed_release_returns_all_services_without_other_data_to_their_files() {
 }
 
 #[test]
+fn restart_of_an_orphan_does_not_return_the_files_of_the_others() {
+    let mut world = World::with_files(&[app("web", "web").files(1), app("old", "old").files(1)]);
+    let release = Release { prune: false, ..world.release(&[app("web", "web").files(2)]) };
+    world.write(ReleaseWrite::Submit(release).into());
+    assert_eq!(world.settle(), ReleasePhase::Succeeded);
+
+    let (id, mut spec) = (world.service("old").id, world.service("old").spec.clone());
+    Arc::make_mut(&mut spec.task).force_update += 1;
+    world.write(Write::ServiceSpec(id, spec));
+    world.run_for(20 * SECOND);
+
+    assert_eq!(["web", "old"].map(|key| world.restarts_outdated(key)), [false, true]);
+}
+
+#[test]
 fn choice_reaches_the_volume_of_an_unchanged_or_stopped_service() {
     for replicas in [0, 1] {
         let stack = [app("web", "web").files(1).mode(ServiceMode::Replicated { replicas })];

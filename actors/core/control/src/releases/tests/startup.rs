@@ -3,6 +3,10 @@
 use shoal_model::{HealthConfig, Startup, UpdateFailure, UploadRef};
 
 use super::super::merged;
+use shoal_model::MountKind;
+use shoal_model::labels::VOLUME_SINGLE_HOST;
+use shoal_state::testkit::data_mount;
+
 use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -26,7 +30,7 @@ fn only_projects_in_upgraded_clusters_have_the_startup_of_compose() {
 
     assert_eq!(
         startups(World::project()),
-        [false, true].map(|is_replacement| Startup::Compose { is_replacement })
+        [false, true].map(|is_replacement| Startup::Compose { is_replacement, awaits_engine: false })
     );
     assert_eq!(startups(World::upgraded()), [Startup::Swarm; 2]);
     assert_eq!(startups(World { is_project: true, ..World::new() }), [Startup::Swarm; 2]);
@@ -144,5 +148,22 @@ fn former_default_start_interval_replaces_no_task() {
     assert_eq!(merged(&deployed, &built(Duration::ZERO, 1).0), deployed.spec);
     for changed in [built(Duration::ZERO, 2), built(2 * SECOND, 1)] {
         assert_eq!(merged(&deployed, &changed.0), changed.0.spec);
+    }
+}
+
+#[test]
+fn task_behind_a_proxy_of_its_project_awaits_the_engine() {
+    let routed = app("web", "web").label(VOLUME_SINGLE_HOST.key, "true");
+    let routed = routed.task(|task| _ = task.container.labels.insert("traefik.enable".into(), "true".into()));
+    let proxy = app("proxy", "proxy").label(VOLUME_SINGLE_HOST.key, "true");
+    let proxy =
+        proxy.task(|task| task.container.mounts.push(data_mount(MountKind::Bind, "/var/run/docker.sock")));
+
+    for (entries, awaits_engine) in [(vec![routed.clone()], false), (vec![routed, proxy], true)] {
+        let mut world = World::project();
+        world.deploy(&entries);
+
+        let task = world.state.tasks_of_service(world.service("web").id).next().unwrap();
+        assert_eq!(task.startup, Startup::Compose { is_replacement: false, awaits_engine });
     }
 }

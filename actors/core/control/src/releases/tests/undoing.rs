@@ -4,7 +4,10 @@ use shoal_model::MountKind;
 use shoal_model::labels::SCALE;
 use shoal_state::testkit::data_mount;
 
+use shoal_model::release::Origin;
+
 use super::*;
+use crate::release_admission::rollback;
 
 #[test]
 fn undoing_a_replica_count_does_not_restore_an_older_image() {
@@ -74,4 +77,20 @@ fn undoing_the_removal_of_a_job_does_not_run_it() {
 
     assert_eq!(world.latest().status.phase, ReleasePhase::Canceled);
     assert!(world.started.is_empty(), "{:?}", world.started);
+}
+
+#[test]
+fn repeated_rollback_keeps_its_target() {
+    let mut world = World::running(&[app("web", "first")]);
+    world.deploy(&[app("web", "second")]);
+
+    for _ in 0..2 {
+        let planned =
+            rollback(&world.state, STACK, None, None, Author::Cluster, &mut world.rng.clone()).unwrap();
+        assert_eq!(planned.release.origin, Origin::Rollback { to: 1 });
+
+        let id = ReleaseId::random(&mut world.rng);
+        world.write(ReleaseWrite::Submit(Release { id, ..planned.release }).into());
+        world.write(ReleaseWrite::Cancel { id, by: Author::Cluster }.into());
+    }
 }
