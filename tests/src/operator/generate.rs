@@ -7,7 +7,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::plan::{Edit, Fault, FaultKind, Mistake, Operation, Overlap, Plan, Step, Target};
+use super::plan::{Choice, Edit, Fault, FaultKind, Mistake, Operation, Overlap, Plan, Step, Target};
 use super::project::{Dialect, Mount, Project, Store};
 
 const STEPS: usize = 10;
@@ -84,6 +84,7 @@ impl Dice {
             has_uploads: mount != Mount::Project && self.0.random_ratio(1, 3),
             has_secret: self.0.random(),
             has_volume_replicas: self.0.random(),
+            has_sidecar: dialect == Dialect::Compose && self.0.random_ratio(1, 4),
         };
         if !project.can_scale() {
             project.replicas = 1;
@@ -106,6 +107,7 @@ impl Dice {
             Operation::Idle,
             Operation::Deploy(self.pick(&edits)),
             Operation::Mistake(self.pick(&mistakes)),
+            Operation::Conflict(self.pick(&[Choice::Keep, Choice::Replace])),
             Operation::Rollback(self.pick(&[1, 1, 2])),
             Operation::Cancel,
             Operation::Redeploy,
@@ -179,7 +181,7 @@ fn typical_ms(operation: Operation) -> u64 {
         Operation::Redeploy | Operation::Cancel | Operation::Failover | Operation::Drill => 3_000,
         Operation::Restore(_) | Operation::Move | Operation::Drain(_) | Operation::RotateSecret => 6_000,
         Operation::Deploy(_) | Operation::Mistake(_) | Operation::Rollback(_) => 10_000,
-        Operation::SetVariable | Operation::Colleague => 10_000,
+        Operation::SetVariable | Operation::Colleague | Operation::Conflict(_) => 10_000,
         Operation::Copy | Operation::Preview | Operation::LoseHost(_) => 10_000,
         Operation::AddHost | Operation::RemoveHost(_) => 15_000,
         Operation::RebootHost(_) | Operation::ReplaceHost(_) | Operation::Upgrade => 30_000,
@@ -208,6 +210,6 @@ mod tests {
         pairs.retain(|[first, _]| *first != Operation::Upgrade.kind());
 
         // A preview needs a project without a secret, so it never meets a rotation.
-        assert_eq!(pairs.len(), 22 * 22 - 2);
+        assert_eq!(pairs.len(), 23 * 23 - 2);
     }
 }

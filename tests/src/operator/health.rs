@@ -9,12 +9,13 @@ use anyhow::{Result, ensure};
 use super::cluster::Problem;
 use super::ledger::describe_missing;
 use super::plan::{Edit, FaultKind, Operation, Step};
-use super::project::Store;
+use super::project::{SIDECAR, STACK, Store};
 use super::releases::OWN_CHECKOUT;
 use super::run::Operator;
 use super::violation::Rule;
 use super::visitors::{self, PORTS, Response, Visit};
 use crate::life::{LAPTOP, until};
+use crate::sh::ensure_contains;
 use crate::wait;
 
 const POLL: Duration = Duration::from_secs(1);
@@ -191,6 +192,19 @@ impl Operator<'_> {
         }
         self.note(&format!("healthy, with all {} rows", required.len()));
         Ok(())
+    }
+
+    /// Checks that the sidecar is in the network namespace of a current task of the web service.
+    pub(super) fn check_sidecar(&self) -> Result<()> {
+        if !self.revision.project.has_sidecar {
+            return Ok(());
+        }
+
+        let request = format!("shoal exec {STACK}_{SIDECAR} wget -qO- http://127.0.0.1:8000/version");
+        let reached = wait::until("the sidecar", RECOVERY_MAX, POLL * 3, || {
+            ensure_contains(&self.execute(&request)?.text(), &self.revision.version())
+        });
+        reached.map(drop).map_err(|error| Rule::Truth.violated(format!("{error:#}")))
     }
 
     pub(super) fn observe_availability(&self, step: Step) -> Result<Before> {

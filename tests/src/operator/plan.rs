@@ -85,6 +85,9 @@ pub enum Operation {
     Deploy(Edit),
     /// Deploys a faulty project, and then its correction.
     Mistake(Mistake),
+    /// The application and the project change the same file. The deployment must be refused until it
+    /// has this choice.
+    Conflict(Choice),
     /// Returns to the successful release that lies this many before the last one.
     Rollback(usize),
     /// Starts a deployment, cancels it, and deploys again.
@@ -165,6 +168,14 @@ pub enum Mistake {
     FailingMigration,
     /// The data's volume or directory has another name.
     RenamedVolume,
+}
+
+/// A value of `--conflicts`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Choice {
+    Keep,
+    Replace,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,6 +10,7 @@ use super::plan::{Edit, Mistake, Operation, variant_name};
 
 pub(super) const STACK: &str = "app";
 pub(super) const SECRET: &str = "token";
+pub(super) const SIDECAR: &str = "sidecar";
 pub(super) const PUBLISHED_PORT: u16 = 8080;
 /// The name of the data volume or directory after [`Mistake::RenamedVolume`].
 pub(super) const MISTAKEN_NAME: &str = "storage";
@@ -39,6 +40,9 @@ pub struct Project {
     pub has_secret: bool,
     #[serde(default)]
     pub has_volume_replicas: bool,
+    /// Whether another service joins the network namespace of the web service.
+    #[serde(default)]
+    pub has_sidecar: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +94,7 @@ impl Project {
                 matches!(self.mount, Mount::Named | Mount::Directory)
             }
             Operation::Deploy(Edit::Dialect) => !is_compose,
+            Operation::Conflict(_) => self.mount == Mount::Project,
             Operation::Redeploy => self.mount != Mount::Anonymous,
             Operation::Copy | Operation::SetVariable | Operation::Colleague => is_compose,
             Operation::Preview => is_compose && !self.has_secret,
@@ -123,6 +128,8 @@ pub(super) struct Revision {
     /// In a Compose project, this is the value of an untracked variable.
     pub(super) environment: u32,
     schema: u32,
+    /// The content of a file that the application may change too.
+    pub(super) notes: u32,
     /// The name of the web service.
     pub(super) web: &'static str,
     mistake: Option<Mistake>,
@@ -130,7 +137,7 @@ pub(super) struct Revision {
 
 impl Revision {
     pub(super) fn first(project: Project) -> Self {
-        Self { project, code: 0, settings: 0, environment: 0, schema: 0, web: "web", mistake: None }
+        Self { project, code: 0, settings: 0, environment: 0, schema: 0, notes: 0, web: "web", mistake: None }
     }
 
     /// Applies an edit. `number` must exceed that of every earlier edit.
@@ -184,6 +191,7 @@ impl Revision {
             ("app.py", APP.to_owned()),
             ("code", self.code.to_string()),
             ("schema", self.schema.to_string()),
+            ("notes", self.notes.to_string()),
             ("settings", self.settings.to_string()),
             (".env", format!("ENVIRONMENT={}\n", self.environment)),
             (".gitignore", ".env\n".to_owned()),
@@ -212,6 +220,15 @@ impl Revision {
         }
         if project.has_migration {
             file["services"]["migrate"] = self.migration_service();
+        }
+        if project.has_sidecar {
+            file["services"][SIDECAR] = json!({
+                "image": "app:base",
+                "command": ["sleep", "1000000"],
+                "init": true,
+                "restart": "unless-stopped",
+                "network_mode": format!("service:{}", self.web),
+            });
         }
         if project.mount == Mount::Named {
             file["volumes"][self.data_name()] = json!({});

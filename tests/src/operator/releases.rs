@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result};
 
 use super::health::Symptom;
-use super::plan::{Edit, Mistake};
+use super::plan::{Choice, Edit, Mistake, variant_name};
 use super::project::{Dialect, Revision, SECRET, STACK};
 use super::run::{Operator, last_lines};
 use super::violation::Rule;
@@ -102,10 +102,33 @@ impl Operator<'_> {
         self.claim(revision)
     }
 
+    pub(super) fn deploy_conflict(&mut self, choice: Choice) -> Result<()> {
+        let exec = format!("shoal exec {STACK}_{}", self.revision.web);
+        let written = format!("application-{}", self.next_edit());
+        self.insist_undisturbed(&format!("{exec} sh -c 'echo {written} >/app/notes; sync'"))?;
+
+        let mut revision = self.edited(Edit::Code);
+        revision.notes = self.next_edit();
+        self.write_project(revision)?;
+
+        let command = revision.command(OWN_CHECKOUT);
+        self.require_refusal(&command, "over a file that the application has changed")?;
+
+        self.insist(&format!("{command} --conflicts {}", variant_name(&choice)))?;
+        self.claim(revision)?;
+        self.await_health()?;
+
+        let expected = if choice == Choice::Keep { written } else { revision.notes.to_string() };
+        let found = self.insist(&format!("{exec} cat /app/notes"))?;
+        Rule::Data.require(found.lines().last() == Some(&expected), || {
+            format!("the file has {found:?} instead of {expected:?}")
+        })
+    }
+
     fn require_refusal(&mut self, command: &str, circumstance: &str) -> Result<()> {
         let output = self.execute(command)?;
         Rule::Truth.require(!output.ok(), || {
-            format!("a colleague has deployed {circumstance}: {}", last_lines(&output))
+            format!("a deployment has succeeded {circumstance}: {}", last_lines(&output))
         })?;
 
         self.check_pages()
@@ -170,7 +193,9 @@ impl Operator<'_> {
             "replace"
         };
 
-        self.insist(&format!("shoal stack rollback --to {number} --variables {choice} {STACK}"))?;
+        self.insist(&format!(
+            "shoal stack rollback --to {number} --variables {choice} --conflicts keep {STACK}"
+        ))?;
         self.secret = None;
         self.claim(revision)
     }

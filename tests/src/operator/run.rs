@@ -223,6 +223,7 @@ impl<'a> Operator<'a> {
             Operation::Idle => self.attempt("true").map(drop),
             Operation::Deploy(edit) => self.deploy(edit),
             Operation::Mistake(mistake) => self.deploy_mistake(mistake),
+            Operation::Conflict(choice) => self.deploy_conflict(choice),
             Operation::Rollback(distance) => self.roll_back(distance),
             Operation::Cancel => self.cancel(),
             Operation::Redeploy => self.redeploy(),
@@ -247,6 +248,7 @@ impl<'a> Operator<'a> {
 
         self.await_health()?;
         self.check_data()?;
+        self.check_sidecar()?;
         self.check_availability(step, &before)
     }
 
@@ -363,6 +365,15 @@ impl<'a> Operator<'a> {
     /// Runs a script until it succeeds, and returns the output of all attempts.
     pub(super) fn insist(&mut self, script: &str) -> Result<String> {
         self.insist_until(script, |_| Ok(false))
+    }
+
+    /// Like [`Self::insist`], but leaves the step's fault and second operation to the next command.
+    pub(super) fn insist_undisturbed(&mut self, script: &str) -> Result<String> {
+        let pending = self.pending.take();
+        let printed = self.insist(script);
+
+        self.pending = pending;
+        printed
     }
 
     /// Like [`Self::insist`], for a command that fails if an interrupted attempt has done its work.

@@ -31,6 +31,7 @@ const PROJECT: Project = Project {
     has_uploads: false,
     has_secret: false,
     has_volume_replicas: false,
+    has_sidecar: false,
 };
 
 /// The progress of the sweep, which may consist of many runs of the program.
