@@ -16,6 +16,7 @@ use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers, startup,
 };
+use shoal_agent::traffic::PUBLISHED_CHECKS_MAX;
 use shoal_model::template::TaskFile;
 use shoal_model::{
     AttachmentId, BoxFuture, ContainerStatus, GATEWAY_BRIDGE, ListedVolume, NetworkId, NodeDescription,
@@ -119,7 +120,7 @@ pub trait Mesh: Send + Sync + 'static {
     /// Returns statistics for published ports.
     fn stats(&self) -> MeshStats;
     /// Returns the ports of this node's tasks to which HTTP routes send requests.
-    fn http_ports(&self) -> Vec<(TaskId, u16)> {
+    fn served_ports(&self) -> Vec<(TaskId, u16)> {
         Vec::new()
     }
     /// Returns statistics for overlay networks.
@@ -441,11 +442,18 @@ impl Mesh for RealMesh {
         self.proxy.stats()
     }
 
-    fn http_ports(&self) -> Vec<(TaskId, u16)> {
+    fn served_ports(&self) -> Vec<(TaskId, u16)> {
         let mut ports = Vec::new();
-        for route in self.known.lock().routes.values().filter(|route| !route.http.ports.is_empty()) {
+        for route in self.known.lock().routes.values() {
+            let published = route.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+            let targets = published.map(|port| port.target_port).take(PUBLISHED_CHECKS_MAX);
+            let targets = BTreeSet::from_iter(route.http.ports.iter().copied().chain(targets));
+            if targets.is_empty() {
+                continue;
+            }
+
             for backend in route.tasks().filter(|backend| backend.node == self.node) {
-                ports.extend(route.http.ports.iter().map(|port| (backend.task, *port)));
+                ports.extend(targets.iter().map(|port| (backend.task, *port)));
             }
         }
         ports

@@ -128,7 +128,7 @@ impl HostReader {
         })
     }
 
-    /// Checks that the running tasks listen on the ports of their routes.
+    /// Checks that the running tasks listen on their published ports and those of their routes.
     async fn check_ports(
         &mut self,
         running: &[RunningTask],
@@ -136,7 +136,7 @@ impl HostReader {
         elapsed: Duration,
     ) -> Option<Vec<PortCheck>> {
         let pids: BTreeMap<_, _> = running.iter().map(|task| (task.id, task.pid)).collect();
-        let mut ports = self.mesh.as_ref().map(|mesh| mesh.http_ports()).unwrap_or_default();
+        let mut ports = self.mesh.as_ref().map(|mesh| mesh.served_ports()).unwrap_or_default();
         ports.retain(|(task, _)| pids.contains_key(task));
 
         let refusing = samples.iter().filter(|(_, sample)| sample.get(Metric::Refused) > Some(0.0));

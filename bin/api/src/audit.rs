@@ -122,7 +122,7 @@ fn release_changed(state: &State, write: &ReleaseWrite) -> Option<(ObjectId, Str
         }
         ReleaseWrite::RemoveAll { stack } => format!("removed the releases of stack {stack}"),
         ReleaseWrite::RemovePreview { stack, .. } => format!("removed the preview stack {stack}"),
-        ReleaseWrite::Progress(_) => return None,
+        ReleaseWrite::Progress(_) | ReleaseWrite::DataRestored(_) => return None,
     };
     Some((ObjectId::Cluster, description))
 }

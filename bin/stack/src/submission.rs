@@ -42,6 +42,16 @@ pub struct Options {
     pub keep_images: bool,
     /// `keep` or `replace`, for the files that both the project and an application have changed.
     pub conflicts: Option<String>,
+    pub accepted: Accepted,
+}
+
+/// The changes that the user has confirmed as intended.
+#[derive(Debug, Clone, Default)]
+pub struct Accepted {
+    /// The volumes and host directories whose data services may no longer see.
+    pub left_data: Vec<String>,
+    /// Whether the new tasks may answer with 4xx where the old ones have succeeded.
+    pub client_errors: bool,
 }
 
 /// A release that is ready to be submitted or planned.
@@ -144,12 +154,15 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         expected_release,
         keep_images,
         conflicts,
+        accepted,
     } = options;
 
     // Both are omitted for version 0.4.
-    let may_tolerate_exits = project.dialect.is_compose() && (code.is_some() || variables.is_some());
+    let is_current = code.is_some() || variables.is_some();
+    let may_tolerate_exits = project.dialect.is_compose() && is_current;
     let services = project.services.iter().map(|service| ReleaseService {
         tolerates_exits: (may_tolerate_exits && service.has_restart_policy()).then_some(true),
+        is_built: (is_current && service.build.is_some()).then_some(true),
         ..release_service(service, &project.contents)
     });
     Ok(ReleaseRequest {
@@ -172,6 +185,8 @@ fn request(project: &Project, options: Options) -> Result<ReleaseRequest> {
         expected_release,
         keep_images: keep_images.then_some(true),
         conflicts,
+        leave_data: Some(accepted.left_data).filter(|names| !names.is_empty()),
+        accept_client_errors: accepted.client_errors.then_some(true),
     })
 }
 
@@ -205,6 +220,7 @@ fn release_service(service: &Service, contents: &[Content]) -> ReleaseService {
         depends_on: Some(needs.collect()),
         pre_start: Some(service.pre_start.clone()),
         tolerates_exits: None,
+        is_built: None,
     }
 }
 

@@ -556,7 +556,10 @@ fn stop_tasks(state: &State, moving: &VolumeMove, now: Timestamp) -> MoveAction 
         }
         let reason = format!("volume {volume} is being moved to node {}", name_of(state, moving.target));
         writes.push(Write::TaskDesired(task.id, TaskState::Shutdown));
-        writes.push(Write::TaskStopped(task.id, Box::new(StopRecord { at: now, reason, is_routine: true })));
+        writes.push(Write::TaskStopped(
+            task.id,
+            Box::new(StopRecord { is_routine: true, ..StopRecord::new(now, reason) }),
+        ));
     }
     match (is_in_use, writes.is_empty()) {
         (false, _) => MoveAction::Run(MoveJob::Sync),

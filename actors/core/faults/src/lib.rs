@@ -142,6 +142,10 @@ bugs! {
     // Stack releases.
     /// A service is deployed as soon as its dependencies have been written.
     ReleaseDependencyNotAwaited = "release-dependency-not-awaited",
+    /// The updates of a release go on after it has failed, and those services are not rolled back.
+    FailedReleaseContinues = "failed-release-continues",
+    /// A service with a volume counts as rolled back, although it keeps its new spec.
+    RollbackSkipsData = "rollback-skips-data",
     // The dispatcher.
     /// A delayed request from before a node's restart takes over its session.
     StaleSessionTakesOver = "stale-session-takes-over",

@@ -4,6 +4,7 @@
 //! password, so an old version no longer works. A rollback therefore keeps the version in use,
 //! unless the rotation is the change that it undoes. Configs return with the code.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_model::labels::stack_of;
@@ -66,6 +67,19 @@ pub fn kept_secrets_warning(target: &TaskSpec, restored: &ServiceSpec) -> Option
 
     (!names.is_empty())
         .then(|| format!("{} keeps the secrets that were rotated since: {}", restored.name, names.join(", ")))
+}
+
+/// Applies the labels that were added, changed or removed between `before` and `now` to `labels`.
+#[must_use]
+pub fn with_label_changes(
+    mut labels: BTreeMap<String, String>,
+    before: &BTreeMap<String, String>,
+    now: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    labels.retain(|key, _| now.contains_key(key) || !before.contains_key(key));
+    let changed = now.iter().filter(|(key, value)| before.get(*key) != Some(value));
+    labels.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
+    labels
 }
 
 /// Replaces each secret for which `choose` returns another version.

@@ -37,10 +37,12 @@ responses! {
         /// Whether it is the latest release that has succeeded.
         pub is_current: bool,
         /// `waiting`, `running`, `awaiting_promotion` or `rolling_back`, and finally `succeeded`,
-        /// `failed`, `rolled_back`, `canceled` or `superseded`.
+        /// `failed`, `rolled_back`, `partly_rolled_back`, `canceled` or `superseded`.
         pub phase: String,
         /// Why it failed, or null.
         pub failure: Option<ReleaseFailure>,
+        /// The volumes that only this failed release has used. They keep their data.
+        pub unused_volumes: Vec<String>,
         /// Its steps, with each service after its `pre_start` commands.
         pub steps: Vec<ReleaseStep>,
         /// The services that differ from the last successful release before it, by key. Fields are
@@ -104,7 +106,7 @@ responses! {
         #[serde(rename = "ServiceID")]
         pub service_id: String,
         /// `waiting`, `running`, `awaiting_promotion`, `succeeded`, `unchanged`, `skipped`, `failed`,
-        /// `canceled`, `rolling_back`, `rolled_back`, or `kept` if its data prevented a rollback.
+        /// `canceled`, `rolling_back`, `rolled_back`, or `kept` if it was not rolled back.
         pub phase: String,
         /// Whether the release creates the service.
         pub is_new: bool,
@@ -113,6 +115,10 @@ responses! {
         pub release: Option<u32>,
         /// What the step is doing or waiting for, such as `1 of 2 tasks ready`. May be empty.
         pub progress: String,
+        /// Why the service does not run as before a failed release, and the next command. Usually empty.
+        pub obstacle: String,
+        /// What a user should know although the step has succeeded, or an empty string.
+        pub warning: String,
         /// The time at which it started, or null.
         pub started_at: Option<String>,
         /// The time at which it ended, or null.

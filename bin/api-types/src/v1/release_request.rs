@@ -35,6 +35,11 @@ object! {
         /// `keep` or `replace`. Required if the release changes a file in a volume that an application
         /// has changed too.
         conflicts: String,
+        /// The volumes and host directories whose data services may no longer see. Any other such change
+        /// is rejected.
+        leave_data: Vec<String>,
+        /// Do not fail the release if its tasks answer with 4xx where the old ones have succeeded.
+        accept_client_errors: bool,
         /// Store the release even if it changes nothing, so that its commit becomes the live one.
         force: bool,
         /// The commit from which the release was made.
@@ -80,6 +85,8 @@ object! {
         /// In the service's first deployment, exits that are followed by a restart count only at the
         /// progress deadline.
         tolerates_exits: bool,
+        /// Whether the image is built from the project. Such services return together after a failure.
+        is_built: bool,
     }
 }
 
@@ -118,6 +125,9 @@ object! {
         /// `keep` or `replace`. Required if the release changes a file in a volume that an application
         /// has changed too.
         conflicts: String,
+        /// The volumes and host directories whose data services may no longer see. Any other such change
+        /// is rejected.
+        leave_data: Vec<String>,
         /// Who has run the command.
         person: String,
     }
@@ -130,6 +140,8 @@ responses! {
         pub release: Release,
         /// Whether the stack already matches the request, so that no release was added.
         pub is_unchanged: bool,
+        /// With `IsUnchanged`, the problems that keep the stack from serving its visitors.
+        pub outages: Vec<String>,
         /// The new networks, secrets and configs, such as `secret shop_key.2`.
         pub created: Vec<String>,
         /// Messages for the user.

@@ -9,6 +9,7 @@ use shoal_api_types::v1::operations::{ListVolumeFiles, RestoreVolumePath};
 use shoal_control::volume_protection::{Snapshot, Wanted, select_backup};
 use shoal_model::{Node, NodeState, ObjectId, Quoted};
 use shoal_state::protection::TakeoverError;
+use shoal_state::releases::data_restored;
 use shoal_state::storage::{
     FileKind, FileListing, ListedFile, PathOutcome, VolumePath, dated_name, export_source,
 };
@@ -162,10 +163,13 @@ async fn run(
     mut line: v1::PathRestore,
     bytes: Arc<AtomicU64>,
 ) -> Result<v1::PathRestore, HttpError> {
+    let mut writes = Vec::new();
+
     match context.api.restore_path(&restore, &bytes).await? {
         PathOutcome::Created => {}
         PathOutcome::Exists => line.volume = restore.name,
         PathOutcome::Replaced => {
+            writes.extend(data_restored(&context.api.state()?, &line.volume, restore.snapshot.at));
             line.replaced_volume = restore.target.and_then(|target| target.replaced_name).unwrap_or_default();
         }
     }
@@ -175,8 +179,7 @@ async fn run(
         "restored a path of backup {:.8} into volume {} on {}",
         line.backup.id, line.volume, line.node
     );
-    if let Err(error) =
-        context.propose_described_if(Vec::new(), Vec::new(), ObjectId::Cluster, description).await
+    if let Err(error) = context.propose_described_if(Vec::new(), writes, ObjectId::Cluster, description).await
     {
         tracing::warn!(error = error.message, "failed to record the restore of a path");
     }

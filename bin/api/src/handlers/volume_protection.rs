@@ -12,9 +12,11 @@ use shoal_control::volume_protection::{
     Doubt, Snapshot, Wanted, plan_preflight, select_backup, takeover_warnings,
 };
 use shoal_model::labels::{VOLUME_BACKUP, stack_of};
+use shoal_model::release::ReleasePhase;
 use shoal_model::{Node, NodeState, ObjectId, VolumeId};
 use shoal_state::plan::Step;
 use shoal_state::protection::{self, Group, INCONSISTENT, TakeoverError, Work, WorkChange};
+use shoal_state::releases::{data_restored, migrated_since};
 use shoal_state::stacks::{StackWrite, Stacks};
 use shoal_state::storage::{Replacement, dated_name, is_implicit_name};
 use shoal_state::store::{State, Write};
@@ -366,6 +368,27 @@ impl Restore {
         warnings
     }
 
+    /// Names the stacks whose code may not work with the backup's data.
+    fn migration_warnings(&self, state: &State) -> Vec<String> {
+        let replaced = self.parts.iter().filter(|_| self.replaces);
+        let stacks = replaced.flat_map(|part| migrated_since(state, &part.name, part.snapshot.at));
+
+        let warning = |stack: &str| {
+            let taken_at = self.parts.first().map(|part| part.snapshot.at);
+            let mut releases = state.releases().of_stack(stack);
+            let then = releases
+                .rfind(|it| it.status.phase == ReleasePhase::Succeeded && it.status.ended_at <= taken_at);
+            let rollback =
+                then.map(|it| format!(", or run `shoal stack rollback {stack} --to {}`", it.number));
+
+            format!(
+                "the migrations of {stack} have run since this backup. Afterwards, deploy the stack to repeat them{}",
+                rollback.unwrap_or_default()
+            )
+        };
+        BTreeSet::from_iter(stacks).into_iter().map(warning).collect()
+    }
+
     fn json(&self, state: &State) -> v1::VolumeRestore {
         let replaced = self.parts.iter().filter(|_| self.replaces);
         v1::VolumeRestore {
@@ -373,7 +396,7 @@ impl Restore {
             volumes: self.parts.iter().map(|part| part.name.clone()).collect(),
             node: self.node.name().to_owned(),
             replaces: self.replaces,
-            warnings: self.warnings(state),
+            warnings: [self.warnings(state), self.migration_warnings(state)].concat(),
             services: service_names(replaced.filter_map(|part| Group::of(state, &part.name))),
             ..v1::VolumeRestore::default()
         }
@@ -425,7 +448,10 @@ impl Restore {
             for name in restored.keys() {
                 protection::check_replaceable(state, name, current)?;
             }
-            Ok(protection::replace(state, restored.clone(), node, new_id, clock::now()))
+
+            let mut step = protection::replace(state, restored.clone(), node, new_id, clock::now());
+            step.writes.extend(restored.keys().filter_map(|name| data_restored(state, name, snapshot.at)));
+            Ok(step)
         };
         commit_takeover(context, volume, description, plan).await
     }

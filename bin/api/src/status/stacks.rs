@@ -16,7 +16,7 @@ pub fn describe_stack(state: &State, name: &str, services: u64) -> v1::StackSumm
         name: name.to_owned(),
         services,
         release: latest.map(|it| it.number),
-        phase: latest.map_or("", |it| it.status.phase.as_str()).to_owned(),
+        phase: latest.map_or("", |it| it.status.phase_name()).to_owned(),
         commit: state.releases().last_successful(name).and_then(|it| it.commit.clone()).unwrap_or_default(),
         drift: drift(state, name, Audience::Everyone).into_iter().map(|it| it.name).collect(),
         source: state.sources().of_stack(name).map(|it| source_json(state, it, Audience::Everyone)),

@@ -44,7 +44,8 @@ pub(super) fn down(node: NodeId) -> Write {
 }
 
 fn stop(task: TaskId, reason: &str, is_routine: bool) -> Vec<Write> {
-    let record = StopRecord { at: clock::now(), reason: reason.to_owned(), is_routine };
+    let record =
+        StopRecord { at: clock::now(), reason: reason.to_owned(), is_routine, cause: Default::default() };
     vec![Write::TaskDesired(task, TaskState::Shutdown), Write::TaskStopped(task, Box::new(record))]
 }
 

@@ -48,6 +48,9 @@ pub struct DeployArgs {
     /// or replace it and move it to another volume [default: fail].
     #[arg(long, value_name = "CHOICE", value_parser = ["keep", "replace"])]
     pub conflicts: Option<String>,
+    /// Intended changes.
+    #[command(flatten)]
+    pub accept: super::stack::AcceptArgs,
     /// Deploy even if this checkout lacks the commit of the live release.
     #[arg(long)]
     pub allow_outdated: bool,

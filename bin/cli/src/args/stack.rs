@@ -120,6 +120,23 @@ pub struct ProjectArgs {
     pub profile: Vec<String>,
 }
 
+/// Flags that confirm changes which would otherwise stop a release.
+#[derive(Debug, Clone, Default, Args)]
+pub struct AcceptArgs {
+    /// Let services start without the data in this volume or host directory, which is kept (repeatable).
+    #[arg(long, value_name = "VOLUME")]
+    pub leave_data: Vec<String>,
+    /// Keep the release even if requests that have succeeded now get 4xx, as after adding a login.
+    #[arg(long = "accept-4xx")]
+    pub accepts_client_errors: bool,
+}
+
+impl From<AcceptArgs> for shoal_stack::submission::Accepted {
+    fn from(flags: AcceptArgs) -> Self {
+        Self { left_data: flags.leave_data, client_errors: flags.accepts_client_errors }
+    }
+}
+
 /// Flags of `stack deploy`.
 #[derive(Debug, Clone, Default, Args)]
 pub struct StackDeploy {
@@ -137,6 +154,9 @@ pub struct StackDeploy {
     /// Replace a stack that `shoal deploy` has deployed, which reads its files with other rules.
     #[arg(long)]
     pub change_dialect: bool,
+    /// Intended changes.
+    #[command(flatten)]
+    pub accept: AcceptArgs,
     /// Wait options.
     #[command(flatten)]
     pub converge: ConvergeArgs,
@@ -158,4 +178,7 @@ pub struct StackRollback {
     /// or replace it and move it to another volume [default: fail].
     #[arg(long, value_name = "CHOICE", value_parser = ["keep", "replace"])]
     pub conflicts: Option<String>,
+    /// Let services start without the data in this volume or host directory, which is kept (repeatable).
+    #[arg(long, value_name = "VOLUME")]
+    pub leave_data: Vec<String>,
 }

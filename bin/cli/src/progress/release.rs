@@ -65,6 +65,10 @@ impl<'a> ReleaseWatch<'a> {
             "succeeded" | "awaiting_promotion" => {}
             _ => return Err(self.failure(&release).await),
         }
+
+        for step in release.steps.iter().filter(|step| !step.warning.is_empty()) {
+            print_status!("warning: {}: {}", step.service, step.warning);
+        }
         self.display.print(&headline(&release));
         Ok(())
     }

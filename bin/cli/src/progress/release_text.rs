@@ -51,6 +51,7 @@ pub(super) fn action(release: &Release, step: &ReleaseStep) -> Option<String> {
 pub(super) fn headline(release: &Release) -> String {
     let result = match release.phase.as_str() {
         "rolled_back" => "failed and was rolled back".to_owned(),
+        "partly_rolled_back" => "failed and was only partly rolled back".to_owned(),
         "canceled" => "was canceled".to_owned(),
         "superseded" => "was superseded by a newer release".to_owned(),
         "awaiting_promotion" => {
@@ -87,12 +88,16 @@ pub(super) fn aftermath(release: &Release) -> String {
     if !ran.is_empty() {
         lines.push(format!("Completed, and not undone: {}", ran.join(", ")));
     }
-    if services().any(|step| step.phase == "kept") {
-        lines.push(
-            "Services with data volumes are kept, because older images may not read newer data.".to_owned(),
-        );
+    if !release.unused_volumes.is_empty() {
+        lines.push(format!("Unused, and kept with their data: {}", release.unused_volumes.join(", ")));
     }
-    if release.number > 1 && services().any(|step| !step.is_new && step.release == Some(release.number)) {
+
+    let blocked = release.steps.iter().filter(|step| !step.obstacle.is_empty());
+    lines.extend(blocked.map(|step| format!("{}: {}.", step.service, step.obstacle)));
+
+    let is_unexplained =
+        |step: &ReleaseStep| !step.is_new && step.release == Some(release.number) && step.obstacle.is_empty();
+    if release.number > 1 && services().any(is_unexplained) {
         lines.push(format!(
             "Deploy a fix, or run `shoal stack rollback {}` to return to the last successful release.",
             release.stack
@@ -146,7 +151,7 @@ mod tests {
     #[test]
     fn failure_names_the_release_of_each_service() {
         let release = failed(vec![
-            step("service", "db", "kept", Some(3)),
+            ReleaseStep { obstacle: "it has newer data".into(), ..step("service", "db", "kept", Some(3)) },
             step("pre_start", "web", "succeeded", None),
             step("service", "web", "rolled_back", Some(2)),
             step("service", "worker", "rolled_back", Some(2)),
@@ -157,8 +162,7 @@ mod tests {
                         Not deployed: shop_new\n\
                         On release 2: shop_web, shop_worker\n\
                         Completed, and not undone: shop_web pre_start 1\n\
-                        Services with data volumes are kept, because older images may not read newer data.\n\
-                        Deploy a fix, or run `shoal stack rollback shop` to return to the last successful release.";
+                        shop_db: it has newer data.";
         assert_eq!(aftermath(&release), expected);
     }
 

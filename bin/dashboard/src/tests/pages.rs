@@ -506,7 +506,12 @@ async fn service_page_shows_stop_reasons() {
     let tasks: Vec<TaskId> = fake.now().tasks().map(|task| task.id).collect();
     let reasons = [("its node host1 is drained", false), ("its service was updated", true)];
     for (&task, (reason, is_routine)) in tasks.iter().zip(reasons) {
-        let record = Box::new(StopRecord { at: Timestamp(0), reason: reason.to_owned(), is_routine });
+        let record = Box::new(StopRecord {
+            at: Timestamp(0),
+            reason: reason.to_owned(),
+            is_routine,
+            cause: Default::default(),
+        });
         fake.apply(vec![Write::TaskDesired(task, TaskState::Shutdown), Write::TaskStopped(task, record)]);
     }
     let status = TaskStatus { state: TaskState::Failed, error: "exit 1".into(), ..TaskStatus::default() };

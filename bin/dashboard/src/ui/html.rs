@@ -99,8 +99,8 @@ impl Tone {
             "starting" | "updating" | "notice" | "canary" | "scheduled" | "pending" | "renewing"
             | "in progress" => Self::Info,
             "waiting" | "restarting" | "degraded" | "paused" | "drained" | "disconnected" | "unknown"
-            | "warning" | "rolling back" | "rolled back" | "awaiting promotion" | "no tasks"
-            | "no certificate" | "kept" | "suspended" | "drift" => Self::Warning,
+            | "warning" | "rolling back" | "rolled back" | "partly rolled back" | "awaiting promotion"
+            | "no tasks" | "no certificate" | "kept" | "suspended" | "drift" => Self::Warning,
             "failed" | "unhealthy" | "unreachable" | "lost" | "down" | "critical" | "expired" | "denied"
             | "invalid" | "failing" | "stalled" => Self::Bad,
             _ => Self::Neutral,

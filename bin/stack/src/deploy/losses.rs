@@ -1,10 +1,9 @@
-//! Finds the variables and data that deployed services would lose by mistake.
+//! Finds the variables that deployed services would lose by mistake.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_api_types::{Mount, ServiceSpec};
+use shoal_api_types::ServiceSpec;
 
-use super::spec::is_data_volume;
 use crate::compose::{ComposeErrors, Project, Service};
 
 /// Rejects a deployment that erases values because variables are not set, as in a checkout without
@@ -33,26 +32,6 @@ pub fn check_variables(
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
-}
-
-/// Returns a warning for each mount whose volume is replaced by another one.
-pub fn replaced_volumes(project: &Project, deployed: &[ServiceSpec]) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for (service, before) in redeployed(project, deployed) {
-        for old in before.mounts().iter().filter(|it| is_data_volume(it)) {
-            let (source, target) = (old.source(), old.target());
-            let replaces = |new: &Mount| new.target() == target && new.source() != source;
-
-            if !source.is_empty() && service.spec.mounts().iter().any(replaces) {
-                warnings.push(format!(
-                    "{} will no longer see its data in {target}, which stays in the volume {source}: restore \
-                     the earlier mount to use it again",
-                    service.key
-                ));
-            }
-        }
-    }
-    warnings
 }
 
 /// Pairs the project's services with their deployed specs.
@@ -105,14 +84,5 @@ mod tests {
             assert_eq!(check("KEY=hunter2", "KEY=", &[]), Ok(()));
             assert_eq!(check("KEY=hunter2", "KEY=new", &["OTHER"]), Ok(()));
         }
-    }
-
-    #[test]
-    fn replaced_volume_is_named_in_a_warning() {
-        let first = project("volumes: ['a:/data']", "");
-        let deployed = [first.services[0].spec.clone()];
-
-        assert!(replaced_volumes(&first, &deployed).is_empty());
-        assert!(replaced_volumes(&project("volumes: ['b:/data']", ""), &deployed)[0].contains("shop_a"));
     }
 }

@@ -80,7 +80,7 @@ pub(super) async fn respond(
     drop(site);
 
     let entry = listeners.has_access_log.then(|| AccessEntry::of(&exchange));
-    let mut visit = Visit::new(outcomes.as_deref(), exchange.caller.ip, started);
+    let mut visit = Visit::new(outcomes.as_deref(), &exchange.head, exchange.caller.ip, started);
     let mut response = match &route {
         Ok(route) if route.plain == Plain::Redirect && !exchange.caller.is_secure => {
             middleware::redirect_to(&exchange, "https", Some(listeners.https_port), true)
@@ -186,7 +186,7 @@ async fn ask_catch_all(
     credentials.lend(&mut request);
 
     let counters = downstream.shared.ingress.site().counters_of(&route);
-    let mut visit = Visit::new(None, request.caller.ip, Instant::now());
+    let mut visit = Visit::new(None, &request.head, request.caller.ip, Instant::now());
     let body = RequestBody::default();
     let page = serve_route(downstream, listeners, &route, counters.as_ref(), &mut visit, request, body);
     Some(Box::pin(page).await)

@@ -1,9 +1,12 @@
 //! Records how requests end, for the health of their routes.
 
+use std::hash::{BuildHasher as _, Hash as _, Hasher as _, RandomState};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use hyper::StatusCode;
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, COOKIE, TRANSFER_ENCODING};
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
 use shoal_agent::traffic::{ClientGroup, Outcome, RouteLog, RouteResponses};
 use shoal_model::{ServiceId, TaskId, Timestamp};
@@ -12,22 +15,43 @@ use tokio::time::Instant;
 /// A client that leaves sooner says nothing about the service.
 const PATIENCE_MIN: Duration = Duration::from_millis(900);
 
+/// Headers that proxies and CDNs set to another value in each request.
+const UNIQUE_HEADERS: [&str; 5] = ["cf-ray", "traceparent", "x-amz-cf-id", "x-amzn-trace-id", "x-request-id"];
+
 /// The log of one route, which all traffic threads share.
 #[derive(Debug)]
 pub(super) struct Outcomes {
     origin: Instant,
+    /// Keeps clients from choosing requests with the same fingerprint.
+    key: RandomState,
     log: Mutex<RouteLog>,
 }
 
 impl Default for Outcomes {
     fn default() -> Self {
-        Self { origin: Instant::now(), log: Mutex::default() }
+        Self { origin: Instant::now(), key: RandomState::new(), log: Mutex::default() }
     }
 }
 
 impl Outcomes {
     fn time(&self, at: Instant) -> Timestamp {
         Timestamp::default().plus(at.duration_since(self.origin))
+    }
+
+    /// Returns a hash of a request, unless its response can depend on a body or a session.
+    fn fingerprint(&self, head: &Parts) -> Option<u64> {
+        let has_session = [AUTHORIZATION, COOKIE].iter().any(|name| head.headers.contains_key(name));
+        let has_body = [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| head.headers.contains_key(name));
+        if has_session || has_body || !matches!(head.method, Method::GET | Method::HEAD) {
+            return None;
+        }
+
+        let mut hasher = self.key.build_hasher();
+        (&head.method, head.uri.path(), head.uri.query()).hash(&mut hasher);
+        for header in head.headers.iter().filter(|(name, _)| !UNIQUE_HEADERS.contains(&name.as_str())) {
+            header.hash(&mut hasher);
+        }
+        Some(hasher.finish())
     }
 
     pub(super) fn report(&self, service: ServiceId, name: &str) -> Option<RouteResponses> {
@@ -40,6 +64,7 @@ pub(super) struct Visit<'a> {
     /// `None` if nothing is left to record.
     outcomes: Option<&'a Outcomes>,
     client: ClientGroup,
+    fingerprint: Option<u64>,
     started: Instant,
     /// The task that has the request.
     task: Option<TaskId>,
@@ -48,8 +73,21 @@ pub(super) struct Visit<'a> {
 }
 
 impl<'a> Visit<'a> {
-    pub(super) fn new(outcomes: Option<&'a Outcomes>, client: IpAddr, started: Instant) -> Self {
-        Self { outcomes, client: ClientGroup::of(client), started, task: None, is_outside: false }
+    pub(super) fn new(
+        outcomes: Option<&'a Outcomes>,
+        head: &Parts,
+        client: IpAddr,
+        started: Instant,
+    ) -> Self {
+        let fingerprint = outcomes.and_then(|outcomes| outcomes.fingerprint(head));
+        Self {
+            outcomes,
+            client: ClientGroup::of(client),
+            fingerprint,
+            started,
+            task: None,
+            is_outside: false,
+        }
     }
 
     pub(super) fn send_to(&mut self, task: TaskId) {
@@ -78,14 +116,14 @@ impl<'a> Visit<'a> {
     /// they would hide a service that fails every request.
     pub(super) fn finish(mut self, status: StatusCode) {
         if status.is_server_error() {
-            self.record(Outcome::Error);
+            self.record(Outcome::Error, None);
         } else if self.task.is_some() || self.is_outside {
-            self.record(Outcome::Success);
+            self.record(Outcome::Success, Some(status));
         }
         self.outcomes = None;
     }
 
-    fn record(&self, outcome: Outcome) {
+    fn record(&self, outcome: Outcome, status: Option<StatusCode>) {
         let Some(outcomes) = self.outcomes else { return };
         let now = outcomes.time(Instant::now());
 
@@ -93,6 +131,7 @@ impl<'a> Visit<'a> {
         log.record(self.client, outcome, now);
         if let Some(task) = self.task {
             log.record_task(task, self.client, outcome, now);
+            status.inspect(|status| log.record_status(task, self.fingerprint, status.as_u16(), now));
         }
     }
 }
@@ -100,7 +139,7 @@ impl<'a> Visit<'a> {
 impl Drop for Visit<'_> {
     fn drop(&mut self) {
         if self.outcomes.is_some() && self.started.elapsed() >= PATIENCE_MIN {
-            self.record(Outcome::Abandoned);
+            self.record(Outcome::Abandoned, None);
         }
     }
 }

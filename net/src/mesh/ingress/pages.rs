@@ -107,7 +107,7 @@ async fn fetch(
         PageServer::Service(service, backend) => {
             let counters =
                 downstream.shared.ingress.site().counters.get(service).cloned().unwrap_or_default();
-            let mut visit = Visit::new(None, request.caller.ip, Instant::now());
+            let mut visit = Visit::new(None, &request.head, request.caller.ip, Instant::now());
             let page =
                 upstream::forward(downstream, *service, backend, &counters, &mut visit, request, body).await;
             visit.has_task().then_some(page)?

@@ -89,7 +89,7 @@ pub(crate) fn scopes() -> [(String, VolumeScope); 2] {
 }
 
 pub(crate) fn stop_record() -> StopRecord {
-    StopRecord { at: Timestamp(9), reason: "its node h2 is down".into(), is_routine: true }
+    StopRecord { is_routine: true, ..StopRecord::new(Timestamp(9), "its node h2 is down".into()) }
 }
 
 pub(crate) fn claim() -> VolumeClaim {

@@ -145,6 +145,7 @@ pub(crate) fn task() -> Task {
                 fault: ContainerFault::OutOfMemory,
                 ports: Vec::new(),
                 mounts: Vec::new(),
+                is_host_stopping: false,
             }),
         },
     }

@@ -88,6 +88,7 @@ fn encoded_write_never_exceeds_bytes_max() {
                 fault: ContainerFault::OutOfMemory,
                 ports: Vec::new(),
                 mounts: Vec::new(),
+                is_host_stopping: false,
             }),
         };
         let port = PortConfig { name: text.clone(), ..port() };

@@ -256,6 +256,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("tolerated exits", stack_releases::tolerated_exits()),
         ("failed preparation", stack_releases::failed_preparation()),
         ("task startup", task_startup()),
+        ("release facts", release_facts()),
         ("uploads", uploads::uploads()),
         ("checkouts", uploads::checkouts()),
         ("node grant", node_grant()),
@@ -287,6 +288,54 @@ fn task_startup() -> Vec<u8> {
         ..task()
     };
     codec::encode(&(TaskRecord::of(&task, 0), task), ShoalVersion::new(0, 5)).unwrap()
+}
+
+fn release_facts() -> Vec<u8> {
+    use shoal_agent::traffic::{Repeats, Responses};
+    use shoal_model::release::*;
+    use shoal_state::releases::{ReleaseWrite, RestoredData};
+
+    let names = |name: &str| [name.to_owned()].into();
+    let replaced = Replaced {
+        id: ServiceId::from_u128(1),
+        spec: service().spec,
+        was_paused: true,
+        volumes: names("data"),
+        mount_targets: names("/data"),
+    };
+    let step = |obstacle| StepStatus {
+        served_ports: [8080].into(),
+        warning: Some("closed".into()),
+        obstacle: Some(obstacle),
+        ..StepStatus::new("web", StepKind::Deploy, StepPhase::Kept, StepChange::Updated)
+    };
+    let obstacles = [
+        UndoObstacle::NewerData,
+        UndoObstacle::Overwritten,
+        UndoObstacle::Paused,
+        UndoObstacle::Rejected("port".into()),
+        UndoObstacle::NotRunning("exit".into()),
+    ];
+    let status = ReleaseStatus {
+        steps: obstacles.map(step).into(),
+        replaced: [("web".to_owned(), replaced.into())].into(),
+        unpinned_volumes: names("new"),
+        crashing_services: names("web"),
+        restored_volume: Some("data".into()),
+        ..ReleaseStatus::default()
+    };
+
+    let accepted = Accepted { left_data: names("old"), client_errors: true };
+    let restored = ReleaseWrite::DataRestored(RestoredData { volume: "data".into(), at: Timestamp(7) });
+    let span = Duration::from_secs(2);
+    let repeats = Repeats { has_accepted: true, rejected: 3, status: 400, span, rejection_age: Some(span) };
+    let stopped =
+        StopRecord { cause: StopCause::Maintenance, ..StopRecord::new(Timestamp(9), "reboot".into()) };
+    let container = ContainerStatus { is_host_stopping: true, ..Default::default() };
+
+    let of_releases = (status, accepted, restored, UpdateFailure::ReleaseStopped(2));
+    let of_tasks = (Responses { repeats, ..Responses::default() }, stopped, container);
+    codec::encode(&(of_releases, of_tasks), ShoalVersion::new(0, 5)).unwrap()
 }
 
 fn layer_transfer() -> Vec<u8> {

@@ -190,7 +190,9 @@ fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
         (_, Container::Absent | Container::Created) if local.is_host_stopping => Next::Idle,
         // An unhealthy task leaves the routes of all nodes before it stops.
         (_, Container::Running(_)) if local.is_host_stopping && local.status.has_started() => {
-            Next::Report(TaskStatus { error: HOST_STOPPING.into(), ..unhealthy(local, now) })
+            let mut status = TaskStatus { error: HOST_STOPPING.into(), ..unhealthy(local, now) };
+            status.container.get_or_insert_default().is_host_stopping = true;
+            Next::Report(status)
         }
         (TaskState::Preparing, Container::Absent) => Next::Do(Action::Prepare),
         (TaskState::Preparing, _) => report(TaskState::Ready),
@@ -211,7 +213,7 @@ fn advance(task: &Task, local: &Local, now: Timestamp) -> Next {
 /// replacement. It was already reported as unhealthy and receives no traffic.
 fn give_up(local: &Local, now: Timestamp) -> Next {
     let mut status = failed(local, now, &local.status.error);
-    if status.error == HOST_STOPPING
+    if status.has_stopped_with_host()
         && let Some(container) = &mut status.container
     {
         // No health check has failed.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_faults::{Bug, is_injected};
 use shoal_model::{ServiceId, TaskId, Timestamp};
 
-use super::responses::{ClientGroup, Counts, FAILURES_MAX, GROUPS, Responses};
+use super::responses::{ClientGroup, Counts, FAILURES_MAX, GROUPS, Repeats, Responses};
 use super::{ITEMS_MAX, RouteResponses};
 
 /// Length of a period that has at least [`PERIOD_RESPONSES`].
@@ -16,6 +16,8 @@ const PERIOD_RESPONSES: u64 = 20;
 const PERIOD_MAX: Duration = Duration::from_secs(120);
 /// Failures within this time count as one.
 const BURST: Duration = Duration::from_secs(2);
+/// Number of accepted requests that a route remembers.
+const FINGERPRINTS_MAX: usize = 256;
 /// Age at which failures, and tasks without requests, are forgotten.
 const RETENTION: Duration = Duration::from_mins(30);
 
@@ -39,6 +41,9 @@ struct ResponseLog {
     succeeded_at: Option<Timestamp>,
     erred_at: Option<Timestamp>,
     failed_at: VecDeque<Timestamp>,
+    /// Lacks the age, which `rejected_at` gives.
+    repeats: Repeats,
+    rejected_at: Option<Timestamp>,
 }
 
 impl ResponseLog {
@@ -81,6 +86,14 @@ impl ResponseLog {
         }
     }
 
+    fn add_rejection(&mut self, status: u16, now: Timestamp) {
+        let pause = self.rejected_at.replace(now).map(|last| now.since(last)).unwrap_or_default();
+
+        self.repeats.rejected = self.repeats.rejected.saturating_add(1);
+        self.repeats.span = self.repeats.span.saturating_add(pause);
+        self.repeats.status = status;
+    }
+
     fn summary(&self, now: Timestamp) -> Responses {
         let failure_ages = self.failed_at.iter().map(|at| now.since(*at));
         Responses {
@@ -88,6 +101,7 @@ impl ResponseLog {
             success_age: self.succeeded_at.map(|at| now.since(at)),
             error_age: self.erred_at.map(|at| now.since(at)),
             failure_ages: failure_ages.filter(|age| *age < RETENTION).collect(),
+            repeats: Repeats { rejection_age: self.rejected_at.map(|at| now.since(at)), ..self.repeats },
         }
     }
 
@@ -102,6 +116,8 @@ pub struct RouteLog {
     /// `None` while the route has no requests.
     all: Option<Box<ResponseLog>>,
     tasks: BTreeMap<TaskId, Box<ResponseLog>>,
+    /// The fingerprints of requests that tasks have accepted. Each replaces any other at its position.
+    accepted: Vec<u64>,
 }
 
 impl RouteLog {
@@ -117,10 +133,33 @@ impl RouteLog {
         }
     }
 
+    /// Records the status that a task has returned, after [`Self::record_task`]. `fingerprint` is a hash of
+    /// the whole request, if the response should depend on nothing else.
+    pub fn record_status(&mut self, task: TaskId, fingerprint: Option<u64>, status: u16, now: Timestamp) {
+        let Some(log) = self.tasks.get_mut(&task) else { return };
+        log.repeats.has_accepted |= status < 400;
+
+        let Some(fingerprint) = fingerprint else { return };
+        self.accepted.resize(FINGERPRINTS_MAX, 0);
+        let known = &mut self.accepted[(fingerprint % FINGERPRINTS_MAX as u64) as usize];
+
+        match status {
+            ..400 => *known = fingerprint,
+            // These depend on the client's pace.
+            408 | 429 | 500.. => {}
+            _ if *known != fingerprint => {}
+            // The resource has changed, not the task.
+            _ if log.repeats.has_accepted => *known = 0,
+            _ => log.add_rejection(status, now),
+        }
+    }
+
     /// Forgets old requests, and summarizes the others. Returns `None` if there are none.
     pub fn report(&mut self, service: ServiceId, name: &str, now: Timestamp) -> Option<RouteResponses> {
         self.tasks.retain(|_, log| !log.is_expired(now));
-        self.all.take_if(|log| log.is_expired(now));
+        if self.all.take_if(|log| log.is_expired(now)).is_some() {
+            self.accepted = Vec::new();
+        }
 
         let all = self.all.as_ref()?.summary(now);
         let tasks = self.tasks.iter().map(|(task, log)| (*task, log.summary(now))).collect();

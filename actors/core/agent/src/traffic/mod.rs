@@ -1,7 +1,7 @@
 //! What visitors get from the HTTP routes, as the nodes observe it.
 //!
 //! An ingress node keeps a [`RouteLog`] for each route, and every node checks that its tasks listen
-//! on the ports of their routes. Each report covers the recent past, so a manager needs no history.
+//! on their published ports and those of their routes. Each report covers the recent past, so a manager needs no history.
 
 mod log;
 mod ports;
@@ -13,10 +13,12 @@ use shoal_model::{ServiceId, TaskId};
 pub use self::log::{Outcome, RouteLog};
 pub use self::ports::{ClosedPort, PortCheck, PortWatch};
 pub(crate) use self::ports::{is_loopback, is_resolver};
-pub use self::responses::{ClientGroup, Counts, Responses};
+pub use self::responses::{ClientGroup, Counts, Repeats, Responses};
 
 /// Maximum number of routes, of their tasks, and of port checks in a report.
 const ITEMS_MAX: usize = 1_000;
+/// Number of published TCP ports of a service that nodes check, starting with the first.
+pub const PUBLISHED_CHECKS_MAX: usize = 16;
 
 /// The recent responses of one route on one ingress node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

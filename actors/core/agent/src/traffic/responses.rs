@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 
 pub(super) const GROUPS: usize = 16;
 /// Maximum number of failures whose times a node reports.
@@ -59,6 +60,39 @@ pub struct Responses {
     pub error_age: Option<Duration>,
     /// Time since each of the latest failures that no success has followed. A burst counts once.
     pub failure_ages: Vec<Duration>,
+    /// Set only for a task.
+    #[serde(with = "InfoSince::<5>")]
+    pub repeats: Repeats,
+}
+
+/// How a task has answered requests that are identical to some that another task has accepted.
+///
+/// A client can make any request fail with 4xx, but cannot make the same request succeed before a release
+/// and fail after it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repeats {
+    /// Whether the task has answered any request with a status below 400. It then counts no others.
+    pub has_accepted: bool,
+    /// Number of such requests that have got a 4xx status.
+    pub rejected: u32,
+    /// The status of the last of those.
+    pub status: u16,
+    /// Time between the first and the last of them.
+    pub span: Duration,
+    /// Time since the last of them.
+    pub rejection_age: Option<Duration>,
+}
+
+impl Repeats {
+    fn plus(self, other: Self) -> Self {
+        Self {
+            has_accepted: self.has_accepted || other.has_accepted,
+            rejected: self.rejected.saturating_add(other.rejected),
+            status: self.status.max(other.status),
+            span: self.span.max(other.span),
+            rejection_age: self.rejection_age.into_iter().chain(other.rejection_age).min(),
+        }
+    }
 }
 
 impl Responses {
@@ -70,6 +104,7 @@ impl Responses {
             all.success_age = all.success_age.into_iter().chain(part.success_age).min();
             all.error_age = all.error_age.into_iter().chain(part.error_age).min();
             all.failure_ages.extend(&part.failure_ages);
+            all.repeats = all.repeats.plus(part.repeats);
         }
 
         all.failure_ages.retain(|age| all.success_age.is_none_or(|success| *age < success));

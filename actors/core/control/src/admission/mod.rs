@@ -87,11 +87,7 @@ pub fn admit(
             Ok(admitted)
         }
         ServiceRequest::Release { target, spec } => admission.release(admission.find(target)?, spec),
-        ServiceRequest::Rollback { target } => {
-            let service = admission.find(target)?;
-            admission.roll_back(service, |spec| kept_settings::keep_for_service(state, &service.spec, spec))
-        }
-        ServiceRequest::Undo { target } => admission.roll_back(admission.find(target)?, |_| ()),
+        ServiceRequest::Rollback { target } => admission.roll_back(admission.find(target)?),
         ServiceRequest::Restore { target, revision } => admission.restore(admission.find(target)?, revision),
         ServiceRequest::Promote { target, update, how } => {
             let service = admission.find(target)?;
@@ -205,16 +201,12 @@ impl<'a> Admission<'a> {
         Admission { facts: &facts, ..*self }.update(&current, update)
     }
 
-    /// Restores the previous spec with the image that it has recorded, and with the changes of `adapt`.
-    fn roll_back(
-        &self,
-        service: &Service,
-        adapt: impl FnOnce(&mut ServiceSpec),
-    ) -> Result<Admitted, AdmissionError> {
+    /// Restores the previous spec with the image that it has recorded.
+    fn roll_back(&self, service: &Service) -> Result<Admitted, AdmissionError> {
         let previous = service.previous_spec.as_ref().ok_or(AdmissionError::NoPreviousSpec(service.id))?;
         let mut spec = restored_spec(self.state, Some(&service.spec), previous, Scope::Service);
         spec.endpoint.keep_assigned_ports(&service.spec.endpoint);
-        adapt(&mut spec);
+        kept_settings::keep_for_service(self.state, &service.spec, &mut spec);
 
         let requested = Arc::clone(&spec.task);
         self.authorize(Some(service), &mut spec)?;

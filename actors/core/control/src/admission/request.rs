@@ -19,8 +19,6 @@ pub enum ServiceRequest {
     Release { target: Target, spec: ServiceSpec },
     /// Restores the previous spec. A service of a Compose project keeps its backups and host names.
     Rollback { target: Target },
-    /// Restores all of the previous spec, because the release that replaced it has failed.
-    Undo { target: Target },
     /// Deploys the task spec of a retained revision as a new one.
     Restore { target: Target, revision: u32 },
     /// Continues a rollout that awaits promotion. Docker's API can only express this as an update,
@@ -38,7 +36,6 @@ impl ServiceRequest {
             Self::Update { target, .. }
             | Self::Release { target, .. }
             | Self::Rollback { target }
-            | Self::Undo { target }
             | Self::Restore { target, .. }
             | Self::Promote { target, .. } => state.tenants().owner(ObjectId::Service(target.id)),
         }

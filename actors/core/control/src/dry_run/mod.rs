@@ -96,6 +96,15 @@ pub fn prediction(
     Ok(Prediction { objects, services, containers, duration, is_complete, minority: None, planned })
 }
 
+/// Returns the state in which the cluster settles after `writes`, unless they are rejected or it is too
+/// large to find out.
+pub(crate) fn settled(state: &State, writes: Vec<Write>, now: Timestamp, rng: &mut dyn Rng) -> Option<State> {
+    let mut world = World::new(state.clone(), now);
+    world.change(writes).ok()?;
+
+    world.run(rng).then(|| world.state().clone())
+}
+
 /// Adds the services of newly submitted releases to the state `after` a change, and to its `objects`.
 fn with_releases(before: &State, after: &State, objects: &mut BTreeSet<ObjectId>, now: Timestamp) -> State {
     let mut planned = after.clone();

@@ -188,7 +188,7 @@ fn replace(
     ];
     let mut writes = vec![Write::TaskCreate(new), Write::audit(object, audit_entry)];
     if stops_first {
-        writes.extend(StopReason::MemoryFull.stop(task.id, now));
+        writes.extend(StopReason::MemoryFull.stop(state, task.id, now));
     }
     Some(Action { step: Step { expects, writes }, log_message: description })
 }

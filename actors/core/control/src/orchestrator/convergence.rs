@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_model::{Service, Slot, Task, TaskState, has_latest_spec};
+use shoal_model::labels::ROUTE;
+use shoal_model::{Service, ServiceSpec, Slot, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
 
 use super::global::exclusion_reason;
@@ -19,10 +20,10 @@ pub(crate) struct Convergence<'a> {
     pub(crate) wanted: u64,
     /// Up-to-date tasks that are healthy, on a node that is not down.
     pub(crate) running: Vec<&'a Task>,
-    /// Number of up-to-date tasks that exited with 0, and are not restarted.
-    pub(crate) finished: u64,
-    /// An up-to-date task that failed, and is not restarted.
-    pub(crate) failed: Option<&'a Task>,
+    /// Up-to-date tasks that exited with 0, and are not restarted.
+    pub(crate) finished: Vec<&'a Task>,
+    /// Up-to-date tasks that failed, and are not restarted.
+    pub(crate) failed: Vec<&'a Task>,
     /// The other up-to-date tasks.
     pub(crate) waiting: Vec<&'a Task>,
     /// Excludes the tasks that a blue-green rollout keeps after its switch.
@@ -75,15 +76,15 @@ impl<'a> Convergence<'a> {
         {
             self.waiting.push(task);
         } else if task.status.state == TaskState::Complete {
-            self.finished += 1;
+            self.finished.push(task);
         } else {
-            self.failed = Some(task);
+            self.failed.push(task);
         }
     }
 
     /// Returns whether every slot has an up-to-date task that runs or has finished, and no other.
     pub(crate) fn is_reached(&self) -> bool {
-        self.running.len() as u64 + self.finished == self.wanted
+        (self.running.len() + self.finished.len()) as u64 == self.wanted
             && self.waiting.is_empty()
             && self.outdated.is_empty()
     }
@@ -91,7 +92,21 @@ impl<'a> Convergence<'a> {
     /// Returns whether the container of an up-to-date task has started.
     pub(crate) fn has_started(&self) -> bool {
         !self.running.is_empty()
-            || self.finished > 0
+            || !self.finished.is_empty()
             || self.waiting.iter().any(|task| task.status.has_started())
     }
+}
+
+/// Returns whether the tasks of a service are meant to keep running, whatever its restart policy. Compose
+/// files give commands that end the same default policy as servers.
+pub(crate) fn is_server(spec: &ServiceSpec) -> bool {
+    let has_check = spec
+        .task
+        .container
+        .healthcheck
+        .as_ref()
+        .and_then(|it| it.test.first())
+        .is_some_and(|it| it != "NONE");
+
+    !spec.mode.is_job() && (!spec.endpoint.ports.is_empty() || ROUTE.is_set(&spec.labels) || has_check)
 }

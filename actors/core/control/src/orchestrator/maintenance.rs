@@ -5,13 +5,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::task::HOST_STOPPING;
-use shoal_model::{AuditRecord, Node, NodeId, ObjectId, Service, Task, Timestamp};
+use shoal_model::{AuditRecord, Node, NodeId, ObjectId, Service, StopCause, Task, Timestamp};
 use shoal_state::plan::{Plan, Step};
 use shoal_state::store::{Expect, State, Write};
 
 use super::mobility::{Obstacle, destination, may_overlap, node_of, obstacle};
-use super::reason::NodeReason;
 use super::slot::SlotTasks;
 use crate::scheduler::{NodeVerdict, Scheduler};
 
@@ -106,8 +104,7 @@ pub(super) fn is_interrupted(state: &State, task: &Task) -> bool {
     let Some(node) = node_of(state, task).filter(|_| is_ending) else { return false };
 
     let (created_at, ended_at) = (task.meta.created_at, task.meta.updated_at);
-    let is_shutdown =
-        task.status.error.starts_with(HOST_STOPPING) && ended_at >= created_at.plus(SHUTDOWN_AGE_MIN);
+    let is_shutdown = task.status.has_stopped_with_host() && ended_at >= created_at.plus(SHUTDOWN_AGE_MIN);
     node.maintenance.is_some_and(|window| {
         ended_at >= window.started_at
             && (is_shutdown || created_at < window.started_at.max(node.status.since))
@@ -115,8 +112,7 @@ pub(super) fn is_interrupted(state: &State, task: &Task) -> bool {
 }
 
 pub(super) fn was_stopped_for_maintenance(state: &State, task: &Task) -> bool {
-    let record = state.stop_record(task.id).filter(|record| !record.is_routine);
-    record.is_some_and(|record| record.reason.ends_with(&NodeReason::Maintenance.to_string()))
+    state.stop_record(task.id).is_some_and(|record| record.cause() == StopCause::Maintenance)
 }
 
 /// Returns the slot's tasks whose exits can count as restart attempts.

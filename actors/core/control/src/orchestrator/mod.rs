@@ -53,7 +53,7 @@ use shoal_model::{Node, NodeId, ObjectId, ReleaseId, ServiceId, Task, TaskId, Ta
 use shoal_state::plan::Plan;
 use shoal_state::store::{Event, EventKind, State};
 
-pub(crate) use convergence::Convergence;
+pub(crate) use convergence::{Convergence, is_server};
 pub use counts::{TaskCounts, task_counts};
 pub(crate) use global::is_eligible;
 pub use job_outcome::{JobOutcome, job_outcome};
@@ -65,7 +65,7 @@ pub use outdated::{has_outdated_spec, outdated};
 pub use pass::STOP_LIMIT;
 use pass::{PassTimes, ReconcilePass};
 pub use promotion::{PromoteError, promote};
-use reason::StopReason;
+pub(crate) use reason::StopReason;
 pub use rebalance::has_failed_move;
 use task_reaper::history_limit;
 

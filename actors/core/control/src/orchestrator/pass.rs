@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use shoal_faults::{Bug, is_injected};
+use shoal_model::labels::stack_of;
 use shoal_model::{
     ObjectId, Purpose, Service, Slot, Task, TaskId, TaskState, TaskStatus, Timestamp, has_latest_spec,
 };
@@ -132,9 +133,13 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
-    /// Makes all later writes conditional on the service's current spec version.
+    /// Makes all later writes conditional on the service's current spec version, and on that of its
+    /// release, which changes when the release fails.
     pub(super) fn relies_on(&mut self, service: &Service) {
         let mut base = vec![Expect::SpecVersion(ObjectId::Service(service.id), service.meta.spec_version)];
+        let release = stack_of(&service.spec.labels).and_then(|stack| self.state.releases().active(stack));
+        base.extend(release.map(|it| Expect::SpecVersion(ObjectId::Release(it.id), it.meta.spec_version)));
+
         if is_injected(Bug::PlanForOldVersion) {
             base.clear();
         }
@@ -202,7 +207,7 @@ impl<'a> ReconcilePass<'a> {
 
     pub(super) fn shut_down(&mut self, task: &Task, why: &StopReason) {
         self.log_reason(|| format!("{}: shutting down task {}: {why}", task.slot_name(), task.id));
-        self.stops.add(None, why.stop(task.id, self.now));
+        self.stops.add(None, why.stop(self.state, task.id, self.now));
     }
 
     /// Adds writes that apply only if the task's node and desired state are unchanged.
@@ -293,7 +298,7 @@ impl<'a> ReconcilePass<'a> {
             (new.restarts, new.attempts) = (old.restarts, old.attempts);
         }
         self.log_reason(|| format!("{}: task {} replaces {}: {why}", old.slot_name(), new.id, old.id));
-        let mut writes = why.stop(old.id, self.now);
+        let mut writes = why.stop(self.state, old.id, self.now);
         let node = old.node_id.and_then(|id| self.state.node(id));
         if node.is_none() && old.occupies_node() && !self.may_run(old) {
             writes.push(orphaned(old, self.now, why));
@@ -349,7 +354,8 @@ impl<'a> ReconcilePass<'a> {
         self.log_reason(|| format!("{}: task {} will replace {}: {why}", old.slot_name(), new.id, old.id));
         let expect = Expect::Revision(ObjectId::Task(old.id), old.meta.revision);
         let others = slot.holders().filter(|other| other.id != old.id);
-        let mut writes: Vec<Write> = others.flat_map(|other| why.stop(other.id, self.now)).collect();
+        let mut writes: Vec<Write> =
+            others.flat_map(|other| why.stop(self.state, other.id, self.now)).collect();
         writes.push(Write::TaskCreate(new));
         self.moves.add(Some(expect), writes);
     }

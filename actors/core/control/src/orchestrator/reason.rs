@@ -4,8 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use shoal_model::constraint::Constraint;
-use shoal_model::{ContainerFault, StopRecord, Task, TaskId, TaskState, Timestamp};
-use shoal_state::store::Write;
+use shoal_model::version::ShoalVersion;
+use shoal_model::{ContainerFault, StopCause, StopRecord, Task, TaskId, TaskState, Timestamp};
+use shoal_state::store::{State, Write};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StopReason {
@@ -73,7 +74,7 @@ impl StopReason {
     }
 
     /// Returns the writes that stop a task and record this reason.
-    pub(crate) fn stop(&self, task: TaskId, now: Timestamp) -> Vec<Write> {
+    pub(crate) fn stop(&self, state: &State, task: TaskId, now: Timestamp) -> Vec<Write> {
         let is_routine = matches!(
             self,
             Self::ServiceUpdated
@@ -84,7 +85,16 @@ impl StopReason {
                 | Self::OutOfMemory
                 | Self::RunReplaced
         );
-        let record = Box::new(StopRecord { at: now, reason: self.to_string(), is_routine });
+        let cause = match self {
+            // A dry run applies these writes as they are, which would raise the minimum version of its copy.
+            _ if state.needs() < ShoalVersion::new(0, 5) => StopCause::Other,
+            Self::ServiceUpdated => StopCause::Update,
+            Self::MoveAbandoned => StopCause::MoveAbandoned,
+            Self::Node(_, NodeReason::Maintenance) => StopCause::Maintenance,
+            _ => StopCause::Other,
+        };
+
+        let record = Box::new(StopRecord { at: now, reason: self.to_string(), is_routine, cause });
         vec![Write::TaskDesired(task, TaskState::Shutdown), Write::TaskStopped(task, record)]
     }
 }

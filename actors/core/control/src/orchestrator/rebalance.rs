@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::{AuditRecord, Node, ObjectId, Service, Slot, Task, TaskState, Timestamp};
+use shoal_model::{AuditRecord, Node, ObjectId, Service, Slot, StopCause, Task, TaskState, Timestamp};
 use shoal_state::store::{State, Write};
 
 use super::mobility::{destination, is_movable, is_single, load_by_node, may_overlap, node_of, surplus_task};
@@ -75,7 +75,7 @@ pub fn has_failed_move(state: &State, service: &Service) -> bool {
     let has_failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
 
     state.stop_record(task.id).is_some_and(|record| {
-        record.reason == StopReason::MoveAbandoned.to_string()
+        record.cause() == StopCause::MoveAbandoned
             && (has_failed || record.at.since(task.meta.created_at) >= START_MAX)
     })
 }

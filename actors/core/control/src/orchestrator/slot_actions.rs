@@ -152,6 +152,13 @@ pub(super) fn settle<'a>(
             pass.shut_down(task, &why);
         }
     }
+    if let Some((current, old)) = current.zip(old)
+        && old.is_running_healthy()
+        && traffic_hold::is_halted(pass.state, service)
+    {
+        pass.shut_down(current, &StopReason::OriginalKept);
+        return Some(Progress { outdated: Some(old), ..Progress::new(slot, None) });
+    }
     if let Some(current) = current {
         if let Some(old) = old
             && (current.is_running_healthy() || is_injected(Bug::OldTaskStoppedEarly))

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_agent::task::HOST_STOPPING;
 use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::{Service, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
@@ -52,7 +51,7 @@ pub(super) fn failed_job(state: &State, job: &Service) -> Option<Problem> {
 /// the next run, and so outlasts a maintenance window.
 fn is_interrupted_schedule(state: &State, job: &Service) -> bool {
     let mut failed = state.tasks_of_service(job.id).filter(|task| has_failed(task) || is_abandoned(task));
-    job.spec.is_scheduled() && failed.all(|task| task.status.error.starts_with(HOST_STOPPING))
+    job.spec.is_scheduled() && failed.all(|task| task.status.has_stopped_with_host())
 }
 
 fn is_complete(task: &Task) -> bool {

@@ -1,8 +1,13 @@
-//! Problems of stacks whose last release has not succeeded.
+//! Problems of stacks whose last release has not succeeded, or no longer works.
+
+use std::sync::Arc;
 
 use shoal_model::Timestamp;
 use shoal_model::problems::{Occurrence, Problem, ProblemKind, Subject};
 use shoal_model::release::{FailureCause, Release, ReleasePhase};
+use shoal_model::release::{PROBATION, StepKind};
+use shoal_model::{TaskState, has_latest_spec};
+use shoal_state::releases::undone_migrations;
 use shoal_state::store::State;
 
 use crate::orchestrator::Convergence;
@@ -10,7 +15,61 @@ use crate::releases::{changed_services, is_settled, replaces_tasks};
 use crate::task_text::task_failure;
 
 pub(super) fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
-    state.releases().stacks().filter_map(|stack| problem(state, stack, now)).collect()
+    let of_stack =
+        |stack| [problem(state, stack, now), crashing(state, stack, now), migrations_due(state, stack)];
+    state.releases().stacks().flat_map(of_stack).flatten().collect()
+}
+
+/// Reports a successful release whose tasks have kept crashing, until they have stopped doing so.
+fn crashing(state: &State, stack: &str, now: Timestamp) -> Option<Problem> {
+    let latest_crash = |(release, name): (&'_ Arc<Release>, &String)| {
+        let service = state.service_named(name)?;
+        release.status.step(name, StepKind::Deploy).filter(|step| step.index == service.task_spec_version)?;
+
+        let tasks = state.tasks_of_service(service.id).filter(|task| has_latest_spec(service, task));
+        let failed = tasks.filter(|task| task.status.state == TaskState::Failed);
+        let task = failed.max_by_key(|task| task.meta.updated_at)?;
+        (now.since(task.meta.updated_at) < PROBATION)
+            .then(|| (release.number, name.clone(), Arc::clone(task)))
+    };
+
+    let releases = state.releases().of_stack(stack);
+    let mut services = releases.flat_map(|it| it.status.crashing_services.iter().map(move |name| (it, name)));
+    let (number, service, task) = services.find_map(latest_crash)?;
+
+    let cause = format!(
+        "the tasks of {service} keep crashing since release {number} of stack {stack}: {}",
+        task_failure(state, &task)
+    );
+    let subject = Subject::Stack { name: stack.to_owned(), service: service.clone() };
+    let problem =
+        Problem { task: Some(task.id), ..Problem::new(ProblemKind::ReleaseCrashing, subject, cause) };
+
+    let is_good = |it: &&Arc<Release>| it.number < number && it.status.phase == ReleasePhase::Succeeded;
+    Some(problem.with_remedy(match state.releases().of_stack(stack).rfind(is_good) {
+        Some(good) => {
+            format!("Deploy a correction, or run `shoal stack rollback {stack} --to {}`", good.number)
+        }
+        None => format!("See `shoal logs {service}`, and deploy a correction"),
+    }))
+}
+
+fn migrations_due(state: &State, stack: &str) -> Option<Problem> {
+    let volume = undone_migrations(state, stack)?;
+    let latest = state.releases().latest(stack).filter(|it| it.status.phase.is_finished())?;
+
+    // A rollback is the other way to make the code match the data.
+    let is_rolled_back = latest.origin.is_rollback() && latest.status.phase == ReleasePhase::Succeeded;
+    if is_rolled_back && latest.status.restored_volume.is_none() {
+        return None;
+    }
+
+    let cause = format!("volume {volume} has data from before the latest migration of stack {stack}");
+    let subject = Subject::Stack { name: stack.to_owned(), service: shown_service(state, latest)?.clone() };
+    let command =
+        if latest.project.is_some() { "`shoal deploy` in the project" } else { "the stack's deployment" };
+    let remedy = format!("Run {command} to repeat the migrations, or return to the release of that data");
+    Some(Problem::new(ProblemKind::MigrationsDue, subject, cause).with_remedy(remedy))
 }
 
 fn problem(state: &State, stack: &str, now: Timestamp) -> Option<Problem> {

@@ -12,7 +12,7 @@ use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::State;
 
 use super::jobs::failed_job;
-use crate::orchestrator::{TaskCounts, task_counts};
+use crate::orchestrator::{TaskCounts, is_server, task_counts};
 use crate::task_text::{has_failed, task_failure, task_message, update_failure};
 
 /// Time for which a failed task explains the problem of its service.
@@ -75,11 +75,33 @@ fn volume_faults(state: &State) -> BTreeMap<&str, DataFault> {
     faults
 }
 
+/// Reports a server that has exited with 0, as after a restart of the engine, and is not restarted.
+fn stopped_server(service: &Service, running: u64, desired: u64) -> Problem {
+    let (kind, severity) = match running {
+        0 => (ProblemKind::ServiceDown, Severity::Critical),
+        _ => (ProblemKind::ServiceDegraded, Severity::Warning),
+    };
+    let cause = format!(
+        "{running} of {desired} tasks running: a task has exited, and its restart policy leaves it stopped"
+    );
+    let remedy = format!(
+        "Deploy again, or run `shoal service update --force {}`. To restart it automatically, set `restart: \
+         unless-stopped`",
+        service.spec.name
+    );
+
+    Problem::new(kind, Subject::service(service), cause).with_severity(severity).with_remedy(remedy)
+}
+
 fn missing_tasks(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
     let TaskCounts { running, desired, completed } = task_counts(state, service);
-    let desired = desired.saturating_sub(completed);
+    let has_stopped = completed > 0 && is_server(&service.spec);
+    let desired = if has_stopped { desired } else { desired.saturating_sub(completed) };
     if running >= desired {
         return None;
+    }
+    if has_stopped {
+        return Some(stopped_server(service, running, desired));
     }
 
     let failed = recent_failure(state, service, now);

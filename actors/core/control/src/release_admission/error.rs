@@ -5,6 +5,7 @@ use shoal_state::storage::VolumeConflict;
 use shoal_state::store::ApplyError;
 
 use crate::admission::AdmissionError;
+use crate::releases::DataChange;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseError {
@@ -52,6 +53,10 @@ pub enum Reason {
     DataInUse { writer: String, data: String },
     #[error("Spec.TaskTemplate.ContainerSpec.Mounts: {0}")]
     Volume(VolumeConflict),
+    #[error("Spec.TaskTemplate.ContainerSpec.Mounts: {0}")]
+    OtherData(DataChange),
+    #[error("the release would fail, so nothing was changed: {0}")]
+    Forecast(String),
     #[error("Spec.Mode: expected a job, because another service waits for this one to complete")]
     NotAJob,
     #[error("DependsOn: invalid dependency {0:?}: expected a service of the release")]

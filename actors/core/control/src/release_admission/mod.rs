@@ -12,6 +12,7 @@
 mod contents;
 mod definition;
 mod error;
+mod forecast;
 mod images;
 mod rollback;
 #[cfg(test)]
@@ -34,7 +35,9 @@ pub use self::rollback::{Rollback, rollback, rollback_target, rollback_to};
 pub use self::uploads::{mark_pending_uploads, share_uploads};
 pub use self::variables::{VariableChoice, differing_variables, keep_secrets};
 use crate::admission::ServiceRequest;
-use crate::releases::{admitted, is_unchanged, omitted_services, order, service_request};
+use crate::releases::{
+    DataChange, admitted, is_unchanged, omitted_services, order, service_request, unconfirmed_data_changes,
+};
 
 #[derive(Debug, Default)]
 pub struct AdmittedRelease {
@@ -44,7 +47,8 @@ pub struct AdmittedRelease {
     pub warnings: Vec<String>,
 }
 
-/// Checks that all of `release` could be carried out in `state`, including ports and quotas.
+/// Checks that all of `release` could be carried out in `state`, including ports, quotas and
+/// placement, and that its services keep their data.
 /// `tenant` is that of the client, or `None` for an administrator.
 ///
 /// # Errors
@@ -81,6 +85,16 @@ pub fn admit_release(
     ReleaseError::unless_empty(rejections)?;
 
     Trial::new(state, tenant, now).apply(vec![ReleaseWrite::Submit(release.clone()).into()])?;
+
+    let changes = unconfirmed_data_changes(state, release).into_iter();
+    let rejected = |change: DataChange| Rejection {
+        key: change.key.clone(),
+        step: None,
+        reason: Box::new(Reason::OtherData(change)),
+    };
+    ReleaseError::unless_empty(changes.map(rejected).collect())?;
+    ReleaseError::unless_empty(forecast::check(state, release, now, rng))?;
+
     if release.origin == Origin::Deploy {
         admitted.images = images::of(release, state, &trial.state);
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::Rng;
-use shoal_model::labels::SCALE;
+use shoal_model::labels::{SCALE, VOLUME_REPLICAS};
 use shoal_model::release::{
     Code, Origin, ProjectSettings, Release, ReleasePhase, ReleaseService, StepChange, StepKind,
 };
@@ -122,6 +122,7 @@ pub fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dy
         warnings.extend(variables::environment_warning(state, service));
         warnings.extend(older_image_warning(state, service));
         warnings.extend(lost_routes_warning(state, service));
+        warnings.extend(lost_replicas_warning(state, service));
         warnings.extend(lost_upload_warning(state, service));
     }
 
@@ -210,6 +211,19 @@ fn lost_routes_warning(state: &State, service: &ReleaseService) -> Option<String
 
     (!lost.is_empty())
         .then(|| format!("{} no longer serves {}, as in that release", service.key, lost.join(", ")))
+}
+
+fn lost_replicas_warning(state: &State, service: &ReleaseService) -> Option<String> {
+    let count = |spec: &ServiceSpec| VOLUME_REPLICAS.stored_or_default(&spec.labels);
+    let current = count(&state.service_named(&service.spec.name)?.spec);
+
+    (count(&service.spec) < current).then(|| {
+        format!(
+            "{} loses replicas of its volumes, as in that release. To get them back, run `shoal service update \
+             --label-add {VOLUME_REPLICAS}={current} {}`",
+            service.key, service.spec.name
+        )
+    })
 }
 
 fn lost_upload_warning(state: &State, service: &ReleaseService) -> Option<String> {

@@ -133,6 +133,7 @@ fn deployed_digest_applies_only_to_the_same_tag() {
     first.pre_start[0].resolved_image = resolved;
     Arc::make_mut(&mut first.spec.task).container.resolved_image = resolved;
     let mut cluster = Cluster::at(NOW);
+    cluster.add_node(1);
     deploy(&mut cluster, vec![first], ReleasePhase::Succeeded);
 
     for (image, expected) in [("a:1", resolved), ("a:2", None)] {
@@ -205,6 +206,7 @@ fn renamed_service_is_rejected_while_the_earlier_one_has_its_data() {
 #[test]
 fn static_address_must_be_in_the_subnet_and_is_kept_from_virtual_ips() {
     let mut cluster = Cluster::at(NOW);
+    cluster.add_node(1);
     let id = NetworkId::from_u128(1);
     let spec = NetworkSpec {
         name: "shop_default".into(),
@@ -234,6 +236,7 @@ fn static_address_must_be_in_the_subnet_and_is_kept_from_virtual_ips() {
 #[test]
 fn port_moves_only_if_its_owner_releases_it() {
     let mut cluster = Cluster::at(NOW);
+    cluster.add_node(1);
     let (old, new) = (service(1, "old", "a"), published(service(2, "new", "a")));
     deploy(&mut cluster, vec![published(old.clone())], ReleasePhase::Succeeded);
 

@@ -12,13 +12,14 @@ use shoal_model::{
     Timestamp, needs_new_containers,
 };
 use shoal_state::plan::Step;
+use shoal_state::releases::undone_migrations;
 use shoal_state::rollback::with_manual_rotations;
 use shoal_state::store::{State, Write};
 use shoal_state::tenancy;
 
 use crate::admission::{AdmissionError, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
 use crate::autoscale::is_asleep;
-use crate::orchestrator::{JobOutcome, is_run_stopped, job_outcome};
+use crate::orchestrator::{Convergence, JobOutcome, StopReason, is_run_stopped, is_server, job_outcome};
 
 /// The longest start interval that the CLI of version 0.4 has set by default.
 const FORMER_START_INTERVAL: Duration = Duration::from_secs(1);
@@ -197,13 +198,14 @@ impl<'a> Definition<'a> {
         };
 
         has_failed
+            || self.is_restored()
             || !service.spec.mode.is_job()
             || replaces_tasks(self.state, wanted)
             || self.awaiting(wanted).any(|other| replaces_tasks(self.state, other))
     }
 
-    /// Returns whether the `pre_start` commands have to run, because the service gets new containers
-    /// or was last deployed with other commands.
+    /// Returns whether the `pre_start` commands have to run, because the service gets new containers,
+    /// was last deployed with other commands, or has had its data restored.
     pub(super) fn runs_pre_start(&self, wanted: &ReleaseService) -> bool {
         if self.origin.is_rollback() || self.skips(wanted) || wanted.pre_start.is_empty() {
             return false;
@@ -214,7 +216,29 @@ impl<'a> Definition<'a> {
             release.status.step(name, StepKind::Deploy).filter(|step| step.phase != StepPhase::RolledBack)?;
             release.service_named(name)
         });
-        deployed.is_none_or(|it| it.pre_start != wanted.pre_start) || replaces_tasks(self.state, wanted)
+        deployed.is_none_or(|it| it.pre_start != wanted.pre_start)
+            || self.is_restored()
+            || replaces_tasks(self.state, wanted)
+    }
+
+    /// Returns the writes that free the slots whose tasks have ended for good, so that they get new ones.
+    /// As under Compose, that includes commands that are meant to end, but only in a deployment.
+    fn restarts(&self, service: &Service, now: Timestamp) -> Vec<Write> {
+        if service.spec.mode.is_job() || self.origin != Origin::Deploy && !is_server(&service.spec) {
+            return Vec::new();
+        }
+
+        let Convergence { finished, failed, .. } = Convergence::of(self.state, service);
+        finished
+            .into_iter()
+            .chain(failed)
+            .flat_map(|task| StopReason::of_ended(task).stop(self.state, task.id, now))
+            .collect()
+    }
+
+    /// Returns whether a restore has returned the stack's data to a time before its migrations.
+    fn is_restored(&self) -> bool {
+        undone_migrations(self.state, self.stack).is_some()
     }
 
     pub(super) fn change(&self, wanted: &ReleaseService, now: Timestamp) -> Result<Change, AdmissionError> {
@@ -231,6 +255,10 @@ impl<'a> Definition<'a> {
             // Admission runs a job again after every update, as Swarm does.
             step.writes.retain(|write| matches!(write, Write::ServiceSpec(_, spec) if *spec != service.spec));
             step.writes.extend(self.is_due(wanted, service).then_some(Write::JobRerun(service.id)));
+        }
+
+        if !replaces_tasks(self.state, wanted) {
+            step.writes.extend(self.restarts(service, now));
         }
 
         let is_updated =

@@ -5,18 +5,21 @@ use shoal_model::release::{
     FailureCause, Origin, ReleaseFailure, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase,
     StepStatus,
 };
+use shoal_model::version::ShoalVersion;
 use shoal_model::{Service, Task, TaskState};
 use shoal_state::plan::Step;
 use shoal_state::store::{ApplyError, Write};
 
 use super::change::{Change, Definition, admitted, current_spec, replaces_tasks};
+use super::data::unconfirmed_data_changes;
 use super::endpoints::{EndpointCache, Handovers};
 use super::order::{Order, next_pre_start};
 use super::pass::{Pass, job_id};
 use super::prepare::{PreparationResults, is_prepared};
 use super::renaming::succeeds;
-use super::undo::has_data;
+use super::reversal::has_data;
 use crate::admission::ServiceRequest;
+use crate::traffic::served_ports;
 
 pub(super) fn advance(
     pass: &mut Pass<'_>,
@@ -25,7 +28,7 @@ pub(super) fn advance(
 ) {
     let (state, release) = (pass.state, pass.release);
     if release.status.phase == ReleasePhase::Waiting {
-        if let Some(failure) = lost_migration(pass) {
+        if let Some(failure) = lost_migration(pass).or_else(|| data_change(pass)) {
             return pass.refuse(failure);
         }
 
@@ -66,6 +69,18 @@ pub(super) fn advance(
         remove_jobs(pass);
         pass.enter(ReleasePhase::Succeeded);
     }
+}
+
+/// Repeats a check of the admission, because the previous release can have changed the mounts since.
+fn data_change(pass: &Pass<'_>) -> Option<ReleaseFailure> {
+    // Until then, a release does not store what its author has confirmed.
+    if pass.state.needs() < ShoalVersion::new(0, 5) {
+        return None;
+    }
+
+    let change = unconfirmed_data_changes(pass.state, pass.release).into_iter().next()?;
+    let service = pass.release.service(&change.key)?.spec.name.clone();
+    Some(ReleaseFailure { service, cause: FailureCause::Rejected(change.to_string()), task: None })
 }
 
 /// Returns the failure of a deployment that was already waiting when a migration lost its node.
@@ -189,10 +204,15 @@ fn deploy(
         change.writes.push(pass.audit(existing.map_or(wanted.id, |it| it.id), &step.service, &action));
     }
 
-    let awaits_traffic = pass.cache.is_some()
-        && existing.is_some_and(|service| !pass.routes.routes_to(state, service).is_empty())
-        && replaces_tasks(state, wanted);
-    pass.try_write(change, StepStatus { change: kind, awaits_traffic, ..step })
+    let observed = existing.zip(pass.cache).filter(|_| kind == StepChange::Updated);
+    let served_ports =
+        observed.map(|(service, cache)| served_ports(state, cache, service)).unwrap_or_default();
+    let has_visitors =
+        |service: &Service| !served_ports.is_empty() || !pass.routes.routes_to(state, service).is_empty();
+
+    let awaits_traffic =
+        observed.is_some_and(|(service, _)| has_visitors(service)) && replaces_tasks(state, wanted);
+    pass.try_write(change, StepStatus { change: kind, awaits_traffic, served_ports, ..step })
 }
 
 fn prune(pass: &mut Pass<'_>, service: &Service) {

@@ -9,6 +9,7 @@
 //! fetched the new images (`prepare`).
 
 mod change;
+mod data;
 mod endpoints;
 mod forward;
 mod order;
@@ -16,6 +17,7 @@ mod outlook;
 mod pass;
 mod prepare;
 mod renaming;
+mod reversal;
 mod stall;
 #[cfg(test)]
 mod tests;
@@ -33,14 +35,16 @@ use shoal_state::store::{State, Write};
 use self::change::Definition;
 pub(crate) use self::change::admitted;
 pub use self::change::{merged, replaces_tasks, service_request};
+pub use self::data::{DataChange, unconfirmed_data_changes};
 use self::endpoints::EndpointCache;
 pub(crate) use self::order::order;
-pub use self::outlook::Outlook;
+pub use self::outlook::{Outlook, describe_obstacle};
 use self::pass::Pass;
 pub use self::pass::service_of;
 pub use self::prepare::{Preparation, PreparationKey, PreparationResults, preparations, prepared_image};
 pub(crate) use self::renaming::can_hand_over;
-pub(crate) use self::undo::has_data;
+pub(crate) use self::reversal::has_data;
+pub(crate) use self::stall::obstacle;
 pub(crate) use self::watch::is_settled;
 use crate::traffic::RouteCache;
 
@@ -87,10 +91,11 @@ pub fn decide_with(
 
         let mut pass = Pass::new(state, release, cache, routes, since, now);
         watch::running_steps(&mut pass);
+        undo::halt(&mut pass);
 
         // The other modules read the stored status, so what was observed is committed first.
         if !pass.has_changes() {
-            if release.status.failure.is_some() || release.status.canceled_by.is_some() {
+            if release.status.is_stopped() {
                 undo::wind_down(&mut pass);
             } else {
                 forward::advance(&mut pass, endpoints, prepared);

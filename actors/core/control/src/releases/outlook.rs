@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_model::release::{Release, ReleaseService, StepKind};
+use shoal_model::release::{Release, ReleasePhase, ReleaseService, StepKind, StepStatus, UndoObstacle};
 use shoal_state::store::State;
 
 use super::change::Definition;
@@ -65,4 +65,35 @@ impl<'a> Outlook<'a> {
 
         order.unmet_need(wanted).or_else(|| order.blocker(wanted)).map(|wait| wait.to_string())
     }
+}
+
+/// Explains why a failed release has not returned the service of `step`, and names the next command.
+#[must_use]
+pub fn describe_obstacle(state: &State, release: &Release, step: &StepStatus) -> Option<String> {
+    let (name, stack) = (&step.service, &release.stack);
+    let good = state
+        .releases()
+        .of_stack(stack)
+        .rfind(|it| it.number < release.number && it.status.phase == ReleasePhase::Succeeded);
+    let rollback = match good {
+        Some(good) => format!("`shoal stack rollback {stack} --to {}`", good.number),
+        None => format!("`shoal service rollback {name}`"),
+    };
+
+    Some(match step.obstacle.as_ref()? {
+        UndoObstacle::NewerData => format!(
+            "its new image has run on its data, which the earlier one may not read. Deploy a correction, or \
+             return it with {rollback}"
+        ),
+        UndoObstacle::Overwritten => {
+            format!("it was changed during the release. To return it, run {rollback}")
+        }
+        UndoObstacle::Paused => {
+            format!("its update has stopped halfway. Deploy a correction, or return it with {rollback}")
+        }
+        UndoObstacle::Rejected(why) => format!("its earlier spec was rejected: {why}. Then run {rollback}"),
+        UndoObstacle::NotRunning(why) => {
+            format!("its earlier version does not run either: {why}. See `shoal logs {name}`")
+        }
+    })
 }

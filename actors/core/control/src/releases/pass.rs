@@ -5,6 +5,7 @@ use std::sync::Arc;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::release::{
     FailureCause, Release, ReleaseFailure, ReleasePhase, ReleaseService, StepKind, StepPhase, StepStatus,
+    UndoObstacle,
 };
 use shoal_model::{AuditRecord, ObjectId, Service, ServiceId, TaskId, Timestamp};
 use shoal_state::plan::{Plan, Step};
@@ -77,6 +78,11 @@ impl<'a> Pass<'a> {
         !self.changes.is_empty() || self.progress != Progress::of(self.release)
     }
 
+    /// Returns whether the release has failed or was canceled, even if only in this pass.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.release.status.is_stopped() || self.progress.failure.is_some()
+    }
+
     pub(super) fn may_write(&self) -> bool {
         self.changes.len() < CHANGES_MAX && self.progress.failure.is_none()
     }
@@ -98,6 +104,12 @@ impl<'a> Pass<'a> {
 
     pub(super) fn set_phase(&mut self, step: &StepStatus, phase: StepPhase) {
         self.record(StepStatus { phase, ..step.clone() });
+    }
+
+    /// Leaves the service of a step on the failed release.
+    pub(super) fn keep(&mut self, step: &StepStatus, obstacle: UndoObstacle) {
+        let obstacle = Some(obstacle);
+        self.record(StepStatus { phase: StepPhase::Kept, obstacle, awaits_traffic: false, ..step.clone() });
     }
 
     pub(super) fn fail(&mut self, step: &StepStatus, cause: FailureCause, task: Option<TaskId>) {

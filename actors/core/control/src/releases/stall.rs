@@ -122,7 +122,7 @@ fn time_limit(state: &State, service: &Service) -> Duration {
 }
 
 /// Explains why a task of the service does not run, or is not replaced.
-pub(super) fn obstacle(state: &State, service: &Service) -> Option<String> {
+pub(crate) fn obstacle(state: &State, service: &Service) -> Option<String> {
     if state.is_held(service.id) {
         return Some("the service is held after a restore: run `shoal cluster backup status`".to_owned());
     }

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use shoal_model::release::{FailureCause, StepChange, StepKind, StepPhase, StepStatus};
-use shoal_model::{Service, Task, TaskId, Timestamp, has_latest_spec};
+use shoal_model::{Service, Task, TaskId, Timestamp, UpdateFailure, has_latest_spec};
 use shoal_state::store::State;
 
 use super::change::Definition;
 use super::pass::Pass;
 use super::stall::{crash_loop, timed_out, tolerates_exits};
-use crate::orchestrator::{Convergence, JobOutcome, job_outcome};
+use crate::orchestrator::{Convergence, JobOutcome, is_server, job_outcome};
 use crate::task_text::task_failure;
-use crate::traffic::{RouteCache, Verdict, describe_check, verdict};
+use crate::traffic::{RouteCache, TrafficCheck, Verdict, closed_ports_warning, describe_check};
 
 /// Time between passes over a release that waits for metrics, which cause no events.
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(250);
@@ -65,7 +65,12 @@ pub(crate) fn is_settled(state: &State, service: &Service) -> bool {
     }
 
     let tasks = Convergence::of(state, service);
-    tasks.is_reached() && !is_updating(service) && tasks.running.iter().all(|task| task.restarts == 0)
+    let has_stopped = !tasks.finished.is_empty() && is_server(&service.spec);
+
+    tasks.is_reached()
+        && !has_stopped
+        && !is_updating(service)
+        && tasks.running.iter().all(|task| task.restarts == 0)
 }
 
 fn is_updating(service: &Service) -> bool {
@@ -103,6 +108,7 @@ fn check_update(service: &Service) -> Result<(), Failure> {
 
     match update.failure() {
         _ if service.spec.mode.is_job() => Ok(()),
+        Some(UpdateFailure::ReleaseStopped(_)) => Ok(()),
         Some(failure) => {
             Err(Failure { cause: FailureCause::Update(failure.clone()), task: update.failed_task() })
         }
@@ -131,7 +137,7 @@ fn observe_run(
         JobOutcome::Unfinished => {}
     }
 
-    if let Some(task) = tasks.failed.or_else(|| crash_loop(state, service, step)) {
+    if let Some(task) = tasks.failed.first().copied().or_else(|| crash_loop(state, service, step)) {
         return Err(failed(task.id, task_failure(state, task)));
     }
 
@@ -154,8 +160,12 @@ fn observe_rollout(
     let state = pass.state;
     let tasks = Convergence::of(state, service);
     let looping = crash_loop(state, service, step).filter(|task| !tolerates_exits(pass, service, step, task));
-    if let Some(task) = tasks.failed.or(looping) {
+    if let Some(task) = tasks.failed.first().copied().or(looping) {
         return Err(Failure { cause: FailureCause::Tasks(task_failure(state, task)), task: Some(task.id) });
+    }
+    if let Some(task) = tasks.finished.first().filter(|_| is_server(&service.spec)) {
+        let why = format!("task {} has exited with code 0 instead of serving requests", task.slot_name());
+        return Err(Failure { cause: FailureCause::Tasks(why), task: Some(task.id) });
     }
 
     let is_serving = check_traffic(pass, service, step)?;
@@ -168,6 +178,7 @@ fn observe_rollout(
     if tasks.is_reached() && !tasks.is_stopping {
         let is_done = is_stable(pass, service, step, &tasks.running) && is_serving && !is_updating(service);
         if is_done {
+            step.warning = pass.cache.and_then(|cache| closed_ports_warning(state, cache, service));
             return Ok(StepPhase::Succeeded);
         }
     }
@@ -181,16 +192,22 @@ fn observe_rollout(
     }
 }
 
-/// Returns whether the service has passed the check of its routes.
+/// Returns whether the service has passed the check of its routes and published ports.
 fn check_traffic(pass: &mut Pass<'_>, service: &Service, step: &StepStatus) -> Result<bool, Failure> {
     let Some(cache) = pass.cache else { return Ok(true) };
     let routes = pass.routes.routes_to(pass.state, service);
-    if routes.is_empty() {
+    let is_changed = step.change != StepChange::Unchanged;
+    if routes.is_empty() && (service.spec.endpoint.ports.is_empty() || !is_changed) {
         return Ok(true);
     }
     pass.wake(pass.now.plus(TRAFFIC_INTERVAL));
 
-    match verdict(pass.state, cache, &routes, step.started_at, pass.now) {
+    // A rollback returns to responses that were accepted before.
+    let allows_rejections = pass.release.accepted.client_errors || pass.release.origin.is_rollback();
+    let check =
+        TrafficCheck { state: pass.state, cache, since: step.started_at, now: pass.now, allows_rejections };
+
+    match check.routes(&routes).and(check.published_ports(service, &step.served_ports)) {
         Verdict::Passed => Ok(true),
         Verdict::Pending => Ok(false),
         Verdict::Failed(fault) => {
@@ -211,13 +228,14 @@ pub(super) fn traffic_wait(
         && !tasks.running.is_empty()
         && (step.awaits_traffic || tasks.is_reached());
 
-    is_checked.then(|| describe_check(service, &routes.routes_to(state, service)))?
+    is_checked.then(|| describe_check(service, &routes.routes_to(state, service), &step.served_ports))?
 }
 
 /// Returns whether the new and the restarted tasks have run for the monitor period.
 fn is_stable(pass: &mut Pass<'_>, service: &Service, step: &StepStatus, running: &[&Task]) -> bool {
     let monitor = service.spec.update.clone().unwrap_or_default().monitor;
-    let monitored = running.iter().filter(|task| task.spec_version >= step.index || task.restarts > 0);
+    let is_new = |task: &Task| task.spec_version >= step.index || task.meta.created_at >= step.started_at;
+    let monitored = running.iter().filter(|task| is_new(task) || task.restarts > 0);
 
     let end = Timestamp::any_pending_until(monitored.map(|task| task.meta.updated_at), monitor, pass.now);
     if let Some(end) = end {

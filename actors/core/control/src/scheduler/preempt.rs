@@ -177,7 +177,7 @@ impl Scheduler {
             ],
             writes: audit_writes.collect(),
         };
-        let record = Box::new(StopRecord { at: pass.now, reason: format!("it {why}"), is_routine: false });
+        let record = Box::new(StopRecord::new(pass.now, format!("it {why}")));
         step.writes.extend(victims.iter().map(|victim| Write::TaskStopped(*victim, record.clone())));
         let reason = wait_reason(state, id, &node, &victims);
         step.writes.push(Write::Preempt { task: id, node: node.id, victims });

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use shoal_agent::traffic::{Counts, Responses};
+use shoal_agent::traffic::{Counts, Repeats, Responses};
 
 use super::fault::TrafficFault;
 use super::rules::{ErrorLimit, error_percent, fails_steadily, has_errors_of_several_clients};
@@ -14,6 +14,9 @@ use super::rules::{ErrorLimit, error_percent, fails_steadily, has_errors_of_seve
 const OUTAGE_MIN: Duration = Duration::from_secs(15);
 /// Time for which an error delays the verdict, if more of them would fail it.
 const SUSPICION_TIME: Duration = Duration::from_secs(12);
+/// Number of rejected requests that fail a release, and the time that they must span.
+const REJECTIONS_MIN: u32 = 3;
+const REJECTION_TIME_MIN: Duration = Duration::from_secs(2);
 /// Factor by which the error rate must rise.
 const ERROR_FACTOR: f64 = 3.0;
 /// A rise of the error rate that is always enough, because a high rate cannot triple.
@@ -44,7 +47,8 @@ impl Verdict {
     }
 
     /// Returns the worse of two verdicts.
-    pub(super) fn and(self, other: Self) -> Self {
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
         match (&self, &other) {
             (Self::Failed(_), _) | (_, Self::Passed) => self,
             _ => other,
@@ -81,6 +85,24 @@ pub(super) fn compare(samples: &[Sample]) -> Verdict {
     let second_failure = workers.into_iter().filter(Verdict::is_failed).nth(1);
 
     compare_sum(samples).and(believed).and(second_failure.unwrap_or(suspicion))
+}
+
+/// Fails if the new tasks have accepted no request, and keep rejecting some that the old ones have served.
+pub(super) fn judge_rejections(samples: &[Sample]) -> Verdict {
+    let all = Responses::merged(samples.iter().map(|it| &it.new)).repeats;
+    if all.has_accepted {
+        return Verdict::Passed;
+    }
+
+    let is_lasting = |it: &Repeats| it.rejected >= REJECTIONS_MIN && it.span >= REJECTION_TIME_MIN;
+    let (workers, believed): (Vec<_>, Vec<_>) = samples.iter().partition(|it| it.trust == Trust::Worker);
+    let is_confirmed = is_lasting(&Responses::merged(believed.into_iter().map(|it| &it.new)).repeats)
+        || workers.iter().filter(|it| is_lasting(&it.new.repeats)).count() > 1;
+
+    if is_confirmed {
+        return Verdict::Failed(TrafficFault::Rejections { status: all.status });
+    }
+    Verdict::pending_if(all.rejection_age.is_some_and(|age| age < SUSPICION_TIME))
 }
 
 /// Judges all nodes together, because each may have too few requests. A failure must also show

@@ -84,6 +84,22 @@ impl<'a> Evidence<'a> {
         Some(Self { state, cache, service, port, nodes: reports(state, cache, route, now)? })
     }
 
+    /// Returns the reports about a port in the containers of a service, whichever way clients reach it.
+    pub(super) fn of_port(
+        state: &'a State,
+        cache: &'a MetricsCache,
+        service: &'a Service,
+        port: u16,
+    ) -> Self {
+        Self { state, cache, service, port, nodes: Vec::new() }
+    }
+
+    /// Returns whether the node of a running task has checked the port, and has not found it closed.
+    pub(super) fn is_open(&self) -> bool {
+        let check = |task: &Task| self.cache.route_report(task.node_id?)?.port(task.id, self.port);
+        self.running_tasks().filter_map(check).any(|check| check.closed.is_none())
+    }
+
     pub(super) fn running_tasks(&self) -> impl Iterator<Item = &'a Task> {
         let tasks = self.state.tasks_of_service(self.service.id).map(|task| &**task);
         tasks.filter(|task| task.is_live() && self.state.is_running(task))

@@ -16,6 +16,8 @@ pub enum TrafficFault {
     MostlyErrors { percent: u64 },
     /// The new tasks return more errors than the old ones, which may have had no requests.
     MoreErrors { percent: u64, percent_before: Option<u64> },
+    /// The new tasks answer only with 4xx, also to requests that the old ones have served.
+    Rejections { status: u16 },
 }
 
 impl TrafficFault {
@@ -51,6 +53,11 @@ impl fmt::Display for TrafficFault {
             Self::NoSuccess => {
                 f.write_str("every request fails with a server error (5xx) or gets no response")
             }
+            Self::Rejections { status } => write!(
+                f,
+                "the new tasks reject every request, with status {status} for some that the old tasks have \
+                 served; if that is intended, deploy with --accept-4xx"
+            ),
             Self::MostlyErrors { percent } => {
                 write!(f, "{percent}% of the responses are server errors (5xx)")
             }

@@ -34,6 +34,7 @@ struct Site {
     /// The node that reports the port checks.
     checker: u128,
     released_at: Timestamp,
+    allows_rejections: bool,
 }
 
 impl Site {
@@ -65,6 +66,7 @@ impl Site {
             listeners: BTreeMap::new(),
             watch: PortWatch::default(),
             checker: 1,
+            allows_rejections: false,
         };
         site.start(OLD, listeners);
         site.wait(1);
@@ -95,6 +97,13 @@ impl Site {
             log.record(client, outcome, self.cluster.now);
             log.record_task(TaskId::from_u128(task), client, outcome, self.cluster.now);
         }
+    }
+
+    /// Records that `task` has answered the request with this fingerprint through `node`.
+    fn answer(&mut self, node: u128, task: u128, request: Option<u64>, status: u16) {
+        self.send(node, task, &[1], Success);
+        let log = self.logs.get_mut(&node).unwrap();
+        log.record_status(TaskId::from_u128(task), request, status, self.cluster.now);
     }
 
     /// Lets time pass, after which all nodes report.
@@ -138,7 +147,9 @@ impl Site {
     fn verdict(&self) -> Verdict {
         let state = &self.cluster.state;
         let routes = RouteCache::default().routes_to(state, state.service(WEB).unwrap());
-        verdict(state, &self.cache, &routes, self.released_at, self.cluster.now)
+        let (since, now) = (self.released_at, self.cluster.now);
+        TrafficCheck { state, cache: &self.cache, since, now, allows_rejections: self.allows_rejections }
+            .routes(&routes)
     }
 
     fn has_failed(&self) -> bool {
@@ -476,4 +487,60 @@ proptest! {
         }
         prop_assert_ne!(site.verdict(), Verdict::Pending);
     }
+}
+
+/// Returns a site whose old task has served the request 7, and which now has a new task.
+fn released_after_success(node: u128) -> Site {
+    let mut site = Site::new();
+    site.answer(node, OLD, Some(7), 200);
+    site.answer(node, OLD, Some(8), 404);
+    site.wait(1);
+
+    site.release("0.0.0.0:80");
+    site
+}
+
+#[test]
+fn release_fails_if_served_requests_are_now_all_rejected() {
+    let mut site = released_after_success(1);
+
+    site.each_second(1, |site| site.answer(1, NEW, Some(7), 400));
+    assert_eq!(site.verdict(), Verdict::Pending);
+    site.each_second(3, |site| site.answer(1, NEW, Some(7), 400));
+    assert_eq!(site.verdict(), Verdict::Failed(TrafficFault::Rejections { status: 400 }));
+
+    site.allows_rejections = true;
+    assert_eq!(site.verdict(), Verdict::Passed);
+}
+
+#[test]
+fn bad_requests_fail_no_release() {
+    // A request that has failed before, a new one, one with a session, and one that is rate-limited.
+    for (request, status) in [(Some(8), 404), (Some(9), 400), (None, 401), (Some(7), 429)] {
+        let mut site = released_after_success(1);
+
+        site.each_second(5, |site| site.answer(1, NEW, request, status));
+        assert_eq!(site.verdict(), Verdict::Passed, "{request:?}");
+    }
+}
+
+#[test]
+fn removed_page_fails_no_release_while_others_are_served() {
+    let mut site = released_after_success(1);
+
+    site.each_second(5, |site| site.answer(1, NEW, Some(7), 404));
+    site.each_second(1, |site| site.answer(2, NEW, None, 200));
+
+    assert_eq!(site.verdict(), Verdict::Passed);
+}
+
+#[test]
+fn rejections_that_one_worker_reports_fail_no_release() {
+    let mut site = released_after_success(2);
+
+    for _ in 0..70 {
+        site.each_second(1, |site| site.answer(2, NEW, Some(7), 400));
+        assert!(!site.has_failed());
+    }
+    assert_eq!(site.verdict(), Verdict::Passed);
 }

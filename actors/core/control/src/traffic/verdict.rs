@@ -6,12 +6,13 @@ use std::time::Duration;
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::{Responses, RouteResponses};
 use shoal_model::units::format_duration;
-use shoal_model::{Node, Role, Service, Task, Timestamp};
+use shoal_model::{Node, PortConfig, PortMode, Role, Service, Task, Timestamp};
 use shoal_state::ingress::{HttpRoute, Upstream};
 use shoal_state::store::State;
 
-use super::comparison::{Sample, Trust, Verdict, compare};
+use super::comparison::{Sample, Trust, Verdict, compare, judge_rejections};
 use super::evidence::{Evidence, Refusal, START_GRACE, time_to_listen};
+use super::published::tcp_ports;
 use crate::orchestrator::has_outdated_spec;
 
 /// Time to wait for a node's first check of a port.
@@ -24,12 +25,17 @@ const WRONG_PORT_GRACE: Duration = Duration::from_secs(45);
 const OBSERVATION_MAX: Duration = Duration::from_secs(60);
 
 /// Describes the check of a service's routes, for the progress of a release.
-pub(crate) fn describe_check(service: &Service, routes: &[HttpRoute]) -> Option<String> {
+pub(crate) fn describe_check(
+    service: &Service,
+    routes: &[HttpRoute],
+    served: &BTreeSet<u16>,
+) -> Option<String> {
     let port = |route: &HttpRoute| {
         let Upstream::Service(_, backend) = &route.action.as_ref().ok()?.upstream else { return None };
         Some(backend.port)
     };
-    let ports = BTreeSet::from_iter(routes.iter().filter_map(port));
+    let published = tcp_ports(service).filter(|it| served.contains(&it.published_port));
+    let ports = BTreeSet::from_iter(routes.iter().filter_map(port).chain(published.map(|it| it.target_port)));
 
     let list = Vec::from_iter(ports.iter().map(|port| format!("port {port}"))).join(", ");
     let limit = format_duration(time_to_listen(service, START_GRACE));
@@ -37,25 +43,54 @@ pub(crate) fn describe_check(service: &Service, routes: &[HttpRoute]) -> Option<
         .then(|| format!("checking that the tasks listen on {list} within {limit} and serve requests"))
 }
 
-/// Judges the routes to a service that a release has written at `since`. It passes if there are
-/// none, or if no node reports on routes.
-#[must_use]
-pub fn verdict(
-    state: &State,
-    cache: &MetricsCache,
-    routes: &[HttpRoute],
-    since: Timestamp,
-    now: Timestamp,
-) -> Verdict {
-    if cache.route_reports().next().is_none() {
-        return Verdict::Passed;
+/// Judges a service that a release has written.
+#[derive(Clone, Copy)]
+pub struct TrafficCheck<'a> {
+    pub state: &'a State,
+    pub cache: &'a MetricsCache,
+    /// When the release wrote the service.
+    pub since: Timestamp,
+    pub now: Timestamp,
+    /// Whether the new tasks may answer requests with 4xx that the old ones have served.
+    pub allows_rejections: bool,
+}
+
+impl<'a> TrafficCheck<'a> {
+    /// Judges the routes to the service. It passes if there are none, or if no node reports on routes.
+    #[must_use]
+    pub fn routes(&self, routes: &[HttpRoute]) -> Verdict {
+        let evidence =
+            routes.iter().filter_map(|route| Evidence::of(self.state, self.cache, route, self.now));
+        self.judge(evidence, |check| check.verdict())
     }
 
-    routes
-        .iter()
-        .filter_map(|route| Evidence::of(state, cache, route, now))
-        .map(|evidence| RouteCheck { state, evidence, since, now }.verdict())
-        .fold(Verdict::Passed, Verdict::and)
+    /// Requires that the tasks listen on the published ports in `served`. For any other port, it only
+    /// waits for the nodes' first checks.
+    #[must_use]
+    pub fn published_ports(&self, service: &'a Service, served: &BTreeSet<u16>) -> Verdict {
+        let (required, others): (Vec<_>, Vec<_>) =
+            tcp_ports(service).partition(|port| served.contains(&port.published_port));
+        let evidence =
+            |port: &PortConfig| Evidence::of_port(self.state, self.cache, service, port.target_port);
+
+        let others = others.into_iter().filter(|port| port.mode == PortMode::Ingress);
+        let checked = self.judge(others.map(evidence), |check| Verdict::pending_if(check.awaits_check()));
+        self.judge(required.into_iter().map(evidence), |check| check.verdict()).and(checked)
+    }
+
+    fn judge(
+        &self,
+        all: impl Iterator<Item = Evidence<'a>>,
+        verdict: fn(&RouteCheck<'_>) -> Verdict,
+    ) -> Verdict {
+        if self.cache.route_reports().next().is_none() {
+            return Verdict::Passed;
+        }
+
+        let Self { state, since, now, allows_rejections, .. } = *self;
+        all.map(|evidence| verdict(&RouteCheck { state, evidence, since, now, allows_rejections }))
+            .fold(Verdict::Passed, Verdict::and)
+    }
 }
 
 struct RouteCheck<'a> {
@@ -63,24 +98,33 @@ struct RouteCheck<'a> {
     evidence: Evidence<'a>,
     since: Timestamp,
     now: Timestamp,
+    allows_rejections: bool,
 }
 
 impl RouteCheck<'_> {
+    fn current_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.evidence.running_tasks().filter(|task| self.is_current(task))
+    }
+
+    fn age(&self, task: &Task) -> Duration {
+        self.now.since(task.meta.updated_at.max(self.since))
+    }
+
+    fn awaits_check(&self) -> bool {
+        self.current_tasks().any(|task| self.age(task) < CHECK_TIMEOUT && self.evidence.awaits_check(task))
+    }
+
     fn verdict(&self) -> Verdict {
-        let tasks = Vec::from_iter(self.evidence.running_tasks().filter(|task| self.is_current(task)));
-        let age = |task: &&Task| self.now.since(task.meta.updated_at.max(self.since));
-        let Some(youngest) = tasks.iter().map(age).min() else {
+        let Some(youngest) = self.current_tasks().map(|task| self.age(task)).min() else {
             let mut all = self.state.tasks_of_service(self.evidence.service.id);
             return Verdict::pending_if(all.any(|task| task.is_live()));
         };
 
-        let awaits_check =
-            tasks.iter().any(|task| age(task) < CHECK_TIMEOUT && self.evidence.awaits_check(task));
         let errors = match self.errors() {
             Verdict::Pending if youngest >= OBSERVATION_MAX => Verdict::Passed,
             verdict => verdict,
         };
-        self.ports().and(errors).and(Verdict::pending_if(awaits_check))
+        self.ports().and(errors).and(Verdict::pending_if(self.awaits_check()))
     }
 
     fn is_current(&self, task: &Task) -> bool {
@@ -125,7 +169,13 @@ impl RouteCheck<'_> {
             return Verdict::Passed;
         }
 
-        compare(&Vec::from_iter(self.evidence.nodes.iter().map(|(node, route)| self.sample(node, route))))
+        let samples =
+            Vec::from_iter(self.evidence.nodes.iter().map(|(node, route)| self.sample(node, route)));
+        compare(&samples).and(if self.allows_rejections {
+            Verdict::Passed
+        } else {
+            judge_rejections(&samples)
+        })
     }
 
     fn is_new(&self, task: &Task) -> bool {

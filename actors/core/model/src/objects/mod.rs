@@ -118,7 +118,7 @@ pub use service::{
     RestartPolicy, Service, ServiceMode, ServiceSpec, TaskSpec, Ulimit, UpdateConfig, UpdateOrder,
     capability_name, needs_new_containers,
 };
-pub use stop_record::StopRecord;
+pub use stop_record::{StopCause, StopRecord};
 pub use task::{
     ChosenPort, ContainerFault, ContainerStatus, Slot, Startup, Task, TaskState, TaskStatus, has_latest_spec,
     is_assigned_to_node,

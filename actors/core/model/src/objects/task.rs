@@ -149,6 +149,9 @@ pub struct ContainerStatus {
     /// The mounts that the container can write to. Empty until it has started, or if unknown.
     #[serde(default, with = "InfoSince::<4>")]
     pub mounts: Vec<WritableMount>,
+    /// Whether the node stops the container because its host is shutting down.
+    #[serde(with = "InfoSince::<5>")]
+    pub is_host_stopping: bool,
 }
 
 /// The observed state of a task.
@@ -166,6 +169,15 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
+    /// Returns whether the node has stopped the task because its host was shutting down.
+    #[must_use]
+    pub fn has_stopped_with_host(&self) -> bool {
+        let is_marked = self.container.as_ref().is_some_and(|container| container.is_host_stopping);
+
+        // The format of version 0.4 has only this text.
+        is_marked || self.error.starts_with("the host is shutting down")
+    }
+
     /// Returns whether the container has started and not yet exited.
     #[must_use]
     pub fn has_started(&self) -> bool {

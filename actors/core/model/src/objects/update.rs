@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::label_keys::UPDATE_PROMOTE;
 use super::{ServiceSpec, TaskId, Timestamp};
+use crate::fields::VariantSince;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateFailure {
@@ -22,6 +23,8 @@ pub enum UpdateFailure {
     /// The error rate rose compared with the previous revision. Both values are percentages of
     /// responses.
     Errors { before: u32, since: u32 },
+    /// The release with this number, which has started the update, has failed or was canceled.
+    ReleaseStopped(#[serde(with = "VariantSince::<5>")] u32),
 }
 
 impl fmt::Display for UpdateFailure {
@@ -30,6 +33,7 @@ impl fmt::Display for UpdateFailure {
             Self::TaskFailed(task) => write!(f, "due to failure or early termination of task {task}"),
             Self::NoNode { task, why } => write!(f, "because task {task} cannot be scheduled: {why}"),
             Self::NoProgress { task, why } => write!(f, "because task {task} is not making progress: {why}"),
+            Self::ReleaseStopped(number) => write!(f, "because release {number} has stopped"),
             Self::Errors { before, since } => {
                 write!(
                     f,

@@ -479,6 +479,20 @@ kinds! {
         delay: Duration::ZERO,
         is_event: true,
     }
+    ReleaseCrashing = "release-crashing" {
+        check: "services",
+        severity: Warning,
+        condition: "The tasks of a release began to crash within ten minutes after it succeeded",
+        remedy: "Roll the stack back, or deploy a correction",
+        delay: Duration::ZERO,
+    }
+    MigrationsDue = "migrations-due" {
+        check: "services",
+        severity: Warning,
+        condition: "A restore has returned a stack's data to a time before its latest migration",
+        remedy: "Deploy the stack, which runs its migrations again, or roll it back",
+        delay: Duration::ZERO,
+    }
     UploadLost = "upload-lost" {
         check: "services",
         severity: Warning,

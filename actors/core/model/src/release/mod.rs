@@ -7,7 +7,7 @@ mod input;
 mod project;
 mod status;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 pub use self::input::{Code, Input, InputFiles};
 pub use self::project::{PathKind, ProjectSettings};
 pub use self::status::{
-    FailureCause, ReleaseFailure, ReleasePhase, ReleaseStatus, StepChange, StepKind, StepPhase, StepStatus,
+    FailureCause, PROBATION, ReleaseFailure, ReleasePhase, ReleaseStatus, Replaced, StepChange, StepKind,
+    StepPhase, StepStatus, UndoObstacle,
 };
 use crate::fields::{InfoSince, ManagersSince};
 use crate::objects::{Author, ConflictChoice, Digest, Meta, ReleaseId, ServiceId, ServiceSpec};
@@ -54,7 +55,18 @@ pub struct Release {
     /// Without a choice, a file that both the project and an application have changed fails the release.
     #[serde(with = "ManagersSince::<5>")]
     pub on_conflict: Option<ConflictChoice>,
+    #[serde(with = "InfoSince::<5>")]
+    pub accepted: Accepted,
     pub status: ReleaseStatus,
+}
+
+/// The changes that a user has confirmed as intended, and that would otherwise stop a release.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Accepted {
+    /// The volumes and host directories whose data services may leave behind.
+    pub left_data: BTreeSet<String>,
+    /// Whether the new tasks may reject the requests that the old ones have answered.
+    pub client_errors: bool,
 }
 
 /// The command that submitted a release.
@@ -96,6 +108,9 @@ pub struct ReleaseService {
     /// Whether the exits of its tasks fail the service's first deployment only at its deadline.
     #[serde(with = "InfoSince::<5>")]
     pub tolerates_exits: bool,
+    /// Whether its image is built from the project, even if it comes from a registry.
+    #[serde(with = "InfoSince::<5>")]
+    pub is_built: bool,
 }
 
 /// The state that a dependency must reach, as in Compose's `depends_on`.
@@ -126,6 +141,7 @@ impl Release {
             services: services.into_iter().map(Arc::new).collect(),
             prune: false,
             on_conflict: None,
+            accepted: Accepted::default(),
             status: ReleaseStatus::default(),
         }
     }
@@ -155,6 +171,7 @@ impl ReleaseService {
             needs: BTreeMap::new(),
             pre_start: Vec::new(),
             tolerates_exits: false,
+            is_built: false,
         }
     }
 

@@ -1,11 +1,17 @@
 //! The progress and the result of a release.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::fields::VariantSince;
-use crate::objects::{Author, TaskId, Timestamp, UpdateFailure};
+use crate::fields::{InfoSince, VariantSince};
+use crate::objects::{Author, ServiceId, ServiceSpec, TaskId, Timestamp, UpdateFailure};
+
+/// Time after a release's success in which repeated crashes of its tasks are attributed to it.
+pub const PROBATION: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseStatus {
@@ -19,9 +25,52 @@ pub struct ReleaseStatus {
     pub ended_at: Option<Timestamp>,
     /// The steps that have begun, in that order.
     pub steps: Vec<StepStatus>,
+    /// The earlier state of the services that have a step, by name, until the release ends. Set only by
+    /// `State::apply`, like the following fields.
+    #[serde(with = "InfoSince::<5>")]
+    pub replaced: BTreeMap<String, Arc<Replaced>>,
+    /// The volumes that only the failed release has used. They keep their data.
+    #[serde(with = "InfoSince::<5>")]
+    pub unpinned_volumes: BTreeSet<String>,
+    /// The services whose tasks have kept crashing within [`PROBATION`].
+    #[serde(with = "InfoSince::<5>")]
+    pub crashing_services: BTreeSet<String>,
+    /// A volume that has since returned to data from before the stack's latest migration.
+    #[serde(with = "InfoSince::<5>")]
+    pub restored_volume: Option<String>,
+}
+
+/// A service as it was before a release changed it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replaced {
+    pub id: ServiceId,
+    pub spec: ServiceSpec,
+    /// Whether the update to `spec` had failed, and was paused.
+    pub was_paused: bool,
+    /// The volumes that pinned it.
+    pub volumes: BTreeSet<String>,
+    /// The paths at which its containers had writable mounts, including those of their image.
+    pub mount_targets: BTreeSet<String>,
 }
 
 impl ReleaseStatus {
+    /// Returns whether the release has failed or was canceled. It may still be undoing its changes.
+    #[must_use]
+    pub const fn is_stopped(&self) -> bool {
+        self.failure.is_some() || self.canceled_by.is_some()
+    }
+
+    /// Returns the name of the phase for clients. A failure with some of its changes undone has its own.
+    #[must_use]
+    pub fn phase_name(&self) -> &'static str {
+        let is_undone = |step: &StepStatus| step.phase == StepPhase::RolledBack;
+
+        match self.phase {
+            ReleasePhase::Failed if self.steps.iter().any(is_undone) => "partly_rolled_back",
+            phase => phase.as_str(),
+        }
+    }
+
     /// Returns a step of the service with this name, unless it is still pending.
     #[must_use]
     pub fn step(&self, service: &str, kind: StepKind) -> Option<&StepStatus> {
@@ -39,9 +88,9 @@ pub enum ReleasePhase {
     AwaitingPromotion,
     RollingBack,
     Succeeded,
-    /// Stopped by a failure. Services that it has updated stay as they are.
+    /// Stopped by a failure, and not completely undone. Its steps show which services have stayed.
     Failed,
-    /// Stopped by a failure, and undone.
+    /// Stopped by a failure. Every service that it had changed runs its earlier spec again.
     RolledBack,
     Canceled,
     /// Replaced by a newer release.
@@ -89,6 +138,15 @@ pub struct StepStatus {
     pub task: Option<TaskId>,
     /// Whether the last old task must keep running, because no new one has passed the traffic check.
     pub awaits_traffic: bool,
+    /// The published ports on which the old tasks accepted connections when the step began.
+    #[serde(with = "InfoSince::<5>")]
+    pub served_ports: BTreeSet<u16>,
+    /// What a user should know about a step that has succeeded.
+    #[serde(with = "InfoSince::<5>")]
+    pub warning: Option<String>,
+    /// Why the service does not run as before, although its release has failed.
+    #[serde(with = "InfoSince::<5>")]
+    pub obstacle: Option<UndoObstacle>,
     /// Raft index of the command that began the step. Set only by `State::apply`, like the
     /// following fields.
     pub index: u64,
@@ -108,6 +166,9 @@ impl StepStatus {
             change,
             task: None,
             awaits_traffic: false,
+            served_ports: BTreeSet::new(),
+            warning: None,
+            obstacle: None,
             index: 0,
             started_at: Timestamp::default(),
             ended_at: None,
@@ -134,7 +195,7 @@ pub enum StepPhase {
     Canceled,
     RollingBack,
     RolledBack,
-    /// Not rolled back with its release, for example because the service has data volumes.
+    /// Not rolled back with its release. [`StepStatus::obstacle`] has the reason.
     Kept,
     Skipped,
 }
@@ -144,6 +205,21 @@ impl StepPhase {
     pub const fn is_finished(self) -> bool {
         !matches!(self, Self::Running | Self::AwaitingPromotion | Self::RollingBack)
     }
+}
+
+/// Why a failed release has not returned a service to its earlier state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UndoObstacle {
+    /// A newer version of a third-party image has run on its data, which the older one may not read.
+    NewerData,
+    /// A client has changed its tasks since.
+    Overwritten,
+    /// The release is not rolled back, and the service's update has stopped with it.
+    Paused,
+    /// The cluster no longer admits its earlier spec, for this reason.
+    Rejected(String),
+    /// It has its earlier spec, but those tasks do not run, for this reason.
+    NotRunning(String),
 }
 
 /// What a step has done to its service.

@@ -386,7 +386,7 @@ impl Applying<'_> {
         });
         for id in stranded.map(|task| task.id).collect::<Vec<_>>() {
             let reason = format!("volume {volume} was moved after the backup");
-            let record = StopRecord { at: self.at, reason, is_routine: false };
+            let record = StopRecord::new(self.at, reason);
             self.write(Write::TaskDesired(id, TaskState::Shutdown))?;
             self.write(Write::TaskStopped(id, Box::new(record)))?;
         }

@@ -41,7 +41,7 @@ impl Applying<'_> {
         Ok(())
     }
 
-    /// As in Swarm, the target of a rollback does not prevent the removal.
+    /// As in Swarm, the target of a rollback does not prevent the removal once the update has finished.
     pub(super) fn content_remove(&mut self, id: ContentId) -> Result<(), ApplyError> {
         let content = self.content(id)?;
         if let Some(user) = user_of(self.state, id) {
@@ -116,7 +116,9 @@ fn grants(spec: &TaskSpec, id: ContentId) -> bool {
 /// Describes the service or the unfinished release that needs a secret or config.
 fn user_of(state: &State, id: ContentId) -> Option<String> {
     let service = state.services().find(|service| grants(&service.spec.task, id));
-    service.map(|it| it.spec.name.clone()).or_else(|| releases::user_of(state, ObjectId::Content(id)))
+    let object = ObjectId::Content(id);
+    let name = service.map(|it| it.spec.name.clone());
+    name.or_else(|| releases::user_of(state, object)).or_else(|| releases::updating_user_of(state, object))
 }
 
 /// Returns the versions of a secret or config except the newest, and the last one from a stack

@@ -12,6 +12,7 @@ use shoal_model::{
 };
 
 use super::Applying;
+use super::release_facts::is_being_undone;
 use crate::storage::{Named, enclosing_directory, implicit_volume_at, name_mount, nesting_depth};
 use crate::tenancy::{self, Quota};
 
@@ -40,6 +41,9 @@ impl Applying<'_> {
             // The container of a task that has ended earlier may be gone.
             let is_current = task.is_live() || changed.is_some_and(|it| it.id == task.id);
             let Some(node) = task.node_id.filter(|_| is_current) else { continue };
+            if is_being_undone(self.state, &service, task) {
+                continue;
+            }
 
             // A directory precedes those in it.
             let mut mounts: Vec<&WritableMount> = task.status.mounts().iter().collect();

@@ -13,6 +13,7 @@ mod networks;
 mod one_offs;
 mod previews;
 mod protection;
+mod release_facts;
 mod releases;
 mod restore;
 mod services;

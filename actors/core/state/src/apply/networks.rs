@@ -34,7 +34,8 @@ impl Applying<'_> {
     pub(super) fn network_remove(&mut self, id: NetworkId) -> Result<(), ApplyError> {
         let object = ObjectId::Network(id);
         let network = self.state.networks.get(&id).ok_or(ApplyError::NotFound(object))?;
-        if let Some(user) = self.state.user_of(id).or_else(|| releases::user_of(self.state, object)) {
+        let user = self.state.user_of(id).or_else(|| releases::user_of(self.state, object));
+        if let Some(user) = user.or_else(|| releases::updating_user_of(self.state, object)) {
             return Err(ApplyError::NetworkInUse { network: network.spec.name.clone(), user });
         }
         if let Some(network) = self.state.networks.remove(&id) {

@@ -6,8 +6,8 @@ use shoal_model::{NodeId, ObjectId, Timestamp, VolumeClaim, VolumeStamp};
 
 use super::{ApplyError, Applying};
 use crate::protection::{
-    Drills, Lineage, Offsite, ProtectionChange, ProtectionWrite, RecoveryPoint, Takeover, VolumeProtection,
-    Work, WorkChange, WorkStatus,
+    Drills, Lineage, Offsite, ProtectionChange, ProtectionWrite, RecoveryPoint, Takeover, TakeoverData,
+    VolumeProtection, Work, WorkChange, WorkStatus,
 };
 use crate::store::EventKind;
 
@@ -196,6 +196,12 @@ impl Applying<'_> {
             && self.state.protection.takeover(name).and_then(|it| it.previous) != returns_to
         {
             return Err(CONFLICT);
+        }
+
+        // The client of a restore knows the time of its backup, and reports it.
+        let replica = self.state.protection.replica(name, node).and_then(|replica| replica.point);
+        if let (TakeoverData::Replica(_), Some(point)) = (&takeover.data, replica) {
+            self.record_restore(name, point.at);
         }
 
         let claim = VolumeClaim { stamp: Some(stamp), origin: None };

@@ -9,8 +9,9 @@ use shoal_model::release::{
 };
 use shoal_model::{Author, ObjectId, ReleaseId, Timestamp};
 
+use super::release_facts::{self, replaced_by};
 use super::{ApplyError, Applying};
-use crate::releases::{self, Progress, ReleaseWrite};
+use crate::releases::{self, Progress, ReleaseWrite, RestoredData};
 use crate::store::{EventKind, State, Write};
 use crate::uploads;
 
@@ -20,6 +21,10 @@ impl Applying<'_> {
             ReleaseWrite::Submit(release) => self.submit(release),
             ReleaseWrite::Progress(progress) => self.progress(progress),
             ReleaseWrite::Cancel { id, by } => self.cancel(id, by),
+            ReleaseWrite::DataRestored(RestoredData { volume, at }) => {
+                self.record_restore(&volume, at);
+                Ok(())
+            }
             ReleaseWrite::RemoveAll { stack } => self.remove_releases(&stack),
             ReleaseWrite::RemovePreview { stack, only_if_expired } => {
                 self.remove_preview(&stack, only_if_expired)
@@ -63,8 +68,15 @@ impl Applying<'_> {
             return Err(ApplyError::OutOfSequence(ObjectId::Release(id)));
         }
 
+        // The changes of these steps follow in the same command.
+        let replaced = steps.iter().filter_map(|step| {
+            Some((step.service.clone(), Arc::new(replaced_by(self.state, &release, step)?)))
+        });
+        let replaced = Vec::from_iter(replaced);
+
         let (index, at) = (self.index, self.at);
         self.change_status(&release, |status| {
+            status.replaced.extend(replaced);
             status.phase = phase;
             status.failure = status.failure.take().or(failure);
             for step in steps {
@@ -95,18 +107,35 @@ impl Applying<'_> {
     }
 
     fn change_status(&mut self, release: &Release, change: impl FnOnce(&mut ReleaseStatus)) {
-        let mut release = release.clone();
+        let (mut release, was_stopped) = (release.clone(), release.status.is_stopped());
         change(&mut release.status);
         record_times(&mut release.status, self.at);
 
-        self.touch(&mut release.meta, false);
+        // The new version rejects the orchestrator's plans from before a failure.
+        let has_stopped = release.status.is_stopped() && !was_stopped;
+        self.touch(&mut release.meta, has_stopped && self.state.needs() >= release_facts::SINCE);
         self.event(ObjectId::Release(release.id), EventKind::StatusChanged);
+
+        if release.status.phase.is_finished() {
+            release.status.unpinned_volumes.extend(self.undo_pins_of_commands(&release));
+            release.status.replaced.clear();
+        }
 
         let release = Arc::new(release);
         self.state.releases.put(Arc::clone(&release));
         if release.status.phase.is_finished() {
             self.settle_stack(&release);
         }
+    }
+
+    /// Adds a fact to a release. Unlike a change of its status, that does not invalidate the leader's
+    /// next step.
+    pub(super) fn note(&mut self, release: &Release, change: impl FnOnce(&mut ReleaseStatus)) {
+        let mut release = release.clone();
+        change(&mut release.status);
+
+        self.event(ObjectId::Release(release.id), EventKind::StatusChanged);
+        self.state.releases.put(Arc::new(release));
     }
 
     pub(super) fn remove_release(&mut self, release: &Release) {

@@ -1,6 +1,5 @@
 //! Applies writes for services, schedules and rollouts.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_model::labels::{SCALE, lease};
@@ -10,6 +9,7 @@ use shoal_model::{
 };
 
 use super::{ApplyError, Applying};
+use crate::rollback::with_label_changes;
 use crate::store::EventKind;
 use crate::store::weight::weigh;
 use crate::tenancy;
@@ -73,18 +73,6 @@ fn with_changes(former: ServiceSpec, before: &ServiceSpec, now: &ServiceSpec) ->
         rollback: newer(former.rollback, &before.rollback, &now.rollback),
         ..former
     }
-}
-
-/// Applies the labels that were added, changed or removed between `before` and `now` to `labels`.
-fn with_label_changes(
-    mut labels: BTreeMap<String, String>,
-    before: &BTreeMap<String, String>,
-    now: &BTreeMap<String, String>,
-) -> BTreeMap<String, String> {
-    labels.retain(|key, _| now.contains_key(key) || !before.contains_key(key));
-    let changed = now.iter().filter(|(key, value)| before.get(*key) != Some(value));
-    labels.extend(changed.map(|(key, value)| (key.clone(), value.clone())));
-    labels
 }
 
 /// Derives the at-most-one lease duration from the service's labels and stores it in the task spec,
@@ -199,8 +187,13 @@ impl Applying<'_> {
         }
         object.update = update;
         self.touch(&mut object.meta, false);
-        self.state.services.insert(id, service);
+        self.state.services.insert(id, Arc::clone(&service));
         self.event(ObjectId::Service(id), EventKind::StatusChanged);
+
+        // A task with the earlier spec would be rejected for a volume that its image does not declare.
+        if service.update.as_ref().is_some_and(|it| matches!(it.state, UpdateState::RollbackStarted(_))) {
+            self.undo_pins(&service);
+        }
         Ok(())
     }
 

@@ -316,5 +316,6 @@ impl Applying<'_> {
         }
         self.put_task(Arc::clone(&task), EventKind::StatusChanged);
         self.name_mounts(task.service_id, Some(&task));
+        self.record_crash(&task);
     }
 }

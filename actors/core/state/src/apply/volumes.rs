@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use shoal_model::{
-    FoundCopy, NodeId, ObjectId, PinCause, PinChange, Task, Volume, VolumeClaim, VolumeCopy, VolumePin,
+    FoundCopy, NodeId, ObjectId, PinCause, PinChange, Task, Timestamp, Volume, VolumeClaim, VolumeCopy,
+    VolumePin,
 };
 
 use super::{ApplyError, Applying};
@@ -95,6 +96,10 @@ impl Applying<'_> {
         };
         if to.is_some_and(is_unsafe) || current != from && current != to {
             return Err(ApplyError::OutOfSequence(ObjectId::Cluster));
+        }
+        if let (Some(node), PinCause::User { is_forced: true } | PinCause::Removal) = (to, cause) {
+            let stamp = volume.found_on(node).stamp().filter(|_| cause != PinCause::Removal);
+            self.record_restore(&name, stamp.map_or_else(Timestamp::default, |it| it.used_at));
         }
         self.set_pin(&name, &service, target, cause == PinCause::NewVolume)
     }

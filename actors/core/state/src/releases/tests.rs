@@ -1,11 +1,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::labels::{ROTATED_BY, STACK_LABEL};
+use shoal_model::labels::{MIN_VERSION, ROTATED_BY, STACK_LABEL};
 use shoal_model::release::{FailureCause, ProjectSettings, RELEASES_MAX, ReleasePhase, ReleaseService};
 use shoal_model::{
     AuditRecord, Author, Content, ContentId, ContentKind, ContentSpec, EngineNetwork, Grant, JoinTokens,
-    Meta, ReleaseId, Secret, Service, ServiceId, ServiceSpec, Timestamp,
+    Meta, ReleaseId, Secret, Service, ServiceId, ServiceSpec, Timestamp, UpdateState, UpdateStatus,
 };
 
 use super::*;
@@ -378,4 +378,19 @@ fn project_keeps_only_its_settings_and_deployed_specs_when_its_owner_changes() {
     change_tenant(&mut cluster, |tenant| tenant.stacks.clear());
     let returned = cluster.state.releases.latest("shop").unwrap().project.as_ref().unwrap();
     assert!(returned.is_copy && returned.routes.is_empty());
+}
+
+#[test]
+fn secret_of_an_unfinished_update_cannot_be_removed() {
+    let mut cluster = cluster();
+    cluster.write(Write::Cluster(testkit::cluster_record(&[(MIN_VERSION.key, "0.5")])));
+
+    let (id, removal) = (ServiceId::from_u128(2), Write::ContentRemove(ContentId::from_u128(1)));
+    cluster.write(Write::ServiceCreate(Service::new(id, web(1, 1)).into()));
+    cluster.write(Write::ServiceSpec(id, spec("shop_web")));
+
+    for (state, is_removed) in [(UpdateState::Updating, false), (UpdateState::Completed, true)] {
+        cluster.write(Write::ServiceUpdate(id, Some(UpdateStatus::new(state, cluster.now))));
+        assert_eq!(cluster.try_write(removal.clone()).is_ok(), is_removed);
+    }
 }

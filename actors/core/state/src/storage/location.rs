@@ -43,11 +43,13 @@ pub enum VolumeConflict {
          `shoal volume pin {volume} NODE`"
     )]
     Ambiguous { volume: String, nodes: String },
-    #[error(
-        "volumes {first} and {second} are on different nodes: copy one of them, then run \
-         `shoal volume pin VOLUME NODE`"
-    )]
-    Split { first: String, second: String },
+    #[error("volumes {first} and {second} are on different nodes: run `shoal volume move {second} {node}`")]
+    Split {
+        first: String,
+        second: String,
+        /// The name of a node that has `first`.
+        node: String,
+    },
     #[error(
         "volume {volume} may be on a node that has not recovered from the restore ({nodes}): see `shoal \
          cluster backup status`. To start with an empty volume, run `shoal volume pin {volume} NODE --allow-empty`"
@@ -112,7 +114,8 @@ pub fn requirement(state: &State, service: &Service, task: &Task) -> Result<Requ
         if let (Some(known), Some(Cause::Volume(first))) = (&requirement.nodes, &requirement.cause) {
             nodes.retain(|node| known.contains(node));
             if nodes.is_empty() {
-                return Err(VolumeConflict::Split { first: first.clone(), second: volume });
+                let node = node_names(state, &known.iter().copied().take(1).collect());
+                return Err(VolumeConflict::Split { first: first.clone(), second: volume, node });
             }
         }
         if requirement.nodes.as_ref() != Some(&nodes) {

@@ -163,6 +163,7 @@ fn name_anonymous(
     } else {
         format!("{prefix}{slug}-{:08x}", path_checksum(target))
     };
+    let volume = next_name(state, service, volume);
     if state.volume(&volume).is_some() {
         return Err(Uncovered::NameTaken(volume));
     }
@@ -174,6 +175,15 @@ fn name_anonymous(
         && pins(state, service, prefix).count() < KEPT_MAX;
     let mount = ImplicitMount { target: target.clone(), source: ImplicitSource::Anonymous(source.clone()) };
     is_valid.then_some(Named { volume, mount }).ok_or(Uncovered::Limit)
+}
+
+/// Returns `name`, or a numbered variant if a failed release has left a volume with that name.
+fn next_name(state: &State, service: &Service, name: String) -> String {
+    let releases = || state.releases().of_stack(stack_of(&service.spec.labels).unwrap_or_default());
+    let is_left = |name: &String| releases().any(|release| release.status.unpinned_volumes.contains(name));
+
+    let mut names = [name.clone()].into_iter().chain((2..).map(|number| format!("{name}-{number}")));
+    names.find(|name| !is_left(name)).unwrap_or_else(|| name.clone())
 }
 
 /// Returns the spec of the service that would keep the anonymous volume at `target`. For a

@@ -143,7 +143,7 @@ pub(crate) fn stop_tasks<'a>(
             // have to be stopped too.
             step.expects.push(Expect::SpecVersion(ObjectId::Task(task.id), task.meta.spec_version));
         } else if task.is_live() {
-            let record = StopRecord { at: now, reason: reason.to_owned(), is_routine: false };
+            let record = StopRecord::new(now, reason.to_owned());
             step.writes.push(Write::TaskDesired(task.id, TaskState::Shutdown));
             step.writes.push(Write::TaskStopped(task.id, Box::new(record)));
         }

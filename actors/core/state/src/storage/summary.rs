@@ -106,7 +106,7 @@ fn add_service(state: &State, service: &Service, all: &mut Summaries) {
                     vec![volume]
                 }
                 VolumeConflict::Data(fault) => vec![&fault.volume],
-                VolumeConflict::Split { first, second } => vec![first, second],
+                VolumeConflict::Split { first, second, .. } => vec![first, second],
                 VolumeConflict::Moving { .. } | VolumeConflict::TakingOver { .. } => Vec::new(),
             };
             for name in names {

@@ -251,6 +251,7 @@ fn rule_of_release(write: &ReleaseWrite) -> Rule {
         ReleaseWrite::Submit(release) if !release.origin.is_rollback() => Rule::Budget,
         ReleaseWrite::Submit(_) => Rule::Reserve,
         ReleaseWrite::Progress(_)
+        | ReleaseWrite::DataRestored(_)
         | ReleaseWrite::Cancel { .. }
         | ReleaseWrite::RemoveAll { .. }
         | ReleaseWrite::RemovePreview { .. } => Rule::Exempt,

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use shoal_model::Timestamp;
+use shoal_model::fields::VariantSince;
 use shoal_model::one_off::Overrides;
 use shoal_model::release::{Release, ReleaseFailure, ReleasePhase, ReleaseService, StepStatus};
 use shoal_model::version::ShoalVersion;
@@ -32,6 +34,16 @@ pub enum ReleaseWrite {
         /// Rejects the write if a release has renewed the preview in the meantime.
         only_if_expired: bool,
     },
+    /// Makes the migrations of the volume's stacks due again, if they have run since its data was saved.
+    DataRestored(#[serde(with = "VariantSince::<5>")] RestoredData),
+}
+
+/// A volume that has got all or some of its files from a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredData {
+    pub volume: String,
+    /// When the backup was taken.
+    pub at: Timestamp,
 }
 
 /// The changes to the status of a release.

@@ -258,7 +258,7 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
         Write::ContentRemove(id) => existing(ObjectId::Content(*id)),
         Write::Release(write) => match &**write {
             ReleaseWrite::Submit(release) => check_release(state, author, release),
-            ReleaseWrite::Progress(_) => check(state, author, None, |_| ()),
+            ReleaseWrite::Progress(_) | ReleaseWrite::DataRestored(_) => check(state, author, None, |_| ()),
             ReleaseWrite::Cancel { id, .. } => check(state, author, release_owner(state, *id), |_| ()),
             ReleaseWrite::RemoveAll { stack } | ReleaseWrite::RemovePreview { stack, .. } => {
                 check(state, author, state.tenants.of_stack(stack), |_| ())

@@ -35,7 +35,10 @@ pub(crate) fn release_json(state: &State, release: &Release, audience: Audience)
         has_source: release.source.is_some(),
         project: release.project.as_deref().map(project_json),
         is_current,
-        phase: release.status.phase.as_str().to_owned(),
+        phase: release.status.phase_name().to_owned(),
+        unused_volumes: Vec::from_iter(
+            release.status.unpinned_volumes.iter().filter(|name| state.volume(name).is_some()).cloned(),
+        ),
         failure: release.status.failure.as_ref().map(|failure| failure_json(state, release, failure)),
         steps: steps::of(state, release),
         changes: changes::since_previous(state, release, audience),

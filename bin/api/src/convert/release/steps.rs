@@ -2,7 +2,7 @@
 
 use shoal_api_types::v1;
 use shoal_control::orchestrator::task_counts;
-use shoal_control::releases::{Outlook, replaces_tasks, service_of};
+use shoal_control::releases::{Outlook, describe_obstacle, replaces_tasks, service_of};
 use shoal_model::release::{
     Release, ReleasePhase, ReleaseService, StepChange, StepKind, StepPhase, StepStatus,
 };
@@ -87,6 +87,8 @@ fn step_json(state: &State, release: &Release, service: &str, kind: StepKind) ->
         phase: phase_name(step).to_owned(),
         is_new: kind == StepKind::Deploy && step.change == StepChange::Created,
         progress: rolling.map(|it| progress(state, it)).unwrap_or_default(),
+        obstacle: describe_obstacle(state, release, step).unwrap_or_default(),
+        warning: step.warning.clone().unwrap_or_default(),
         started_at: Some(clock::text(step.started_at)),
         finished_at: step.ended_at.map(clock::text),
         task_id: step.task.map(|id| id.to_string()).unwrap_or_default(),

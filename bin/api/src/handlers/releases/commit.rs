@@ -6,6 +6,7 @@ use rand::rngs::StdRng;
 use shoal_api_types::v1;
 use shoal_control::release_admission::{AdmittedRelease, admit_release, unchanged_release};
 use shoal_model::labels::SCALE;
+use shoal_model::problems::{Object, Problem, ProblemKind};
 use shoal_model::release::Release;
 use shoal_model::variables::Variables;
 use shoal_model::{ObjectId, ReleaseId};
@@ -97,6 +98,7 @@ impl Prepared {
         Ok(v1::ReleaseAccepted {
             release,
             is_unchanged: unchanged.is_some(),
+            outages: unchanged.map(|release| outages(context, &self.state, release)).unwrap_or_default(),
             created: self.setup.iter().filter_map(audit::created_name).collect(),
             warnings: self.warnings,
         })
@@ -143,6 +145,19 @@ impl Prepared {
         let stable = existing.filter(|it| !it.spec.is_scheduled() && !SCALE.is_set(&it.spec.labels));
         stable.map(|service| Expect::Exists(ObjectId::Service(service.id))).collect()
     }
+}
+
+/// Returns the problems of the routes to a release's services.
+fn outages(context: &Context, state: &State, release: &Release) -> Vec<String> {
+    let is_own = |problem: &Problem| match problem.subject.object() {
+        Object::Service(name) => release.service_named(name).is_some(),
+        _ => false,
+    };
+
+    let mut problems = context.api.problems(state, clock::now());
+    problems
+        .retain(|it| matches!(it.kind, ProblemKind::RouteFailing | ProblemKind::RouteInvalid) && is_own(it));
+    problems.iter().map(|problem| format!("{} {}", problem.sentence(), problem.remedy())).collect()
 }
 
 /// Returns the encoded size of a write, and rejects a release that does not fit in one command.

@@ -188,6 +188,7 @@ impl<'a> Draft<'a> {
             specifies_replicas: written.mode.is_some() && services::specifies_replicas(&written),
             needs: needs(json)?,
             pre_start: pre_start(json.pre_start.as_deref().unwrap_or_default(), &written, &state)?,
+            is_built: json.is_built.unwrap_or_default() && self.planning.can_store_stacks(&state),
             tolerates_exits: json.tolerates_exits.unwrap_or_default()
                 && self.planning.can_store_stacks(&state),
         })

@@ -91,9 +91,12 @@ fn http_error(reason: Reason) -> HttpError {
     match reason {
         Reason::Admission(error) => error.into(),
         Reason::Apply(error) => error.into(),
-        Reason::NameTaken(_) | Reason::DataInUse { .. } | Reason::Volume(_) | Reason::Cycle(_) => {
-            HttpError::conflict(reason.to_string())
-        }
+        Reason::NameTaken(_)
+        | Reason::DataInUse { .. }
+        | Reason::Volume(_)
+        | Reason::OtherData(_)
+        | Reason::Forecast(_)
+        | Reason::Cycle(_) => HttpError::conflict(reason.to_string()),
         Reason::Duplicate | Reason::NotAJob | Reason::OtherStack(_) | Reason::UnknownDependency(_) => {
             HttpError::invalid(reason.to_string())
         }

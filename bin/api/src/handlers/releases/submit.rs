@@ -1,5 +1,6 @@
 //! Accepts releases and rollbacks.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use shoal_control::release_admission::{
 use shoal_control::releases::{omitted_services, runs_pre_start};
 use shoal_model::ConflictChoice;
 use shoal_model::Quoted;
+use shoal_model::release::Accepted;
 use shoal_model::release::Release;
 use shoal_model::variables::Variables;
 use shoal_state::stacks;
@@ -99,6 +101,10 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
     let mut draft = Draft::new(context, state, &call.name);
     let mut release = draft.convert(&call.request).await?;
     release.on_conflict = conflict_choice(call.request.conflicts.as_deref())?;
+    release.accepted = Accepted {
+        left_data: left_data(call.request.leave_data.as_deref())?,
+        client_errors: call.request.accept_client_errors.unwrap_or_default(),
+    };
 
     let state = draft.state()?;
     if context.dry_run.is_some() {
@@ -134,6 +140,7 @@ async fn prepare(context: &Context, state: State, call: &SubmitRelease) -> Resul
 
         let mut rollback = context.with_rng(|rng| rollback_to(&state, &rendered, release.author, rng));
         rollback.release.on_conflict = release.on_conflict;
+        rollback.release.accepted = release.accepted;
         name_person(&mut rollback.release, release.code.as_ref().map(|code| &code.person));
 
         let prepared = prepare_rollback(context, &state, rollback, release.request_id).await?;
@@ -199,6 +206,7 @@ pub(super) async fn roll_back(context: &Context, state: &State, call: &RollBackS
     call.request.person.iter().try_for_each(|person| stack::check_text("Person", person))?;
     name_person(&mut rollback.release, call.request.person.as_ref());
     rollback.release.on_conflict = conflict_choice(call.request.conflicts.as_deref())?;
+    rollback.release.accepted.left_data = left_data(call.request.leave_data.as_deref())?;
 
     let prepared = prepare_rollback(context, state, rollback, call.request.request_id).await?;
     Ok(Reply::json(&prepared.commit(context).await?))
@@ -209,6 +217,11 @@ fn conflict_choice(name: Option<&str>) -> Result<Option<ConflictChoice>, HttpErr
         HttpError::field("Conflicts", format!("invalid value {}: expected keep or replace", Quoted(name)))
     };
     name.map(|name| ConflictChoice::named(name).ok_or_else(|| invalid(name))).transpose()
+}
+
+fn left_data(names: Option<&[String]>) -> Result<BTreeSet<String>, HttpError> {
+    let checked = |name: &String| stack::check_text("LeaveData", name).map(|()| name.clone());
+    names.unwrap_or_default().iter().map(checked).collect()
 }
 
 fn name_person(release: &mut Release, person: Option<&String>) {

@@ -26,6 +26,7 @@ use shoal_stack::deploy::record::{self, Record};
 use shoal_stack::deploy::secrets::LocalSecrets;
 use shoal_stack::deploy::variables::data_warnings;
 use shoal_stack::deploy::{Kind, addresses, copy, losses, settings};
+use shoal_stack::submission::Accepted;
 use shoal_stack::submission::{Options, Submission};
 
 use self::build::{Builds, with_pending_images};
@@ -322,8 +323,7 @@ impl<'a> Deployment<'a> {
         };
         copy::check_takeover(&mut project, stack, &deployed, sharing).map_err(invalid)?;
         losses::check_variables(&project, &deployed, loaded.unset_variables()).map_err(invalid)?;
-        let warnings = [losses::replaced_volumes(&project, &deployed), data_warnings(&project, &deployed)];
-        project.warnings.extend(warnings.concat());
+        project.warnings.extend(data_warnings(&project, &deployed));
         print_warnings(&mut project);
 
         let code = if inputs.is_confined() {
@@ -354,6 +354,10 @@ impl<'a> Deployment<'a> {
             expected_release: flags.source.expect_release,
             // An unrelated commit must not restart a database because its tag has moved.
             keep_images: inputs.is_confined(),
+            accepted: Accepted {
+                left_data: [flags.accept.leave_data.as_slice(), &paths.covered_volumes].concat(),
+                ..flags.accept.clone().into()
+            },
             conflicts: flags.conflicts.clone().filter(|_| !record.stack.awaits_upgrade),
             ..Options::default()
         };

@@ -35,6 +35,7 @@ pub(super) async fn deploy(client: &Client, flags: &StackDeploy) -> Outcome {
         commit: code.commit,
         code: Some(code.details),
         change_dialect: flags.change_dialect,
+        accepted: flags.accept.clone().into(),
         ..Options::default()
     };
     let submission = Submission::prepare(client, &stack, project, options).await?;

@@ -115,7 +115,12 @@ fn details(release: &Release, now: OffsetDateTime) -> String {
     fields.retain(|(_, value)| !value.is_empty());
 
     let step = |it: &ReleaseStep| {
-        vec![it.name.clone(), phase_text(&it.phase), it.task_id.clone(), it.progress.clone()]
+        vec![
+            it.name.clone(),
+            phase_text(&it.phase),
+            it.task_id.clone(),
+            [&it.progress, &it.obstacle, &it.warning].map(String::as_str).concat(),
+        ]
     };
     let steps: Vec<_> = release.steps.iter().map(step).collect();
     let mut sections = vec![

@@ -6,6 +6,7 @@ use shoal_model::variables;
 use shoal_stack::deploy::record::Record;
 use shoal_stack::deploy::replay::{Replay, Replayed};
 use shoal_stack::deploy::variables::Choice;
+use shoal_stack::submission::Accepted;
 use shoal_stack::submission::{Options, Submission};
 
 use super::choice::Question;
@@ -17,7 +18,7 @@ use crate::output;
 use crate::progress::{ProgressDisplay, ReleaseWatch, call_with_retries, is_transient};
 
 pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &ConvergeArgs) -> Outcome {
-    let StackRollback { stack, to, variables, conflicts } = target;
+    let StackRollback { stack, to, variables, conflicts, leave_data } = target;
     // Fails at once on a wrong host, where the submission would be retried.
     let releases = client.call(ListReleases { name: stack.clone() }).await?;
 
@@ -30,8 +31,9 @@ pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &Con
 
     // Version 0.4 rejects this field.
     let person = (target.to > 0).then(code::current_person);
-    let mut request =
-        RollbackRequest { request_id: Some(rand::random()), to, variables: None, conflicts, person };
+    let leave_data = Some(leave_data).filter(|names| !names.is_empty());
+    let request_id = Some(rand::random());
+    let mut request = RollbackRequest { request_id, to, variables: None, conflicts, leave_data, person };
     if !target.variables.is_empty() {
         let findings =
             [format!("Release {} has other values of {}.", target.to, target.variables.join(", "))];
@@ -50,7 +52,7 @@ pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &Con
 
         let earlier = releases.iter().find(|release| release.number == target.to);
         if let Some(earlier) = earlier.filter(|_| choice == Choice::Keep && target.has_input) {
-            return Box::pin(roll_back_code(client, earlier, request.conflicts, flags)).await;
+            return Box::pin(roll_back_code(client, earlier, request, flags)).await;
         }
         request =
             RollbackRequest { to: Some(target.to), variables: Some(choice.as_str().to_owned()), ..request };
@@ -64,7 +66,7 @@ pub(super) async fn rollback(client: &Client, target: StackRollback, flags: &Con
 async fn roll_back_code(
     client: &Client,
     earlier: &Release,
-    conflicts: Option<String>,
+    request: RollbackRequest,
     flags: &ConvergeArgs,
 ) -> Outcome {
     let Release { stack, number, project: settings, .. } = earlier;
@@ -108,7 +110,8 @@ async fn roll_back_code(
         variables: Some(record.replacement(&record.variables)),
         input: Some(input),
         rollback_to: Some(*number),
-        conflicts,
+        conflicts: request.conflicts,
+        accepted: Accepted { left_data: request.leave_data.unwrap_or_default(), client_errors: false },
         code: Some(Code::of_release(earlier).details),
         settings: settings.clone(),
         ..Options::default()
@@ -154,6 +157,13 @@ pub(super) async fn follow(client: &Client, accepted: ReleaseAccepted, flags: &C
         for step in release.steps.iter().filter(|step| matches!(step.kind.as_str(), "service" | "job")) {
             output::print(&format!("unchanged service {}", step.service));
         }
+        if !accepted.outages.is_empty() {
+            let outages = accepted.outages.join("\n");
+            return Err(CliError::Failed(format!(
+                "{stack} already runs release {number}, but does not work:\n{outages}"
+            )));
+        }
+
         output::print(&format!("{stack} is up to date at release {number}"));
         return Ok(());
     }

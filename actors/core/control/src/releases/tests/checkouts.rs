@@ -76,7 +76,7 @@ fn task_that_restarts_during_a_release_has_outdated_files() {
 }
 
 #[test]
-fn failed_release_returns_all_services_without_other_data_to_their_files() {
+fn failed_release_returns_all_services_to_their_files() {
     let data = |task: &mut TaskSpec| task.container.mounts.push(data_mount(MountKind::Volume, "data"));
     let stack = |image, version| {
         [
@@ -90,8 +90,8 @@ fn failed_release_returns_all_services_without_other_data_to_their_files() {
     world.deploy(&stack("bad", 2));
 
     let upload_of = |key| world.service(key).spec.task.container.mounts[0].upload().unwrap();
-    assert_eq!(["db", "worker", "web"].map(upload_of), [2, 1, 1].map(upload));
-    assert_eq!(["db", "worker", "web"].map(|key| world.restarts_outdated(key)), [true, false, false]);
+    assert_eq!(["db", "worker", "web"].map(upload_of), [1, 1, 1].map(upload));
+    assert_eq!(["db", "worker", "web"].map(|key| world.restarts_outdated(key)), [false; 3]);
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn paused_update_leaves_the_stack_between_releases_until_one_succeeds() {
     let mut world = World::running(&chain(1, app("c", "c:1")));
 
     for _ in 0..2 {
-        assert_eq!(world.deploy(&chain(2, app("c", "bad"))), ReleasePhase::Failed);
+        assert_eq!(world.deploy(&chain(2, app("c", "bad").pauses())), ReleasePhase::Failed);
         let problem = world.stack_problem().unwrap();
         assert!(problem.cause.contains("remains deployed to a, b, c"), "{problem:?}");
         assert!(problem.remedy().contains("`shoal stack rollback shop` to return to release 1"));

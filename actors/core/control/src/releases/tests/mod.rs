@@ -6,13 +6,16 @@
 //! process. An `early` one exits until a `sick` one is healthy.
 
 mod checkouts;
+mod data;
 mod failures;
 mod image_updates;
 mod migrations;
+mod observed;
 mod ordering;
 mod preparation;
 mod property;
 mod renaming;
+mod returning;
 mod startup;
 mod traffic;
 mod undoing;
@@ -30,16 +33,17 @@ use shoal_model::release::{
     Condition, FailureCause, Origin, Release, ReleasePhase, ReleaseService, StepKind, StepPhase, StepStatus,
 };
 use shoal_model::{
-    Author, ContainerStatus, Digest, FailureAction, NodeState, PortConfig, ReleaseId, ResolvedImage,
-    RestartCondition, Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, TaskStatus, Timestamp,
-    UpdateConfig,
+    Author, ContainerStatus, Digest, FailureAction, Mount, MountKind, NodeState, PortConfig, ReleaseId,
+    ResolvedImage, RestartCondition, Service, ServiceId, ServiceMode, Task, TaskSpec, TaskState, TaskStatus,
+    Timestamp, UpdateConfig,
 };
 use shoal_state::releases::ReleaseWrite;
 use shoal_state::store::Write;
-use shoal_state::testkit::{Cluster, cluster_record, deref_to_cluster, service};
+use shoal_state::testkit::{Cluster, cluster_record, data_mount, deref_to_cluster, service};
 
 use super::{LabelCache, Outlook, PreparationResults, decide, decide_with, is_unchanged};
 use crate::orchestrator::Orchestrator;
+use crate::release_admission::{ReleaseError, admit_release};
 use crate::scheduler::Scheduler;
 
 const STACK: &str = "shop";
@@ -109,6 +113,23 @@ impl Entry {
         self.with(|it| it.spec.update = Some(config))
     }
 
+    fn pauses(self) -> Self {
+        self.with(|it| it.spec.update = Some(UpdateConfig::default()))
+    }
+
+    fn volume(self, source: &str, target: &str) -> Self {
+        let mount = Mount { target: target.into(), ..data_mount(MountKind::Volume, source) };
+        self.task(|task| task.container.mounts.push(mount))
+    }
+
+    fn built(self) -> Self {
+        self.with(|it| it.is_built = true)
+    }
+
+    fn replicas(self, replicas: u64) -> Self {
+        self.mode(ServiceMode::Replicated { replicas })
+    }
+
     fn unplaceable(self) -> Self {
         self.task(|task| task.placement.constraints.push("node.labels.gpu==yes".parse().unwrap()))
     }
@@ -127,6 +148,8 @@ struct World {
     orchestrator_lag: u32,
     /// Whether the stack is a Compose project.
     is_project: bool,
+    /// An image whose containers fail from now on.
+    broken_image: Option<&'static str>,
     /// Without it, nothing is prepared.
     prepared: Option<PreparationResults>,
 }
@@ -134,7 +157,8 @@ struct World {
 deref_to_cluster!(World, Orchestrator);
 
 impl World {
-    fn new() -> Self {
+    /// Returns a cluster that can have managers of version 0.4.
+    fn mixed() -> Self {
         let term_start = Timestamp(1_000_000);
         let mut cluster = Cluster::at(term_start).checked();
         (1..=2).for_each(|number| cluster.add_node(number));
@@ -149,19 +173,20 @@ impl World {
             reports: None,
             orchestrator_lag: 0,
             is_project: false,
+            broken_image: None,
             prepared: None,
         }
     }
 
     /// Returns a cluster whose minimum version is 0.5.
-    fn upgraded() -> Self {
-        let mut world = Self::new();
+    fn new() -> Self {
+        let mut world = Self::mixed();
         world.write(Write::Cluster(cluster_record(&[(MIN_VERSION.key, "0.5")])));
         world
     }
 
     fn project() -> Self {
-        Self { is_project: true, ..Self::upgraded() }
+        Self { is_project: true, ..Self::new() }
     }
 
     fn running(entries: &[Entry]) -> Self {
@@ -190,6 +215,19 @@ impl World {
     fn deploy(&mut self, entries: &[Entry]) -> ReleasePhase {
         self.submit(entries);
         self.settle()
+    }
+
+    /// Returns why admission rejects a release.
+    fn rejection(&mut self, release: &Release) -> Option<String> {
+        match admit_release(&self.cluster.state, None, release, self.cluster.now, &mut self.rng).err()? {
+            ReleaseError::Services(all) => Some(all[0].reason.to_string()),
+            error => panic!("{error}"),
+        }
+    }
+
+    fn live_task(&self, key: &str) -> Arc<Task> {
+        let mut tasks = self.state.tasks_of_service(self.service(key).id);
+        tasks.find(|task| task.is_live()).cloned().unwrap()
     }
 
     fn cancel(&mut self) {
@@ -239,7 +277,8 @@ impl World {
         }
 
         let image = &task.spec.container.image;
-        let is_broken = task.spec.container.resolved_image == Some(ResolvedImage::Registry(BROKEN));
+        let is_broken = task.spec.container.resolved_image == Some(ResolvedImage::Registry(BROKEN))
+            || self.broken_image == Some(image);
         let is_job = self.state.service(task.service_id).is_some_and(|it| it.spec.mode.is_job());
         let next = match task.status.state {
             _ if task.desired > TaskState::Running => TaskState::Shutdown,

@@ -16,7 +16,7 @@ fn db(image: &str) -> Entry {
 impl World {
     /// Deploys `before`, and submits `after`, which waits for its preparations.
     fn preparing(before: &[Entry], after: &[Entry]) -> Self {
-        let mut world = Self { prepared: Some(PreparationResults::new()), ..Self::upgraded() };
+        let mut world = Self { prepared: Some(PreparationResults::new()), ..Self::new() };
         assert_eq!(world.deploy(before), ReleasePhase::Succeeded);
         world.started.clear();
 

@@ -1,8 +1,5 @@
 //! Releases in which a new service takes over the volume of a removed one.
 
-use shoal_model::MountKind;
-use shoal_state::testkit::data_mount;
-
 use super::*;
 
 fn database(key: &str, image: &str) -> Entry {
@@ -42,9 +39,9 @@ fn old_service_returns_after_the_removal_of_a_failed_one() {
 }
 
 #[test]
-fn old_service_stays_removed_while_its_successor_is_kept() {
+fn old_service_returns_after_the_removal_of_one_that_never_starts() {
     let world = rename(database("after", "slow"));
 
-    assert_eq!(world.latest().status.phase, ReleasePhase::Failed);
-    assert!(world.state.service_named("shop_after").is_some());
+    assert_eq!(world.latest().status.phase, ReleasePhase::RolledBack);
+    assert_eq!(world.images(), ["db:1"]);
 }

@@ -3,9 +3,7 @@
 use shoal_model::{HealthConfig, Startup, UpdateFailure, UploadRef};
 
 use super::super::merged;
-use shoal_model::MountKind;
 use shoal_model::labels::VOLUME_SINGLE_HOST;
-use shoal_state::testkit::data_mount;
 
 use super::*;
 
@@ -32,8 +30,8 @@ fn only_projects_in_upgraded_clusters_have_the_startup_of_compose() {
         startups(World::project()),
         [false, true].map(|is_replacement| Startup::Compose { is_replacement, awaits_engine: false })
     );
-    assert_eq!(startups(World::upgraded()), [Startup::Swarm; 2]);
-    assert_eq!(startups(World { is_project: true, ..World::new() }), [Startup::Swarm; 2]);
+    assert_eq!(startups(World::new()), [Startup::Swarm; 2]);
+    assert_eq!(startups(World { is_project: true, ..World::mixed() }), [Startup::Swarm; 2]);
 }
 
 #[test]
@@ -130,7 +128,8 @@ fn exits_count_at_once_without_a_policy_without_a_start_and_in_an_update() {
         world.submit(&[entry]);
         world.run_for(MINUTE);
 
-        assert_eq!(world.latest().status.phase, ReleasePhase::Failed);
+        let expected = if before.is_some() { ReleasePhase::RolledBack } else { ReleasePhase::Failed };
+        assert_eq!(world.latest().status.phase, expected);
     }
 }
 

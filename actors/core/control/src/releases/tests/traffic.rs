@@ -97,3 +97,21 @@ fn running_steps_resolve_their_routes_only_after_a_change() {
     assert_eq!(world.latest().status.phase, ReleasePhase::Running);
     assert_eq!(world.labels.routes.resolutions.get(), 1);
 }
+
+#[test]
+fn release_fails_if_a_published_port_is_no_longer_served() {
+    let web = |image| [app("web", image).port(8080)];
+    let mut world = World::new();
+    world.reports = Some(reports);
+
+    // Nothing has answered on the port so far.
+    assert_eq!(world.deploy(&web("wrong:1")), ReleasePhase::Succeeded);
+    let warning = world.step("web").warning.clone().unwrap();
+    assert!(warning.contains("port 8080") && warning.contains("0.0.0.0:81"), "{warning}");
+
+    assert_eq!(world.deploy(&web("web:2")), ReleasePhase::Succeeded);
+    assert_eq!(world.step("web").warning, None);
+
+    assert_eq!(world.deploy(&web("wrong:3")), ReleasePhase::RolledBack);
+    assert_eq!(world.images(), ["web:2"]);
+}

@@ -1,8 +1,6 @@
 //! The state of a stack after a release is undone.
 
-use shoal_model::MountKind;
 use shoal_model::labels::SCALE;
-use shoal_state::testkit::data_mount;
 
 use shoal_model::release::Origin;
 
@@ -41,7 +39,7 @@ fn ports_and_labels_return_although_the_service_was_scaled() {
 
 #[test]
 fn undoing_a_fix_does_not_restore_the_version_that_failed() {
-    let stack = |web, worker| [app("web", web), app("worker", worker).after("web").rolls_back()];
+    let stack = |web, worker| [app("web", web).pauses(), app("worker", worker).after("web").rolls_back()];
     let mut world = World::running(&stack("web:1", "worker:1"));
     assert_eq!(world.deploy(&stack("bad", "worker:1")), ReleasePhase::Failed);
 

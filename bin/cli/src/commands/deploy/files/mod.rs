@@ -40,6 +40,8 @@ const SUBPATH_ENGINE: u32 = 26;
 pub(super) struct Paths {
     pub(super) remembered: BTreeMap<String, String>,
     pub(super) imports: Vec<Import>,
+    /// The volumes in which a new one hides a directory, because the user has chosen that.
+    pub(super) covered_volumes: Vec<String>,
     images: Vec<(String, SavedImage)>,
     consents: Consents,
 }
@@ -223,6 +225,7 @@ impl Plan<'_> {
             match self.roles.get(&used.path) {
                 Some(Role::Volume(start)) => {
                     self.report_unsent(used, *found);
+                    prepared.covered_volumes.extend(self.covered_volume(used, *start));
                     prepared.imports.extend(self.import(used, *start).map_err(failed)?)
                 }
                 Some(role @ (Role::Files | Role::Checkout(_)))
@@ -295,6 +298,23 @@ impl Plan<'_> {
                 shown(outer)
             );
         }
+    }
+
+    /// Warns about a path that the user has made a volume of its own, and returns the volume that has had it.
+    fn covered_volume(&self, used: &UsedPath, start: Start) -> Option<String> {
+        if start == Start::Existing || !self.known.choices.contains_key(&used.path) {
+            return None;
+        }
+
+        let mut outer = self.roles.keys().rev().filter(|outer| below(outer, &used.path).is_some());
+        let volume =
+            outer.find_map(|it| Some(self.known.existing_checkout(it)?.volume(&self.known.stack, it)))?;
+
+        print_status!(
+            "warning: services will no longer see what they have written to {}, which stays in the volume {volume}",
+            shown(&used.path)
+        );
+        Some(volume)
     }
 
     fn report_unsent(&self, used: &UsedPath, found: Found) {
