@@ -3,21 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_model::TaskSpec;
 use shoal_model::release::{Origin, ReleasePhase, StepChange};
+use shoal_model::{ReleaseId, TaskSpec};
+use shoal_state::releases::undone_migrations;
 use shoal_state::store::State;
 
 use crate::engine::activity::{Activity, Instance};
 use crate::engine::containers::ENDS;
 use crate::workload::releases::{AFTER_ENV, PART_ENV, UPDATE_AFTER_ENV};
 
-/// Requires that no container starts before its dependency, and that no migration runs twice.
+/// Requires that no container starts before its dependency, and that no migration runs twice, unless a
+/// restore has undone it.
 #[derive(Default)]
 pub struct ReleaseOrder {
     /// The first container of each service and step of a release.
     started: BTreeMap<String, Arc<Instance>>,
     /// The parts that have replaced an earlier version of their service.
     updated: BTreeSet<String>,
+    /// The releases that have to repeat their migrations after a restore.
+    repeating: BTreeSet<ReleaseId>,
+    /// How often each migration may still run again.
+    repetitions: BTreeMap<String, usize>,
 }
 
 impl ReleaseOrder {
@@ -28,6 +34,15 @@ impl ReleaseOrder {
             let parts =
                 steps.filter_map(|it| variable(&release.service_named(&it.service)?.spec.task, PART_ENV));
             self.updated.extend(parts.map(str::to_owned));
+
+            if undone_migrations(state, &release.stack).is_some() && self.repeating.insert(release.id) {
+                let commands = release.services.iter().flat_map(|it| &it.pre_start).flat_map(|it| &it.env);
+                let jobs = release.services.iter().flat_map(|it| &it.spec.task.container.env);
+
+                for part in commands.chain(jobs).filter_map(|entry| entry.strip_prefix(PART_ENV)) {
+                    *self.repetitions.entry(part.to_owned()).or_default() += 1;
+                }
+            }
         }
     }
 
@@ -40,6 +55,8 @@ impl ReleaseOrder {
         for (part, instance) in parts() {
             if !self.started.contains_key(part) {
                 self.started.insert(part.to_owned(), Arc::clone(instance));
+            } else if let Some(left @ 1..) = self.repetitions.get_mut(part) {
+                *left -= 1;
             } else if is_migration(instance) {
                 found.push(format!("migration {part} ran again on h{}", instance.host));
             }
@@ -77,7 +94,7 @@ impl ReleaseOrder {
     }
 }
 
-fn variable<'a>(spec: &'a TaskSpec, prefix: &str) -> Option<&'a str> {
+pub(super) fn variable<'a>(spec: &'a TaskSpec, prefix: &str) -> Option<&'a str> {
     spec.container.env.iter().find_map(|entry| entry.strip_prefix(prefix))
 }
 

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::attackers::imposter::FORGED;
 use crate::checkers::{
-    AtMostOne, Bounded, Containers, Engines, FailureDelays, FalseDownChecker, Leaders, Logs, ReleaseOrder,
-    States, Trust, VolumeData, Watch, WorldSnapshot, broken_promises, false_findings, healed,
+    AtMostOne, Bounded, Containers, Engines, FailedReleases, FailureDelays, FalseDownChecker, Leaders, Logs,
+    ReleaseOrder, States, Trust, VolumeData, Watch, WorldSnapshot, broken_promises, false_findings, healed,
     unfinished_backups, unreleased_services, wrong_deletions,
 };
 use crate::engine::activity::Activity;
@@ -69,6 +69,7 @@ struct Checkers {
     at_most_one: AtMostOne,
     containers: Containers,
     releases: ReleaseOrder,
+    failed_releases: FailedReleases,
     logs: Logs,
     bounded: Bounded,
     disks: Vec<SimDisk>,
@@ -95,6 +96,7 @@ impl Checkers {
             at_most_one: AtMostOne::default(),
             containers: Containers::default(),
             releases: ReleaseOrder::default(),
+            failed_releases: FailedReleases::default(),
             logs: Logs::new(time_scale, Rc::clone(&world.unlock_keys)),
             bounded: Bounded::new(world.hosts.len(), world.fabric.clone(), time_scale),
             disks: world.hosts.iter().map(|host| host.disk.clone()).collect(),
@@ -146,6 +148,7 @@ impl Checkers {
                 report("state-check", false_findings(*host, node));
                 self.releases.observe_state(state);
                 report("releases", unreleased_services(state));
+                report("releases", self.failed_releases.observe(state));
                 report("deaths", self.deaths.observe(state, calm));
             }
         }
@@ -470,7 +473,7 @@ async fn heal(workload: &Workload, world: &mut World, broken: &Cell<bool>) -> Ve
                     {
                         client.repair_stacks(&node).await;
                     }
-                    if world.options.volumes
+                    if (world.options.volumes || world.options.profile == Profile::Releases)
                         && let Some(node) = any_manager(&world.nodes, client.number())
                     {
                         client.resolve_volumes(&node, engines).await;

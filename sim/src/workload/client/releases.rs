@@ -4,21 +4,27 @@ use std::sync::Arc;
 
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::node::Node;
-use shoal_control::release_admission::{admit_release, rollback};
-use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_control::release_admission::{Reason, ReleaseError, admit_release, rollback};
+use shoal_model::labels::{IMAGE_UPDATE, STACK_LABEL, stack_of};
 use shoal_model::one_off::Overrides;
-use shoal_model::release::{Condition, Release, ReleasePhase, ReleaseService};
-use shoal_model::{Author, ReleaseId, RestartCondition, Service, ServiceId, TaskSpec};
-use shoal_state::releases::ReleaseWrite;
-use shoal_state::store::{State, Write};
+use shoal_model::release::{Condition, Origin, Release, ReleasePhase, ReleaseService};
+use shoal_model::{
+    Author, Digest, Mount, MountKind, ReleaseId, ResolvedImage, RestartCondition, Service, ServiceId,
+    TaskSpec, Timestamp,
+};
+use shoal_state::releases::{ReleaseWrite, data_restored};
+use shoal_state::store::{Expect, State, Write};
 
 use super::expectation::Outcome;
 use super::spec::spec;
 use super::{Client, pick};
 use crate::engine::containers::{CRASHES, ENDS};
 use crate::hooks::clock;
+use crate::workload::apps::DATA_PATH;
 use crate::workload::operations::{Rollout, Shape};
-use crate::workload::releases::{AFTER_ENV, Defect, PART_ENV, ReleaseAction, STACKS, UPDATE_AFTER_ENV};
+use crate::workload::releases::{
+    AFTER_ENV, Defect, PART_ENV, ReleaseAction, STACK_WITH_DATA, STACKS, UPDATE_AFTER_ENV,
+};
 
 /// The number for which [`spec`] adds a published port, and no labels.
 const SPEC_NUMBER: u64 = 1;
@@ -28,6 +34,19 @@ impl Client {
         let Some(&stack) = pick(&STACKS, number) else { return };
 
         match action {
+            ReleaseAction::Deploy(Some(Defect::OtherVolume)) => self.try_other_volume(state),
+            ReleaseAction::Restore => {
+                let restored = data_restored(state, &format!("{stack}_db"), Timestamp::default());
+                let is_pinned = state.volume(&format!("{stack}_db")).is_some_and(|it| !it.pins.is_empty());
+
+                if let Some(restored) = restored.filter(|_| is_pinned) {
+                    self.repeat_release(node, state, stack, vec![restored], |_| ()).await;
+                }
+            }
+            ReleaseAction::UpdateImage => {
+                let digest = Digest([number as u8; 32]);
+                self.repeat_release(node, state, stack, Vec::new(), |it| update_image(it, digest)).await;
+            }
             ReleaseAction::Deploy(defect) => {
                 self.submit_release(node, state, self.new_release(state, stack, defect)).await
             }
@@ -81,11 +100,48 @@ impl Client {
             .collect()
     }
 
+    /// Requires that a release cannot give the database another volume once it has data.
+    fn try_other_volume(&self, state: &State) {
+        let name = format!("{STACK_WITH_DATA}_db");
+        let has_data = state.service_named(&name).is_some() && state.volume_pin(&name, &name).is_some();
+        let release = self.new_release(state, STACK_WITH_DATA, Some(Defect::OtherVolume));
+
+        let admitted = admit_release(state, None, &release, clock()(), &mut *self.rng.borrow_mut());
+        if has_data && admitted.is_ok() {
+            self.memory.borrow_mut().broken.push(format!("a release may start {name} on another volume"));
+        }
+    }
+
+    /// Submits a changed copy of the stack's latest release after `writes`, if that has succeeded.
+    async fn repeat_release(
+        &self,
+        node: &Node,
+        state: &State,
+        stack: &str,
+        mut writes: Vec<Write>,
+        change: impl FnOnce(&mut Release),
+    ) {
+        let latest = state.releases().latest(stack).filter(|it| it.status.phase == ReleasePhase::Succeeded);
+        let Some(latest) = latest.filter(|it| it.origin == Origin::Deploy) else { return };
+
+        let id = ReleaseId::random(&mut *self.rng.borrow_mut());
+        let mut release = Release { id, ..Release::clone(latest) };
+        change(&mut release);
+
+        let text = format!("release {stack} again: {:?}", release.origin);
+        let expects = vec![Expect::LatestRelease { stack: stack.to_owned(), number: latest.number }];
+        writes.push(ReleaseWrite::Submit(release).into());
+        self.propose(node, &text, expects, writes).await;
+    }
+
     async fn submit_release(&self, node: &Node, state: &State, release: Release) {
         let stack = release.stack.clone();
         let text = format!("release {stack}: {:?}", release.origin);
 
         let admitted = admit_release(state, None, &release, clock()(), &mut *self.rng.borrow_mut()).map(drop);
+        if admitted.as_ref().is_err_and(is_forecast) {
+            return;
+        }
         if let Err(error) = admitted {
             return self
                 .memory
@@ -114,6 +170,20 @@ impl Client {
     }
 }
 
+/// Returns whether a release was refused only because a fault has left its tasks without a node.
+fn is_forecast(error: &ReleaseError) -> bool {
+    matches!(error, ReleaseError::Services(all) if all.iter().all(|it| matches!(*it.reason, Reason::Forecast(_))))
+}
+
+fn update_image(release: &mut Release, digest: Digest) {
+    release.origin = Origin::ImageUpdate { digest };
+
+    for service in release.services.iter_mut().filter(|it| it.key == "db").map(Arc::make_mut) {
+        service.spec.labels.insert(IMAGE_UPDATE.key.to_owned(), "apply".to_owned());
+        task_of(service).container.resolved_image = Some(ResolvedImage::Registry(digest));
+    }
+}
+
 fn services_of<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a Arc<Service>> {
     state.regular_services().filter(move |service| stack_of(&service.spec.labels) == Some(stack))
 }
@@ -133,7 +203,10 @@ impl Draft<'_> {
     /// Returns the chain of `db`, `migrate`, the `pre_start` command `seed`, `api` and `web`,
     /// and a `worker` without dependencies.
     fn services(&self) -> Vec<ReleaseService> {
-        let db = self.service("db", None, 1, Shape::Checked);
+        let mut db = self.service("db", None, 1, Shape::Checked);
+        let is_renamed = self.defect == Some(Defect::OtherVolume);
+        self.mount(&mut db, if is_renamed { "other" } else { "db" });
+        task_of(&mut db).container.image = format!("database:{}", self.version % 2);
 
         let mut migrate = self.service("migrate", Some("db"), 1, Shape::Job { concurrent: 1, on_all: false });
         migrate.needs.insert("db".into(), Condition::Healthy);
@@ -158,14 +231,31 @@ impl Draft<'_> {
         let mut worker = self.service("worker", None, 1, Shape::Plain);
         task_of(&mut worker).container.env.push(format!("{UPDATE_AFTER_ENV}seed.{}", self.version));
 
+        if matches!(self.defect, Some(Defect::Worker { .. })) {
+            task_of(&mut worker).container.image = format!("{CRASHES}1");
+        }
+
+        self.mount(&mut worker, "uploads");
+        worker.is_built = true;
+
         vec![worker, web, api, migrate, db]
+    }
+
+    fn mount(&self, service: &mut ReleaseService, volume: &str) {
+        let (source, target) = (format!("{}_{volume}", self.stack), DATA_PATH.to_owned());
+        let mount = Mount { kind: MountKind::Volume, source, target, ..Mount::default() };
+
+        task_of(service).container.mounts.extend((self.stack == STACK_WITH_DATA).then_some(mount));
     }
 
     fn service(&self, key: &str, after: Option<&str>, replicas: u64, shape: Shape) -> ReleaseService {
         let rollout = Rollout::Monitored {
             parallelism: 1,
             start_first: key == "web",
-            rolls_back: self.defect != Some(Defect::Crash { rolls_back: false }),
+            rolls_back: !matches!(
+                self.defect,
+                Some(Defect::Crash { rolls_back: false } | Defect::Worker { rolls_back: false })
+            ),
             delay_ms: 0,
             max_failure_millionths: 0,
         };
