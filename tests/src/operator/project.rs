@@ -175,7 +175,14 @@ impl Revision {
     pub(super) fn command(&self, checkout: &str) -> String {
         match self.project.dialect {
             Dialect::Compose => {
-                format!("cd {checkout}; shoal deploy --change-dialect --remove-orphans --backup daily")
+                // Replicas that write to the project need the user's consent, except in version 0.4.
+                let is_pinned = self.project.mount == Mount::Project && self.project.replicas > 1;
+                let consent = " $(shoal deploy --help | grep -q -e --conflicts && echo --path .=volume)";
+
+                format!(
+                    "cd {checkout}; shoal deploy --change-dialect --remove-orphans --backup daily{}",
+                    if is_pinned { consent } else { "" }
+                )
             }
             Dialect::Stack => {
                 format!("cd {checkout}; shoal stack deploy --change-dialect --prune -c compose.yaml {STACK}")

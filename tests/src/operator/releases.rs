@@ -1,7 +1,5 @@
 //! The operations that deploy the project.
 
-use std::time::SystemTime;
-
 use anyhow::{Context as _, Result};
 
 use super::health::Symptom;
@@ -149,29 +147,22 @@ impl Operator<'_> {
     pub(super) fn deploy_mistake(&mut self, mistake: Mistake) -> Result<()> {
         let correct = self.edited(Edit::Code);
         let faulty = correct.with_mistake(mistake);
-        let (began, volume) = (SystemTime::now(), self.data_volume()?);
 
         self.write_project(faulty)?;
         let output = self.attempt(&faulty.command(OWN_CHECKOUT))?;
 
-        if mistake == Mistake::RenamedVolume && (output.ok() || !self.is_undisturbed) {
-            // Compose starts on the empty volume too. Nobody expects it to get the rows of that time.
-            let is_announced = volume.is_some_and(|volume| output.text().contains(&volume.name));
-            Rule::Data.require(is_announced || !output.ok() || !self.is_undisturbed, || {
-                format!("the service left its data without a warning: {}", last_lines(&output))
-            })?;
-
-            self.release(correct)?;
-            self.await_health()?;
-            self.ledger.announce_loss(began, SystemTime::now());
-            return Ok(());
-        }
-
-        // Swarm's `stack deploy` promises only that the tasks run.
-        let is_promised = faulty.project.dialect == Dialect::Compose || mistake != Mistake::WrongPort;
-        Rule::Truth.require(!(output.ok() && is_promised), || {
+        Rule::Truth.require(!output.ok(), || {
             format!("a faulty project was deployed with exit code 0: {}", last_lines(&output))
         })?;
+
+        // A release that was refused or rolled back must have done no harm.
+        let is_undone = ["was rolled back", "--leave-data"].iter().any(|text| output.text().contains(text));
+        if is_undone && self.is_undisturbed {
+            if let Some((symptom, _)) = self.observe_health(|symptom, _| symptom.is_none()) {
+                return Err(Rule::Truth.violated(format!("the release was undone, but: {symptom:?}")));
+            }
+            self.check_data()?;
+        }
 
         let is_harmless_or_reported = |symptom: Option<&Symptom>, problems: &[_]| {
             matches!(symptom, None | Some(Symptom::Alarm)) || !problems.is_empty()

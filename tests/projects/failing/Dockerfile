@@ -1,0 +1,2 @@
+FROM busybox
+COPY version /www/index.html
