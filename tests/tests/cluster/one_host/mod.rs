@@ -154,7 +154,7 @@ fn testcontainers(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Testcontainers. The connection mode is set because CI runs in a container, where
     // Testcontainers would connect to the gateway instead of localhost.
     client.run(&format!(
-        "docker import --change 'CMD [\"nc\", \"-ll\", \"-p\", \"8080\", \"-e\", \"cat\"]' ../busybox.tar reaper
+        "docker import --change 'CMD [\"sh\", \"-c\", \"echo Started; exec nc -ll -p 8080 -e cat\"]' ../busybox.tar reaper
          docker node update --availability drain h1
          docker run --rm --privileged -v /var/run/docker.sock:/var/run/docker.sock busybox true
          docker node update --availability active h1
