@@ -138,6 +138,9 @@ impl HostReader {
         let pids: BTreeMap<_, _> = running.iter().map(|task| (task.id, task.pid)).collect();
         let mut ports = self.mesh.as_ref().map(|mesh| mesh.served_ports()).unwrap_or_default();
         ports.retain(|(task, _)| pids.contains_key(task));
+        ports.extend(running.iter().flat_map(|task| task.host_ports.iter().map(|port| (task.id, *port))));
+        ports.sort_unstable();
+        ports.dedup();
 
         let refusing = samples.iter().filter(|(_, sample)| sample.get(Metric::Refused) > Some(0.0));
         let refusing: BTreeSet<_> = refusing.map(|(task, _)| *task).collect();

@@ -12,8 +12,9 @@ use actix::{
 use shoal_agent::task::{
     Action, Container, Controller, ControllerError, Local, Next, Outcome, interrupts, step,
 };
+use shoal_agent::traffic::PUBLISHED_CHECKS_MAX;
 use shoal_faults::{Bug, is_injected};
-use shoal_model::{Task, TaskId, TaskState, TaskStatus, Timestamp};
+use shoal_model::{Protocol, Task, TaskId, TaskState, TaskStatus, Timestamp};
 use shoal_state::store::needs_of;
 
 use super::guards::Guards;
@@ -473,11 +474,13 @@ impl Handler<Running> for TaskRunnerActor {
 
     fn handle(&mut self, _: Running, _: &mut Self::Context) -> Self::Result {
         let running = |entry: &Entry| {
+            let tcp_ports = entry.task.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
             Some(RunningTask {
                 id: entry.task.id,
                 pid: entry.local.status.container.as_ref()?.pid?,
                 name: entry.task.slot_name(),
                 memory_max: entry.task.spec.resources.limits.memory_bytes,
+                host_ports: tcp_ports.map(|port| port.target_port).take(PUBLISHED_CHECKS_MAX).collect(),
             })
         };
         MessageResult(self.tasks.values().filter_map(running).collect())

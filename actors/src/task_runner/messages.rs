@@ -51,6 +51,8 @@ pub struct RunningTask {
     pub name: String,
     /// Memory limit in bytes, or 0 if unlimited.
     pub memory_max: u64,
+    /// The container's TCP ports that are published in host mode.
+    pub host_ports: Vec<u16>,
 }
 
 /// Stops the runner and leaves the containers running.

@@ -151,6 +151,15 @@ fn release_checker_detects_injected_bug() {
 
     let output = text(&sim(&[&run[..], &["--bug", "release-dependency-not-awaited"]].concat()));
     assert!(output.contains("started before its dependency"), "{output}");
+
+    for (bug, violation) in
+        [("failed-release-continues", "after it failed"), ("rollback-skips-data", "was rolled back, but")]
+    {
+        let is_found = (1..=8).map(|seed| seed.to_string()).any(|seed| {
+            text(&sim(&[&run[..], &["--seed", &seed, "--bug", bug]].concat())).contains(violation)
+        });
+        assert!(is_found, "{bug}");
+    }
 }
 
 #[test]

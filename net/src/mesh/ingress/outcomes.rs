@@ -4,11 +4,13 @@ use std::hash::{BuildHasher as _, Hash as _, Hasher as _, RandomState};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, COOKIE, TRANSFER_ENCODING};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_LENGTH, COOKIE, IF_MATCH, IF_UNMODIFIED_SINCE, RANGE, TRANSFER_ENCODING,
+};
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
-use shoal_agent::traffic::{ClientGroup, Outcome, RouteLog, RouteResponses};
+use shoal_agent::traffic::{ClientGroup, Outcome, RepeatableRequest, RouteLog, RouteResponses};
 use shoal_model::{ServiceId, TaskId, Timestamp};
 use tokio::time::Instant;
 
@@ -38,11 +40,13 @@ impl Outcomes {
         Timestamp::default().plus(at.duration_since(self.origin))
     }
 
-    /// Returns a hash of a request, unless its response can depend on a body or a session.
+    /// Returns a hash of a request, unless its response can depend on a body, a session or a precondition.
     fn fingerprint(&self, head: &Parts) -> Option<u64> {
         let has_session = [AUTHORIZATION, COOKIE].iter().any(|name| head.headers.contains_key(name));
         let has_body = [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| head.headers.contains_key(name));
-        if has_session || has_body || !matches!(head.method, Method::GET | Method::HEAD) {
+        let is_conditional =
+            [IF_MATCH, IF_UNMODIFIED_SINCE, RANGE].iter().any(|name| head.headers.contains_key(name));
+        if has_session || has_body || is_conditional || !matches!(head.method, Method::GET | Method::HEAD) {
             return None;
         }
 
@@ -64,7 +68,7 @@ pub(super) struct Visit<'a> {
     /// `None` if nothing is left to record.
     outcomes: Option<&'a Outcomes>,
     client: ClientGroup,
-    fingerprint: Option<u64>,
+    request: Option<RepeatableRequest>,
     started: Instant,
     /// The task that has the request.
     task: Option<TaskId>,
@@ -80,10 +84,12 @@ impl<'a> Visit<'a> {
         started: Instant,
     ) -> Self {
         let fingerprint = outcomes.and_then(|outcomes| outcomes.fingerprint(head));
+        let (client, is_for_root) = (ClientGroup::of(client), head.uri.path() == "/");
+
         Self {
             outcomes,
-            client: ClientGroup::of(client),
-            fingerprint,
+            client,
+            request: fingerprint.map(|fingerprint| RepeatableRequest { fingerprint, client, is_for_root }),
             started,
             task: None,
             is_outside: false,
@@ -131,7 +137,7 @@ impl<'a> Visit<'a> {
         log.record(self.client, outcome, now);
         if let Some(task) = self.task {
             log.record_task(task, self.client, outcome, now);
-            status.inspect(|status| log.record_status(task, self.fingerprint, status.as_u16(), now));
+            status.inspect(|status| log.record_status(task, self.request, status.as_u16(), now));
         }
     }
 }

@@ -328,7 +328,14 @@ fn release_facts() -> Vec<u8> {
     let accepted = Accepted { left_data: names("old"), client_errors: true };
     let restored = ReleaseWrite::DataRestored(RestoredData { volume: "data".into(), at: Timestamp(7) });
     let span = Duration::from_secs(2);
-    let repeats = Repeats { has_accepted: true, rejected: 3, status: 400, span, rejection_age: Some(span) };
+    let repeats = Repeats {
+        has_accepted: true,
+        rejected: 3,
+        status: 400,
+        span,
+        rejection_age: Some(span),
+        has_several_clients: true,
+    };
     let stopped =
         StopRecord { cause: StopCause::Maintenance, ..StopRecord::new(Timestamp(9), "reboot".into()) };
     let container = ContainerStatus { is_host_stopping: true, ..Default::default() };

@@ -31,6 +31,16 @@ pub enum Outcome {
     Abandoned,
 }
 
+/// A request whose response should depend on nothing but its head.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RepeatableRequest {
+    /// A hash of the whole head.
+    pub fingerprint: u64,
+    pub client: ClientGroup,
+    /// Whether its path is `/`.
+    pub is_for_root: bool,
+}
+
 /// Counts responses in two consecutive periods. Only a request ends a period, so the counts of a
 /// stopped task remain as the baseline for its successors.
 #[derive(Debug, Default)]
@@ -44,6 +54,7 @@ struct ResponseLog {
     /// Lacks the age, which `rejected_at` gives.
     repeats: Repeats,
     rejected_at: Option<Timestamp>,
+    first_rejected_client: Option<ClientGroup>,
 }
 
 impl ResponseLog {
@@ -86,7 +97,16 @@ impl ResponseLog {
         }
     }
 
-    fn add_rejection(&mut self, status: u16, now: Timestamp) {
+    fn add_rejection(&mut self, request: RepeatableRequest, status: u16, now: Timestamp) {
+        self.repeats.has_several_clients |=
+            *self.first_rejected_client.get_or_insert(request.client) != request.client;
+
+        // Most releases remove some files, such as scripts with a hash in their name. One client could
+        // keep requesting those.
+        if matches!(status, 404 | 410) && !request.is_for_root && !self.repeats.has_several_clients {
+            return;
+        }
+
         let pause = self.rejected_at.replace(now).map(|last| now.since(last)).unwrap_or_default();
 
         self.repeats.rejected = self.repeats.rejected.saturating_add(1);
@@ -133,13 +153,18 @@ impl RouteLog {
         }
     }
 
-    /// Records the status that a task has returned, after [`Self::record_task`]. `fingerprint` is a hash of
-    /// the whole request, if the response should depend on nothing else.
-    pub fn record_status(&mut self, task: TaskId, fingerprint: Option<u64>, status: u16, now: Timestamp) {
+    /// Records the status that a task has returned, after [`Self::record_task`].
+    pub fn record_status(
+        &mut self,
+        task: TaskId,
+        request: Option<RepeatableRequest>,
+        status: u16,
+        now: Timestamp,
+    ) {
         let Some(log) = self.tasks.get_mut(&task) else { return };
         log.repeats.has_accepted |= status < 400;
 
-        let Some(fingerprint) = fingerprint else { return };
+        let Some(request @ RepeatableRequest { fingerprint, .. }) = request else { return };
         self.accepted.resize(FINGERPRINTS_MAX, 0);
         let known = &mut self.accepted[(fingerprint % FINGERPRINTS_MAX as u64) as usize];
 
@@ -150,7 +175,7 @@ impl RouteLog {
             _ if *known != fingerprint => {}
             // The resource has changed, not the task.
             _ if log.repeats.has_accepted => *known = 0,
-            _ => log.add_rejection(status, now),
+            _ => log.add_rejection(request, status, now),
         }
     }
 

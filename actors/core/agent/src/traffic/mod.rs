@@ -10,7 +10,7 @@ mod responses;
 use serde::{Deserialize, Serialize};
 use shoal_model::{ServiceId, TaskId};
 
-pub use self::log::{Outcome, RouteLog};
+pub use self::log::{Outcome, RepeatableRequest, RouteLog};
 pub use self::ports::{ClosedPort, PortCheck, PortWatch};
 pub(crate) use self::ports::{is_loopback, is_resolver};
 pub use self::responses::{ClientGroup, Counts, Repeats, Responses};

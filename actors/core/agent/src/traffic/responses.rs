@@ -67,8 +67,8 @@ pub struct Responses {
 
 /// How a task has answered requests that are identical to some that another task has accepted.
 ///
-/// A client can make any request fail with 4xx, but cannot make the same request succeed before a release
-/// and fail after it.
+/// A client can make any request fail with 4xx. The same request can succeed before a release and fail after
+/// it only if the release has removed its resource, or denies access.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repeats {
     /// Whether the task has answered any request with a status below 400. It then counts no others.
@@ -81,6 +81,8 @@ pub struct Repeats {
     pub span: Duration,
     /// Time since the last of them.
     pub rejection_age: Option<Duration>,
+    /// Whether they have come from more than one group of clients.
+    pub has_several_clients: bool,
 }
 
 impl Repeats {
@@ -91,6 +93,7 @@ impl Repeats {
             status: self.status.max(other.status),
             span: self.span.max(other.span),
             rejection_age: self.rejection_age.into_iter().chain(other.rejection_age).min(),
+            has_several_clients: self.has_several_clients || other.has_several_clients,
         }
     }
 }

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_model::labels::ROUTE;
-use shoal_model::{Service, ServiceSpec, Slot, Task, TaskState, has_latest_spec};
+use shoal_model::{Service, Slot, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
 
 use super::global::exclusion_reason;
@@ -95,18 +94,4 @@ impl<'a> Convergence<'a> {
             || !self.finished.is_empty()
             || self.waiting.iter().any(|task| task.status.has_started())
     }
-}
-
-/// Returns whether the tasks of a service are meant to keep running, whatever its restart policy. Compose
-/// files give commands that end the same default policy as servers.
-pub(crate) fn is_server(spec: &ServiceSpec) -> bool {
-    let has_check = spec
-        .task
-        .container
-        .healthcheck
-        .as_ref()
-        .and_then(|it| it.test.first())
-        .is_some_and(|it| it != "NONE");
-
-    !spec.mode.is_job() && (!spec.endpoint.ports.is_empty() || ROUTE.is_set(&spec.labels) || has_check)
 }

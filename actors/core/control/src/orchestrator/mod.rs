@@ -53,7 +53,7 @@ use shoal_model::{Node, NodeId, ObjectId, ReleaseId, ServiceId, Task, TaskId, Ta
 use shoal_state::plan::Plan;
 use shoal_state::store::{Event, EventKind, State};
 
-pub(crate) use convergence::{Convergence, is_server};
+pub(crate) use convergence::Convergence;
 pub use counts::{TaskCounts, task_counts};
 pub(crate) use global::is_eligible;
 pub use job_outcome::{JobOutcome, job_outcome};

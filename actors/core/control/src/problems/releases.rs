@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use shoal_model::Timestamp;
+use shoal_model::labels::stack_of;
 use shoal_model::problems::{Occurrence, Problem, ProblemKind, Subject};
-use shoal_model::release::{FailureCause, Release, ReleasePhase};
-use shoal_model::release::{PROBATION, StepKind};
-use shoal_model::{TaskState, has_latest_spec};
+use shoal_model::release::{FailureCause, PROBATION, Release, ReleasePhase};
 use shoal_state::releases::undone_migrations;
 use shoal_state::store::State;
 
 use crate::orchestrator::Convergence;
-use crate::releases::{changed_services, is_settled, replaces_tasks};
+use crate::releases::{changed_services, is_settled, last_crash, replaces_tasks};
 use crate::task_text::task_failure;
 
 pub(super) fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
@@ -22,24 +21,15 @@ pub(super) fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
 
 /// Reports a successful release whose tasks have kept crashing, until they have stopped doing so.
 fn crashing(state: &State, stack: &str, now: Timestamp) -> Option<Problem> {
-    let latest_crash = |(release, name): (&'_ Arc<Release>, &String)| {
-        let service = state.service_named(name)?;
-        release.status.step(name, StepKind::Deploy).filter(|step| step.index == service.task_spec_version)?;
-
-        let tasks = state.tasks_of_service(service.id).filter(|task| has_latest_spec(service, task));
-        let failed = tasks.filter(|task| task.status.state == TaskState::Failed);
-        let task = failed.max_by_key(|task| task.meta.updated_at)?;
-        (now.since(task.meta.updated_at) < PROBATION)
-            .then(|| (release.number, name.clone(), Arc::clone(task)))
-    };
-
-    let releases = state.releases().of_stack(stack);
-    let mut services = releases.flat_map(|it| it.status.crashing_services.iter().map(move |name| (it, name)));
-    let (number, service, task) = services.find_map(latest_crash)?;
+    let services = state.regular_services().filter(|it| stack_of(&it.spec.labels) == Some(stack));
+    let mut crashes = services.filter_map(|it| Some((it.spec.name.clone(), last_crash(state, it)?)));
+    let (service, (release, task)) =
+        crashes.find(|(_, (_, task))| now.since(task.meta.updated_at) < PROBATION)?;
+    let number = release.number;
 
     let cause = format!(
         "the tasks of {service} keep crashing since release {number} of stack {stack}: {}",
-        task_failure(state, &task)
+        task_failure(state, task)
     );
     let subject = Subject::Stack { name: stack.to_owned(), service: service.clone() };
     let problem =

@@ -12,7 +12,7 @@ use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::State;
 
 use super::jobs::failed_job;
-use crate::orchestrator::{TaskCounts, is_server, task_counts};
+use crate::orchestrator::{TaskCounts, task_counts};
 use crate::task_text::{has_failed, task_failure, task_message, update_failure};
 
 /// Time for which a failed task explains the problem of its service.
@@ -95,7 +95,7 @@ fn stopped_server(service: &Service, running: u64, desired: u64) -> Problem {
 
 fn missing_tasks(state: &State, service: &Service, now: Timestamp) -> Option<Problem> {
     let TaskCounts { running, desired, completed } = task_counts(state, service);
-    let has_stopped = completed > 0 && is_server(&service.spec);
+    let has_stopped = completed > 0 && service.spec.is_server();
     let desired = if has_stopped { desired } else { desired.saturating_sub(completed) };
     if running >= desired {
         return None;

@@ -55,7 +55,7 @@ pub enum Reason {
     Volume(VolumeConflict),
     #[error("Spec.TaskTemplate.ContainerSpec.Mounts: {0}")]
     OtherData(DataChange),
-    #[error("the release would fail, so nothing was changed: {0}")]
+    #[error("the release would fail: {0}")]
     Forecast(String),
     #[error("Spec.Mode: expected a job, because another service waits for this one to complete")]
     NotAJob,

@@ -37,11 +37,17 @@ pub(super) fn check(state: &State, release: &Release, now: Timestamp, rng: &mut 
         // A service with its own deadline may be waiting for a node on purpose.
         let wanted =
             release.service_named(&step.service).filter(|it| !PROGRESS_DEADLINE.is_set(&it.spec.labels))?;
-        Some(Rejection {
-            key: wanted.key.clone(),
-            step: None,
-            reason: Box::new(Reason::Forecast(cause(step)?)),
-        })
+        let remedy = if release.origin.is_rollback() && release.services.len() > 1 {
+            "`shoal service rollback` returns each of the other services on its own".to_owned()
+        } else if release.origin.is_rollback() {
+            "Change the nodes, or deploy the stack".to_owned()
+        } else {
+            format!(
+                "Change the service or the nodes, or set its label {PROGRESS_DEADLINE} to wait for a node"
+            )
+        };
+        let cause = format!("{}. {remedy}", cause(step)?);
+        Some(Rejection { key: wanted.key.clone(), step: None, reason: Box::new(Reason::Forecast(cause)) })
     };
 
     // A service that is already down must not keep the others from being repaired.

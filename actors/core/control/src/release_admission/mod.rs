@@ -149,7 +149,8 @@ impl<'a> Trial<'a> {
         // better.
         let before = self.clone();
         let request = service_request(&self.state, service);
-        let warnings = self.submit(request).map_err(|reason| rejected(None, reason))?;
+        let mut warnings = self.submit(request).map_err(|reason| rejected(None, reason))?;
+        warnings.extend(stopped_warning(&self.state, service));
 
         let commands = service.pre_start.iter().filter(|_| origin == Origin::Deploy);
         for (step, overrides) in commands.enumerate() {
@@ -173,4 +174,17 @@ impl<'a> Trial<'a> {
         let command = Command { term: None, at: self.now, expects, writes };
         self.state.apply(self.state.applied() + 1, 0, command).map(drop)
     }
+}
+
+/// Warns of a service that keeps a replica count of 0, because the release then proves nothing about it.
+fn stopped_warning(state: &State, wanted: &ReleaseService) -> Option<String> {
+    let spec = &state.service_named(&wanted.spec.name)?.spec;
+    let is_stopped = !wanted.specifies_replicas && !spec.mode.is_job() && spec.mode.slots() == Some(0);
+
+    is_stopped.then(|| {
+        format!(
+            "it stays scaled to 0, so it is neither tested nor reachable: run `shoal service scale {}=1`",
+            spec.name
+        )
+    })
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::Rng;
-use shoal_model::labels::{SCALE, VOLUME_REPLICAS};
+use shoal_model::labels::SCALE;
 use shoal_model::release::{
     Code, Origin, ProjectSettings, Release, ReleasePhase, ReleaseService, StepChange, StepKind,
 };
@@ -17,7 +17,7 @@ use super::error::RollbackError;
 use super::variables::{self, VariableChoice};
 use crate::admission::have_same_registry;
 use crate::admission::kept_settings::{drop_withdrawn, keep_backups, keep_routes};
-use crate::releases::{changes_services, has_data, omitted_services};
+use crate::releases::{changes_services, has_data, leaves_no_data, omitted_services};
 use crate::uploads::unavailable;
 
 #[derive(Debug)]
@@ -49,7 +49,8 @@ pub fn rollback(
 }
 
 /// Returns release `to`, by default the last successful one before the latest. If the latest has
-/// succeeded, the default skips those that would change nothing.
+/// succeeded, the default skips those that would change nothing. It always skips such a release if
+/// its tasks have kept crashing.
 ///
 /// # Errors
 /// If that release is not retained, or has not succeeded: its migrations may not have run.
@@ -77,7 +78,8 @@ pub fn rollback_target<'a>(
     releases
         .filter(|earlier| has_succeeded(earlier))
         .find(|it| {
-            !is_settled || changes_services(state, &rollback_to(state, it, Author::Cluster, rng).release)
+            let may_stay = !is_settled && it.status.crashing_services.is_empty();
+            may_stay || changes_services(state, &rollback_to(state, it, Author::Cluster, rng).release)
         })
         .ok_or_else(|| RollbackError::NoEarlierRelease(stack.to_owned()))
 }
@@ -88,15 +90,10 @@ pub fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dy
     let later: Vec<&Release> =
         state.releases().of_stack(stack).filter(|it| it.number > target.number).map(Arc::as_ref).collect();
 
-    // A service that someone has added by other means, or that has data, is never removed.
-    let omitted: Vec<_> = omitted_services(state, target).collect();
-    let prune = !omitted.is_empty()
-        && omitted.iter().all(|it| !has_data(state, it) && later.iter().any(|by| has_created(by, it)));
-
     let project = restored_project(state, target);
     let services =
         target.services.iter().map(|it| restored(state, target, project.as_deref(), it, rng)).collect();
-    let release = Release {
+    let mut release = Release {
         origin: Origin::Rollback { to: target.number },
         commit: target.commit.clone(),
         source: target.source.clone(),
@@ -104,9 +101,15 @@ pub fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dy
         code: target.code.as_deref().map(|code| Arc::new(Code { person: String::new(), ..code.clone() })),
         input: target.input.clone(),
         project,
-        prune,
         ..Release::new(ReleaseId::random(rng), stack, author, services)
     };
+
+    // A service that someone has added by other means, or whose data would be left behind, is never removed.
+    let omitted: Vec<_> = omitted_services(state, target).collect();
+    let is_removable =
+        |it: &&Service| leaves_no_data(state, &release, it) && later.iter().any(|by| has_created(by, it));
+    let prune = !omitted.is_empty() && omitted.iter().all(is_removable);
+    release.prune = prune;
 
     let number = target.number;
     let outcome = if prune { "is removed" } else { "stays: remove it with `shoal service rm`" };
@@ -122,7 +125,6 @@ pub fn rollback_to(state: &State, target: &Release, author: Author, rng: &mut dy
         warnings.extend(variables::environment_warning(state, service));
         warnings.extend(older_image_warning(state, service));
         warnings.extend(lost_routes_warning(state, service));
-        warnings.extend(lost_replicas_warning(state, service));
         warnings.extend(lost_upload_warning(state, service));
     }
 
@@ -211,19 +213,6 @@ fn lost_routes_warning(state: &State, service: &ReleaseService) -> Option<String
 
     (!lost.is_empty())
         .then(|| format!("{} no longer serves {}, as in that release", service.key, lost.join(", ")))
-}
-
-fn lost_replicas_warning(state: &State, service: &ReleaseService) -> Option<String> {
-    let count = |spec: &ServiceSpec| VOLUME_REPLICAS.stored_or_default(&spec.labels);
-    let current = count(&state.service_named(&service.spec.name)?.spec);
-
-    (count(&service.spec) < current).then(|| {
-        format!(
-            "{} loses replicas of its volumes, as in that release. To get them back, run `shoal service update \
-             --label-add {VOLUME_REPLICAS}={current} {}`",
-            service.key, service.spec.name
-        )
-    })
 }
 
 fn lost_upload_warning(state: &State, service: &ReleaseService) -> Option<String> {

@@ -19,7 +19,7 @@ use shoal_state::tenancy;
 
 use crate::admission::{AdmissionError, Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
 use crate::autoscale::is_asleep;
-use crate::orchestrator::{Convergence, JobOutcome, StopReason, is_run_stopped, is_server, job_outcome};
+use crate::orchestrator::{Convergence, JobOutcome, StopReason, is_run_stopped, job_outcome};
 
 /// The longest start interval that the CLI of version 0.4 has set by default.
 const FORMER_START_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,6 +96,13 @@ fn keep_start_interval(old: &ContainerSpec, new: &mut ContainerSpec) {
 pub fn replaces_tasks(state: &State, wanted: &ReleaseService) -> bool {
     let service = state.service_named(&wanted.spec.name);
     service.is_none_or(|service| !specifies(state, service, wanted, &service.spec.task))
+}
+
+/// Returns whether any deployment of `service` replaces tasks, because it continues a paused update.
+pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
+    !service.spec.mode.is_job()
+        && service.update.as_ref().is_some_and(|update| update.state.is_paused())
+        && !Convergence::of(state, service).outdated.is_empty()
 }
 
 /// Returns whether deploying `wanted` gives `service` the containers of `task`.
@@ -224,7 +231,7 @@ impl<'a> Definition<'a> {
     /// Returns the writes that free the slots whose tasks have ended for good, so that they get new ones.
     /// As under Compose, that includes commands that are meant to end, but only in a deployment.
     fn restarts(&self, service: &Service, now: Timestamp) -> Vec<Write> {
-        if service.spec.mode.is_job() || self.origin != Origin::Deploy && !is_server(&service.spec) {
+        if service.spec.mode.is_job() || self.origin != Origin::Deploy && !service.spec.is_server() {
             return Vec::new();
         }
 
@@ -261,8 +268,8 @@ impl<'a> Definition<'a> {
             step.writes.extend(self.restarts(service, now));
         }
 
-        let is_updated =
-            step.writes.iter().any(|it| matches!(it, Write::ServiceSpec(..) | Write::JobRerun(_)));
+        let is_updated = resumes_update(self.state, service)
+            || step.writes.iter().any(|it| matches!(it, Write::ServiceSpec(..) | Write::JobRerun(_)));
         Ok(Change { kind: if is_updated { StepChange::Updated } else { StepChange::Unchanged }, step })
     }
 }

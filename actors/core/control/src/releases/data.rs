@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use shoal_model::labels::{is_disposable, is_disposable_at, is_system_path};
 use shoal_model::release::{Release, ReleaseService};
-use shoal_model::{Mount, MountKind, Service, Slot, Task};
+use shoal_model::{Mount, MountKind, Reference, Service, Slot, Task};
 use shoal_state::storage::implicit_volumes;
 use shoal_state::store::State;
 
@@ -117,10 +117,8 @@ fn changes_of(state: &State, service: &Service, wanted: &ReleaseService) -> Vec<
         let (old, place) = resolve(&before, target).filter(|(view, _)| view.is_data)?;
         let target = target.to_str()?;
 
-        let is_kept = match resolve(&after, Path::new(target)) {
-            Some((_, new)) => new == place,
-            None => after.iter().any(|view| place.starts_with(&view.place)),
-        };
+        // A mount at another path does not count, because the program may still use this one.
+        let is_kept = resolve(&after, Path::new(target)).is_some_and(|(_, new)| new == place);
         let is_given_up = is_disposable_at(&sample(&future), target, &future.spec.labels)
             || future
                 .spec
@@ -139,6 +137,29 @@ fn changes_of(state: &State, service: &Service, wanted: &ReleaseService) -> Vec<
     targets.into_iter().filter_map(change).collect()
 }
 
+/// Returns the data that a removed service leaves behind, although a new one takes its place.
+fn changes_by_renaming(definition: &Definition<'_>, release: &Release) -> Vec<DataChange> {
+    let state = definition.state;
+    let removed = if release.prune { definition.omitted() } else { Vec::new() };
+    let added = definition.services.iter().filter(|it| state.service_named(&it.spec.name).is_none());
+
+    let mut changes = Vec::new();
+    for wanted in added.filter(|it| !it.spec.mode.is_job()) {
+        let container = &wanted.spec.task.container;
+
+        for old in &removed {
+            let is_same_program = Reference::parse(&old.spec.task.container.image)
+                .has_repository_of(&Reference::parse(&container.image));
+            let all = changes_of(state, old, wanted).into_iter();
+            changes.extend(all.filter(|it| is_same_program || container.mount_at(&it.target).is_some()));
+        }
+    }
+
+    let mounts = || definition.services.iter().flat_map(|it| &it.spec.task.container.mounts);
+    changes.retain(|change| mounts().all(|mount| mount.source != change.source));
+    changes
+}
+
 /// Returns the changes of data in `release` that its author has not confirmed.
 #[must_use]
 pub fn unconfirmed_data_changes(state: &State, release: &Release) -> Vec<DataChange> {
@@ -147,5 +168,6 @@ pub fn unconfirmed_data_changes(state: &State, release: &Release) -> Vec<DataCha
     let pairs = deployed.filter_map(|wanted| Some((state.service_named(&wanted.spec.name)?, wanted)));
 
     let changes = pairs.flat_map(|(service, wanted)| changes_of(state, service, wanted));
+    let changes = changes.chain(changes_by_renaming(&definition, release));
     changes.filter(|change| !release.accepted.left_data.contains(&change.source)).collect()
 }

@@ -10,14 +10,13 @@ use shoal_model::{Service, Task, TaskState};
 use shoal_state::plan::Step;
 use shoal_state::store::{ApplyError, Write};
 
-use super::change::{Change, Definition, admitted, current_spec, replaces_tasks};
+use super::change::{Change, Definition, admitted, current_spec, replaces_tasks, resumes_update};
 use super::data::unconfirmed_data_changes;
 use super::endpoints::{EndpointCache, Handovers};
 use super::order::{Order, next_pre_start};
 use super::pass::{Pass, job_id};
 use super::prepare::{PreparationResults, is_prepared};
-use super::renaming::succeeds;
-use super::reversal::has_data;
+use super::renaming::{leaves_no_data, succeeds};
 use crate::admission::ServiceRequest;
 use crate::traffic::served_ports;
 
@@ -45,7 +44,7 @@ pub(super) fn advance(
     let definition = Definition::of(state, release);
     let mut pruned = if release.prune { definition.omitted() } else { Vec::new() };
     // The release for which a rollback has waited may have added a service with data.
-    pruned.retain(|service| release.origin == Origin::Deploy || !has_data(state, service));
+    pruned.retain(|service| release.origin == Origin::Deploy || leaves_no_data(state, release, service));
 
     let mut pending = definition.services.clone();
     pending.retain(|wanted| release.status.step(&wanted.spec.name, StepKind::Deploy).is_none());
@@ -205,13 +204,15 @@ fn deploy(
     }
 
     let observed = existing.zip(pass.cache).filter(|_| kind == StepChange::Updated);
-    let served_ports =
-        observed.map(|(service, cache)| served_ports(state, cache, service)).unwrap_or_default();
+    let served_ports = observed
+        .map(|(service, cache)| served_ports(state, cache, service, &wanted.spec))
+        .unwrap_or_default();
     let has_visitors =
         |service: &Service| !served_ports.is_empty() || !pass.routes.routes_to(state, service).is_empty();
 
-    let awaits_traffic =
-        observed.is_some_and(|(service, _)| has_visitors(service)) && replaces_tasks(state, wanted);
+    let awaits_traffic = observed.is_some_and(|(service, _)| {
+        has_visitors(service) && (replaces_tasks(state, wanted) || resumes_update(state, service))
+    });
     pass.try_write(change, StepStatus { change: kind, awaits_traffic, served_ports, ..step })
 }
 

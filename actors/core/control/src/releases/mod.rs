@@ -42,9 +42,9 @@ pub use self::outlook::{Outlook, describe_obstacle};
 use self::pass::Pass;
 pub use self::pass::service_of;
 pub use self::prepare::{Preparation, PreparationKey, PreparationResults, preparations, prepared_image};
-pub(crate) use self::renaming::can_hand_over;
+pub(crate) use self::renaming::{can_hand_over, leaves_no_data};
 pub(crate) use self::reversal::has_data;
-pub(crate) use self::stall::obstacle;
+pub(crate) use self::stall::{last_crash, obstacle};
 pub(crate) use self::watch::is_settled;
 use crate::traffic::RouteCache;
 

@@ -6,9 +6,11 @@
 use std::collections::BTreeSet;
 
 use shoal_model::labels::Storage;
-use shoal_model::release::{Origin, Release, StepChange, StepKind};
-use shoal_model::{ServiceId, ServiceSpec, Slot, VolumeScope};
+use shoal_model::release::{Release, StepChange, StepKind};
+use shoal_model::{Service, ServiceId, ServiceSpec, Slot, VolumeScope};
 use shoal_state::store::State;
+
+use super::reversal::has_data;
 
 /// Returns whether `new` is created only after the removal of `old`.
 pub(super) fn succeeds(state: &State, release: &Release, new: &ServiceSpec, old: &ServiceSpec) -> bool {
@@ -24,13 +26,22 @@ pub(super) fn has_successor(state: &State, release: &Release, old: &ServiceSpec)
     release.project.is_some() && services.any(|new| are_rivals(&new.spec, old))
 }
 
-/// Returns whether the release can pass `volume` from an omitted service to `new`. A rollback removes
-/// no service with data, and tasks on different nodes would not wait for each other.
+/// Returns whether a rollback may remove `old`, because it has no data that no other service continues.
+pub(crate) fn leaves_no_data(state: &State, release: &Release, old: &Service) -> bool {
+    let written = written_volumes(&old.spec);
+    let takes_over = |new: &ServiceSpec| {
+        succeeds(state, release, new, &old.spec) && written_volumes(new).is_superset(&written)
+    };
+
+    !has_data(state, old) || !written.is_empty() && release.services.iter().any(|new| takes_over(&new.spec))
+}
+
+/// Returns whether the release can pass `volume` from an omitted service to `new`. Tasks on different nodes
+/// would not wait for each other.
 pub(crate) fn can_hand_over(state: &State, release: &Release, new: &ServiceSpec, volume: &str) -> bool {
     let mut copies = state.volume(volume).into_iter().flat_map(|it| it.copies.values());
 
     release.prune
-        && release.origin == Origin::Deploy
         && written_volumes(new).contains(volume)
         && copies.all(|copy| copy.scope == VolumeScope::Local)
 }

@@ -13,7 +13,7 @@ use shoal_state::rollback::{Scope, restored_spec, with_label_changes, with_manua
 use shoal_state::storage::storage_of_slot;
 use shoal_state::store::{State, Write};
 
-use super::change::{admitted, merged, runs_once};
+use super::change::{admitted, merged, resumes_update, runs_once};
 use super::pass::Pass;
 use super::renaming::has_successor;
 use super::watch::is_overwritten;
@@ -92,6 +92,9 @@ fn update(pass: &Pass<'_>, service: &Service, step: &StepStatus) -> Result<Step,
     if service.is_rolling_back() && spec == service.spec {
         return Ok(Step::default());
     }
+    if spec.task == service.spec.task && resumes_update(pass.state, service) {
+        return Err(UndoObstacle::Paused);
+    }
 
     let mut change = admit(pass, ServiceRequest::Release { target: Target::of(service), spec })?;
 
@@ -108,7 +111,10 @@ fn earlier_spec(pass: &Pass<'_>, service: &Service, step: &StepStatus) -> Option
     let wanted = pass.release.service_named(&step.service)?;
 
     // A version that has failed must not spread. If it has written data, though, an older one may not read it.
-    let good = last_good(pass, step).filter(|_| replaced.was_paused && !has_data(state, service));
+    let good = last_good(pass, step).filter(|good| {
+        let is_same = has_same_image(&good.spec.task.container, &replaced.spec.task.container);
+        replaced.was_paused && (is_same || wanted.is_built || !has_data(state, service))
+    });
     let mut spec = match good {
         Some(good) => restored_spec(state, Some(&service.spec), &merged(service, good), Scope::Stack),
         None => with_manual_rotations(state, Some(&service.spec), &replaced.spec),
@@ -151,16 +157,28 @@ fn has_newer_data(pass: &Pass<'_>, service: &Service, step: &StepStatus) -> bool
     let mut other = service.clone();
     Arc::make_mut(&mut other.spec.task).container.mounts.retain(|mount| mount.checkout.is_none());
 
-    // A stack file does not say which images are the application's own, but its services share them.
-    let failed = pass.release.status.failure.as_ref().and_then(|it| pass.release.service_named(&it.service));
-    let has_failed = failed.is_some_and(|it| has_same_image(&it.spec.task.container, container));
-
     !wanted.is_built
         && container.uploaded_image.is_empty()
-        && !has_failed
+        && !has_failed_image(pass, wanted)
         && !service.is_rolling_back()
         && !has_same_image(container, &replaced.spec.task.container)
         && has_data(pass.state, &other)
+}
+
+/// Returns whether the image of `wanted` is the cause of the failure. A stack file does not say which images
+/// are the application's own, but its services share them.
+fn has_failed_image(pass: &Pass<'_>, wanted: &ReleaseService) -> bool {
+    let Some(failure) = &pass.release.status.failure else { return false };
+    let Some(failed) = pass.release.service_named(&failure.service) else { return false };
+    let (own, other) = (&wanted.spec.task.container, &failed.spec.task.container);
+
+    // Jobs and sidecars often use the image of a database only for its client programs.
+    let shares_data = other.mounts.iter().any(|mount| {
+        !mount.read_only && own.mounts.iter().any(|it| !it.read_only && it.source == mount.source)
+    });
+    let is_client = failed.spec.mode.is_job() || failed.needs.contains_key(&wanted.key) && !shares_data;
+
+    has_same_image(own, other) && !is_client
 }
 
 /// Returns whether a new task of the service has been healthy.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::labels::PROGRESS_DEADLINE;
-use shoal_model::release::{StepChange, StepStatus};
+use shoal_model::labels::{PROGRESS_DEADLINE, stack_of};
+use shoal_model::release::{Release, StepChange, StepKind, StepStatus};
 use shoal_model::{Service, Slot, Task, TaskState, Timestamp, has_latest_spec};
 use shoal_state::store::State;
 
@@ -137,4 +137,28 @@ pub(crate) fn obstacle(state: &State, service: &Service) -> Option<String> {
     let held = tasks.outdated.iter().filter_map(|task| Some((task, hold_reason(state, task)?)));
     let (task, why) = waiting.chain(held).find(|(_, why)| !why.is_empty())?;
     Some(format!("{}: {why}", task.slot_name()))
+}
+
+/// Returns the release since which the tasks of a service keep crashing, and the latest of those tasks.
+pub(crate) fn last_crash<'a>(state: &'a State, service: &Service) -> Option<(&'a Release, &'a Task)> {
+    let name = &service.spec.name;
+    let release = state.releases().of_stack(stack_of(&service.spec.labels)?).find(|release| {
+        let step = release.status.step(name, StepKind::Deploy);
+        release.status.crashing_services.contains(name)
+            && step.is_some_and(|it| it.index == service.task_spec_version)
+    })?;
+
+    let tasks = state.tasks_of_service(service.id).filter(|task| has_latest_spec(service, task));
+    let failed = tasks.filter(|task| match task.status.state {
+        TaskState::Complete => service.spec.is_server() && task.desired != TaskState::Remove,
+        other => other == TaskState::Failed,
+    });
+    Some((release, failed.max_by_key(|task| task.meta.updated_at)?))
+}
+
+/// Returns the latest crash of such a service, unless a release has seen its tasks last longer since.
+pub(super) fn unexplained_crash<'a>(state: &'a State, service: &Service) -> Option<&'a Task> {
+    let (release, task) = last_crash(state, service)?;
+    let observed_at = state.releases().last_successful(&release.stack)?.status.ended_at?;
+    (task.meta.updated_at > observed_at).then_some(task)
 }

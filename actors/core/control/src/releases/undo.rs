@@ -218,7 +218,9 @@ fn watch_rollback(pass: &mut Pass<'_>, step: &StepStatus) {
     let why = why.or_else(|| update?.failure().map(|it| format!("the rollback is paused {it}")));
 
     if let Some(why) = why.or_else(|| timed_out(pass, service, step)) {
-        let phase = if tasks.outdated.is_empty() { StepPhase::RolledBack } else { StepPhase::Kept };
+        // Managers of version 0.4 store no obstacle, and would take the step for a success.
+        let has_returned = tasks.outdated.is_empty() && state.needs() >= PAUSE_SINCE;
+        let phase = if has_returned { StepPhase::RolledBack } else { StepPhase::Kept };
         pass.record(StepStatus { phase, obstacle: Some(UndoObstacle::NotRunning(why)), ..step.clone() });
     }
 }

@@ -3,18 +3,20 @@
 use std::time::Duration;
 
 use shoal_model::release::{FailureCause, StepChange, StepKind, StepPhase, StepStatus};
-use shoal_model::{Service, Task, TaskId, Timestamp, UpdateFailure, has_latest_spec};
+use shoal_model::{Promote, Service, Task, TaskId, Timestamp, UpdateFailure, has_latest_spec};
 use shoal_state::store::State;
 
 use super::change::Definition;
 use super::pass::Pass;
-use super::stall::{crash_loop, timed_out, tolerates_exits};
-use crate::orchestrator::{Convergence, JobOutcome, is_server, job_outcome};
+use super::stall::{crash_loop, timed_out, tolerates_exits, unexplained_crash};
+use crate::orchestrator::{Convergence, JobOutcome, job_outcome, promote};
 use crate::task_text::task_failure;
 use crate::traffic::{RouteCache, TrafficCheck, Verdict, closed_ports_warning, describe_check};
 
 /// Time between passes over a release that waits for metrics, which cause no events.
 const TRAFFIC_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest time for which a release observes a service whose tasks have kept crashing.
+const CRASH_WATCH_MAX: Duration = Duration::from_mins(5);
 
 struct Failure {
     cause: FailureCause,
@@ -65,10 +67,11 @@ pub(crate) fn is_settled(state: &State, service: &Service) -> bool {
     }
 
     let tasks = Convergence::of(state, service);
-    let has_stopped = !tasks.finished.is_empty() && is_server(&service.spec);
+    let has_stopped = !tasks.finished.is_empty() && service.spec.is_server();
 
     tasks.is_reached()
         && !has_stopped
+        && unexplained_crash(state, service).is_none()
         && !is_updating(service)
         && tasks.running.iter().all(|task| task.restarts == 0)
 }
@@ -163,7 +166,7 @@ fn observe_rollout(
     if let Some(task) = tasks.failed.first().copied().or(looping) {
         return Err(Failure { cause: FailureCause::Tasks(task_failure(state, task)), task: Some(task.id) });
     }
-    if let Some(task) = tasks.finished.first().filter(|_| is_server(&service.spec)) {
+    if let Some(task) = tasks.finished.first().filter(|_| service.spec.is_server()) {
         let why = format!("task {} has exited with code 0 instead of serving requests", task.slot_name());
         return Err(Failure { cause: FailureCause::Tasks(why), task: Some(task.id) });
     }
@@ -172,7 +175,13 @@ fn observe_rollout(
     step.awaits_traffic &= !is_serving;
 
     if service.update.as_ref().is_some_and(|update| update.state.awaits_promotion()) {
-        return Ok(StepPhase::AwaitingPromotion);
+        if !pass.release.origin.is_rollback() {
+            return Ok(StepPhase::AwaitingPromotion);
+        }
+
+        // This version has been approved before, and the one that it replaces is unwanted.
+        pass.write(promote(state, service, Promote::All).unwrap_or_default());
+        return Ok(StepPhase::Running);
     }
 
     if tasks.is_reached() && !tasks.is_stopping {
@@ -234,8 +243,14 @@ pub(super) fn traffic_wait(
 /// Returns whether the new and the restarted tasks have run for the monitor period.
 fn is_stable(pass: &mut Pass<'_>, service: &Service, step: &StepStatus, running: &[&Task]) -> bool {
     let monitor = service.spec.update.clone().unwrap_or_default().monitor;
+
+    // A task that is known to crash after the monitor period has to outlive its predecessor.
+    let crashed = unexplained_crash(pass.state, service);
+    let lifetime = crashed.map(|task| task.meta.updated_at.since(task.meta.created_at)).unwrap_or_default();
+    let monitor = monitor.max((lifetime * 3 / 2).min(CRASH_WATCH_MAX));
+
     let is_new = |task: &Task| task.spec_version >= step.index || task.meta.created_at >= step.started_at;
-    let monitored = running.iter().filter(|task| is_new(task) || task.restarts > 0);
+    let monitored = running.iter().filter(|task| is_new(task) || task.restarts > 0 || crashed.is_some());
 
     let end = Timestamp::any_pending_until(monitored.map(|task| task.meta.updated_at), monitor, pass.now);
     if let Some(end) = end {

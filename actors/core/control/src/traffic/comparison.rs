@@ -89,16 +89,19 @@ pub(super) fn compare(samples: &[Sample]) -> Verdict {
 
 /// Fails if the new tasks have accepted no request, and keep rejecting some that the old ones have served.
 pub(super) fn judge_rejections(samples: &[Sample]) -> Verdict {
+    let (workers, believed): (Vec<_>, Vec<_>) = samples.iter().partition(|it| it.trust == Trust::Worker);
+    let believed = Responses::merged(believed.into_iter().map(|it| &it.new)).repeats;
     let all = Responses::merged(samples.iter().map(|it| &it.new)).repeats;
-    if all.has_accepted {
+
+    // One worker may have all visitors, but cannot overrule what several clients get on other nodes.
+    let accepting = workers.iter().filter(|it| it.new.repeats.has_accepted).count();
+    if believed.has_accepted || accepting > usize::from(believed.has_several_clients) {
         return Verdict::Passed;
     }
 
     let is_lasting = |it: &Repeats| it.rejected >= REJECTIONS_MIN && it.span >= REJECTION_TIME_MIN;
-    let (workers, believed): (Vec<_>, Vec<_>) = samples.iter().partition(|it| it.trust == Trust::Worker);
-    let is_confirmed = is_lasting(&Responses::merged(believed.into_iter().map(|it| &it.new)).repeats)
-        || workers.iter().filter(|it| is_lasting(&it.new.repeats)).count() > 1;
-
+    let is_confirmed =
+        is_lasting(&believed) || workers.iter().filter(|it| is_lasting(&it.new.repeats)).count() > 1;
     if is_confirmed {
         return Verdict::Failed(TrafficFault::Rejections { status: all.status });
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_agent::traffic::PUBLISHED_CHECKS_MAX;
-use shoal_model::{PortConfig, Protocol, Service};
+use shoal_model::{PortConfig, Protocol, Service, ServiceSpec};
 use shoal_state::store::State;
 
 use super::evidence::Evidence;
@@ -15,10 +15,25 @@ pub(super) fn tcp_ports(service: &Service) -> impl Iterator<Item = &PortConfig> 
     ports.take(PUBLISHED_CHECKS_MAX).filter(|port| port.published_port != 0)
 }
 
-/// Returns the numbers of the published ports that lead to a task which listens.
-pub(crate) fn served_ports(state: &State, cache: &MetricsCache, service: &Service) -> BTreeSet<u16> {
+/// Returns the numbers of the published ports that lead to a task which listens, and of those that take
+/// their place in the spec `next`.
+pub(crate) fn served_ports(
+    state: &State,
+    cache: &MetricsCache,
+    service: &Service,
+    next: &ServiceSpec,
+) -> BTreeSet<u16> {
     let is_served = |port: &&PortConfig| Evidence::of_port(state, cache, service, port.target_port).is_open();
-    tcp_ports(service).filter(is_served).map(|port| port.published_port).collect()
+    let served: Vec<_> = tcp_ports(service).filter(is_served).collect();
+
+    let next: Vec<_> = next.endpoint.ports.iter().filter(|port| port.protocol == Protocol::Tcp).collect();
+    let is_successor = |new: &&&PortConfig| {
+        let is_only_way = next.len() == 1 && tcp_ports(service).all(|old| old.target_port != new.target_port);
+        served.iter().any(|old| is_only_way || old.target_port == new.target_port)
+    };
+
+    let ports = served.iter().chain(next.iter().filter(is_successor));
+    ports.map(|port| port.published_port).filter(|port| *port != 0).collect()
 }
 
 /// Describes the published ports on which no task listens.

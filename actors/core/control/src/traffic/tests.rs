@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
 use shoal_agent::traffic::Outcome::{self, Abandoned, Error, Success};
 use shoal_agent::traffic::{
-    ClientGroup, Counts, PortWatch, Responses, RouteLog, RouteReport, RouteResponses,
+    ClientGroup, Counts, PortWatch, RepeatableRequest, Responses, RouteLog, RouteReport, RouteResponses,
 };
 use shoal_model::labels::INGRESS;
 use shoal_model::problems::{ProblemKind, Severity};
@@ -101,7 +101,19 @@ impl Site {
 
     /// Records that `task` has answered the request with this fingerprint through `node`.
     fn answer(&mut self, node: u128, task: u128, request: Option<u64>, status: u16) {
-        self.send(node, task, &[1], Success);
+        self.answer_client(node, task, 1, request, status);
+    }
+
+    /// The fingerprint `ROOT` stands for the path `/`.
+    fn answer_client(&mut self, node: u128, task: u128, client: u8, request: Option<u64>, status: u16) {
+        self.send(node, task, &[client], Success);
+
+        let client = ClientGroup::of([192, 0, 2, client].into());
+        let request = request.map(|fingerprint| RepeatableRequest {
+            fingerprint,
+            client,
+            is_for_root: fingerprint == ROOT,
+        });
         let log = self.logs.get_mut(&node).unwrap();
         log.record_status(TaskId::from_u128(task), request, status, self.cluster.now);
     }
@@ -543,4 +555,31 @@ fn rejections_that_one_worker_reports_fail_no_release() {
         assert!(!site.has_failed());
     }
     assert_eq!(site.verdict(), Verdict::Passed);
+}
+
+/// The fingerprint of a request for the path `/`.
+const ROOT: u64 = 1;
+
+#[test]
+fn one_client_fails_a_release_with_a_missing_page_only_at_the_root() {
+    for (request, clients, fails) in [(7, &[1][..], false), (ROOT, &[1], true), (7, &[1, 2, 3], true)] {
+        let mut site = released_after_success(1);
+        site.answer(1, OLD, Some(request), 200);
+
+        site.each_second(5, |site| {
+            clients.iter().for_each(|it| site.answer_client(1, NEW, *it, Some(request), 404))
+        });
+
+        assert_eq!(site.has_failed(), fails, "{request} {clients:?}");
+    }
+}
+
+#[test]
+fn one_worker_cannot_hide_the_rejection_of_several_clients() {
+    let mut site = released_after_success(1);
+    site.answer(2, NEW, None, 200);
+
+    site.each_second(5, |site| (1..4).for_each(|client| site.answer_client(1, NEW, client, Some(7), 400)));
+
+    assert!(site.has_failed());
 }

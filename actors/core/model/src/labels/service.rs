@@ -32,6 +32,21 @@ impl ServiceSpec {
     pub const fn settings(&self) -> ServiceSettings<'_> {
         ServiceSettings { spec: self }
     }
+
+    /// Returns whether the tasks of the service are meant to keep running, whatever its restart policy. Compose
+    /// files give commands that end the same default policy as servers.
+    #[must_use]
+    pub fn is_server(&self) -> bool {
+        let has_check = self
+            .task
+            .container
+            .healthcheck
+            .as_ref()
+            .and_then(|it| it.test.first())
+            .is_some_and(|it| it != "NONE");
+
+        !self.mode.is_job() && (!self.endpoint.ports.is_empty() || ROUTE.is_set(&self.labels) || has_check)
+    }
 }
 
 impl<'a> ServiceSettings<'a> {

@@ -113,16 +113,20 @@ impl Applying<'_> {
 
     /// Attributes the exit of a task to the release that has just deployed it, if its slot keeps failing.
     pub(super) fn record_crash(&mut self, task: &Task) {
-        let has_crashed = task.status.state == TaskState::Failed
+        let has_exited = matches!(task.status.state, TaskState::Failed | TaskState::Complete)
             && task.desired <= TaskState::Running
             && !task.status.has_stopped_with_host();
-        if !has_crashed || task.attempts < CRASHES_MIN - 1 || self.state.needs() < SINCE {
+        if !has_exited || task.attempts < CRASHES_MIN - 1 || self.state.needs() < SINCE {
             return;
         }
 
         let Some(service) = self.state.service(task.service_id).filter(|it| !it.spec.mode.is_job()) else {
             return;
         };
+        if task.status.state == TaskState::Complete && !service.spec.is_server() {
+            return;
+        }
+
         let name = service.spec.name.clone();
         let is_responsible = |release: &&Arc<Release>| {
             let status = &release.status;

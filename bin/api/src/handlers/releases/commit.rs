@@ -95,12 +95,17 @@ impl Prepared {
             Some(release) => release_json(&self.state, release, audience(context)),
             None => read_back(context, self.release.id).await?,
         };
+        // Nothing has changed since that release, so what it has observed still applies.
+        let steps = unchanged.into_iter().flat_map(|release| &release.status.steps);
+        let observed: Vec<_> =
+            steps.filter_map(|it| Some(format!("{}: {}", it.service, it.warning.as_ref()?))).collect();
+
         Ok(v1::ReleaseAccepted {
             release,
             is_unchanged: unchanged.is_some(),
             outages: unchanged.map(|release| outages(context, &self.state, release)).unwrap_or_default(),
             created: self.setup.iter().filter_map(audit::created_name).collect(),
-            warnings: self.warnings,
+            warnings: self.warnings.into_iter().chain(observed).collect(),
         })
     }
 

@@ -7,7 +7,8 @@ services:
       mode: replicated
       replicas: ${COUNT}
       endpoint_mode: vip
-      labels: {com.docker.stack.image: other}
+      # No node has these resources, so only a deadline lets Shoal accept the service.
+      labels: {com.docker.stack.image: other, shoal.progress-deadline: 10m}
       update_config: {parallelism: 2, delay: 10s, monitor: 1m, failure_action: rollback, max_failure_ratio: 0.3, order: start-first}
       rollback_config: {order: stop-first}
       restart_policy: {condition: on-failure, delay: 1s, max_attempts: 3, window: 2m}

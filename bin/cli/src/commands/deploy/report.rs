@@ -103,11 +103,15 @@ pub(super) async fn addresses(client: &Client, stack: &str, nodes: &[Node]) -> O
     let host = public_host(&connected, nodes);
 
     let mut rows = Vec::new();
-    for service in &services {
+    let is_stopped = |service: &&Service| {
+        let mode = service.spec().mode.as_ref().and_then(|mode| mode.replicated.as_ref());
+        mode.is_some_and(|mode| mode.replicas == Some(0))
+    };
+    for service in services.iter().filter(|service| !is_stopped(service)) {
         let key = service.name().strip_prefix(&format!("{stack}_")).unwrap_or_else(|| service.name());
         rows.extend(addresses::of_service(service, &routes, host).into_iter().map(|address| (key, address)));
     }
-    if rows.is_empty() {
+    if rows.is_empty() && !services.iter().any(|service| is_stopped(&service)) {
         print_status!("No service has a port or a host name. Add one with --route SERVICE=HOST:PORT.");
     }
 

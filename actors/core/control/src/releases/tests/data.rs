@@ -22,7 +22,7 @@ fn service_starts_on_other_data_only_after_a_confirmation() {
         (part(web().volume("old", "/data")), true),
         (web().volume("old", "/data").volume("new", "/data/uploads"), true),
         (web().volume("new", "/data").volume("old", "/backup"), true),
-        (web().volume("old", "/srv"), false),
+        (web().volume("old", "/srv"), true),
         (web().volume("old", "/data").volume("new", "/cache"), false),
         (read_only(web().volume("old", "/data")), false),
         (web().label(VOLUME_DISPOSABLE.key, "/data"), false),
@@ -74,7 +74,7 @@ fn release_that_cannot_be_placed_is_refused_with_the_remedy() {
     let joined = world.release(&[web().volume("a", "/data").volume("b", "/media"), media]);
 
     let name = world.state.node(node_id(1)).unwrap().name().to_owned();
-    assert!(world.rejection(&joined).unwrap().ends_with(&format!("`shoal volume move b {name}`")));
+    assert!(world.rejection(&joined).unwrap().contains(&format!("`shoal volume move b {name}`")));
 }
 
 #[test]
@@ -90,4 +90,19 @@ fn forecast_ignores_unchanged_services_and_those_that_wait_on_purpose() {
     world.deploy(&[stuck.clone(), web()]);
     let repair = world.release(&[stuck, app("web", "web:2")]);
     assert_eq!(world.rejection(&repair), None);
+}
+
+#[test]
+fn renamed_service_needs_a_confirmation_unless_it_keeps_its_volume() {
+    for (next, is_refused) in [
+        (app("pg", "db:2"), true),
+        (app("pg", "other").volume("new", "/data"), true),
+        (app("pg", "db:2").volume("old", "/data"), false),
+        (app("cache", "other"), false),
+    ] {
+        let mut world = World::running(&[app("db", "db:1").volume("old", "/data")]);
+        let release = world.release(&[next]);
+
+        assert_eq!(world.rejection(&release).is_some(), is_refused, "{}", release.services[0].key);
+    }
 }

@@ -89,3 +89,77 @@ fn crashes_soon_after_a_release_name_it_until_they_stop() {
         assert!(world.problem_of(ProblemKind::ReleaseCrashing).is_none());
     }
 }
+
+#[test]
+fn service_that_keeps_crashing_has_to_outlive_its_last_task() {
+    for recovers in [false, true] {
+        let stack = [app("web", "web")];
+        let mut world = World::running(&stack);
+        let crash = |world: &mut World| {
+            let task = world.live_task("web").id;
+            world.report(task, TaskState::Failed);
+            world.run_for(30 * SECOND);
+        };
+
+        (0..3).for_each(|_| crash(&mut world));
+        assert!(!world.is_up_to_date(&stack));
+
+        world.submit(&stack);
+        world.run_for(SECOND);
+        (0..3).filter(|_| !recovers).for_each(|_| crash(&mut world));
+
+        assert_eq!(world.settle() == ReleasePhase::Succeeded, recovers);
+        assert_eq!(world.is_up_to_date(&stack), recovers);
+    }
+}
+
+#[test]
+fn only_a_server_crashes_by_exiting_with_code_0() {
+    for (entry, is_reported) in [(app("web", "web").port(8080), true), (app("web", "web"), false)] {
+        let mut world = World::running(&[entry]);
+
+        for _ in 0..3 {
+            let task = world.live_task("web").id;
+            world.report(task, TaskState::Complete);
+            world.run_for(40 * SECOND);
+        }
+
+        assert_eq!(world.problem_of(ProblemKind::ReleaseCrashing).is_some(), is_reported);
+    }
+}
+
+#[test]
+fn rollback_skips_a_crashing_release_that_was_deployed_again() {
+    let mut world = World::running(&[app("web", "web:1")]);
+    let crashing = [app("web", "web:2")];
+    world.deploy(&crashing);
+
+    for round in 0..6 {
+        if round == 3 {
+            world.submit(&crashing);
+            world.run_for(SECOND);
+        }
+        let task = world.live_task("web").id;
+        world.report(task, TaskState::Failed);
+        world.run_for(30 * SECOND);
+    }
+    assert_ne!(world.settle(), ReleasePhase::Succeeded);
+
+    let target = crate::release_admission::rollback_target(&world.cluster.state, STACK, None, &mut world.rng);
+    assert_eq!(target.unwrap().number, 1);
+}
+
+#[test]
+fn release_warns_of_a_service_that_stays_scaled_to_0() {
+    let mut world = World::running(&[app("web", "web:1").replicas(0)]);
+    let release = world.release(&[app("web", "web:2").with(|it| it.specifies_replicas = false)]);
+
+    let admitted = crate::release_admission::admit_release(
+        &world.cluster.state,
+        None,
+        &release,
+        world.cluster.now,
+        &mut world.rng,
+    );
+    assert!(admitted.unwrap().warnings.iter().any(|it| it.contains("scaled to 0")));
+}

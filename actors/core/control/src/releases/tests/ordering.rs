@@ -209,3 +209,26 @@ fn wait_for_health_does_not_reset_the_restart_backoff() {
         assert_eq!(world.state.task(id).unwrap().restarts, restarts);
     }
 }
+
+#[test]
+fn rollback_awaits_no_promotion() {
+    let mut world = World::running(&with_canary(1));
+    world.deploy(&with_canary(2));
+    let web = world.service("web").clone();
+    let writes = promote(&world.state, &web, Promote::All).unwrap();
+    world.write_all(writes);
+    world.run_for(60 * SECOND);
+    assert_eq!(world.settle(), ReleasePhase::Succeeded);
+
+    let target = crate::release_admission::rollback(
+        &world.cluster.state,
+        STACK,
+        Some(1),
+        None,
+        Author::Cluster,
+        &mut world.rng,
+    );
+    world.write(ReleaseWrite::Submit(target.unwrap().release).into());
+    assert_eq!(world.settle(), ReleasePhase::Succeeded);
+    assert!(world.images().iter().all(|image| image.ends_with(":1")), "{:?}", world.images());
+}

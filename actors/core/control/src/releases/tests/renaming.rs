@@ -1,6 +1,7 @@
 //! Releases in which a new service takes over the volume of a removed one.
 
 use super::*;
+use crate::release_admission::rollback;
 
 fn database(key: &str, image: &str) -> Entry {
     app(key, image).task(|it| it.container.mounts.push(data_mount(MountKind::Volume, "data")))
@@ -43,5 +44,18 @@ fn old_service_returns_after_the_removal_of_one_that_never_starts() {
     let world = rename(database("after", "slow"));
 
     assert_eq!(world.latest().status.phase, ReleasePhase::RolledBack);
+    assert_eq!(world.images(), ["db:1"]);
+}
+
+#[test]
+fn rollback_hands_the_volume_back_to_the_earlier_name() {
+    let mut world = rename(database("after", "db:2"));
+
+    let release =
+        rollback(&world.cluster.state, STACK, None, None, Author::Cluster, &mut world.rng).unwrap().release;
+    assert_eq!(world.rejection(&release), None);
+    world.write(ReleaseWrite::Submit(release).into());
+
+    assert_eq!(world.settle(), ReleasePhase::Succeeded);
     assert_eq!(world.images(), ["db:1"]);
 }

@@ -113,5 +113,6 @@ fn release_fails_if_a_published_port_is_no_longer_served() {
     assert_eq!(world.step("web").warning, None);
 
     assert_eq!(world.deploy(&web("wrong:3")), ReleasePhase::RolledBack);
+    assert_eq!(world.deploy(&[app("web", "wrong:4").port(8081)]), ReleasePhase::RolledBack);
     assert_eq!(world.images(), ["web:2"]);
 }

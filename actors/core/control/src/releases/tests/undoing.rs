@@ -92,3 +92,70 @@ fn repeated_rollback_keeps_its_target() {
         world.write(ReleaseWrite::Cancel { id, by: Author::Cluster }.into());
     }
 }
+
+/// Returns a stack in which the failure of `worker` has paused the update of `web`.
+fn paused_by_other_service(web: impl Fn(&str) -> Entry) -> World {
+    let mut world = World::running(&[web("web:1"), app("worker", "worker:1").pauses()]);
+
+    assert_eq!(world.deploy(&[web("web:2"), app("worker", "bad").pauses()]), ReleasePhase::Failed);
+    assert_eq!(world.images(), ["web:1", "web:1", "web:2"]);
+    world
+}
+
+fn slow_web(image: &str) -> Entry {
+    let config = UpdateConfig { delay: 600 * SECOND, ..UpdateConfig::default() };
+    app("web", image).replicas(3).with(|it| it.spec.update = Some(config))
+}
+
+#[test]
+fn resumed_update_stops_with_its_release() {
+    let mut world = paused_by_other_service(slow_web);
+
+    assert_eq!(world.deploy(&[slow_web("web:2"), app("worker", "bad:2").pauses()]), ReleasePhase::Failed);
+    let images = world.images().join(" ");
+    world.run_for(3600 * SECOND);
+
+    assert!(images.contains("web:1") && world.images().join(" ") == images, "{images}");
+}
+
+#[test]
+fn undoing_a_resumed_update_never_completes_it() {
+    for has_data in [false, true] {
+        let web =
+            |image: &str| if has_data { slow_web(image).volume("data", "/data") } else { slow_web(image) };
+        let mut world = paused_by_other_service(web);
+
+        let result = world.deploy(&[web("web:2"), app("worker", "bad:2").rolls_back()]);
+        world.run_for(3600 * SECOND);
+
+        assert_eq!(result == ReleasePhase::RolledBack, !has_data);
+        assert!(world.images().contains(&"web:1") && world.images().contains(&"web:2") == has_data);
+    }
+}
+
+#[test]
+fn database_is_not_downgraded_because_a_client_with_its_image_fails() {
+    for client in [job, app] {
+        let db = |image| app("db", image).volume("data", "/data");
+        let mut world = World::running(&[db("db:1")]);
+        world.submit(&[db("db:2"), client("init", "db:2").after("db").rolls_back()]);
+        while !world.images().contains(&"db:2") {
+            world.tick(SECOND);
+        }
+
+        world.broken_image = Some("db:2");
+
+        assert_eq!(world.settle(), ReleasePhase::Failed);
+        assert_eq!(world.images(), ["db:2"]);
+    }
+}
+
+#[test]
+fn rollback_whose_tasks_fail_is_no_success_in_a_mixed_cluster() {
+    let mut world = World::mixed();
+    world.deploy(&[app("web", "web:1").rolls_back()]);
+    world.broken_image = Some("web:1");
+
+    assert_eq!(world.deploy(&[app("web", "bad").rolls_back()]), ReleasePhase::Failed);
+    assert_eq!(world.step("web").phase, StepPhase::Kept);
+}
