@@ -11,7 +11,7 @@ use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_control::problems::problems;
-use shoal_control::volume_protection::{PreflightPlan, Snapshot};
+use shoal_control::volume_protection::{BackupRun, PreflightPlan, Swap};
 use shoal_model::grants::Grants;
 use shoal_model::labels::Labels;
 use shoal_model::problems::Problem;
@@ -25,7 +25,7 @@ use shoal_net::mesh::MeshStats;
 use shoal_net::pki::peer::PeerToken;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
-use shoal_state::protection::Destination;
+use shoal_state::protection::{Destination, Restore};
 use shoal_state::storage::{DataReader, DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, Event, State};
 use tokio::sync::broadcast::error::RecvError;
@@ -416,14 +416,23 @@ pub trait BackupApi: Send + Sync {
     ) -> BoxFuture<'a, Result<PathOutcome, ApiError>> {
         Box::pin(async move { Err(ApiError::NotManager) })
     }
-    /// Creates the volume `name` on `node` from a snapshot, and counts the bytes that have arrived.
-    fn restore_volume<'a>(
+    /// Does the leader's part of a restore up to its takeover, for a cluster that cannot store restores
+    /// yet. Counts the bytes that have arrived.
+    fn download_restore<'a>(
         &'a self,
-        _snapshot: &'a Snapshot,
-        _node: NodeId,
-        _name: String,
+        _restore: &'a Restore,
         _bytes: &'a Arc<AtomicU64>,
-    ) -> BoxFuture<'a, Result<(), ApiError>> {
+    ) -> BoxFuture<'a, Result<Option<Swap>, ApiError>> {
+        Box::pin(async move { Err(ApiError::NotManager) })
+    }
+    /// Runs a command on a temporary copy of a backup, and returns its exit code. `output` gets the parts of
+    /// [`OutputStream`](shoal_state::storage::OutputStream).
+    fn run_on_backup<'a>(
+        &'a self,
+        _run: BackupRun,
+        _bytes: &'a Arc<AtomicU64>,
+        _output: &'a mut dyn DataWriter,
+    ) -> BoxFuture<'a, Result<i64, ApiError>> {
         Box::pin(async move { Err(ApiError::NotManager) })
     }
     /// Has a node check that it can take over volumes and run their tasks.

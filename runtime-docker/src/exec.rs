@@ -91,7 +91,7 @@ pub(crate) async fn output_tail(mut output: BoxStream<'_, Result<LogOutput, Erro
 }
 
 /// Waits for the end of a command, which can close its output earlier.
-async fn exit_code(docker: &Docker, exec: &str) -> Result<i64, Failure> {
+pub(crate) async fn exit_code(docker: &Docker, exec: &str) -> Result<i64, Failure> {
     loop {
         let status = within(INSPECT_TIMEOUT, docker.inspect_exec(exec)).await?;
         if status.running != Some(true) {

@@ -7,6 +7,7 @@ pub(crate) mod offsite;
 pub(crate) mod report;
 pub(crate) mod schedule;
 pub(crate) mod verification;
+mod volume_restores;
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -321,7 +321,7 @@ impl OffsiteBackups {
     }
 
     /// Creates the volume `name` on `node` from a snapshot.
-    pub(crate) async fn restore_volume(
+    pub(super) async fn restore_volume(
         &self,
         snapshot: &Snapshot,
         node: NodeId,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use shoal_control::previews::{Cleanup, Verdict, cleanups, expirations};
 use shoal_model::Backoff;
-use shoal_state::storage::VolumeError;
+use shoal_state::storage::{VolumeError, plan_removal, set_aside_copies};
 use shoal_state::store::{Command, Write};
 use tokio::time::sleep;
 
@@ -92,6 +92,7 @@ impl PreviewReaper {
         let verdict = cleanup.verdict(&self.volumes.raft.state(), &owners);
         match verdict {
             Verdict::Delete(removal) => {
+                self.remove_copies(volume).await?;
                 Box::pin(self.volumes.remove(&removal, &self.clock)).await?;
                 tracing::info!(%stack, %volume, "deleted the volume of a removed preview");
             }
@@ -100,6 +101,17 @@ impl PreviewReaper {
                 tracing::warn!(%stack, %volume, "kept a volume that the removed preview has not created");
             }
             Verdict::Wait => {}
+        }
+        Ok(())
+    }
+
+    /// The copies go first, because nothing would show their owner once the volume is gone.
+    async fn remove_copies(&self, volume: &str) -> Result<(), VolumeError> {
+        let state = self.volumes.raft.state();
+
+        for copy in set_aside_copies(&state, volume) {
+            let removal = plan_removal(&state, copy.name, None).map_err(unavailable)?;
+            Box::pin(self.volumes.remove(&removal, &self.clock)).await?;
         }
         Ok(())
     }

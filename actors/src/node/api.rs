@@ -11,7 +11,7 @@ use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
-use shoal_control::volume_protection::{PreflightPlan, Snapshot};
+use shoal_control::volume_protection::{BackupRun, PreflightPlan, Swap};
 use shoal_model::grants::Grants;
 use shoal_model::labels::Labels;
 use shoal_model::version::ShoalVersion;
@@ -24,7 +24,7 @@ use shoal_net::pki::peer::PeerToken;
 use shoal_net::transport::Window;
 use shoal_state::backup::{BackupKey, BackupName};
 use shoal_state::notifications::Target;
-use shoal_state::protection::Destination;
+use shoal_state::protection::{Destination, Restore};
 use shoal_state::storage::{DataReader, DataWriter, PathOutcome, VolumeError, VolumeRemoval, VolumeStore};
 use shoal_state::store::{Command, State};
 
@@ -413,17 +413,28 @@ impl BackupApi for Node {
         })
     }
 
-    fn restore_volume<'a>(
+    fn download_restore<'a>(
         &'a self,
-        snapshot: &'a Snapshot,
-        node: NodeId,
-        name: String,
+        restore: &'a Restore,
         bytes: &'a Arc<AtomicU64>,
-    ) -> BoxFuture<'a, Result<(), ApiError>> {
+    ) -> BoxFuture<'a, Result<Option<Swap>, ApiError>> {
         Box::pin(async move {
             let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
-            let restored = Box::pin(offsite.restore_volume(snapshot, node, name, bytes)).await;
-            restored.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
+            let swap = Box::pin(offsite.download_restore(restore, &self.0.clock, bytes)).await;
+            swap.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
+        })
+    }
+
+    fn run_on_backup<'a>(
+        &'a self,
+        run: BackupRun,
+        bytes: &'a Arc<AtomicU64>,
+        output: &'a mut dyn DataWriter,
+    ) -> BoxFuture<'a, Result<i64, ApiError>> {
+        Box::pin(async move {
+            let offsite = self.require_manager()?.offsite.clone().ok_or_else(no_restic)?;
+            let code = Box::pin(offsite.run_on_backup(run, bytes, output)).await;
+            code.map_err(|error| ApiError::Conflict(shoal_model::sanitize_text(&error.to_string())))
         })
     }
 

@@ -10,7 +10,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use shoal_agent::task::Controller;
 use shoal_model::DrillId;
-use shoal_state::storage::{DataReader, DrillCheck, DrillRunner, ScratchVolume, VolumeError};
+use shoal_state::storage::{
+    DataReader, DataWriter, DrillCheck, DrillCommand, DrillRunner, ScratchVolume, VolumeError,
+};
 use shoal_wire::v1::VolumeOutcome;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -36,6 +38,13 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.drills.idle_since.lock().insert(self.id, Some(Instant::now()));
         self.drills.call_ended.notify_one();
+    }
+}
+
+/// After a failure, the next sweep removes the drill.
+async fn remove(runner: &dyn DrillRunner, id: DrillId) {
+    if let Err(error) = runner.remove_drill(id).await {
+        tracing::warn!(%error, "failed to remove the data of a drill; retrying");
     }
 }
 
@@ -82,10 +91,22 @@ impl NodeDrills {
             }
         }
 
-        if let Err(error) = runner.remove_drill(id).await {
-            tracing::warn!(%error, "failed to remove the data of a drill; retrying");
-        }
+        remove(runner, id).await;
         Ok(result?.map_or(VolumeOutcome::Done, VolumeOutcome::CheckFailed))
+    }
+
+    /// Runs a user's command, and removes its drill. Returns the exit code.
+    pub(super) async fn run(
+        &self,
+        command: &DrillCommand,
+        output: &mut dyn DataWriter,
+    ) -> Result<i64, VolumeError> {
+        let runner = self.runner()?;
+        let _call = self.begin_call(command.id);
+
+        let result = runner.run_command(command, output).await;
+        remove(runner, command.id).await;
+        result
     }
 
     /// Removes the drills of an earlier process, and then those that the leader abandons.

@@ -273,6 +273,11 @@ impl VolumeTransfers {
                 self.drills.import(volume, &mut reader).await?;
             }
             VolumeCall::Drill { id, checks } => return self.drills.check(id, &checks).await,
+            VolumeCall::RunInDrill(command) => {
+                let mut writer = archive_writer(output)?;
+                return Box::pin(self.drills.run(&command, &mut writer)).await.map(VolumeOutcome::Exited);
+            }
+            VolumeCall::KeepReplicas(names) => self.replicas()?.keep(&names).await?,
             VolumeCall::CheckDestination { destination, key } => {
                 let open = self.open_repository.as_ref().ok_or_else(unsupported)?;
                 let checked = open(&destination, &key).check_access().await;

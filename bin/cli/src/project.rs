@@ -1,10 +1,12 @@
-//! Finds the stack of the Compose project in the current directory, whose services have short names.
+//! Finds the stack of the Compose project in the current directory, whose services and volumes
+//! have short names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use shoal_api_types::v1::Release;
-use shoal_api_types::v1::operations::{InspectRelease, ListStacks};
+use shoal_api_types::v1::operations::{InspectRelease, ListStacks, ListVolumes};
+use shoal_stack::deploy::paths::volume_name;
 
 use crate::args::{CliCommand, ProjectName};
 use crate::client::Client;
@@ -58,6 +60,7 @@ pub(crate) async fn expand_names<'a>(
         CliCommand::PortForward(args) => (&args.project, std::slice::from_mut(&mut args.service)),
         CliCommand::Ps(args) => (&args.project, args.services.as_mut_slice()),
         CliCommand::Logs(args) if args.stack.is_none() => (&args.project, args.services.as_mut_slice()),
+        CliCommand::Volume(command) => return Box::pin(expand_volumes(command.volume_names(), client)).await,
         _ => return Ok(()),
     };
     let Some(short) = ShortNames::find(client().await?, flag, environment(), names).await? else {
@@ -75,6 +78,42 @@ pub(crate) async fn expand_names<'a>(
         }
     }
     Ok(())
+}
+
+async fn expand_volumes<'a>(
+    names: Vec<&mut String>,
+    client: &impl AsyncFn() -> Outcome<&'a Client>,
+) -> Outcome {
+    if names.is_empty() {
+        return Ok(());
+    }
+    let Ok(stack) = stack_name(&ProjectName { project_name: None }) else { return Ok(()) };
+
+    let client = client().await?;
+    let volumes = if_available(client, client.call(ListVolumes {}).await).await?.unwrap_or_default();
+    let existing: BTreeSet<_> = volumes.into_iter().map(|volume| volume.name).collect();
+
+    for name in names {
+        *name = full_volume_name(&stack, name, &existing)?;
+    }
+    Ok(())
+}
+
+/// Expands a volume's key in the Compose file, or a path of the project such as `./data`.
+fn full_volume_name(stack: &str, name: &str, existing: &BTreeSet<String>) -> Outcome<String> {
+    let path = name.trim_start_matches("./").trim_end_matches('/');
+    let mut candidates = vec![name.to_owned(), format!("{stack}_{name}"), volume_name(stack, path)];
+    candidates.retain(|candidate| existing.contains(candidate));
+
+    match &candidates[..] {
+        [] => Ok(name.to_owned()),
+        [only] => Ok(only.clone()),
+        _ => Err(CliError::Usage(format!(
+            "invalid volume {name:?}: it can mean {}. Use the full name, outside the project's directory if \
+             necessary",
+            candidates.join(" or ")
+        ))),
+    }
 }
 
 /// Returns `None` if the node has no releases for this user, like a worker.
@@ -166,6 +205,20 @@ mod tests {
     use super::*;
     use crate::command_tests::serve;
     use crate::host::Host;
+
+    #[test]
+    fn short_volume_name_expands_only_if_it_is_unique() {
+        let existing =
+            ["shop_db", "shop_path-uploads", "shop_cache", "cache", "other"].map(str::to_owned).into();
+        let expand = |name| full_volume_name("shop", name, &existing).ok();
+
+        for (name, full) in
+            [("db", "shop_db"), ("./uploads", "shop_path-uploads"), ("other", "other"), ("x", "x")]
+        {
+            assert_eq!(expand(name).as_deref(), Some(full));
+        }
+        assert_eq!(expand("cache"), None);
+    }
 
     /// The project `shop` has the service `db`, and the release of `blog` cannot be read.
     fn respond(path: &str, _: usize) -> Option<Value> {

@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 
 use shoal_model::{Backing, FoundCopy, Mount, MountKind, MoveId, Timestamp, VolumeClaim, VolumeStamp};
 use shoal_state::protection::Takeover;
-use shoal_state::storage::{VolumeError, VolumeFuture, dated_name};
+use shoal_state::storage::{CopyCause, VolumeError, VolumeFuture};
 
 use super::host_path::{DataDirectories, Resolved, UntrustedLink, resolve, resolve_real};
 use super::index::summarize;
@@ -199,7 +199,7 @@ impl VolumeData {
             .map_err(|fault| VolumeError::Conflict(format!("volume {volume} {fault}")))?;
 
         let now = Timestamp::default().plus(UNIX_EPOCH.elapsed().unwrap_or_default());
-        let replaced_name = dated_name(volume, "replaced", now);
+        let replaced_name = CopyCause::Replaced.name(volume, now);
         let refill = Refill {
             volume: volume.to_owned(),
             link,

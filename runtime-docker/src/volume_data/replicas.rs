@@ -12,14 +12,14 @@ use shoal_model::version::ShoalVersion;
 use shoal_model::{FoundCopy, MoveId, NodeId, VolumeClaim, VolumeStamp};
 use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
 use shoal_state::storage::{
-    DataReader, DataWriter, PathMove, PathOutcome, PointDigest, Preflight, Replacement, ReplicaArchive,
-    ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, VolumeError, VolumeFuture, VolumeStore as _,
-    dated_name,
+    CopyCause, DataReader, DataWriter, PathMove, PathOutcome, PointDigest, Preflight, Replacement,
+    ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, VolumeError, VolumeFuture,
+    VolumeStore as _,
 };
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 
 use super::capture::{Captured, send_round};
-use super::emptied::KeptVolumes;
+use super::emptied::{Keeper as _, KeptVolumes};
 use super::index::summarize;
 use super::index_cache::IndexCache;
 use super::preflight::require_host_path;
@@ -507,6 +507,26 @@ impl ReplicaStore for Replicas {
         })
     }
 
+    fn keep<'a>(&'a self, names: &'a BTreeMap<String, String>) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            let volumes = Vec::from_iter(names.keys().cloned());
+            let opened = self.open_all(&volumes).await?.opened;
+            let keeper = KeptVolumes { data: self.data.clone(), runtime: tokio::runtime::Handle::current() };
+
+            // The thread holds the locks, because it continues if the caller is cancelled.
+            let names = names.clone();
+            let copying = move || {
+                for (replica, name) in opened.iter().zip(names.values()) {
+                    let data = replica.replica.data();
+                    Reserve::REPLICA.require(&data.open()?.0, replica.stored.point.bytes)?;
+                    keeper.keep(&data, name)?;
+                }
+                Ok(())
+            };
+            blocking("keep the replica of", &volumes.join(", "), copying).await
+        })
+    }
+
     fn preflight<'a>(&'a self, preflight: &'a Preflight) -> VolumeFuture<'a> {
         Box::pin(async move {
             for path in &preflight.host_paths {
@@ -552,7 +572,7 @@ impl ReplicaStore for Replicas {
         Box::pin(async move {
             if keeps_data && self.stored_stamp(volume).await?.is_some() {
                 let locked = self.open_one(volume).await?;
-                let name = dated_name(volume, "replica", locked.opened.stored.point.at);
+                let name = CopyCause::Replica.name(volume, locked.opened.stored.point.at);
                 tracing::warn!(
                     volume,
                     name,

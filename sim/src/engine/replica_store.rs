@@ -8,8 +8,8 @@ use shoal_model::version::ShoalVersion;
 use shoal_model::{FoundCopy, MoveId, Timestamp, VolumeClaim};
 use shoal_state::protection::{RecoveryPoint, Takeover, TakeoverData};
 use shoal_state::storage::{
-    DataReader, DataWriter, Preflight, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round,
-    VolumeError, VolumeFuture, VolumeStore as _, dated_name,
+    CopyCause, DataReader, DataWriter, Preflight, ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse,
+    Round, VolumeError, VolumeFuture, VolumeStore as _,
 };
 use shoal_wire::codec;
 use tokio::time::sleep;
@@ -160,6 +160,19 @@ impl ReplicaStore for Engine {
         Box::pin(self.begin_change())
     }
 
+    fn keep<'a>(&'a self, names: &'a std::collections::BTreeMap<String, String>) -> VolumeFuture<'a> {
+        Box::pin(async move {
+            self.begin_change().await?;
+
+            for (volume, name) in names {
+                let missing = || VolumeError::NotFound(format!("no replica of volume {volume}"));
+                let last_row = self.volumes.replicated_row(volume).ok_or_else(missing)?;
+                self.create_with(name, Content { last_row, stamp: None });
+            }
+            Ok(())
+        })
+    }
+
     fn preflight<'a>(&'a self, preflight: &'a Preflight) -> VolumeFuture<'a> {
         Box::pin(async move {
             self.respond().await.map_err(unavailable)?;
@@ -205,7 +218,7 @@ impl ReplicaStore for Engine {
             let removed = self.volumes.store.lock().replicas.remove(volume);
             if let Some((last_row, point)) = removed.filter(|_| keeps_data) {
                 self.create_with(
-                    &dated_name(volume, "replica", point.stamp.used_at),
+                    &CopyCause::Replica.name(volume, point.stamp.used_at),
                     Content { last_row, stamp: None },
                 );
             }

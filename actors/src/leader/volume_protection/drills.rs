@@ -1,9 +1,10 @@
 //! The job that tests a backup. It only reads from the destination.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_control::volume_protection::{Pool, Snapshot, Volumes, Wanted, plan_check, select_backup};
+use shoal_control::volume_protection::{
+    Pool, Snapshot, Volumes, Wanted, plan_check, scratch_names, select_backup,
+};
 use shoal_model::{DrillId, NodeId, sanitize_text};
 use shoal_state::protection::{
     DrillError, DrillResult, Drills, Failure, ProtectionChange, drill_checks, drills_of,
@@ -59,13 +60,7 @@ impl Attempt<'_> {
         drills: &Drills,
         snapshots: &[Snapshot],
     ) -> Result<Vec<DrillCheck>, VolumeError> {
-        let mut scratch = BTreeMap::new();
-        for (number, snapshot) in snapshots.iter().enumerate() {
-            scratch.insert(
-                snapshot.volume.clone().ok_or_else(changed)?,
-                ScratchVolume { drill, number }.name(node),
-            );
-        }
+        let scratch = scratch_names(snapshots, drill, node);
 
         let state = self.state();
         let group = group_of(&state, volumes)?;

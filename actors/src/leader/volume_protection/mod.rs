@@ -9,6 +9,7 @@ mod fallback;
 mod jobs;
 mod queue;
 mod replicas;
+mod restores;
 mod retention;
 mod tracker;
 

@@ -1,9 +1,11 @@
 //! The jobs that nodes carry out on their volumes and replicas.
 
-use shoal_control::volume_protection::{Pool, Volumes};
+use std::collections::BTreeMap;
+
+use shoal_control::volume_protection::{Pool, Volumes, outdated_points};
 use shoal_model::NodeId;
 use shoal_state::protection::{Group, ProtectionChange, RecoveryPoint, Work, WorkChange, volume_labels};
-use shoal_state::storage::{Round, VolumeError, image_of};
+use shoal_state::storage::{CopyCause, Round, VolumeError, image_of};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome, VolumeTicket};
 
 use super::jobs::{Attempt, JobResult, changed, first_of, group_of};
@@ -56,6 +58,32 @@ impl Attempt<'_> {
                 }
             }
             _ => return Err(VolumeError::Invalid("the node sent an invalid result of a round".into())),
+        }
+        Ok(writes)
+    }
+
+    /// Sets a copy of the replicas on `node` aside, and deletes the outdated ones.
+    pub(super) async fn keep_point(&self, volumes: &Volumes, node: NodeId) -> JobResult {
+        let state = self.state();
+        let at = group_of(&state, volumes)?.current_point_on(node).ok_or_else(changed)?.at;
+        let names: BTreeMap<_, _> =
+            volumes.iter().map(|it| (it.clone(), CopyCause::ImageUpdate.name(it, at))).collect();
+
+        let mut writes = Vec::new();
+        let mut outdated = Vec::new();
+        for (volume, name) in &names {
+            let request = state.protection().of(volume).kept_point.requested_at;
+            writes.push(Work::KeptPoint(volume.clone()).write(WorkChange::Succeeded { at, request }));
+            outdated.extend(outdated_points(&state, volume, node, name));
+        }
+        drop(state);
+
+        self.protector.caller.call_with_retries(node, VolumeCall::KeepReplicas(names)).await?;
+
+        for volume in outdated {
+            if let Err(error) = self.call(node, VolumeCall::Delete { volume, stamp: None }).await {
+                tracing::info!(%error, "failed to delete an outdated recovery point");
+            }
         }
         Ok(writes)
     }

@@ -100,8 +100,8 @@ pub use plan::{
 pub use ports::{PublishedPort, PublishedPorts};
 pub use previews::{EnablePreviewsRequest, Preview, StackPreviews};
 pub use protection::{
-    BackupDestination, DestinationRequest, PromoteRequest, PromoteResponse, VolumeBackup, VolumeLoss,
-    VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,
+    BackupDestination, BackupRun, BackupRunRequest, DestinationRequest, PromoteRequest, PromoteResponse,
+    VolumeBackup, VolumeLoss, VolumeReplica, VolumeRestore, VolumeRestoreRequest, WorkStatus,
 };
 pub use release::{
     PRE_START_NOTICE, ProjectSettings, Release, ReleaseCode, ReleaseFailure, ReleaseSource, ReleaseStep,
@@ -120,8 +120,8 @@ pub use stack::{
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
 pub use uploads::{Upload, UploadQuery, UploadStatus};
 pub use volume::{
-    CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, UnpinResponse, Volume,
-    VolumeCopy, VolumeMove, VolumePin,
+    CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, SetAsideCopy, UnpinResponse,
+    Volume, VolumeCopy, VolumeMove, VolumePin,
 };
 pub use volume_removal::{RemovedCopy, VolumeRemoval, VolumeRemovalPlan, VolumeRemovalRequest};
 pub use wire::{Bounds, Encoded, Integer, percent_encode};

@@ -42,10 +42,29 @@ object! {
 }
 
 object! {
+    /// A command to run on a temporary copy of a backup.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    BackupRunRequest {
+        /// The ID of a backup of one of the service's volumes, or a unique prefix. If unset, the newest
+        /// backup is used.
+        backup: String,
+        /// The program and its arguments. Required.
+        command: Vec<String>,
+        /// Additional variables as `KEY=VALUE`.
+        env: Vec<String>,
+        /// The user, as `USER[:GROUP]`.
+        user: String,
+        /// The working directory.
+        dir: String,
+    }
+}
+
+object! {
     /// A request to restore a backup of a volume, or one path in it.
     #[cfg_attr(test, derive(utoipa::ToSchema))]
     VolumeRestoreRequest {
-        /// The backup's ID, or a unique prefix. If unset, the newest backup is restored.
+        /// The backup's ID, a unique prefix, or the name of a set-aside copy of the volume. If unset,
+        /// the newest backup is restored.
         backup: String,
         /// The name of the new volume. If unset, it is the original name, with a suffix if that is
         /// in use. A path is then restored into the volume itself.
@@ -114,6 +133,9 @@ responses! {
         pub warnings: Vec<String>,
         /// The services that start on the node.
         pub services: Vec<String>,
+        /// The name under which the old node keeps the volume's data. Empty in a dry run.
+        #[serde(default)]
+        pub replaced_copy: String,
     }
 
     /// A backup at the destination.
@@ -135,6 +157,9 @@ responses! {
     pub struct VolumeRestore {
         /// The backups that are restored.
         pub backups: Vec<VolumeBackup>,
+        /// The set-aside copies that are restored instead of backups.
+        #[serde(default)]
+        pub copies: Vec<String>,
         /// The volume that gets each of them.
         pub volumes: Vec<String>,
         /// The name of the node that gets the data.
@@ -149,6 +174,25 @@ responses! {
         pub copied_bytes: u64,
         /// Whether the node has all the data. After a replacement, the volume shows the rest.
         pub is_finished: bool,
+        /// The name under which the volume's earlier data is kept, once it is being replaced.
+        #[serde(default)]
+        pub replaced_copy: String,
+        /// The cause of a failure. Otherwise empty.
+        pub error: String,
+    }
+
+    /// One line of the response to a command on a backup. The last one has an exit code or an error.
+    pub struct BackupRun {
+        /// The backups that the command sees. Only the first line has them.
+        pub backups: Vec<VolumeBackup>,
+        /// Bytes that the node has received.
+        pub copied_bytes: u64,
+        /// More of the command's standard output, in Base64.
+        pub stdout: String,
+        /// More of its standard error, in Base64.
+        pub stderr: String,
+        /// Null until the command has ended, and all of its output has been sent.
+        pub exit_code: Option<i64>,
         /// The cause of a failure. Otherwise empty.
         pub error: String,
     }

@@ -48,6 +48,9 @@ responses! {
     pub struct CancelMovesResponse {
         /// Number of cancelled moves.
         pub moves_cancelled: usize,
+        /// Whether a restore of the volume was cancelled instead.
+        #[serde(default)]
+        pub is_restore_cancelled: bool,
     }
 
     /// A move of volumes from one node to another.
@@ -135,6 +138,25 @@ responses! {
         pub takeover_error: String,
         /// Describes the replicas and backups that fail or are too old.
         pub alerts: Vec<String>,
+        /// The restore that is downloading new data for the volume, if any.
+        #[serde(default)]
+        pub restore: Option<WorkStatus>,
+        /// The volume that this one is a set-aside copy of, if any.
+        #[serde(default)]
+        pub set_aside_from: Option<String>,
+        /// The copies of this volume that are set aside.
+        #[serde(default)]
+        pub set_aside: Vec<SetAsideCopy>,
+    }
+
+    /// Earlier data of a volume, which is kept under another name.
+    pub struct SetAsideCopy {
+        /// The copy's name.
+        pub name: String,
+        /// Describes its data.
+        pub content: String,
+        /// The names of the nodes that have it.
+        pub nodes: Vec<String>,
     }
 
     /// The node on which a service uses a volume.

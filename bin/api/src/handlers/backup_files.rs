@@ -11,12 +11,13 @@ use shoal_model::{Node, NodeState, ObjectId, Quoted};
 use shoal_state::protection::TakeoverError;
 use shoal_state::releases::data_restored;
 use shoal_state::storage::{
-    FileKind, FileListing, ListedFile, PathOutcome, VolumePath, dated_name, export_source,
+    CopyCause, FileKind, FileListing, ListedFile, PathOutcome, VolumePath, export_source,
 };
 use shoal_state::store::State;
 
 use super::backup_destination::{inventory, require_offsite};
-use super::volume_protection::{optional_node, select_for_restore, stream_progress, warning_about};
+use super::volume_protection::{optional_node, stream_progress};
+use super::volume_restores::{select_for_restore, warning_about};
 use crate::clock;
 use crate::context::Context;
 use crate::convert::protection::backup_json;
@@ -144,14 +145,14 @@ async fn plan(
         )));
     }
 
-    let name = request.name.clone().unwrap_or_else(|| dated_name(volume, "restored", clock::now()));
+    let name = request.name.clone().unwrap_or_else(|| CopyCause::Restored.name(volume, clock::now()));
     if state.volume(&name).is_some() {
         return Err(HttpError::conflict(format!("volume {name} already exists: choose another name")));
     }
 
     let node = choose_node(context, state, volume, request)?.id;
     let replaces = request.replace == Some(true);
-    let replaced_name = replaces.then(|| dated_name(volume, "replaced", clock::now()));
+    let replaced_name = replaces.then(|| CopyCause::Part.name(volume, clock::now()));
     let target = request.name.is_none().then(|| PathTarget { volume: volume.to_owned(), replaced_name });
     Ok(PathRestore { snapshot, path, node, name, target })
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod backup_destination;
 pub(crate) mod backup_files;
+pub(crate) mod backup_runs;
 pub(super) mod backups;
 pub(super) mod certificates;
 pub(super) mod container_list;
@@ -59,4 +60,5 @@ pub(super) mod volume_import;
 pub(super) mod volume_moves;
 pub(super) mod volume_protection;
 pub(super) mod volume_removal;
+pub(super) mod volume_restores;
 pub(super) mod volumes;

@@ -60,14 +60,23 @@ pub fn resolve(context: &Context, state: &State, wanted: &str) -> Result<Arc<Nod
     if let Some(node) = own.and_then(|id| state.node(id)) {
         return Ok(Arc::clone(node));
     }
-    pick(
-        "node",
-        wanted,
-        state.nodes(),
-        |n| n.id.to_string(),
-        |n| n.hostname() == wanted || n.name() == wanted,
-    )
-    .cloned()
+
+    // A host that has joined again keeps its name. A member that merely claims the name of a lost one must
+    // not get the commands for that.
+    let is_succeeded = |old: &Node| {
+        old.is_down()
+            && state.nodes().any(|new| {
+                new.id != old.id
+                    && new.hostname() == old.hostname()
+                    && new.meta.created_at >= old.status.since
+            })
+    };
+    pick("node", wanted, state.nodes(), |n| n.id.to_string(), |n| is_named(n, wanted) && !is_succeeded(n))
+        .cloned()
+}
+
+fn is_named(node: &Node, name: &str) -> bool {
+    node.hostname() == name || node.name() == name
 }
 
 /// `GET /nodes`
@@ -200,6 +209,11 @@ fn check_demotion(context: &Context, state: &State, node: &Node) -> Result<(), H
 pub(crate) async fn remove(context: &Context, id: &str, query: &Query) -> Result<HttpResponse, HttpError> {
     let snapshot = context.read().await?;
     let node = resolve(context, &snapshot.state, id)?;
+    // A user can mean either entry of a host that has joined again.
+    if snapshot.state.nodes().filter(|other| is_named(other, id)).count() > 1 {
+        return Err(HttpError::invalid(format!("node {id} is ambiguous: use an ID from `docker node ls`")));
+    }
+
     let reject = |reason: String| {
         Err(HttpError::invalid(format!(
             "rpc error: code = FailedPrecondition desc = node {} {reason}",

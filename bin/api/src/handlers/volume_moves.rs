@@ -85,8 +85,16 @@ pub(crate) async fn cancel(
     context: &Context,
     CancelVolumeMoves { name, force }: CancelVolumeMoves,
 ) -> Handled<v1::CancelMovesResponse> {
-    let (step, moves_cancelled) = cancel_moves(&context.read().await?.state, &name, force, clock::now())?;
-    let response = v1::CancelMovesResponse { moves_cancelled };
+    let state = context.read().await?.state;
+    if let Some(restore) = state.protection().restore_of(&name) {
+        let write = shoal_control::volume_protection::fail_restore(restore.id, "cancelled by a user");
+        let description = format!("cancelled the restore of volume {name}");
+        context.propose_described(write, shoal_model::ObjectId::Cluster, description).await?;
+        return Ok(Reply::json(&v1::CancelMovesResponse { moves_cancelled: 0, is_restore_cancelled: true }));
+    }
+
+    let (step, moves_cancelled) = cancel_moves(&state, &name, force, clock::now())?;
+    let response = v1::CancelMovesResponse { moves_cancelled, is_restore_cancelled: false };
     context.propose(step.expects, step.writes).await?;
     Ok(Reply::json(&response))
 }

@@ -9,8 +9,8 @@ use shoal_api_types::v1::operations::{InspectVolume, ListVolumes, PinVolume, Unp
 use shoal_model::problems::{Problem, Subject};
 use shoal_model::{Availability, FoundCopy, Node, NodeId, NodeState, VolumeScope};
 use shoal_state::auth::Permission;
-use shoal_state::protection::{self, Drills, Group};
-use shoal_state::storage::{self, PinError, PinRequest, VolumeStatus, VolumeSummary};
+use shoal_state::protection::{self, Drills, Group, WorkStatus};
+use shoal_state::storage::{self, PinError, PinRequest, SetAside, VolumeStatus, VolumeSummary};
 use shoal_state::store::{State, Write};
 
 use super::{nodes, services};
@@ -229,6 +229,16 @@ fn volume_json(
         takeover: record.takeover.as_ref().map(|(_, status)| status_json(status)),
         takeover_error: record.reverted.clone().unwrap_or_default(),
         alerts: alerts.iter().filter(is_affected).map(|it| it.cause.clone()).collect(),
+        restore: state.protection().restore_of(name).map(|it| {
+            // The cause of a failed attempt can name the destination.
+            let failure = it.status.failure.clone().filter(|_| context.allows(Permission::Administer));
+            status_json(&WorkStatus { failure, ..it.status.clone() })
+        }),
+        set_aside_from: SetAside::of(state, name).map(|copy| copy.volume.to_owned()),
+        set_aside: storage::set_aside_copies(state, name)
+            .iter()
+            .map(|it| set_aside_json(state, it))
+            .collect(),
         name: name.to_owned(),
         scope: scope_name(summary.scope).to_owned(),
         status: status_name(summary.status).to_owned(),
@@ -238,6 +248,16 @@ fn volume_json(
         services: summary.services.iter().cloned().collect(),
         pins: pins.collect(),
         copies: copies.collect(),
+    }
+}
+
+fn set_aside_json(state: &State, copy: &SetAside<'_>) -> v1::SetAsideCopy {
+    let nodes = state.volume(copy.name).into_iter().flat_map(|volume| volume.copies.keys());
+
+    v1::SetAsideCopy {
+        name: copy.name.to_owned(),
+        content: copy.cause.content().to_owned(),
+        nodes: nodes.filter_map(|id| Some(state.node(*id)?.name().to_owned())).collect(),
     }
 }
 

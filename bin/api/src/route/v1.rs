@@ -3,10 +3,11 @@
 
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
-    backup_destination, backup_files, backups, certificates, container_list, doctor, engines, history,
-    ingress, log_search, maintenance, names, node_data, notifications, overview, peers, plans, port_forward,
-    ports, preview_removal, previews, releases, remote, runs, schedules, sources, swarm, tenants, tokens,
-    uploads, users, volume_drills, volume_import, volume_moves, volume_protection, volume_removal, volumes,
+    backup_destination, backup_files, backup_runs, backups, certificates, container_list, doctor, engines,
+    history, ingress, log_search, maintenance, names, node_data, notifications, overview, peers, plans,
+    port_forward, ports, preview_removal, previews, releases, remote, runs, schedules, sources, swarm,
+    tenants, tokens, uploads, users, volume_drills, volume_import, volume_moves, volume_protection,
+    volume_removal, volume_restores, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -181,7 +182,8 @@ fn protection_routes(routes: Routes) -> Routes {
         .operation(volume_protection::back_up)
         .operation(volume_drills::request)
         .operation(volume_protection::promote)
-        .operation(volume_protection::restore)
+        .operation(volume_restores::restore)
+        .operation(backup_runs::run)
         .operation(backup_files::list)
         .operation(backup_files::restore)
 }

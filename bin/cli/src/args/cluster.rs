@@ -120,8 +120,11 @@ pub struct NodeReplace {
 }
 
 /// Flags of the commands that remove nodes.
-#[derive(Debug, Clone, Copy, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct RemovalArgs {
+    /// Give up this volume, and still save the others (repeatable). Its data stays on the host's disk.
+    #[arg(long, value_name = "VOLUME")]
+    pub leave_data: Vec<String>,
     /// Leave Shoal installed on a removed host, and do not log in to it.
     #[arg(long)]
     pub keep_installed: bool,

@@ -35,6 +35,10 @@ pub struct OneOffArgs {
     /// Replace the service's entrypoint. An empty value runs the command without one.
     #[arg(long, value_name = "PROGRAM")]
     pub entrypoint: Option<String>,
+    /// Run the command on a temporary copy of this backup, or of the `latest` one. The service's program
+    /// starts first, without a network, so that a database can be queried. The command gets no input.
+    #[arg(long, value_name = "ID", requires = "command", conflicts_with_all = ["interactive", "tty", "detach", "entrypoint"])]
+    pub backup: Option<String>,
     /// Accepted for compatibility with Compose. The container is always removed.
     #[arg(long, hide = true)]
     pub rm: bool,

@@ -262,13 +262,35 @@ pub struct VolumeFiles {
     pub list: ListArgs,
 }
 
+impl VolumeCommand {
+    /// Returns the arguments that name existing volumes.
+    pub(crate) fn volume_names(&mut self) -> Vec<&mut String> {
+        match self {
+            Self::Inspect { volumes, .. } | Self::Unpin { volumes } | Self::Rm { volumes, .. } => {
+                volumes.iter_mut().collect()
+            }
+            Self::Replicas { volume, .. } | Self::Backups { volume, .. } => volume.iter_mut().collect(),
+            Self::Move { name, .. } | Self::Cancel { name, .. } => vec![name],
+            Self::Backup { volume, .. }
+            | Self::Export { volume, .. }
+            | Self::Pin(VolumePin { volume, .. })
+            | Self::Promote(VolumePromote { volume, .. })
+            | Self::Drill(VolumeDrill { volume, .. })
+            | Self::Files(VolumeFiles { volume, .. })
+            | Self::Restore(VolumeRestore { volume, .. }) => vec![volume],
+            Self::Ls { .. } | Self::Moves { .. } | Self::Import { .. } | Self::Store(_) => Vec::new(),
+        }
+    }
+}
+
 /// Flags of `volume restore`.
 #[derive(Debug, Args)]
 pub struct VolumeRestore {
     /// Name of the volume that was backed up.
     #[arg(add = ArgValueCandidates::new(completion::volumes))]
     pub volume: String,
-    /// ID from `shoal volume backups` [default: the newest backup].
+    /// ID from `shoal volume backups`, or a set-aside copy from `shoal volume ls`, which undoes a restore
+    /// or a failover [default: the newest backup].
     pub backup: Option<String>,
     /// Restore only this file or directory, which is relative to the volume, while the tasks run.
     /// It returns to its place if that is free or with --replace, and otherwise to a new volume.

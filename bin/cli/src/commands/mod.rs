@@ -35,6 +35,7 @@ pub(crate) mod preview;
 pub(crate) mod ps;
 pub(crate) mod remote;
 pub(crate) mod run;
+mod run_on_backup;
 pub(crate) mod service;
 pub(crate) mod source;
 pub(crate) mod stack;

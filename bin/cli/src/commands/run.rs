@@ -23,7 +23,11 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_s
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the command and propagates its exit code.
-pub(crate) async fn run(client: &Client, flags: OneOffArgs) -> Outcome {
+pub(crate) async fn run(client: &Client, mut flags: OneOffArgs) -> Outcome {
+    if let Some(backup) = flags.backup.take() {
+        return Box::pin(super::run_on_backup::run(client, backup, flags)).await;
+    }
+
     let (streams, is_detached) = (streams(&flags)?, flags.detach);
     let created = client.call(creation(flags, streams)?).await?;
     let job = Job { client, name: created.name.clone(), streams };

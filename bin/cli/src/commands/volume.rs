@@ -102,6 +102,14 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
     Ok(())
 }
 
+fn status_text(volume: &Volume) -> String {
+    match (&volume.restore, &volume.set_aside_from) {
+        (Some(_), _) => "restoring".to_owned(),
+        (None, Some(_)) => "set aside".to_owned(),
+        (None, None) => volume.status.clone(),
+    }
+}
+
 fn backup_text(volume: &Volume) -> String {
     let prefix = if volume.is_backup_empty { "empty, " } else { "" };
     volume.backups.as_ref().map(|status| format!("{prefix}{}", work_text(status))).unwrap_or_default()
@@ -112,7 +120,7 @@ fn table(volumes: &[Volume]) -> String {
         vec![
             volume.name.clone(),
             volume.scope.clone(),
-            volume.status.clone(),
+            status_text(volume),
             names(volume.pins.iter().map(|pin| &pin.node)),
             names(volume.copies.iter().map(|copy| &copy.node)),
             names(volume.services.iter()),

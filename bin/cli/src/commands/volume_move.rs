@@ -132,7 +132,11 @@ fn outcome(moving: &VolumeMove) -> Result<String, String> {
 
 pub(super) async fn cancel(client: &Client, name: &str, force: bool) -> Outcome {
     let response = client.call(CancelVolumeMoves { name: name.to_owned(), force }).await?;
-    output::print(&format!("Cancelled {}.", counted(response.moves_cancelled, "move")));
+    let what = match response.is_restore_cancelled {
+        true => "the restore".to_owned(),
+        false => counted(response.moves_cancelled, "move"),
+    };
+    output::print(&format!("Cancelled {what}."));
     Ok(())
 }
 

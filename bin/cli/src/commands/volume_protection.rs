@@ -26,6 +26,9 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 /// The node first checks its replica and fetches the images, for up to ten minutes.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(660);
 
+const CONTINUES: &str = "The restore may continue: see `shoal volume ls`. Repeat the command to follow it, or run \
+                         `shoal volume cancel`.";
+
 /// Returns the number of complete replicas on other nodes, and the age of the newest.
 pub(super) fn replicas_text(volume: &Volume) -> String {
     let others = || volume.replicas.iter().filter(|replica| !replica.is_local).map(|replica| &replica.status);
@@ -109,13 +112,21 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
 
     let slow = client.clone().with_timeout(PROMOTE_TIMEOUT);
     let request = PromoteRequest { node: Some(plan.node_id), dry_run: None, ..request };
-    let PromoteResponse { volumes, node, services, .. } =
-        slow.call(PromoteReplica { name: flags.volume, request }).await?;
+    let PromoteResponse { volumes, node, services, replaced_copy, .. } =
+        slow.call(PromoteReplica { name: flags.volume.clone(), request }).await?;
+    print_undo("Once the old node is ready, this returns to its data", &flags.volume, &replaced_copy);
     if !flags.converge.detach {
         await_takeover(client, &volumes, &node, &services, &flags.converge).await?;
         output::print(&format!("Volume {name} is now on node {node}."));
     }
     Ok(())
+}
+
+/// Prints the command that undoes a takeover. It precedes the wait, which a bad restore can fail.
+fn print_undo(introduction: &str, volume: &str, replaced_copy: &str) {
+    if !replaced_copy.is_empty() {
+        print_status!("{introduction}: shoal volume restore {volume} {replaced_copy} --replace");
+    }
 }
 
 /// Waits until a node has replaced the volumes, and their services run again.
@@ -256,8 +267,17 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
     let plan =
         slow.call_for_line(RestoreVolume { name: flags.volume.clone(), request: request.clone() }).await?;
 
-    let backup = plan.backups.first().ok_or_else(|| CliError::failed("the node has selected no backup"))?;
-    print_backup(backup);
+    let source = match plan.backups.first() {
+        Some(backup) => {
+            print_backup(backup);
+            Some(backup.id.clone())
+        }
+        None if plan.copies.is_empty() => return Err(CliError::failed("the node has selected no backup")),
+        None => {
+            print_status!("The data comes from {} on node {}.", plan.copies.join(", "), plan.node);
+            flags.backup.clone()
+        }
+    };
     for warning in &plan.warnings {
         print_status!("warning: {warning}");
     }
@@ -272,15 +292,12 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
     }
 
     // The confirmation does not cover a newer backup, or a volume that has been pinned since.
-    let request = VolumeRestoreRequest {
-        backup: Some(backup.id.clone()),
-        replace: Some(plan.replaces),
-        dry_run: None,
-        ..request
-    };
+    let request =
+        VolumeRestoreRequest { backup: source, replace: Some(plan.replaces), dry_run: None, ..request };
     let lines = slow.call_for_stream(RestoreVolume { name: flags.volume.clone(), request }).await?;
-    let VolumeRestore { volumes, node, services, replaces, .. } =
-        follow_restore(RestoreLines::new(lines), flags.converge.quiet).await?;
+    let VolumeRestore { volumes, node, services, replaces, replaced_copy, .. } =
+        Box::pin(follow_restore(RestoreLines::new(lines), flags.converge.quiet)).await?;
+    print_undo("To undo the restore", &flags.volume, &replaced_copy);
 
     let name = volumes.join(", ");
     if !replaces {
@@ -302,7 +319,7 @@ fn replacement_notice(requested: &str, volumes: &[String], node: &str) -> String
         lines.push(format!("It also replaces what was backed up with it: {}.", others.join(", ")));
     }
 
-    lines.push("Any present data is kept under another name: see `shoal volume ls` afterwards.".to_owned());
+    lines.push("Any present data is set aside, so that one command undoes this.".to_owned());
     lines.join("\n")
 }
 
@@ -318,8 +335,7 @@ impl RestoreLines {
     }
 
     pub(super) async fn next<T: serde::de::DeserializeOwned>(&mut self) -> Outcome<T> {
-        let interrupted =
-            || CliError::failed("the restore was interrupted: check `shoal volume ls`, and run it again");
+        let interrupted = || CliError::failed("the connection to the manager was interrupted");
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 return serde_json::from_slice(self.buffer.drain(..=end).as_slice())
@@ -337,7 +353,13 @@ impl RestoreLines {
 async fn follow_restore(mut lines: RestoreLines, is_quiet: bool) -> Outcome<VolumeRestore> {
     let mut draw = ProgressOutput::new(is_quiet);
     loop {
-        let progress: VolumeRestore = lines.next().await?;
+        let progress: VolumeRestore = tokio::select! {
+            biased;
+            _ = tokio::signal::ctrl_c() => Err(CliError::failed("interrupted")),
+            line = lines.next() => line,
+        }
+        .map_err(|error| CliError::NotConverged(format!("{error}\n{CONTINUES}")))?;
+
         if !progress.error.is_empty() {
             return Err(CliError::failed(progress.error));
         }

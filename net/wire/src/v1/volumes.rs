@@ -1,14 +1,16 @@
 //! Messages for the moves, replicas and backups of volumes.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::{InfoSince, Since};
+use shoal_model::fields::{InfoSince, Since, VariantSince};
 use shoal_model::labels::Labels;
 use shoal_model::{ContainerSpec, DrillId, ImageUser, MoveId, NodeId, TaskId, VolumeStamp};
 use shoal_state::backup::BackupKey;
 use shoal_state::protection::{Destination, RecoveryPoint, Takeover};
 use shoal_state::storage::{
-    CheckoutCheck, CopyOwner, CopyPass, DrillCheck, PathMove, PathOutcome, PointDigest, Preflight, Round,
-    ScratchVolume, TaskImage, VolumeError,
+    CheckoutCheck, CopyOwner, CopyPass, DrillCheck, DrillCommand, PathMove, PathOutcome, PointDigest,
+    Preflight, Round, ScratchVolume, TaskImage, VolumeError,
 };
 
 /// A random value that the leader gives to the source and the target for one pass or round. The
@@ -162,6 +164,10 @@ pub enum VolumeCall {
         volume: String,
         stack: String,
     },
+    /// Copies the replica of each volume to a new volume with the given name.
+    KeepReplicas(#[serde(with = "VariantSince::<5>")] BTreeMap<String, String>),
+    /// Like `Drill`, but responds with the command's output as `VolumeData` frames, and with `Exited`.
+    RunInDrill(#[serde(with = "VariantSince::<5>")] Box<DrillCommand>),
 }
 
 impl From<TaskImage> for VolumeCall {
@@ -185,6 +191,8 @@ pub enum VolumeOutcome {
     Digests(Vec<PointDigest>),
     Moved(PathOutcome),
     Owner(CopyOwner),
+    /// The exit code of a command.
+    Exited(#[serde(with = "VariantSince::<5>")] i64),
 }
 
 /// A node's response to a [`VolumeCall`].

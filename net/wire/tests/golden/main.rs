@@ -20,6 +20,7 @@ mod operations;
 mod protection;
 #[path = "../../../../tests/releases/released.rs"]
 mod released;
+mod restores;
 mod round_trips;
 mod samples;
 mod sources;

@@ -115,6 +115,7 @@ pub(crate) fn protection() -> Vec<u8> {
         is_read_only: false,
     };
     let record = VolumeProtection {
+        kept_point: WorkStatus::default(),
         bytes: 16,
         replicas: [(node(2), Replica { point: Some(point), updates: status.clone(), ..Replica::default() })]
             .into(),

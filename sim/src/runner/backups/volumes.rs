@@ -1,16 +1,17 @@
 //! The operator's commands on volumes. They call the same functions as the API's handlers.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use shoal_actors::api::{BackupApi as _, EngineApi as _};
-use shoal_control::volume_protection::{Wanted, select_backup};
+use shoal_actors::api::EngineApi as _;
+use shoal_control::volume_protection::{Wanted, new_restore, select_backup};
 use shoal_model::labels::VOLUME_REPLICAS;
-use shoal_model::{NodeId, Service, ServiceId, VolumeId};
-use shoal_state::protection::{self, DrillOptions, Group};
-use shoal_state::storage::{VolumeRemoval, dated_name, plan_removal};
+use shoal_model::{NodeId, RestoreId, Service, ServiceId};
+use shoal_state::protection::{self, DrillOptions, Group, RestoreRequest, RestoreResult, RestoreWrite};
+use shoal_state::storage::{VolumeRemoval, plan_removal};
 use shoal_state::store::Write;
 use tokio::time::sleep;
 
@@ -98,36 +99,44 @@ impl Operator {
         Ok(())
     }
 
-    /// Replaces the volume with a random backup of either cluster.
+    /// Has the leader replace the volume with a random backup of either cluster.
     pub(super) async fn restore(&mut self, site: Site) -> anyhow::Result<()> {
-        let new_id = VolumeId::random(&mut self.rng);
         let nodes: Vec<_> = self.state(site)?.nodes().map(|node| node.id).collect();
         let node = *nodes.choose(&mut self.rng).context("there is no node")?;
+        let attempts = Cell::new(u128::from(self.rng.random::<u64>()));
 
-        let (name, row) = retry("the download", async || {
+        self.continue_from(site, None);
+        let row = retry("the restore", async || {
             let mut snapshots = self.repository(site)?.inventory().await?.snapshots;
             snapshots.retain(|snapshot| snapshot.volume.is_some());
             let snapshot = snapshots.choose(&mut self.rng.clone()).context("there is no backup")?;
             let row = self.observer.borrow().row_in(&snapshot.id)?;
 
-            let name = dated_name(VOLUME, "restored", self.now(site));
-            self.leader(site)?.restore_volume(snapshot, node, name.clone(), &Arc::default()).await?;
-            Ok((name, row))
-        })
-        .await?;
+            let id = RestoreId::from_u128(attempts.replace(attempts.get() + 1));
+            let backup = Some(snapshot.id.clone());
+            let request =
+                RestoreRequest { volume: VOLUME.to_owned(), backup, node, new_name: None, is_forced: true };
+            let restore = new_restore(&self.state(site)?, id, request, [VOLUME.to_owned()].into())?;
+            self.write(site, vec![RestoreWrite::Start(restore).into()]).await?;
 
-        self.continue_from(site, None);
-        retry("the replacement", async || {
-            let state = self.state(site)?;
-            protection::check_replaceable(&state, VOLUME, state.node(node).context("the node is gone")?)?;
-            let restored = [(VOLUME.to_owned(), name.clone())].into();
-            self.commit(site, protection::replace(&state, restored, node, new_id, self.now(site))).await
+            match self.await_restore(site, id).await? {
+                RestoreResult::Succeeded(_) => Ok(row),
+                RestoreResult::Failed(cause) => bail!(cause),
+            }
         })
         .await?;
 
         self.await_task(site).await?;
         self.continue_from(site, Some(row));
         self.await_default(site, row).await
+    }
+
+    async fn await_restore(&self, site: Site, id: RestoreId) -> anyhow::Result<RestoreResult> {
+        retry("the end of the restore", async || {
+            let state = self.state(site)?;
+            state.protection().restores.get(&id).and_then(|it| it.result.clone()).context("it has not ended")
+        })
+        .await
     }
 
     pub(super) async fn promote(&self, site: Site) -> anyhow::Result<()> {

@@ -2,7 +2,7 @@
 
 use shoal_model::labels::ProtectionPolicy;
 use shoal_model::{Service, Timestamp};
-use shoal_state::protection::{Group, Work, WorkChange, groups};
+use shoal_state::protection::{Group, Restore, Work, WorkChange, groups};
 use shoal_state::store::{State, Write};
 
 #[derive(Debug, thiserror::Error)]
@@ -41,8 +41,14 @@ pub(super) fn missing_points(
 
     let mut requests: Option<Vec<Write>> = None;
     for group in &groups {
-        let copies = copies(state, group)?;
-        if copies.iter().any(|copy| copy.iter().all(is_done)) {
+        let is_complete = |copies: &[Vec<Work>]| copies.iter().any(|copy| copy.iter().all(is_done));
+
+        // The next round would overwrite a replica, so its node then keeps a copy of it.
+        let mut copies = copies(state, group)?;
+        if is_complete(&copies) && group.policy.backup.is_none() && state.needs() >= Restore::SINCE {
+            copies = vec![group.volumes.iter().cloned().map(Work::KeptPoint).collect()];
+        }
+        if is_complete(&copies) {
             continue;
         }
         if copies.iter().all(|copy| copy.iter().any(has_failed)) {
@@ -55,8 +61,7 @@ pub(super) fn missing_points(
     Ok(requests)
 }
 
-/// Returns the work for each copy that would suffice. A group with backups needs a backup, because
-/// the next round overwrites a replica.
+/// Returns the work for each copy that would suffice. A group with backups needs a backup.
 fn copies(state: &State, group: &Group<'_>) -> Result<Vec<Vec<Work>>, PointError> {
     let volumes = || group.volumes.iter().cloned();
     if group.policy.backup.is_none() {

@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 
 use shoal_model::labels::is_disposable;
-use shoal_model::{Node, NodeId, Service, Volume, VolumeMove, VolumeScope, WritableKind, has_shell_syntax};
+use shoal_model::{Node, NodeId, Service, Volume, VolumeScope, WritableKind, has_shell_syntax};
 use shoal_state::protection::{Group, groups, mounts_lost_with};
-use shoal_state::storage::{Uncovered, data_fault, has_mount, pinned_services, scope_on};
+use shoal_state::storage::{SetAside, Uncovered, data_fault, has_mount, pinned_services, scope_on};
 
 use super::{Leaving, NodeData, Rescue};
 use crate::volume_protection::is_ready;
 
 const PER_NODE: &str = "its service has separate data on each node, which is not moved";
-const REPLACED: &str = "it has the data from before a restore or failover, and is not moved";
 
 impl Leaving<'_> {
     pub(super) fn unpinned_volumes(&self, node: &Node) -> Vec<NodeData> {
@@ -42,8 +41,9 @@ impl Leaving<'_> {
             return None;
         }
 
-        if !is_used && self.is_replaced(name, node) {
-            return Some(Rescue::Optional(REPLACED.to_owned()));
+        if let Some(copy) = SetAside::of(state, name).filter(|copy| self.is_continued(copy.volume)) {
+            let content = copy.cause.content();
+            return Some(Rescue::Optional(format!("this set-aside copy has {content}, and is not moved")));
         }
         if is_used && volume.pins.is_empty() && volume.copies.keys().any(|other| self.stays(*other)) {
             return Some(Rescue::Optional(PER_NODE.to_owned()));
@@ -63,42 +63,19 @@ impl Leaving<'_> {
 
     /// Returns whether a pinned volume continues the data of this copy.
     fn is_outdated(&self, name: &str, volume: &Volume, node: NodeId) -> bool {
-        let state = self.state;
-        let own = volume.found_on(node).stamp();
-        let original = if own.is_some() { Some(name) } else { VolumeMove::original_name(name) };
-        let Some(original) = original else { return false };
+        let Some(own) = volume.found_on(node).stamp() else { return false };
 
-        state.volume(original).into_iter().flat_map(|it| it.pins.values()).any(|pin| {
-            let is_later = own.is_none_or(|own| {
-                pin.claim.stamp.is_some_and(|it| it.id == own.id && it.generation > own.generation)
-            });
-            is_later && self.is_accounted_for(original, pin.node)
+        volume.pins.values().any(|pin| {
+            let is_later =
+                pin.claim.stamp.is_some_and(|it| it.id == own.id && it.generation > own.generation);
+            is_later && self.is_accounted_for(name, pin.node)
         })
     }
 
-    /// Returns whether this copy was set aside for the present data of a pinned volume.
-    fn is_replaced(&self, name: &str, node: &Node) -> bool {
-        let replaced = name.rsplit_once(".replaced-").map(|(original, _)| original);
-        let Some(original) = replaced.or_else(|| self.source_of_lost_replica(name, node)) else {
-            return false;
-        };
-
-        let mut pins = self.state.volume(original).into_iter().flat_map(|it| it.pins.values());
-        pins.any(|pin| self.is_accounted_for(original, pin.node))
-    }
-
-    /// Returns the volume whose former replica this is, if the node is dead and the volume has backups.
-    ///
-    /// Such a copy can also have the last files of a removed or emptied volume. It therefore counts
-    /// as a loss while a user can still save it, or if there is no backup.
-    fn source_of_lost_replica<'n>(&self, name: &'n str, node: &Node) -> Option<&'n str> {
-        let (original, _) = name.rsplit_once(".replica-")?;
-        let protection = self.state.protection();
-
-        let is_dead = node.is_down() && !node.status.is_connected();
-        let has_backup =
-            protection.offsite.is_some() && protection.of(original).backups.succeeded_at.is_some();
-        (is_dead && has_backup).then_some(original)
+    /// Returns whether a volume has present data. Otherwise a set-aside copy can be all that is left.
+    fn is_continued(&self, volume: &str) -> bool {
+        let mut pins = self.state.volume(volume).into_iter().flat_map(|it| it.pins.values());
+        pins.any(|pin| self.is_accounted_for(volume, pin.node))
     }
 
     /// Returns whether a pinned volume is intact, or is listed itself.

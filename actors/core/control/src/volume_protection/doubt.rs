@@ -26,17 +26,19 @@ impl Doubt {
         is_inconsistent(state, &volume, snapshot.consistency).then_some(Self::Inconsistent { id })
     }
 
-    /// Returns the reason why `selected` needs `--force` to replace data. It starts with the volume
-    /// that the user has named, and `all` has every backup at the destination.
+    /// Returns the reason why the backups of a group need `--force` to replace data. `all` has every
+    /// backup at the destination.
     ///
-    /// Another volume of the group may be empty if no backup of it has files. Otherwise one unused
-    /// volume would make `--force` a habit.
+    /// Some of the volumes may be empty if no backup of them has files. Otherwise one unused volume
+    /// would make `--force` a habit.
     #[must_use]
     pub fn about_replacement(state: &State, selected: &[Snapshot], all: &[Snapshot]) -> Option<Self> {
-        let (named, others) = selected.split_first()?;
-        let used =
-            others.iter().filter(|other| all.iter().any(|it| it.volume == other.volume && !it.is_empty));
-        std::iter::once(named).chain(used).find_map(|snapshot| Self::about(state, snapshot))
+        let has_no_files = selected.iter().all(|snapshot| snapshot.is_empty);
+        let was_used =
+            |snapshot: &Snapshot| all.iter().any(|it| it.volume == snapshot.volume && !it.is_empty);
+
+        let mut judged = selected.iter().filter(|it| has_no_files || !it.is_empty || was_used(it));
+        judged.find_map(|snapshot| Self::about(state, snapshot))
     }
 
     /// Returns the safe alternative to `--force`.
@@ -72,5 +74,6 @@ mod tests {
         assert!(needs_force(&[backup("unused", true)]));
         assert!(needs_force(&[backup("data", false), backup("emptied", true)]));
         assert!(!needs_force(&[backup("data", false), backup("unused", true)]));
+        assert!(!needs_force(&[backup("unused", true), backup("data", false)]));
     }
 }

@@ -5,20 +5,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_model::labels::SHM_SIZE;
+use shoal_model::labels::{SHM_SIZE, VOLUME_DRILL_COMMAND, VOLUME_DRILL_TIMEOUT};
 use shoal_model::template::{Expansion, NodeAttributes, TaskFile, TemplateError};
 use shoal_model::{
-    Checkout, ContainerSpec, EngineNetwork, ImplicitMount, Mount, MountKind, Node, ProjectFiles, Service,
-    Slot, Task, TaskId, TaskSpec, is_same_path,
+    Checkout, ContainerSpec, DrillId, EngineNetwork, ImplicitMount, Mount, MountKind, Node, NodeId,
+    ProjectFiles, Secret, Service, Slot, Task, TaskId, TaskSpec, Timestamp, is_same_path,
 };
 use shoal_state::protection::{Drills, Group, ServiceCheck, drill_interval, drill_node, drills_of};
-use shoal_state::storage::{DrillCheck, implicit_volumes, storage_of_slot};
+use shoal_state::storage::{DrillCheck, DrillCommand, ScratchVolume, implicit_volumes, storage_of_slot};
 use shoal_state::store::State;
 
-use super::{Job, JobVersion, PlannedJob, Planner, spec_version};
+use super::{
+    Inventory, Job, JobVersion, PlannedJob, Planner, SelectionError, Snapshot, Wanted, select_backup,
+    spec_version,
+};
 
 /// Time after a failed drill at which a newer backup is tested, if the interval is longer.
 const RETEST_DELAY: Duration = Duration::from_secs(3600);
+/// Time for which a user's command is repeated if nothing shows that its container is ready.
+const UNPROBED_START_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
@@ -116,6 +121,102 @@ pub fn plan_check(
         command,
         timeout,
     })
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackupRunError {
+    #[error("service {0} has no volume with backups: see `shoal volume ls`")]
+    NoVolume(String),
+    #[error("no node that may have the data of service {0} is ready")]
+    NoNode(String),
+    #[error(transparent)]
+    Selection(#[from] SelectionError),
+    #[error(transparent)]
+    Check(#[from] CheckError),
+}
+
+/// A user's command for the data of a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BackupCommand {
+    /// The start of the ID of any backup in the service's group. `None` selects the default.
+    pub backup: Option<String>,
+    pub words: Vec<String>,
+    pub env: Vec<String>,
+    pub user: Option<String>,
+    pub dir: Option<String>,
+}
+
+/// A drill that runs a user's command instead of a check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupRun {
+    pub node: NodeId,
+    /// The position of each is the number of its scratch volume.
+    pub snapshots: Vec<Snapshot>,
+    pub command: DrillCommand,
+}
+
+impl BackupRun {
+    /// Plans the run in an isolated container of `service`. `id` must be random.
+    ///
+    /// # Errors
+    /// Fails if the service has no such backup, or cannot run on it.
+    pub fn new(
+        state: &State,
+        inventory: &Inventory,
+        service: &Service,
+        request: BackupCommand,
+        id: DrillId,
+        now: Timestamp,
+    ) -> Result<Self, BackupRunError> {
+        let BackupCommand { backup, words, env, user, dir } = request;
+        let name = || service.spec.name.clone();
+
+        let pinned = state.volumes().filter(|(_, it)| it.pins.contains_key(&service.spec.name));
+        let has_backup = |volume: &&str| {
+            let mut own = inventory.snapshots.iter().filter(|it| it.volume.as_deref() == Some(*volume));
+            own.any(|it| it.id.starts_with(backup.as_deref().unwrap_or_default()))
+        };
+        let volume = pinned.map(|(volume, _)| volume).min_by_key(|volume| !has_backup(volume));
+        let (volume, group) = volume
+            .and_then(|volume| Some((volume, Group::of(state, volume)?)))
+            .ok_or_else(|| BackupRunError::NoVolume(name()))?;
+
+        let wanted = Wanted { volume, id: backup.as_deref(), whole_group: true };
+        let snapshots = select_backup(inventory, state, wanted, now)?;
+        let node = drill_node(state, &group, None).and_then(|node| state.node(node));
+        let node = node.ok_or_else(|| BackupRunError::NoNode(name()))?;
+
+        let probe = probe_of(service);
+        let timeout = VOLUME_DRILL_TIMEOUT.stored_or_default(&service.spec.labels);
+        let timeout = if probe.is_empty() { timeout.min(UNPROBED_START_MAX) } else { timeout };
+        let check = ServiceCheck { service, command: String::new(), timeout };
+        let container = plan_check(state, &group, node, &scratch_names(&snapshots, id, node.id), check)?;
+
+        let env = env.into_iter().map(|it| Secret(it.into_bytes())).collect();
+        let command = DrillCommand { id, container, probe, words, env, user, dir };
+        Ok(Self { node: node.id, snapshots, command })
+    }
+}
+
+/// Returns the scratch volume on `node` for the volume of each snapshot.
+#[must_use]
+pub fn scratch_names(snapshots: &[Snapshot], drill: DrillId, node: NodeId) -> BTreeMap<String, String> {
+    let entry = |(number, snapshot): (usize, &Snapshot)| {
+        Some((snapshot.volume.clone()?, ScratchVolume { drill, number }.name(node)))
+    };
+    snapshots.iter().enumerate().filter_map(entry).collect()
+}
+
+/// Returns the service's health check, or else the command of its drills.
+fn probe_of(service: &Service) -> Vec<String> {
+    let shell = |command: &str| ["sh", "-c", command].map(str::to_owned).to_vec();
+    let test = service.spec.task.container.healthcheck.as_ref().map_or(&[][..], |it| &it.test);
+
+    match test {
+        [kind, words @ ..] if kind == "CMD" => words.to_vec(),
+        [kind, command] if kind == "CMD-SHELL" => shell(command),
+        _ => VOLUME_DRILL_COMMAND.stored(&service.spec.labels).map(|it| shell(&it)).unwrap_or_default(),
+    }
 }
 
 /// Even a read-only mount of production's directory could make the check of a bad backup pass.

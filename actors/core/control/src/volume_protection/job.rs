@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_model::{NodeId, Timestamp};
+use shoal_model::{NodeId, RestoreId, Timestamp};
 
 /// The names of a group's volumes.
 pub type Volumes = BTreeSet<String>;
@@ -56,6 +56,13 @@ pub enum Job {
         volumes: Volumes,
         node: Option<NodeId>,
         requested_at: Option<Timestamp>,
+    },
+    /// Downloads a backup, and starts the takeover if it replaces volumes.
+    Restore(RestoreId),
+    /// Copies the replicas on a node to set-aside volumes.
+    KeepPoint {
+        volumes: Volumes,
+        node: NodeId,
     },
     /// Uploads a backup of the cluster.
     Upload {

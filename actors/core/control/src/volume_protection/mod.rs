@@ -8,7 +8,7 @@
 //! - [`Slots`] decides which jobs run at the same time.
 //! - [`plan_preflight`] selects the checks before a promotion or a restore.
 //! - [`retention`] selects the snapshots to delete from the destination.
-//! - [`select_backup`] selects the snapshots to restore.
+//! - [`select_backup`] selects the snapshots to restore, and [`RestorePlan`] judges them as a group.
 //! - [`Inventory::access`] decides which cluster may write to the destination.
 
 mod backup;
@@ -18,6 +18,7 @@ pub mod images;
 mod job;
 mod preflight;
 mod replicas;
+mod restores;
 pub mod retention;
 mod schedule;
 mod selection;
@@ -37,10 +38,14 @@ pub use self::backup::{
     BackupPlan, SourceDigests, StoredBackup, Upload, backup_standbys, content_mark, plan_backup,
 };
 pub use self::doubt::Doubt;
-pub use self::drills::{CheckError, plan_check};
+pub use self::drills::{BackupCommand, BackupRun, BackupRunError, CheckError, plan_check, scratch_names};
 pub use self::job::{Job, JobVersion, PlannedJob, Volumes};
 pub use self::preflight::{PreflightPlan, plan_preflight, takeover_warnings};
-pub use self::replicas::{PendingReplica, REPLACE_DELAY, add_replicas, pending_replicas};
+pub use self::replicas::{PendingReplica, REPLACE_DELAY, add_replicas, outdated_points, pending_replicas};
+pub use self::restores::{
+    RestoreError, RestorePart, RestorePlan, Swap, can_hold_volumes, check_unchanged, fail_restore,
+    new_restore, plan_restore_preflight,
+};
 pub use self::schedule::release_times;
 pub use self::selection::{SelectionError, Wanted, is_in_future, select_backup, select_cluster_backup};
 pub use self::slots::{Owner, Pool, SlotId, Slots};
@@ -78,8 +83,12 @@ pub fn plan(state: &State, circumstances: Circumstances) -> ProtectionPlan {
     for (volume, record) in &state.protection().volumes {
         planner.finish_takeover(volume, record);
     }
+    for restore in state.protection().unfinished_restores() {
+        planner.restore(restore);
+    }
     for group in groups(state).iter().filter(|group| !group.services.is_empty()) {
         planner.protect(group);
+        planner.keep_point(group);
         planner.drill(group);
     }
     if let Some(offsite) = &state.protection().offsite {

@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_model::{Node, NodeId, Timestamp};
+use shoal_model::{FoundCopy, Node, NodeId, Timestamp};
 use shoal_state::protection::{Failure, Group, ProtectionChange, WorkStatus, copy_age_max, groups};
+use shoal_state::storage::{CopyCause, set_aside_copies};
 use shoal_state::store::{State, Write};
 
 use super::{Job, JobVersion, PlannedJob, Planner, Volumes, is_ready, spec_version};
@@ -31,6 +32,23 @@ pub(super) fn update_failures<'a>(
 pub fn add_replicas(state: &State, volumes: &Volumes, node: NodeId) -> Vec<Write> {
     let missing = volumes.iter().filter(|volume| state.protection().replica(volume, node).is_none());
     missing.map(|volume| ProtectionChange::ResetReplica(node).of(volume)).collect()
+}
+
+/// Returns the points of a volume that `node` no longer needs once it has kept `newest`.
+///
+/// The one before stays too, because the damage of an update can be noticed after the next one. The
+/// volume has continued the data of all of them, so none has writes of its own.
+#[must_use]
+pub fn outdated_points(state: &State, volume: &str, node: NodeId, newest: &str) -> Vec<String> {
+    let mut points = set_aside_copies(state, volume);
+    points.retain(|it| {
+        it.cause == CopyCause::ImageUpdate
+            && it.name < newest
+            && state.volume(it.name).is_some_and(|known| known.found_on(node) == FoundCopy::Unstamped)
+    });
+
+    points.pop();
+    points.into_iter().map(|it| it.name.to_owned()).collect()
 }
 
 impl Planner<'_> {
@@ -80,6 +98,22 @@ impl Planner<'_> {
 
             let job = Job::FetchImages { volumes: volumes.clone(), node: target };
             self.plan.jobs.push(PlannedJob { job, due_at: Some(self.now), version });
+        }
+    }
+
+    /// Plans the requested copy of the newest recovery point. A failed one needs a new request.
+    pub(super) fn keep_point(&mut self, group: &Group<'_>) {
+        let is_requested = |volume: &String| {
+            let status = &self.state.protection().of(volume).kept_point;
+            status.requested_at.is_some() && status.failure.is_none()
+        };
+        if !group.volumes.iter().any(is_requested) {
+            return;
+        }
+
+        let points = group.holders().into_iter().filter_map(|it| Some((group.current_point_on(it)?.at, it)));
+        if let Some((_, node)) = points.max().filter(|(_, node)| self.is_ready(*node)) {
+            self.run_now(Job::KeepPoint { volumes: group.volumes.clone(), node });
         }
     }
 

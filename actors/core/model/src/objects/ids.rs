@@ -111,6 +111,8 @@ id! {
     MoveId,
     /// Identifies one test of a backup.
     DrillId,
+    /// Identifies one restore of a backup.
+    RestoreId,
     /// Identifies the data of a local volume, whatever node has it.
     VolumeId,
 }

@@ -81,7 +81,7 @@ pub use http_route::{
 pub use http_server::HttpServer;
 pub use ids::{
     AttachmentId, ClusterId, ContainerId, ContentId, DrillId, ID_LEN, MoveId, NetworkId, NodeId,
-    ParseIdError, ReleaseId, ServiceId, TaskId, VolumeId,
+    ParseIdError, ReleaseId, RestoreId, ServiceId, TaskId, VolumeId,
 };
 pub use image::{
     Digest, EngineImage, ImageUser, ParseDigestError, ResolvedImage, is_same_image, resolved_image,

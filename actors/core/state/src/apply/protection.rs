@@ -10,6 +10,7 @@ use crate::protection::{
     VolumeProtection, Work, WorkChange, WorkStatus,
 };
 use crate::store::EventKind;
+use crate::tables::restores::{Restore, RestoreWrite};
 
 const CONFLICT: ApplyError = ApplyError::OutOfSequence(ObjectId::Cluster);
 
@@ -18,6 +19,7 @@ impl Applying<'_> {
         match write {
             ProtectionWrite::Volume(name, change) => return self.volume_protection(&name, change),
             ProtectionWrite::Work(work, change) => self.work(&work, change),
+            ProtectionWrite::Restore(write) => return self.change_restores(write),
             ProtectionWrite::SetDestination { destination, key, verify_interval } => {
                 let old = self.state.protection.offsite.as_deref();
                 let old = old.filter(|old| old.destination.url == destination.url).cloned();
@@ -42,6 +44,35 @@ impl Applying<'_> {
                 self.state.protection.forked_at = Some(self.at);
                 self.state.protection.disown_uploads(self.at);
                 self.set_read_only(true);
+            }
+        }
+        Ok(())
+    }
+
+    fn change_restores(&mut self, write: RestoreWrite) -> Result<(), ApplyError> {
+        let protection = &mut self.state.protection;
+
+        match write {
+            RestoreWrite::Start(mut restore) => {
+                let is_taken = protection.restores.contains_key(&restore.id)
+                    || restore.volumes.keys().any(|volume| protection.restore_of(volume).is_some());
+                if is_taken || protection.unfinished_restores().count() >= Restore::COUNT_MAX {
+                    return Err(CONFLICT);
+                }
+
+                let finished = protection.restores.values().filter(|it| it.result.is_some());
+                let mut finished: Vec<_> = finished.map(|it| (it.status.requested_at, it.id)).collect();
+                finished.sort_unstable();
+                for (_, id) in finished.iter().rev().skip(Restore::COUNT_MAX) {
+                    protection.restores.remove(id);
+                }
+
+                restore.status.requested_at = Some(self.at);
+                protection.restores.insert(restore.id, Arc::new(restore));
+            }
+            RestoreWrite::End(id, result) => {
+                let restore = protection.restores.get_mut(&id).filter(|it| it.result.is_none());
+                Arc::make_mut(restore.ok_or(CONFLICT)?).result = Some(result);
             }
         }
         Ok(())
@@ -239,6 +270,13 @@ impl Applying<'_> {
             Work::Retention => apply(offsite.map(|it| &mut Arc::make_mut(it).retention)),
             Work::Backup(name) => self.change_protection(name, |it| apply(Some(&mut it.backups))),
             Work::Drill(name) => self.change_protection(name, |it| apply(Some(&mut it.drills.status))),
+            Work::KeptPoint(name) => self.change_protection(name, |it| apply(Some(&mut it.kept_point))),
+            Work::Restore(id) => {
+                if let Some(restore) = self.state.protection.restores.get_mut(id).map(Arc::make_mut) {
+                    restore.failed_attempts += u32::from(matches!(change, WorkChange::Failed(_)));
+                    apply(Some(&mut restore.status));
+                }
+            }
             Work::Takeover(name) => {
                 self.change_protection(name, |it| apply(it.takeover.as_mut().map(|(_, status)| status)));
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_model::Timestamp;
 
-use crate::storage::dated_name;
+use crate::storage::CopyCause;
 
 /// A volume that is emptied again within this time of getting files counts as an inbox.
 const ROUTINE_TIME: Duration = Duration::from_secs(24 * 3600);
@@ -26,7 +26,7 @@ pub struct LastFiles {
 /// Returns the name of the volume that keeps the files which `volume` had at a time.
 #[must_use]
 pub fn kept_name(volume: &str, at: Timestamp) -> String {
-    dated_name(volume, "emptied", at)
+    CopyCause::Emptied.name(volume, at)
 }
 
 /// The last time that a volume was emptied. A node stores it with its replica.

@@ -38,10 +38,17 @@ pub use takeover::{
 
 use crate::store::Write;
 pub use crate::tables::protection::*;
+pub use crate::tables::restores::*;
 
 impl From<ProtectionWrite> for Write {
     fn from(write: ProtectionWrite) -> Self {
         Self::Protection(Box::new(write))
+    }
+}
+
+impl From<RestoreWrite> for Write {
+    fn from(write: RestoreWrite) -> Self {
+        ProtectionWrite::Restore(write).into()
     }
 }
 

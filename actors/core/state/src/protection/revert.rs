@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use shoal_model::{FoundCopy, Timestamp, VolumeClaim};
 
 use super::group::Group;
-use crate::storage::dated_name;
+use crate::storage::CopyCause;
 use crate::store::{State, Write};
 use crate::tables::protection::{PreviousData, ProtectionChange, Takeover, TakeoverData};
 
@@ -48,7 +48,7 @@ pub fn revert(state: &State, name: &str, cause: &str, now: Timestamp) -> Option<
         node: previous.node,
         data: TakeoverData::Restored(failed.replaced_name.clone()),
         stamp: failed.stamp.next_generation(),
-        replaced_name: dated_name(name, "failed", now),
+        replaced_name: CopyCause::Failed.name(name, now),
         previous: Some(previous),
         reverts: Some(cause.to_owned()),
         directories: failed.directories.clone(),

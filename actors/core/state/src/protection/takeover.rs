@@ -12,7 +12,7 @@ use super::consistency::{INCONSISTENT, is_inconsistent};
 use super::group::Group;
 use super::revert::previous_data;
 use crate::plan::Step;
-use crate::storage::{dated_name, mounts, node_names, stop_tasks, takeover, users};
+use crate::storage::{CopyCause, mounts, node_names, stop_tasks, takeover, users};
 use crate::store::{State, Write};
 use crate::tables::protection::{ProtectionChange, Takeover, TakeoverData, Work, WorkChange};
 use crate::tenancy::meets_constraints;
@@ -215,8 +215,7 @@ pub fn replace(
     new_id: VolumeId,
     now: Timestamp,
 ) -> Step {
-    let reason =
-        format!("volume {} was restored from a backup", Vec::from_iter(restored.keys().cloned()).join(", "));
+    let reason = format!("volume {} was restored", Vec::from_iter(restored.keys().cloned()).join(", "));
 
     let mut new_data = BTreeMap::new();
     for (volume, from) in restored {
@@ -287,7 +286,7 @@ fn take_over(
             node,
             data: data.clone(),
             stamp,
-            replaced_name: dated_name(name, "replaced", now),
+            replaced_name: CopyCause::Replaced.name(name, now),
             previous: previous_data(state, name),
             reverts: None,
             directories: directories.clone(),

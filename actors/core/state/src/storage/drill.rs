@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use shoal_model::{BoxFuture, DrillId, NodeId, Secret, Task};
 
-use super::store::{DataReader, VolumeError, VolumeFuture};
+use super::store::{DataReader, DataWriter, VolumeError, VolumeFuture};
 
 /// A volume that holds a restored backup for the duration of one drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,6 +46,47 @@ pub struct DrillCheck {
     pub timeout: Duration,
 }
 
+/// A user's command to run in a container on scratch volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrillCommand {
+    pub id: DrillId,
+    /// The container. Its command is unused, and its timeout limits the repetitions of `words`.
+    pub container: DrillCheck,
+    /// A program and its arguments, which succeed once the container is ready. May be empty.
+    pub probe: Vec<String>,
+    /// The program and its arguments.
+    pub words: Vec<String>,
+    /// Additional variables as `KEY=VALUE`.
+    pub env: Vec<Secret>,
+    pub user: Option<String>,
+    pub dir: Option<String>,
+}
+
+/// The stream to which a part of a command's output belongs. It is the part's first byte.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OutputStream {
+    Stdout = 1,
+    Stderr = 2,
+}
+
+impl OutputStream {
+    /// Small enough that no writer splits a part.
+    const PART_BYTES_MAX: usize = 64 << 10;
+
+    /// Splits output into parts.
+    #[must_use]
+    pub fn parts(self, bytes: &[u8]) -> Vec<Vec<u8>> {
+        bytes.chunks(Self::PART_BYTES_MAX).map(|chunk| [&[self as u8][..], chunk].concat()).collect()
+    }
+
+    /// Returns the stream and the output of a part, or `None` if it is invalid.
+    #[must_use]
+    pub fn parse(part: &[u8]) -> Option<(Self, &[u8])> {
+        let (tag, bytes) = part.split_first()?;
+        [Self::Stdout, Self::Stderr].into_iter().find(|it| *it as u8 == *tag).map(|it| (it, bytes))
+    }
+}
+
 /// A node's part in drills. Their resources stay until [`Self::remove_drill`] is called.
 pub trait DrillRunner: Send + Sync {
     /// Creates a scratch volume from a tar archive.
@@ -62,6 +103,15 @@ pub trait DrillRunner: Send + Sync {
         id: DrillId,
         check: &'a DrillCheck,
     ) -> BoxFuture<'a, Result<Option<String>, VolumeError>>;
+
+    /// Runs a command, writes its output in the parts of [`OutputStream`], and returns its exit code.
+    fn run_command<'a>(
+        &'a self,
+        _command: &'a DrillCommand,
+        _output: &'a mut dyn DataWriter,
+    ) -> BoxFuture<'a, Result<i64, VolumeError>> {
+        Box::pin(async { Err(VolumeError::Conflict("the node's runtime cannot run commands".into())) })
+    }
 
     /// Lists the drills that have volumes on this node, including those of earlier processes.
     fn drills(&self) -> BoxFuture<'_, Result<BTreeSet<DrillId>, VolumeError>>;

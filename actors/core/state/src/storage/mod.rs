@@ -24,6 +24,7 @@ mod preflight;
 mod remedy;
 mod removal;
 mod round;
+mod set_aside;
 mod single_host;
 mod store;
 mod summary;
@@ -33,7 +34,7 @@ pub use backup_files::{
 };
 pub use claims::{DataFault, data_fault, lost_writes, mounts};
 pub(crate) use claims::{chosen_claim, takeover};
-pub use drill::{DrillCheck, DrillRunner, ScratchVolume};
+pub use drill::{DrillCheck, DrillCommand, DrillRunner, OutputStream, ScratchVolume};
 pub use groups::{follows, group, moving_group, network_partners, scope_on, services_of};
 pub use implicit::{described, implicit_volumes, keeps_volumes, storage_of, storage_of_slot};
 pub use location::pin_change;
@@ -56,7 +57,8 @@ pub use removal::{
     RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,
     stack_leftovers, unpin_all,
 };
-pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume, dated_name};
+pub use round::{ReplicaArchive, ReplicaFuture, ReplicaStore, ReplicaUse, Round, RoundVolume};
+pub use set_aside::{CopyCause, SetAside, set_aside_copies};
 pub(crate) use single_host::has_socket_in_stack;
 pub use single_host::{Bond, Cause, Home, bond, home, is_single_host};
 pub use store::{

@@ -9,6 +9,7 @@ use super::groups::follows;
 use super::location::node_names;
 use super::moves::is_moving;
 use super::pin::{removal, users};
+use super::set_aside::{SetAside, set_aside_copies};
 use crate::store::{State, Write};
 use crate::tables::protection::{Takeover, TakeoverData};
 
@@ -55,6 +56,19 @@ pub struct StackRemoval {
     pub removals: Vec<VolumeRemoval>,
     /// Why each of the other volumes stays that the stack mounts, or that has its prefix.
     pub kept: Vec<RemovalError>,
+}
+
+impl StackRemoval {
+    /// Adds the set-aside copies of a volume. One that cannot be deleted now does not keep the stack.
+    fn add_copies(&mut self, state: &State, volume: &str) {
+        for copy in set_aside_copies(state, volume) {
+            match plan_removal(state, copy.name, None) {
+                Ok(removal) => self.removals.push(removal),
+                Err(reason) => self.kept.push(reason),
+            }
+            self.add_copies(state, copy.name);
+        }
+    }
 }
 
 /// Returns the part of a stamp that stays the same while tasks use the copy.
@@ -111,9 +125,10 @@ pub fn stack_leftovers<'a>(state: &'a State, stack: &str) -> Vec<&'a str> {
     }
 
     let prefix = format!("{stack}_");
-    let used = state.volumes().filter(|(_, volume)| {
+    let used = state.volumes().filter(|(name, volume)| {
         let creators = volume.copies.values().filter_map(|copy| copy.created_by.as_ref());
         volume.pins.keys().chain(creators).any(|service| service.starts_with(&prefix))
+            && SetAside::of(state, name).is_none()
     });
     used.map(|(name, _)| name).collect()
 }
@@ -133,7 +148,7 @@ pub fn plan_stack_removal(
     let prefix = format!("{stack}_");
 
     let mut found = StackRemoval::default();
-    for (name, volume) in state.volumes() {
+    for (name, volume) in state.volumes().filter(|(name, _)| SetAside::of(state, name).is_none()) {
         let is_mounted = services.iter().any(|service| has_mount(state, service, name));
         let is_labeled = labeled.contains(&name);
         if !is_mounted && !is_labeled && !name.starts_with(&prefix) {
@@ -156,7 +171,10 @@ pub fn plan_stack_removal(
             (_, Some(service)) => found
                 .kept
                 .push(RemovalError::OtherOwner { volume: name.to_owned(), service: service.clone() }),
-            (planned, None) => found.removals.push(planned?),
+            (planned, None) => {
+                found.removals.push(planned?);
+                found.add_copies(state, name);
+            }
         }
     }
     Ok(found)

@@ -7,23 +7,12 @@ use serde::{Deserialize, Serialize};
 use shoal_model::fields::InfoSince;
 use shoal_model::labels::{Labels, PointCommands};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, TaskId, Timestamp, VolumeClaim, VolumeStamp};
+use shoal_model::{BoxFuture, FoundCopy, MoveId, NodeId, TaskId, VolumeClaim, VolumeStamp};
 
 use super::backup_files::{PathMove, PathOutcome, PointDigest};
 use super::preflight::Preflight;
 use super::store::{DataReader, DataWriter, VolumeError, VolumeFuture};
 use crate::tables::protection::{Lineage, RecoveryPoint, Takeover};
-
-/// Length to which a volume's name is cut, so that it stays valid with a suffix.
-const NAME_CHARS_MAX: usize = 220;
-
-/// Returns a name such as `data.replaced-20260102-030405` for a copy of a volume. The time is in
-/// UTC.
-#[must_use]
-pub fn dated_name(volume: &str, kind: &str, at: Timestamp) -> String {
-    let time = jiff::Timestamp::from_second(i64::try_from(at.0 / 1000).unwrap_or_default());
-    format!("{volume:.NAME_CHARS_MAX$}.{kind}-{}", time.unwrap_or_default().strftime("%Y%m%d-%H%M%S"))
-}
 
 /// One attempt to take a recovery point of a group of volumes, and to update one replica with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,6 +162,10 @@ pub trait ReplicaStore: Send + Sync + 'static {
     /// Starts the staged copy of a move from the replica, so that the source only sends the
     /// changes.
     fn seed<'a>(&'a self, id: MoveId, volume: &'a str) -> VolumeFuture<'a>;
+
+    /// Copies the replicas, as of the same round, to new volumes. `names` has the name of each copy.
+    /// An existing copy with files stays as it is.
+    fn keep<'a>(&'a self, names: &'a BTreeMap<String, String>) -> VolumeFuture<'a>;
 
     /// Fails if a takeover or the start of its tasks is bound to fail. Changes no volume.
     fn preflight<'a>(&'a self, preflight: &'a Preflight) -> VolumeFuture<'a>;

@@ -140,6 +140,11 @@ impl Write {
             Self::Protection(write) if write.concerns_drills() => {
                 Some(Requirement { subject: "a drill", since: Drills::SINCE, readers: Readers::Managers })
             }
+            Self::Protection(write) if write.concerns_restores() => Some(Requirement {
+                subject: "a restore by the leader",
+                since: crate::protection::Restore::SINCE,
+                readers: Readers::Managers,
+            }),
             Self::ImageCheck(..) => Some(Requirement {
                 subject: "an image update",
                 since: ShoalVersion::new(0, 4),

@@ -12,6 +12,7 @@ pub(crate) mod notifications;
 pub(crate) mod peering;
 pub(crate) mod protection;
 pub(crate) mod releases;
+pub(crate) mod restores;
 pub(crate) mod sources;
 pub(crate) mod stacks;
 pub(crate) mod tenancy;

@@ -9,10 +9,12 @@ use serde::{Deserialize, Serialize};
 use shoal_model::fields::{InfoSince, ManagersSince, Since};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{
-    FoundCopy, NodeId, Secret, ServiceId, StampChange, Timestamp, VolumeClaim, VolumeId, VolumeStamp,
+    FoundCopy, NodeId, RestoreId, Secret, ServiceId, StampChange, Timestamp, VolumeClaim, VolumeId,
+    VolumeStamp,
 };
 
 use super::backup::BackupKey;
+use super::restores::{Restore, RestoreWrite};
 use crate::difference::Difference;
 
 /// Whether all files of a recovery point are from one moment.
@@ -256,6 +258,9 @@ pub struct VolumeProtection {
     /// The failure of the last promotion or restore, if it was reverted.
     #[serde(with = "InfoSince::<4>")]
     pub reverted: Option<String>,
+    /// The copying of a replica to a set-aside volume, which no later round changes.
+    #[serde(with = "ManagersSince::<5>")]
+    pub kept_point: WorkStatus,
 }
 
 impl VolumeProtection {
@@ -314,6 +319,8 @@ pub enum Work {
     Verification,
     Retention,
     Drill(String),
+    Restore(RestoreId),
+    KeptPoint(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -385,9 +392,14 @@ pub enum ProtectionWrite {
     ReadOnly(bool),
     /// Sets [`Protection::forked_at`].
     Forked,
+    Restore(RestoreWrite),
 }
 
 impl ProtectionWrite {
+    pub(crate) const fn concerns_restores(&self) -> bool {
+        matches!(self, Self::Restore(_) | Self::Work(Work::Restore(_) | Work::KeptPoint(_), _))
+    }
+
     pub(crate) const fn concerns_drills(&self) -> bool {
         matches!(
             self,
@@ -403,6 +415,7 @@ pub enum ProtectionRecord {
     Offsite(Arc<Offsite>),
     Volume(String, Arc<VolumeProtection>),
     ForkedAt(Timestamp),
+    Restore(Arc<Restore>),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -411,6 +424,7 @@ pub struct Protection {
     pub volumes: OrdMap<String, Arc<VolumeProtection>>,
     /// When a manager last continued without the others, which may still run as another cluster.
     pub forked_at: Option<Timestamp>,
+    pub restores: OrdMap<RestoreId, Arc<Restore>>,
 }
 
 impl Protection {
@@ -444,6 +458,16 @@ impl Protection {
         Some(&self.volumes.get(volume)?.takeover.as_ref()?.0)
     }
 
+    pub fn unfinished_restores(&self) -> impl Iterator<Item = &Arc<Restore>> {
+        self.restores.values().filter(|restore| restore.result.is_none())
+    }
+
+    /// Returns the unfinished restore that creates or replaces a volume.
+    #[must_use]
+    pub fn restore_of(&self, volume: &str) -> Option<&Arc<Restore>> {
+        self.unfinished_restores().find(|restore| restore.volumes.contains_key(volume))
+    }
+
     #[must_use]
     pub fn status(&self, work: &Work) -> Option<&WorkStatus> {
         Some(match work {
@@ -452,6 +476,8 @@ impl Protection {
             Work::Backup(volume) => &self.volumes.get(volume)?.backups,
             Work::Drill(volume) => &self.volumes.get(volume)?.drills.status,
             Work::Takeover(volume) => &self.volumes.get(volume)?.takeover.as_ref()?.1,
+            Work::Restore(id) => &self.restores.get(id)?.status,
+            Work::KeptPoint(volume) => &self.volumes.get(volume)?.kept_point,
             Work::Upload => &self.offsite.as_ref()?.uploads,
             Work::Verification => &self.offsite.as_ref()?.verification,
             Work::Retention => &self.offsite.as_ref()?.retention,
@@ -460,11 +486,12 @@ impl Protection {
 
     /// Returns the records that are missing or different in `other`.
     pub(crate) fn records_not_in<'a>(&'a self, other: &'a Self) -> Difference<'a, ProtectionRecord> {
-        let Self { offsite, volumes, forked_at } = self;
+        let Self { offsite, volumes, forked_at, restores } = self;
         let mut list = Difference::new();
         list.option(offsite, &other.offsite, ProtectionRecord::Offsite);
         list.map(volumes, &other.volumes, |name, it| ProtectionRecord::Volume(name.clone(), it.clone()));
         list.option(forked_at, &other.forked_at, ProtectionRecord::ForkedAt);
+        list.map(restores, &other.restores, |_, it| ProtectionRecord::Restore(it.clone()));
         list
     }
 
@@ -474,6 +501,7 @@ impl Protection {
             ProtectionRecord::Offsite(offsite) => self.offsite = Some(offsite),
             ProtectionRecord::Volume(name, volume) => _ = self.volumes.insert(name, volume),
             ProtectionRecord::ForkedAt(at) => self.forked_at = Some(at),
+            ProtectionRecord::Restore(restore) => _ = self.restores.insert(restore.id, restore),
         }
     }
 }

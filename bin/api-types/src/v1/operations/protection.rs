@@ -4,9 +4,9 @@ use super::{Failure, NOT_A_MANAGER, failure};
 use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
-    BACKUP_KEY_HEADER, BackupBytes, BackupDestination, DestinationRequest, DrillRequest, DrillResponse,
-    Lines, PathRestore, PromoteRequest, PromoteResponse, VolumeBackup, VolumeFiles, VolumeRestore,
-    VolumeRestoreRequest,
+    BACKUP_KEY_HEADER, BackupBytes, BackupDestination, BackupRun, BackupRunRequest, DestinationRequest,
+    DrillRequest, DrillResponse, Lines, PathRestore, PromoteRequest, PromoteResponse, VolumeBackup,
+    VolumeFiles, VolumeRestore, VolumeRestoreRequest,
 };
 
 const UNUSABLE: Failure = failure(400, "The request is invalid, or the destination cannot be used.");
@@ -107,6 +107,18 @@ operations! {
         },
         request: DrillRequest,
         response: DrillResponse,
+        errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
+    }
+
+    /// Run a command in an isolated container of a service, on a temporary copy of a backup.
+    RunOnBackup: Post "/services/{name}/backup-runs" {
+        access: Administer,
+        path: {
+            /// The service's name or full ID.
+            name,
+        },
+        request: BackupRunRequest,
+        response: Lines<BackupRun>,
         errors: [UNUSABLE, MISSING, UNPREPARED, NOT_A_MANAGER],
     }
 

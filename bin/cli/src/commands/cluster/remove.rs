@@ -40,6 +40,11 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     let journal = Journal::open(client).await;
     let (mut ids, mut unfinished) = (Vec::new(), Vec::new());
     for name in &args.nodes {
+        // A user can mean either entry of a host that has joined again.
+        if nodes.iter().filter(|node| node.hostname() == name).count() > 1 {
+            return Err(refused(format!("invalid node {name:?}: several nodes match, so specify an ID")));
+        }
+
         match journal.find(name, &nodes) {
             Some(entry) => unfinished.push(entry),
             None => ids.push(find_node(client, name).await?.id().to_owned()),
@@ -74,7 +79,7 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     for node in leaving.iter().filter(|node| node.is_manager()) {
         print_status!("Remove the DNS records that point to {} ({}).", name(node), sanitize(node.addr()));
     }
-    settle_keys(client, args.removal).await?;
+    settle_keys(client, &args.removal).await?;
 
     for node in &leaving {
         journal.forget(node);
@@ -124,7 +129,7 @@ async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
 }
 
 async fn remove_in_order(client: &Client, leaving: &[Node], managers: usize, args: &NodeRemove) -> Outcome {
-    let mut removal = Removal::plan(client, leaving, Mode::Remove, args.removal).await?;
+    let mut removal = Removal::plan(client, leaving, Mode::Remove, &args.removal).await?;
     warn_of_two_managers(leaving, managers);
     for node in leaving.iter().filter(|node| is_ready(node)) {
         let evacuation = maintenance::preview(client, node).await.map_err(refused)?;
@@ -169,7 +174,7 @@ impl<'a> Removal<'a> {
         client: &Client,
         leaving: &'a [Node],
         mode: Mode,
-        args: RemovalArgs,
+        args: &RemovalArgs,
     ) -> Outcome<Self> {
         let is_forced = mode == Mode::ReplaceByForce;
         if !is_forced {
@@ -180,7 +185,7 @@ impl<'a> Removal<'a> {
             check_no_maintenance(client, leaving).await.map_err(refused)?;
         }
 
-        let data = plan_data(client, leaving, mode).await?;
+        let data = plan_data(client, leaving, mode, &args.leave_data).await?;
         let logins = if is_forced || args.keep_installed { Vec::new() } else { log_in(leaving).await? };
         warn_of_stranded(client, leaving).await?;
 
@@ -278,9 +283,9 @@ impl<'a> Removal<'a> {
     }
 }
 
-async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<RemovalPlan> {
-    let data = match volumes::plan_removal(client, &ids(leaving), mode != Mode::Remove).await {
-        Ok(data) => data,
+async fn plan_data(client: &Client, leaving: &[Node], mode: Mode, left: &[String]) -> Outcome<RemovalPlan> {
+    let all = match volumes::list(client, &ids(leaving)).await {
+        Ok(all) => all,
         Err(error) if error.is_temporary() => return Err(refused(error.failed_to("check the data"))),
         Err(error) => {
             return Err(refused(format!(
@@ -289,7 +294,10 @@ async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<Rem
         }
     };
 
+    let (left, others) = volumes::split_left(all, left).map_err(refused)?;
+    let mut data = RemovalPlan::new(&others, mode != Mode::Remove);
     if data.losses.is_empty() || mode == Mode::ReplaceByForce {
+        data.abandon(&left);
         return Ok(data);
     }
 
@@ -299,10 +307,13 @@ async fn plan_data(client: &Client, leaving: &[Node], mode: Mode) -> Outcome<Rem
         "Save or delete this data first"
     };
     let alternative = match mode {
-        Mode::Remove => "--force gives it up, and also moves no other volume",
-        Mode::Replace | Mode::ReplaceByForce => "--force gives it up",
+        Mode::Remove => "--force gives all of it up, and also moves no other volume",
+        Mode::Replace | Mode::ReplaceByForce => "--force gives all of it up",
     };
-    Err(refused(format!("{}\n{remedy}. {alternative}.", describe_losses(&data.losses))))
+    Err(refused(format!(
+        "{}\n{remedy}. `--leave-data VOLUME` gives up one volume. {alternative}.",
+        describe_losses(&data.losses)
+    )))
 }
 
 /// Data can have arrived since the plan, and a new manager needs time to copy the images.
@@ -468,7 +479,7 @@ pub(super) async fn demote(client: &Client, node: &Node) -> Outcome {
 
 /// Rotates the keys that a former manager knows, or shows the cluster's advice about them. It is not
 /// the default, because it invalidates the join tokens and backups that the operator has stored.
-pub(super) async fn settle_keys(client: &Client, args: RemovalArgs) -> Outcome {
+pub(super) async fn settle_keys(client: &Client, args: &RemovalArgs) -> Outcome {
     if args.rotate_keys {
         let rotated = Box::pin(rotate_keys(client)).await;
         return rotated.map_err(|error| error.failed_to("rotate the keys after the removal"));

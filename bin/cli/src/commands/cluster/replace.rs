@@ -53,7 +53,7 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let goal = join::goal(&args.options, &source, &others, Some(versions), usize::from(adds_manager));
     let plans = accept(&sessions, plan::setup(&facts, &goal))?;
     let mode = if args.force { Mode::ReplaceByForce } else { Mode::Replace };
-    let removal = Box::pin(Removal::plan(client, leaving, mode, args.removal)).await?;
+    let removal = Box::pin(Removal::plan(client, leaving, mode, &args.removal)).await?;
     remove::warn_of_two_managers(leaving, managers);
 
     let role = if adds_manager { "become a manager, " } else { "" };
@@ -122,7 +122,7 @@ async fn lasting_client(client: &Client, old: &Node, new: &Session) -> Outcome<C
 /// Takes the steps that follow the removal.
 async fn finish(client: &Client, journal: &Journal, old: &Node, new: &Node, args: &NodeReplace) -> Outcome {
     report_addresses(old, new);
-    remove::settle_keys(client, args.removal).await?;
+    remove::settle_keys(client, &args.removal).await?;
     join::spread(client).await?;
 
     journal.forget(old);

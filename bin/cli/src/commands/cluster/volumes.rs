@@ -44,7 +44,8 @@ pub(super) struct RemovalPlan {
 }
 
 impl RemovalPlan {
-    fn new(all: &[NodeData], is_replaced: bool) -> Self {
+    /// With `is_replaced`, a new node joins before the data is saved.
+    pub(super) fn new(all: &[NodeData], is_replaced: bool) -> Self {
         let mut plan = Self::default();
         for data in all {
             match data.action {
@@ -74,6 +75,14 @@ impl RemovalPlan {
         plan
     }
 
+    /// Gives up data, even if it could be saved.
+    pub(super) fn abandon(&mut self, left: &[NodeData]) {
+        for data in left {
+            self.losses.push(format!("{}: as requested with --leave-data", data.name));
+            self.abandoned.insert((data.node_id.clone(), data.name.clone()));
+        }
+    }
+
     fn abandons(&self, data: &NodeData) -> bool {
         self.abandoned.contains(&(data.node_id.clone(), data.name.clone()))
     }
@@ -81,6 +90,7 @@ impl RemovalPlan {
     /// A node can fail after the confirmation, which then does not cover its lost writes.
     fn covers(&self, data: &NodeData) -> bool {
         match data.action {
+            _ if self.abandons(data) => false,
             DataAction::Switch | DataAction::Move | DataAction::Wait => true,
             DataAction::Promote | DataAction::Restore => {
                 data.volumes.iter().all(|volume| self.recovered.contains(volume))
@@ -173,13 +183,26 @@ pub(super) async fn await_replicas(client: &Client) -> Outcome {
     }
 }
 
-/// With `is_replaced`, a new node joins before the data is saved.
-pub(super) async fn plan_removal(
-    client: &Client,
-    nodes: &[String],
-    is_replaced: bool,
-) -> Outcome<RemovalPlan> {
-    Ok(RemovalPlan::new(&list(client, nodes).await?, is_replaced))
+/// Separates the data that a user gives up by naming its volumes in `left` from the rest.
+pub(super) fn split_left(
+    all: Vec<NodeData>,
+    left: &[String],
+) -> Result<(Vec<NodeData>, Vec<NodeData>), String> {
+    let (named, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|data| data.volumes.iter().any(|volume| left.contains(volume)));
+
+    if let Some(unknown) = left.iter().find(|name| named.iter().all(|data| !data.volumes.contains(name))) {
+        return Err(format!("invalid --leave-data {unknown:?}: expected a volume whose data is on the node"));
+    }
+    for data in &named {
+        if let Some(other) = data.volumes.iter().find(|volume| !left.contains(volume)) {
+            return Err(format!(
+                "{} can only be saved as a whole: also pass --leave-data {other}",
+                data.name
+            ));
+        }
+    }
+    Ok((named, others))
 }
 
 /// Moves the volumes of live nodes, and recovers those of dead ones. [`losses`] has the rest.
@@ -216,7 +239,7 @@ fn loss(data: &NodeData) -> String {
     format!("{}: to continue from {remedy}", data.name)
 }
 
-async fn list(client: &Client, nodes: &[String]) -> Outcome<Vec<NodeData>> {
+pub(super) async fn list(client: &Client, nodes: &[String]) -> Outcome<Vec<NodeData>> {
     if nodes.is_empty() {
         return Ok(Vec::new());
     }
@@ -330,6 +353,25 @@ mod tests {
 
         let found = [lost("a", "n1"), lost("b", "n1"), lost("a", "n2")];
         assert_eq!(found.map(|it| plan.abandons(&it)), [true, false, false]);
+    }
+
+    #[test]
+    fn left_volume_is_given_up_only_with_its_group() {
+        let group = |names: &[&str]| NodeData {
+            name: names.join(", "),
+            volumes: names.iter().map(ToString::to_string).collect(),
+            ..data(DataAction::Move, false)
+        };
+        let all = vec![group(&["a"]), group(&["b", "c"])];
+        let split = |left: &str| split_left(all.clone(), &[left.to_owned()]);
+
+        let (left, others) = split("a").unwrap();
+        let mut plan = RemovalPlan::new(&others, false);
+        plan.abandon(&left);
+        assert_eq!([plan.covers(&all[0]), plan.covers(&all[1])], [false, true]);
+
+        assert!(split("b").unwrap_err().contains("--leave-data c"));
+        assert!(split("typo").is_err());
     }
 
     #[test]

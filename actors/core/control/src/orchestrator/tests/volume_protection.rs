@@ -4,6 +4,7 @@ mod drills;
 mod image_updates;
 mod node_data;
 mod removal;
+mod restores;
 
 use shoal_model::{FoundCopy, Mount, MountKind, MoveWrite, VolumeId, VolumeStamp};
 use shoal_state::protection::{

@@ -154,12 +154,6 @@ fn release_warns_of_a_service_that_stays_scaled_to_0() {
     let mut world = World::running(&[app("web", "web:1").replicas(0)]);
     let release = world.release(&[app("web", "web:2").with(|it| it.specifies_replicas = false)]);
 
-    let admitted = crate::release_admission::admit_release(
-        &world.cluster.state,
-        None,
-        &release,
-        world.cluster.now,
-        &mut world.rng,
-    );
+    let admitted = admit_release(&world.cluster.state, None, &release, world.cluster.now, &mut world.rng);
     assert!(admitted.unwrap().warnings.iter().any(|it| it.contains("scaled to 0")));
 }

@@ -1,12 +1,15 @@
 //! Tests the recovery point before an image update.
 
 use shoal_model::{Digest, ImageUpdatePhase, ResolvedImage};
+use shoal_state::storage::CopyCause;
 
 use super::*;
 use crate::image_updates::{due_lookups, update_of};
+use crate::volume_protection::outdated_points;
 
 fn outdated(label: (&str, &str)) -> World {
     let mut world = protected(&[label, ("image.update", "apply")]);
+    world.store_restores();
     world.change_task(S, |task| {
         task.container.image = "db".into();
         task.container.resolved_image = Some(ResolvedImage::Registry(Digest([1; 32])));
@@ -36,12 +39,30 @@ fn advance(world: &mut World) -> Option<ImageUpdatePhase> {
 }
 
 #[test]
-fn image_update_waits_for_a_replica() {
+fn image_update_waits_for_a_kept_copy_of_a_replica() {
     let mut world = outdated(("volume.replicas", "1"));
     assert_eq!(advance(&mut world), Some(ImageUpdatePhase::Pending));
 
     world.run_jobs();
+    assert_eq!(advance(&mut world), Some(ImageUpdatePhase::Pending));
+    let keeping = Job::KeepPoint { volumes: ["data".to_owned()].into(), node: n(2) };
+    assert!(world.due_jobs().contains(&keeping));
+
+    let at = world.now;
+    world.write(Work::KeptPoint("data".into()).write(WorkChange::Succeeded { at, request: Some(at) }));
+    assert!(!world.due_jobs().contains(&keeping));
     assert_eq!(advance(&mut world), None);
+}
+
+#[test]
+fn node_keeps_the_points_of_the_last_two_image_updates() {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    let name = |day: u64| CopyCause::ImageUpdate.name("data", Timestamp(day * 86_400_000));
+    for (node, day) in [(2, 1), (2, 2), (3, 3), (2, 4)] {
+        world.report_copy(n(node), &name(day), FoundCopy::Unstamped);
+    }
+
+    assert_eq!(outdated_points(&world.state, "data", n(2), &name(4)), [name(1)]);
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn retired_copy_is_deleted_only_once_a_good_replica_supersedes_it() {
     let mut world = protected(&REPLICATED);
     world.availability(n(3), Availability::Drain);
     let retired = switch(&mut world);
-    assert!(rescues(&world, &[1]).is_empty());
+    assert!(matches!(rescues(&world, &[1])[..], [Rescue::Optional(_)]));
     assert_eq!(rescues(&world, &[2]), [Rescue::Move { target: n(1) }]);
     assert_eq!(pending_replicas(&world.state, world.now).len(), 1);
 
@@ -151,30 +151,14 @@ fn overdue_replica_is_pending_only_while_a_node_can_take_it() {
 }
 
 #[test]
-fn replaced_copy_is_a_loss_only_while_its_volume_is_unavailable() {
-    let mut world = protected(&[]);
-    world.report_copy(n(2), "data.replaced-20260102-030405", FoundCopy::Unstamped);
-    assert!(matches!(rescues(&world, &[2])[..], [Rescue::Optional(_)]));
-
-    world.node_state(n(1), NodeState::Down);
-    assert!(matches!(rescues(&world, &[2])[..], [Rescue::Impossible(_)]));
-}
-
-#[test]
-fn former_replica_is_no_loss_only_on_a_dead_node_and_with_a_backup() {
-    for has_backup in [false, true] {
-        let mut world = protected(&REPLICATED);
-        world.report_copy(n(3), "data.replica-20260102-030405", FoundCopy::Unstamped);
-        if has_backup {
-            back_up(&mut world);
-        }
-        assert!(matches!(rescues(&world, &[3])[..], [Rescue::Impossible(_)]));
-
-        world.node_state(n(3), NodeState::Down);
-        assert_eq!(matches!(rescues(&world, &[3])[0], Rescue::Optional(_)), has_backup);
+fn set_aside_copy_is_a_loss_only_while_its_volume_is_unavailable() {
+    for word in ["replaced", "replica", "emptied", "failed", "restored", "preupdate"] {
+        let mut world = protected(&[]);
+        world.report_copy(n(2), &format!("data.{word}-20260102-030405"), FoundCopy::Unstamped);
+        assert!(matches!(rescues(&world, &[2])[..], [Rescue::Optional(_)]), "{word}");
 
         world.node_state(n(1), NodeState::Down);
-        assert!(matches!(rescues(&world, &[3])[..], [Rescue::Impossible(_)]));
+        assert!(matches!(rescues(&world, &[2])[..], [Rescue::Impossible(_)]), "{word}");
     }
 }
 

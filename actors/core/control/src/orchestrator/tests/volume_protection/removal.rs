@@ -130,3 +130,19 @@ fn removed_stack_takes_only_labeled_volumes_that_its_services_have_used() {
     assert_eq!(Vec::from_iter(plan.removals.into_iter().map(|it| it.volume)), ["shop_data"]);
     assert_eq!(plan.kept.len(), 2);
 }
+
+#[test]
+fn set_aside_copies_go_only_with_their_volume() {
+    const COPY: &str = "shop_data.replaced-20260102-030405";
+
+    for (is_external, expected) in [(false, &["shop_data", COPY][..]), (true, &[])] {
+        let mut world = stack_with("shop_data", 1, is_external);
+        world.report_copy(n(2), COPY, FoundCopy::Unstamped);
+        assert_eq!(deleted_with_stack(&world), expected);
+    }
+
+    let mut world = stack_with("shop_data", 1, false);
+    world.report_copy(n(2), COPY, FoundCopy::Unstamped);
+    world.create(ServiceId::from_u128(77), ServiceMode::Replicated { replicas: 0 }, with_volume(COPY));
+    assert_eq!(deleted_with_stack(&world), ["shop_data"]);
+}

@@ -1,6 +1,8 @@
 //! Runs the containers of drills. They have no task's labels, so that the task runner, the log
 //! collector and the routes ignore them.
 
+mod command;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +16,9 @@ use shoal_model::template::TaskFile;
 use shoal_model::units::format_duration;
 use shoal_model::{BoxFuture, DrillId, MountKind, Task, TaskId};
 use shoal_state::protection::CommandExit;
-use shoal_state::storage::{DataReader, DrillCheck, DrillRunner, ScratchVolume, VolumeError, VolumeFuture};
+use shoal_state::storage::{
+    DataReader, DataWriter, DrillCheck, DrillCommand, DrillRunner, ScratchVolume, VolumeError, VolumeFuture,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::call::{CHANGE_TIMEOUT, INSPECT_TIMEOUT, within};
@@ -255,6 +259,22 @@ impl DrillRunner for DockerController {
                 biased;
                 result = container.repeat_command(&started, check) => result,
                 error = container.disk_fault(check) => Err(error),
+            }
+        })
+    }
+
+    fn run_command<'a>(
+        &'a self,
+        command: &'a DrillCommand,
+        output: &'a mut dyn DataWriter,
+    ) -> BoxFuture<'a, Result<i64, VolumeError>> {
+        Box::pin(async move {
+            let container = DrillContainer::new(self, command.id);
+
+            tokio::select! {
+                biased;
+                result = Box::pin(container.run(command, output)) => result,
+                error = container.disk_fault(&command.container) => Err(error),
             }
         })
     }
