@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use shoal_model::labels::stack_of;
 use shoal_model::release::{FailureCause, StepChange, StepKind, StepPhase, StepStatus};
 use shoal_model::{Promote, Service, Task, TaskId, Timestamp, UpdateFailure, has_latest_spec};
 use shoal_state::store::State;
@@ -69,11 +70,15 @@ pub(crate) fn is_settled(state: &State, service: &Service) -> bool {
     let tasks = Convergence::of(state, service);
     let has_stopped = !tasks.finished.is_empty() && service.spec.is_server();
 
+    // A task keeps its count of restarts until it ends, even after a release has found it stable.
+    let stack = stack_of(&service.spec.labels).unwrap_or_default();
+    let observed_at = state.releases().last_successful(stack).and_then(|it| it.status.ended_at);
+
     tasks.is_reached()
         && !has_stopped
         && unexplained_crash(state, service).is_none()
         && !is_updating(service)
-        && tasks.running.iter().all(|task| task.restarts == 0)
+        && tasks.running.iter().all(|task| task.restarts == 0 || observed_at >= Some(task.meta.updated_at))
 }
 
 fn is_updating(service: &Service) -> bool {
