@@ -14,6 +14,7 @@ pub mod autoscaler;
 pub mod certificates;
 mod commits;
 pub(crate) mod container_jobs;
+pub(crate) mod departures;
 pub mod healer;
 pub mod image_updates;
 pub mod notifier;

@@ -35,6 +35,7 @@ use crate::identity::{CaServer, PeerCheck};
 use crate::leader::announce::Announcer;
 use crate::leader::autoscaler::{self, Waker};
 use crate::leader::certificates::CertificateLoop;
+use crate::leader::departures::Drainer;
 use crate::leader::healer::HealerLoop;
 use crate::leader::image_updates::ImageUpdateLoop;
 use crate::leader::notifier::Notifications;
@@ -362,6 +363,7 @@ impl Wiring<'_> {
         self.scope.spawn(
             VolumeMover { raft: raft.clone(), clock: clock.clone(), caller: Arc::clone(&caller) }.run(),
         );
+        self.scope.spawn(Drainer { caller: Arc::clone(&caller), clock: clock.clone() }.run());
         self.scope.spawn(
             VolumeProtector {
                 raft: raft.clone(),

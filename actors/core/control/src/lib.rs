@@ -27,6 +27,7 @@ pub mod autoscale;
 mod batch;
 pub mod certificates;
 pub mod containers;
+pub mod departures;
 pub mod dispatcher;
 pub mod dry_run;
 pub mod heal;

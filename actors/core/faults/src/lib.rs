@@ -146,6 +146,9 @@ bugs! {
     FailedReleaseContinues = "failed-release-continues",
     /// A service with a volume counts as rolled back, although it keeps its new spec.
     RollbackSkipsData = "rollback-skips-data",
+    // Taking nodes out of service.
+    /// A removal recovers the volumes of a node that has failed after the confirmation.
+    DepartureSkipsConfirmation = "departure-skips-confirmation",
     // The dispatcher.
     /// A delayed request from before a node's restart takes over its session.
     StaleSessionTakesOver = "stale-session-takes-over",

@@ -34,6 +34,7 @@ pub mod apply;
 pub mod auth;
 pub mod backup;
 pub mod catalog;
+pub mod departures;
 mod difference;
 pub mod dirty_set;
 pub mod discovery;

@@ -23,6 +23,7 @@ mod backups;
 mod bodies;
 mod containers;
 mod declaration;
+mod departure;
 mod discovery;
 mod doctor;
 mod drill;
@@ -71,6 +72,7 @@ pub use backups::{
 pub use bodies::{Archive, BackupBytes, Binary, Created, Lines, OneOf, Streamed, Tunnel, UploadBytes};
 pub use containers::{Container, ContainerPort};
 pub use declaration::{Access, Declaration, Failure, Method, Source};
+pub use departure::{ConfirmedLoss, DepartingNode, Departure, DepartureRequest};
 pub use discovery::{NetworkAddresses, ServiceAddresses, TaskAddresses};
 pub use doctor::{Diagnosis, Finding, NodeDiagnosis};
 pub use drill::{DrillRequest, DrillResponse, DrillResult};

@@ -48,6 +48,9 @@ responses! {
         pub message: String,
         /// Whether the data can only be saved without its last writes.
         pub loses_writes: bool,
+        /// The time of those writes in seconds, rounded up.
+        #[serde(default)]
+        pub lost_seconds: u64,
         /// The ID of the node that gets the data, if there is one.
         #[serde(rename = "TargetID")]
         pub target_id: Option<String>,

@@ -9,6 +9,7 @@ pub(super) mod container_list;
 pub(super) mod container_views;
 pub(super) mod containers;
 pub(super) mod contents;
+pub(super) mod departures;
 pub(super) mod doctor;
 mod dry_run_cluster;
 pub(super) mod engines;

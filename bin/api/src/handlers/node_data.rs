@@ -81,6 +81,10 @@ fn data_json(state: &State, data: NodeData) -> v1::NodeData {
     v1::NodeData {
         message: message(state, &data),
         loses_writes: matches!(data.rescue, Rescue::Promote { .. } | Rescue::Restore { .. }),
+        lost_seconds: match data.rescue {
+            Rescue::Promote { lost, .. } | Rescue::Restore { lost, .. } => lost.as_secs_f64().ceil() as u64,
+            _ => 0,
+        },
         name: data.name,
         node_id: data.node.to_string(),
         volumes: data.volumes.into_iter().collect(),

@@ -194,7 +194,7 @@ pub(crate) async fn restore(
     let new_name = new_name(&state, &name, &request)?;
     let running = state.protection().restore_of(new_name.as_ref().unwrap_or(&name));
     let mut wanted = RestoreRequest {
-        node: match node.or(running.map(|it| it.request.node)) {
+        node: match node.or_else(|| running.map(|it| it.request.node)) {
             Some(node) => node,
             None => default_node(context, &state, &name, new_name.is_none())?,
         },
@@ -223,7 +223,7 @@ pub(crate) async fn restore(
             let description = format!("requested the restore of {}", describe(&restore.request));
             context
                 .propose_described(
-                    RestoreWrite::Start(restore.clone()).into(),
+                    RestoreWrite::Start(Box::new(restore.clone())).into(),
                     ObjectId::Cluster,
                     description,
                 )

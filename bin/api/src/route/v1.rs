@@ -3,9 +3,9 @@
 
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
-    backup_destination, backup_files, backup_runs, backups, certificates, container_list, doctor, engines,
-    history, ingress, log_search, maintenance, names, node_data, notifications, overview, peers, plans,
-    port_forward, ports, preview_removal, previews, releases, remote, runs, schedules, sources, swarm,
+    backup_destination, backup_files, backup_runs, backups, certificates, container_list, departures, doctor,
+    engines, history, ingress, log_search, maintenance, names, node_data, notifications, overview, peers,
+    plans, port_forward, ports, preview_removal, previews, releases, remote, runs, schedules, sources, swarm,
     tenants, tokens, uploads, users, volume_drills, volume_import, volume_moves, volume_protection,
     volume_removal, volume_restores, volumes,
 };
@@ -97,6 +97,9 @@ fn volumes_routes(routes: Routes) -> Routes {
         .operation(volumes::inspect)
         .operation(volumes::pin)
         .operation(volumes::unpin)
+        .operation(departures::list)
+        .operation(departures::start)
+        .operation(departures::remove)
         .operation(node_data::list)
         .operation(node_data::list_pending_replicas)
         .operation(volume_removal::plan)

@@ -68,6 +68,9 @@ pub struct NodeRemove {
     /// lost.
     #[arg(long, short)]
     pub force: bool,
+    /// Stop a removal that is in progress. What has moved stays where it is.
+    #[arg(long, conflicts_with_all = ["force", "leave_data", "keep_installed", "rotate_keys"])]
+    pub cancel: bool,
     /// Removal options.
     #[command(flatten)]
     pub removal: RemovalArgs,

@@ -52,16 +52,6 @@ pub(super) async fn run(client: &Client, request: &MoveRequest, flags: &Converge
     }
 }
 
-/// Moves volumes as one step of a longer command, which keeps standard output and Ctrl-C to itself.
-pub(super) async fn run_step(client: &Client, request: MoveRequest) -> Outcome<Vec<VolumeMove>> {
-    let moves = client.call(MoveVolumes { request }).await?.moves;
-    for moving in &moves {
-        let text = outcome(&follow(client, moving, false).await?).map_err(CliError::Failed)?;
-        print_status!("{text}");
-    }
-    Ok(moves)
-}
-
 /// Returns the last state of a move.
 async fn follow(client: &Client, started: &VolumeMove, is_quiet: bool) -> Outcome<VolumeMove> {
     let (mut draw, name) = (ProgressOutput::new(is_quiet), started.volumes.join(", "));

@@ -7,6 +7,7 @@
 
 mod backup_files;
 mod containers;
+mod departures;
 mod discovery;
 mod drills;
 mod ingress;

@@ -32,7 +32,7 @@ pub(crate) fn restores() -> Vec<u8> {
     };
 
     let writes = [
-        RestoreWrite::Start(restore.clone()).into(),
+        RestoreWrite::Start(Box::new(restore.clone())).into(),
         RestoreWrite::End(id, RestoreResult::Failed("d".into())).into(),
         Work::Restore(id).write(WorkChange::Copied(8)),
         Work::KeptPoint("a".into()).write(WorkChange::Requested),

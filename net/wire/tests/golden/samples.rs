@@ -243,6 +243,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("read-only-destination", protection::read_only_destination()),
         ("volume drills", drills::drills()),
         ("volume restores", restores::restores()),
+        ("node departures", departures::departures()),
         ("volume removal", bytes(&VolumeCall::Delete { volume: "data".into(), stamp: None })),
         ("volume owner call", bytes(&VolumeCall::Owner { volume: "data".into(), stack: "shop".into() })),
         ("volume owner", bytes(&VolumeOutcome::Owner(shoal_state::storage::CopyOwner::Other))),

@@ -48,7 +48,7 @@ impl Leaving<'_> {
             }
     }
 
-    /// Returns the takeover of a volume, or its move from or to `node`, if that can proceed.
+    /// Returns the takeover or the restore of a volume, or its move from or to `node`, if that can proceed.
     pub(super) fn work_in_progress(&self, name: &str, node: NodeId) -> Option<Rescue> {
         let state = self.state;
         let record = state.protection().of(name);
@@ -60,6 +60,12 @@ impl Leaving<'_> {
                 Some(failure) => format!("{target} has failed to take it over: {}", failure.summary()),
                 None => format!("{target} is taking it over"),
             }));
+        }
+
+        if let Some(restore) = state.protection().restore_of(name) {
+            let target = name_of(state, restore.request.node);
+            let copied = format_size(restore.status.copied_bytes as f64);
+            return Some(Rescue::InProgress(format!("its backup is being restored on {target} ({copied})")));
         }
 
         let moving = state.volume_moves().find(|it| {

@@ -111,6 +111,8 @@ id! {
     MoveId,
     /// Identifies one test of a backup.
     DrillId,
+    /// Identifies one procedure that takes nodes out of service.
+    DepartureId,
     /// Identifies one restore of a backup.
     RestoreId,
     /// Identifies the data of a local volume, whatever node has it.

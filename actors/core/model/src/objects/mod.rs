@@ -80,7 +80,7 @@ pub use http_route::{
 };
 pub use http_server::HttpServer;
 pub use ids::{
-    AttachmentId, ClusterId, ContainerId, ContentId, DrillId, ID_LEN, MoveId, NetworkId, NodeId,
+    AttachmentId, ClusterId, ContainerId, ContentId, DepartureId, DrillId, ID_LEN, MoveId, NetworkId, NodeId,
     ParseIdError, ReleaseId, RestoreId, ServiceId, TaskId, VolumeId,
 };
 pub use image::{

@@ -252,6 +252,10 @@ impl Applying<'_> {
             }
             Write::Release(write) => self.release(*write),
             Write::Stack(write) => self.stack(*write),
+            Write::Departure(write) => {
+                let is_accepted = self.state.departures.apply(*write, self.at);
+                is_accepted.then_some(()).ok_or(ApplyError::OutOfSequence(ObjectId::Cluster))
+            }
             Write::Upload(write) => self.upload(*write),
             Write::Tenant(tenant) => self.tenant(*tenant),
             Write::Ingress(write) => self.ingress(*write),

@@ -68,7 +68,7 @@ impl Applying<'_> {
                 }
 
                 restore.status.requested_at = Some(self.at);
-                protection.restores.insert(restore.id, Arc::new(restore));
+                protection.restores.insert(restore.id, Arc::from(restore));
             }
             RestoreWrite::End(id, result) => {
                 let restore = protection.restores.get_mut(&id).filter(|it| it.result.is_none());

@@ -188,6 +188,7 @@ impl State {
             | Write::ServiceRemove(_)
             | Write::ImageCheck(..)
             | Write::NodeMaintenance(..)
+            | Write::Departure(_)
             | Write::ServiceSpreading(..)
             | Write::Schedule { .. }
             | Write::Rollout(..)

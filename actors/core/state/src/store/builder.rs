@@ -127,6 +127,7 @@ impl StateBuilder {
             Record::Protection(record) => state.protection.restore(record),
             Record::Source(source) => state.sources.put(source),
             Record::Stack(stack) => state.stacks.put(stack),
+            Record::Departure(departure) => state.departures.put(departure),
             Record::KeptAddress(address, id, slot) => _ = state.kept_addresses.insert(address, (id, slot)),
             Record::Upload(upload) => state.uploads.put(upload),
             Record::Notification(record) => state.notifications.restore(record),

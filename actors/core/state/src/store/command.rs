@@ -17,6 +17,7 @@ use super::{ContainerWrite, NewTask};
 use crate::tables::auth::{RemoteApi, TokenWrite};
 use crate::tables::backup::BackupWrite;
 use crate::tables::catalog::CatalogWrite;
+use crate::tables::departures::DepartureWrite;
 use crate::tables::ingress::IngressWrite;
 use crate::tables::kv::KvWrite;
 use crate::tables::notifications::NotificationWrite;
@@ -251,6 +252,8 @@ pub enum Write {
     ServiceSpreading(ServiceId, bool),
     /// Changes the record of a stack.
     Stack(Box<StackWrite>),
+    /// Changes a procedure that takes nodes out of service.
+    Departure(Box<DepartureWrite>),
 }
 
 /// A request to start or cancel a root CA rotation.
@@ -344,6 +347,7 @@ impl Write {
             | Self::Backup(_)
             | Self::Source(_)
             | Self::Stack(_)
+            | Self::Departure(_)
             | Self::Tenant(_)
             | Self::Ingress(_)
             | Self::Protection(_)

@@ -20,6 +20,7 @@ use crate::difference::Difference;
 use crate::tables::auth::{RemoteApi, TokenRecord};
 use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::CatalogRecord;
+use crate::tables::departures::Departure;
 use crate::tables::ingress::IngressRecord;
 use crate::tables::kv;
 use crate::tables::notifications::NotificationRecord;
@@ -97,6 +98,7 @@ pub enum Record {
     KeptAddress(IpAddr, ServiceId, Slot),
     Source(Arc<Source>),
     Stack(Arc<Stack>),
+    Departure(Arc<Departure>),
 }
 
 impl Record {
@@ -132,6 +134,7 @@ impl Record {
             Self::Upload(_) => "uploads",
             Self::Source(_) => "sources",
             Self::Stack(_) => "stacks",
+            Self::Departure(_) => "departures",
         }
     }
 }
@@ -199,6 +202,7 @@ impl State {
             notifications,
             sources,
             stacks,
+            departures,
             releases,
             uploads,
             backup_key,
@@ -266,6 +270,7 @@ impl State {
         list.nest(notifications.records_not_in(&other.notifications), Record::Notification);
         list.nest(sources.records_not_in(&other.sources), Record::Source);
         list.nest(stacks.records_not_in(&other.stacks), Record::Stack);
+        list.nest(departures.records_not_in(&other.departures), Record::Departure);
         list.nest(releases.records_not_in(&other.releases), Record::Release);
         list.nest(uploads.records_not_in(&other.uploads), Record::Upload);
         list.map(kept_addresses, &other.kept_addresses, |address, &(id, slot)| {

@@ -20,6 +20,7 @@ use super::task_specs::{self, TaskSpecs};
 use crate::tables::auth::{AuditLog, RemoteApi, Tokens};
 use crate::tables::backup::{BackupKey, Recovery};
 use crate::tables::catalog::Catalog;
+use crate::tables::departures::Departures;
 use crate::tables::ingress::Ingress;
 use crate::tables::kv::{Kv, Results};
 use crate::tables::notifications::Notifications;
@@ -99,6 +100,7 @@ pub struct State {
     pub(crate) notifications: Notifications,
     pub(crate) sources: Sources,
     pub(crate) stacks: Stacks,
+    pub(crate) departures: Departures,
     pub(crate) releases: Releases,
     pub(crate) uploads: Uploads,
     pub(crate) backup_key: Option<BackupKey>,
@@ -204,6 +206,11 @@ impl State {
     #[must_use]
     pub const fn stacks(&self) -> &Stacks {
         &self.stacks
+    }
+
+    #[must_use]
+    pub const fn departures(&self) -> &Departures {
+        &self.departures
     }
 
     /// Returns the sorted addresses of the managers' TLS API, even while it is disabled.

@@ -180,6 +180,11 @@ impl Write {
                 since: Stacks::SINCE,
                 readers: Readers::Managers,
             }),
+            Self::Departure(_) => Some(Requirement {
+                subject: "taking a node out of service",
+                since: crate::departures::Departures::SINCE,
+                readers: Readers::Managers,
+            }),
             Self::Upload(_) => {
                 Some(Requirement { subject: "an upload", since: Uploads::SINCE, readers: Readers::Managers })
             }

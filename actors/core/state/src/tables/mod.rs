@@ -6,6 +6,7 @@
 pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod catalog;
+pub(crate) mod departures;
 pub(crate) mod ingress;
 pub(crate) mod kv;
 pub(crate) mod notifications;

@@ -56,7 +56,7 @@ impl Restore {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreWrite {
     /// Rejected if one of the volumes is already being restored.
-    Start(Restore),
+    Start(Box<Restore>),
     /// Rejected if the restore has already ended.
     End(RestoreId, RestoreResult),
 }

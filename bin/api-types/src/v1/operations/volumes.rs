@@ -4,8 +4,9 @@ use super::{Failure, INVALID, NOT_A_MANAGER, failure};
 use crate::Empty;
 use crate::v1::operation::operations;
 use crate::v1::{
-    Archive, CancelMovesResponse, Created, MoveRequest, MoveResponse, NodeData, PendingReplica, PinRequest,
-    PinResponse, UnpinResponse, Volume, VolumeMove, VolumeRemovalPlan, VolumeRemovalRequest,
+    Archive, CancelMovesResponse, Created, Departure, DepartureRequest, MoveRequest, MoveResponse, NodeData,
+    PendingReplica, PinRequest, PinResponse, UnpinResponse, Volume, VolumeMove, VolumeRemovalPlan,
+    VolumeRemovalRequest,
 };
 
 const NO_VOLUME: Failure = failure(404, "The volume does not exist.");
@@ -58,6 +59,32 @@ operations! {
         },
         response: Vec<NodeData>,
         errors: [INVALID, failure(404, "A node does not exist."), NOT_A_MANAGER],
+    }
+
+    /// List the procedures that take nodes out of service, the oldest first.
+    ListDepartures: Get "/departures" {
+        access: Administer,
+        response: Vec<Departure>,
+        errors: [NOT_A_MANAGER],
+    }
+
+    /// Have the leader take nodes out of service.
+    StartDeparture: Post "/departures" {
+        access: Administer,
+        request: DepartureRequest,
+        response: Departure,
+        errors: [INVALID, failure(404, "A node does not exist."), NOT_A_MANAGER],
+    }
+
+    /// Delete the record of a departure, if it exists. One that is running takes no further step.
+    RemoveDeparture: Delete "/departures/{id}" {
+        access: Administer,
+        path: {
+            /// The departure's ID.
+            id,
+        },
+        response: Empty,
+        errors: [NOT_A_MANAGER],
     }
 
     /// List the replicas that volumes are waiting for.

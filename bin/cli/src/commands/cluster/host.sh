@@ -8,7 +8,6 @@ connection=${1:-}
 programs=/usr/lib/shoal
 api_timeout=10
 reboot_record=/var/lib/shoal-reboot
-uninstaller=/var/lib/shoal-uninstall
 command_lock=/run/shoal-reboot.lock
 command_log=/var/log/shoal-reboot.log
 
@@ -235,11 +234,6 @@ remove_package() {
   fi
 }
 
-# The argument is a script that calls `uninstall`.
-save_uninstaller() {
-  (umask 077 && printf %s "$1" >"$uninstaller")
-}
-
 # The argument is the ID of the removed node, which may have left already.
 leave_cluster() {
   info=$(json info | tr -d ' ')
@@ -266,7 +260,6 @@ uninstall() {
 
   # The replicas of an earlier node on this host can be the last copies of their volumes.
   rm -rf "${replicas:?}/${1:?}"
-  rm -f "$uninstaller"
   [ ! -d "$replicas" ] || rmdir "$replicas" 2>/dev/null || fact kept_replicas "$replicas"
 }
 

@@ -76,7 +76,7 @@ pub(super) async fn spread(client: &Client) -> Outcome {
 }
 
 /// Calls an idempotent operation, and repeats it while a manager restarts or is elected.
-async fn call<O>(client: &Client, operation: O) -> Outcome<O::Response>
+pub(super) async fn call<O>(client: &Client, operation: O) -> Outcome<O::Response>
 where
     O: Operation<Upload = (), Response: DeserializeOwned> + Clone,
 {

@@ -1,17 +1,17 @@
 //! Decides the roles in a growing cluster, and whether nodes may leave it. Does no I/O.
 
+use shoal_api_types::v1::Departure;
 use shoal_api_types::v1::{EvacuatedTask, Evacuation};
 use shoal_api_types::{Node, Service};
 use shoal_model::labels::{PAUSED, SSH_LABEL};
 
+use super::departure::removes;
 use super::plan::{Checked, check_node, default_managers};
 use crate::args::Role;
 use crate::output::sanitize;
 
 /// The node label whose value `false` keeps `node add` from promoting a worker.
 pub(super) const AUTO_PROMOTE_LABEL: &str = "auto-promote";
-/// The node label from which a repeated `node replace` learns that it has demoted the node.
-pub(super) const WAS_MANAGER_LABEL: &str = "was-manager";
 
 pub(super) fn is_ready(node: &Node) -> bool {
     node.state() == "ready"
@@ -173,12 +173,14 @@ pub(super) fn find_replaced<'a>(nodes: &'a [Node], name: &str, new_id: &str) -> 
     }
 }
 
-pub(super) fn needs_manager_as_replacement(old: &Node) -> bool {
-    old.is_manager() || has_label(old, WAS_MANAGER_LABEL, "true")
+/// An earlier command can have demoted the node.
+pub(super) fn needs_manager_as_replacement(old: &Node, departures: &[Departure]) -> bool {
+    let mut earlier = departures.iter().filter(|it| removes(it)).flat_map(|it| &it.nodes);
+    old.is_manager() || earlier.any(|node| node.id == old.id() && node.was_manager)
 }
 
 /// Returns the labels that a replacement takes over.
 pub(super) fn inherited_labels(old: &Node) -> Vec<(String, String)> {
-    let own = [SSH_LABEL, WAS_MANAGER_LABEL, PAUSED.key];
+    let own = [SSH_LABEL, PAUSED.key];
     old.labels().clone().into_iter().filter(|(key, _)| !own.contains(&key.as_str())).collect()
 }

@@ -169,16 +169,22 @@ fn reinstalled_host_is_never_the_replaced_node() {
 
 #[test]
 fn replacement_of_a_demoted_manager_gets_its_role_and_labels() {
-    let labels = json!({"zone": "a", "ssh-address": "old", "shoal.paused": "x", "was-manager": "true"});
+    let labels = json!({"zone": "a", "ssh-address": "old", "shoal.paused": "x"});
     let nodes = cluster_with("MMw", "Spec/Labels", labels);
 
-    assert!(needs_manager_as_replacement(&nodes[2]));
+    let demoted = shoal_api_types::v1::DepartingNode {
+        id: nodes[2].id().to_owned(),
+        was_manager: true,
+        ..Default::default()
+    };
+    let earlier = shoal_api_types::v1::Departure { nodes: vec![demoted], ..Default::default() };
+    assert!(needs_manager_as_replacement(&nodes[2], &[earlier]));
     assert_eq!(inherited_labels(&nodes[2]), [("zone".to_owned(), "a".to_owned())]);
 }
 
 #[test]
 fn replacement_of_a_worker_is_a_worker() {
     for nodes in [cluster("MWw"), cluster("MMMw"), cluster("MMW"), cluster("MMw"), cluster("MMMMw")] {
-        assert!(!needs_manager_as_replacement(nodes.last().unwrap()), "{nodes:?}");
+        assert!(!needs_manager_as_replacement(nodes.last().unwrap(), &[]), "{nodes:?}");
     }
 }

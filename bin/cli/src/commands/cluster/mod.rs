@@ -2,13 +2,14 @@
 //!
 //! Each command first gathers the [`facts`] of all hosts, from which [`plan`] derives steps or
 //! problems. A [`session`] changes its host only if no host has a problem. After an interruption,
-//! the facts show what remains to be done. Only a removal also needs a [`journal`].
+//! the facts show what remains to be done. The cluster carries out, and records, the [`departure`] of a
+//! node.
 
 pub(super) mod add;
+mod departure;
 mod facts;
 pub(super) mod image;
 mod join;
-mod journal;
 mod maintenance;
 mod membership;
 #[cfg(test)]

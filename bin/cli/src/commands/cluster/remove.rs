@@ -1,52 +1,56 @@
 //! The `shoal node rm` command, which is also the second half of `shoal node replace`.
 //!
-//! Each phase handles all nodes before the next one starts. The nodes therefore stay in the cluster
-//! until the slow phases are over, and an interrupted command can be repeated. The [`Journal`]
-//! covers the steps after that.
+//! The command plans, asks and runs SSH. The leader does the rest, and records it, so any administrator
+//! can repeat the command to continue.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
+use shoal_api_types::v1::{DepartingNode, Departure, DepartureRequest};
 use shoal_api_types::{Node, Service, SystemInfo};
 use shoal_model::labels::SSH_LABEL;
 
 use super::facts::Facts;
-use super::journal::{Entry, Journal, is_id};
-use super::maintenance;
 use super::membership::{self, is_down, is_ready};
 use super::plan::{self, Checked};
-use super::session::{Session, accept, inspect, resumable, script, wait};
+use super::session::{Session, accept, inspect, resumable, wait};
 use super::volumes::{self, RemovalPlan};
-use crate::args::{BackupCommand, CaArgs, ConvergeArgs, NodeRemove, RemovalArgs};
+use super::{departure, maintenance};
+use crate::args::{BackupCommand, CaArgs, NodeRemove, RemovalArgs};
 use crate::client::{Client, encode};
-use crate::commands::{backup, ca, container, drain};
+use crate::commands::{backup, ca, container};
 use crate::error::{CliError, Outcome};
+use crate::host::SshHost;
 use crate::objects::{change_node, find_node, get_list};
 use crate::output::{self, sanitize};
 use crate::spec::json::put;
 
-/// Time in which the stateless tasks of a node have to move.
-const EVACUATION_TIMEOUT: Duration = Duration::from_mins(15);
 const UNINSTALL: &str = "uninstall Shoal and delete its replicas (Docker and its volumes stay)";
-/// The command that runs the script which `save_uninstaller` in `host.sh` has written.
-const FINISH_UNINSTALL: &str = "sudo sh /var/lib/shoal-uninstall";
+const INTERRUPTED: &str = "interrupted: the cluster continues. Repeat the command to finish, or stop it with `shoal node rm --cancel`";
 /// Without `--force`, the command still refuses to discard a copy that remains.
 const START_EMPTY: &str = "shoal volume pin VOLUME NODE --allow-empty";
 
 pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     client.follow_managers();
+    if args.cancel {
+        return Box::pin(cancel(client, &args.nodes)).await;
+    }
 
+    // The departures come second, so that they include a node that is removed in between. Nothing may keep
+    // a compromised node in the cluster, not even a failure to list them.
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
-    let journal = Journal::open(client).await;
-    let (mut ids, mut unfinished) = (Vec::new(), Vec::new());
+    let is_member = |name: &String| nodes.iter().any(|node| membership::is_named(node, name));
+    let earlier = if args.nodes.iter().all(is_member) { Vec::new() } else { departure::list(client).await? };
+
+    let (mut ids, mut removed) = (Vec::new(), Vec::new());
     for name in &args.nodes {
         // A user can mean either entry of a host that has joined again.
         if nodes.iter().filter(|node| node.hostname() == name).count() > 1 {
             return Err(refused(format!("invalid node {name:?}: several nodes match, so specify an ID")));
         }
 
-        match journal.find(name, &nodes) {
-            Some(entry) => unfinished.push(entry),
+        match departure::find_removed(&earlier, name, &nodes) {
+            Some(found) => removed.push(found),
             None => ids.push(find_node(client, name).await?.id().to_owned()),
         }
     }
@@ -55,7 +59,11 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
     let mut leaving: Vec<Node> =
         nodes.iter().filter(|node| ids.iter().any(|id| id == node.id())).cloned().collect();
+    if leaving.len() < ids.iter().collect::<BTreeSet<_>>().len() {
+        return Err(resumable(CliError::failed("the cluster has just removed one of the nodes")));
+    }
     membership::sort_for_demotion(&mut leaving);
+
     let managers = membership::check_quorum(&nodes, &leaving, 0).map_err(refused)?;
     if depends_on(client, &leaving).await? {
         return Err(refused(
@@ -63,42 +71,81 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
         ));
     }
 
+    let mut finished = Vec::new();
     if args.force {
         warn_of_two_managers(&leaving, managers);
         Box::pin(remove_at_once(client, &leaving)).await?;
+        leaving
+            .iter()
+            .filter(|it| it.is_manager())
+            .for_each(|node| advise_on_dns(node.hostname(), node.addr()));
     } else if !leaving.is_empty() {
-        Box::pin(remove_in_order(client, &leaving, managers, args)).await?;
+        finished.push(Box::pin(remove_in_order(client, &leaving, managers, args)).await?);
     }
 
-    for entry in unfinished {
-        Box::pin(resume(&entry, args.force || args.removal.keep_installed, args.yes)).await?;
-        leaving.push(entry.node);
+    for (_, node) in &removed {
+        Box::pin(resume(node, args.force || args.removal.keep_installed, args.yes)).await?;
     }
+    let is_resumed = |node: &DepartingNode| removed.iter().any(|(_, it)| it.id == node.id);
+    finished.extend(earlier.iter().filter(|it| it.nodes.iter().all(is_resumed)).cloned());
+
     args.nodes.iter().for_each(|name| output::print(name));
-
-    for node in leaving.iter().filter(|node| node.is_manager()) {
-        print_status!("Remove the DNS records that point to {} ({}).", name(node), sanitize(node.addr()));
+    for node in finished.iter().flat_map(|it| &it.nodes).filter(|node| node.was_manager) {
+        advise_on_dns(&node.hostname, &node.addr);
     }
-    settle_keys(client, &args.removal).await?;
 
-    for node in &leaving {
-        journal.forget(node);
+    settle_keys(client, &args.removal).await?;
+    for departure in &finished {
+        departure::forget(client, departure).await?;
     }
     Ok(())
 }
 
-/// Finishes the work on the host of a node that an earlier command has removed.
-pub(super) async fn resume(entry: &Entry, keep_installed: bool, yes: bool) -> Outcome {
-    let node = &entry.node;
-    print_status!("{}: already removed from the cluster", name(node));
-    if keep_installed || !entry.needs_uninstall {
-        return Ok(());
+fn advise_on_dns(hostname: &str, addr: &str) {
+    print_status!("Remove the DNS records that point to {} ({}).", sanitize(hostname), sanitize(addr));
+}
+
+async fn cancel(client: &Client, names: &[String]) -> Outcome {
+    let all = departure::list(client).await?;
+
+    let mut found = Vec::new();
+    for name in names {
+        let node = find_node(client, name).await?;
+        let own = all.iter().find(|it| departure::removes(it) && departure::has_node(it, node.id()));
+        found.push(own.ok_or_else(|| refused(format!("node {name} is not being removed")))?);
+    }
+    for departure in &found {
+        departure::forget(client, departure).await?;
     }
 
-    let hosts = [plan::ssh_host(node).map_err(CliError::Failed)?];
+    // The leader can have taken its last steps meanwhile.
+    for former in found.iter().flat_map(|departure| &departure.nodes) {
+        let name = sanitize(&former.hostname);
+        let node = find_node(client, &former.id).await.map_err(|it| it.failed_to(&format!("keep {name}")))?;
+
+        output::print(&format!(
+            "Canceled the removal of {name}. A move or a restore that has begun continues."
+        ));
+        if node.availability() == "drain" {
+            print_status!("To give it tasks again, run `shoal node update --availability active {name}`.");
+        }
+        if former.was_manager && !node.is_manager() {
+            print_status!("To make it a manager again, run `shoal node promote {name}`.");
+        }
+    }
+    Ok(())
+}
+
+/// Finishes the work on the host of a node that the cluster has already removed.
+pub(super) async fn resume(node: &DepartingNode, keep_installed: bool, yes: bool) -> Outcome {
+    print_status!("{}: already removed from the cluster", sanitize(&node.hostname));
+    let Some(address) = node.ssh_address.as_deref().filter(|_| !keep_installed) else { return Ok(()) };
+
+    let invalid = || CliError::Failed(format!("invalid SSH address {address:?}: pass --keep-installed"));
+    let hosts = [SshHost::parse(address).ok_or_else(invalid)?];
     let (sessions, facts) = inspect(&hosts, "").await;
     let check = |facts: Checked<Facts>| match facts {
-        Ok(facts) if is_another_node(&facts, node.id()) => {
+        Ok(facts) if is_another_node(&facts, &node.id) => {
             Err("it may have become another node: pass --keep-installed".to_owned())
         }
         Ok(_) => Ok(()),
@@ -110,7 +157,7 @@ pub(super) async fn resume(entry: &Entry, keep_installed: bool, yes: bool) -> Ou
     if !yes {
         output::confirm("")?;
     }
-    uninstall(node, &sessions[0]).await.map_err(resumable)
+    uninstall(&node.id, &node.addr, &sessions[0]).await.map_err(resumable)
 }
 
 /// A node that has learned of its removal reports an error, and can lack its ID.
@@ -121,14 +168,19 @@ fn is_another_node(facts: &Facts, id: &str) -> bool {
 
 async fn remove_at_once(client: &Client, leaving: &[Node]) -> Outcome {
     // Nothing may keep a compromised node in the cluster, not even a failure to list its data.
-    match volumes::losses(client, &ids(leaving), &RemovalPlan::default()).await {
+    match volumes::losses(client, &ids(leaving)).await {
         Ok(losses) => report_losses(&losses),
         Err(error) => print_status!("warning: failed to list the data that is lost: {error}"),
     }
     expel(client, leaving).await
 }
 
-async fn remove_in_order(client: &Client, leaving: &[Node], managers: usize, args: &NodeRemove) -> Outcome {
+async fn remove_in_order(
+    client: &Client,
+    leaving: &[Node],
+    managers: usize,
+    args: &NodeRemove,
+) -> Outcome<Departure> {
     let mut removal = Removal::plan(client, leaving, Mode::Remove, &args.removal).await?;
     warn_of_two_managers(leaving, managers);
     for node in leaving.iter().filter(|node| is_ready(node)) {
@@ -199,85 +251,43 @@ impl<'a> Removal<'a> {
         Ok(Self { leaving, logins, affects_services, is_forced, data, lines })
     }
 
-    pub(super) async fn execute(&self, client: &Client) -> Outcome {
-        Box::pin(self.vacate(client, &self.data)).await.map_err(resumable)?;
-        for (node, session) in &self.logins {
-            save_uninstaller(node, session).await.map_err(resumable)?;
-        }
+    /// Returns the completed departure, which the caller has to [forget](departure::forget).
+    pub(super) async fn execute(&self, client: &Client) -> Outcome<Departure> {
+        let purpose = if self.is_forced { Departure::FORCED_REMOVAL } else { Departure::REMOVAL };
+        let request = DepartureRequest {
+            nodes: Some(ids(self.leaving)),
+            purpose: Some(purpose.to_owned()),
+            losses: Some(self.data.confirmed.clone()),
+            uninstall: Some(self.logins.iter().map(|(node, _)| node.id().to_owned()).collect()),
+            awaits_successor: None,
+        };
+        let started = departure::start(client, request).await.map_err(resumable)?;
+        let completed = Box::pin(departure::follow(client, started)).await.map_err(resumable)?;
 
-        let journal = Journal::open(client).await;
+        report_losses(&self.data.losses);
         for node in self.leaving {
-            journal.record(node, self.logins.iter().any(|(it, _)| it.id() == node.id()));
+            print_status!("{}: removed from the cluster", name(node));
         }
-
-        Box::pin(expel(client, self.leaving)).await.map_err(resumable)?;
         self.uninstall().await?;
-        for (node, _) in &self.logins {
-            journal.record(node, false);
-        }
 
         if self.affects_services
             && let Err(error) = Box::pin(volumes::await_replicas(client)).await
         {
             print_status!("warning: not all volumes have their replicas again: {error}");
         }
-        Ok(())
-    }
-
-    async fn vacate(&self, client: &Client, data: &RemovalPlan) -> Outcome {
-        // Volumes go first, because a drained node could not restart the tasks of a failed move.
-        let ids = ids(self.leaving);
-        Box::pin(volumes::evacuate(client, &ids, data)).await?;
-        // The unpinned mounts of a task are listed only while it runs.
-        await_saved(client, &ids, data).await?;
-
-        for node in self.leaving.iter().filter(|node| is_ready(node)) {
-            let drained = Box::pin(self.start_drain(client, node)).await;
-            drained.and(maintenance::end(client, node).await)?;
-            Box::pin(drain::watch(client, node.id(), &name(node), &ConvergeArgs::default())).await?;
-        }
-
-        // The replicas on a drained node protect their volumes until the new ones are complete.
-        if !self.is_forced && self.leaving.iter().any(is_ready) {
-            Box::pin(volumes::await_replicas(client)).await?;
-        }
-
-        await_saved(client, &ids, data).await?;
-        report_losses(&data.losses);
-        Ok(())
-    }
-
-    /// A drain stops a task before it starts the next, so a maintenance window first moves all it can.
-    async fn start_drain(&self, client: &Client, node: &Node) -> Outcome {
-        if !maintenance::preview(client, node).await?.moving.is_empty() {
-            match maintenance::begin(client, node, EVACUATION_TIMEOUT).await {
-                Ok(()) => {
-                    maintenance::await_evacuation(client, node, EVACUATION_TIMEOUT).await?;
-                }
-                Err(error) if error.is_temporary() => return Err(error),
-                // The drain also works without a window.
-                Err(error) => {
-                    check_no_maintenance(client, self.leaving).await?;
-                    print_status!("warning: tasks stop before their replacements start: {error}");
-                }
-            }
-        }
-
-        change_node(client, node.id(), |spec| put(spec, "Availability", "drain")).await?;
-        Ok(())
+        Ok(completed)
     }
 
     async fn uninstall(&self) -> Outcome {
-        let results = join_all(self.logins.iter().map(|(node, session)| uninstall(node, session))).await;
+        let hosts = self.logins.iter().map(|(node, session)| uninstall(node.id(), node.addr(), session));
         let errors: Vec<String> =
-            results.into_iter().filter_map(Result::err).map(|it| it.to_string()).collect();
+            join_all(hosts).await.into_iter().filter_map(Result::err).map(|it| it.to_string()).collect();
         if errors.is_empty() {
             return Ok(());
         }
 
         Err(CliError::Failed(format!(
-            "{}\nThe cluster has removed the node. Fix the cause and repeat the command, or run \
-             `{FINISH_UNINSTALL}` on its host.",
+            "{}\nThe cluster has removed the node. Fix the cause and repeat the command.",
             errors.join("\n")
         )))
     }
@@ -316,16 +326,6 @@ async fn plan_data(client: &Client, leaving: &[Node], mode: Mode, left: &[String
     )))
 }
 
-/// Data can have arrived since the plan, and a new manager needs time to copy the images.
-async fn await_saved(client: &Client, ids: &[String], confirmed: &RemovalPlan) -> Outcome {
-    let check = async || match volumes::losses(client, ids, confirmed).await {
-        Ok(losses) if losses.is_empty() => Ok(()),
-        Ok(losses) => Err(describe_losses(&losses)),
-        Err(error) => Err(error.to_string()),
-    };
-    Box::pin(wait(check)).await.map_err(CliError::Failed)
-}
-
 /// A remaining node in maintenance is about to go down, so the quorum and the tasks cannot rely on it.
 async fn check_no_maintenance(client: &Client, leaving: &[Node]) -> Outcome {
     let nodes: Vec<Node> = get_list(client, "/nodes").await?;
@@ -335,21 +335,13 @@ async fn check_no_maintenance(client: &Client, leaving: &[Node]) -> Outcome {
     Err(CliError::Failed(format!("node {} is in maintenance: wait until that has ended", name(node))))
 }
 
-/// Leaves the last step on the host, because only this client has the journal.
-async fn save_uninstaller(node: &Node, session: &Session) -> Outcome {
+async fn uninstall(id: &str, addr: &str, session: &Session) -> Outcome {
     // The ID becomes part of a path that is deleted.
-    if !is_id(node.id()) {
+    if id.is_empty() || !id.chars().all(|it| it.is_ascii_alphanumeric()) {
         return Err(session.failed("uninstall Shoal", "the node has an invalid ID"));
     }
 
-    let uninstaller = script(&["uninstall", node.id(), node.addr()]);
-    session.change("prepare to uninstall Shoal", &["save_uninstaller", uninstaller.as_str()]).await?;
-    Ok(())
-}
-
-async fn uninstall(node: &Node, session: &Session) -> Outcome {
-    let facts = session.change("uninstall Shoal", &["uninstall", node.id(), node.addr()]).await?;
-
+    let facts = session.change("uninstall Shoal", &["uninstall", id, addr]).await?;
     if !facts.kept_replicas.is_empty() {
         print_status!(
             "warning: {} keeps the replicas of an earlier node in {}: delete them unless you need their data",
@@ -503,11 +495,11 @@ async fn rotate_keys(client: &Client) -> Outcome {
     Ok(())
 }
 
-/// Stops `work` at Ctrl-C, which no longer ends the process once a drain has been watched.
-pub(super) async fn interruptible(work: impl Future<Output = Outcome>) -> Outcome {
+/// Explains at Ctrl-C that the removal goes on.
+pub(super) async fn interruptible<T>(work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     tokio::select! {
         biased;
-        _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged("interrupted: repeat the command to continue".into())),
+        _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(INTERRUPTED.into())),
         done = work => done,
     }
 }
@@ -526,10 +518,12 @@ pub(super) fn name(node: &Node) -> String {
 
 #[cfg(all(test, unix))]
 mod tests {
+    use std::time::Duration;
+
     use serde_json::{Value, json};
     use tokio::process::Command;
 
-    use super::{Duration, Facts, START_EMPTY, is_another_node};
+    use super::{Facts, START_EMPTY, is_another_node};
     use crate::command_tests::run;
     use crate::process;
 

@@ -3,15 +3,15 @@
 use std::slice;
 
 use shoal_api_types::Node;
+use shoal_api_types::v1::{Departure, DepartureRequest};
 use shoal_model::labels::SSH_LABEL;
 
-use super::journal::Journal;
-use super::membership::{self, WAS_MANAGER_LABEL, is_down};
+use super::membership::{self, is_down};
 use super::remove::{self, Mode, Removal, interruptible, name, refused};
 use super::session::{Session, accept, inspect, resumable};
 use super::source::Source;
 use super::versions::Versions;
-use super::{join, plan};
+use super::{departure, join, plan};
 use crate::args::{NodeReplace, Role};
 use crate::client::Client;
 use crate::error::Outcome;
@@ -31,20 +31,22 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
     let joined = nodes.iter().find(|node| node.id() == new_id);
     joined.map_or(Ok(()), |node| check_claim(node, args))?;
 
-    let journal = Journal::open(client).await;
+    let departures = departure::list(client).await?;
     let earlier: Vec<Node> = nodes.iter().filter(|node| node.id() != new_id).cloned().collect();
     if let Some(new) = joined
-        && let Some(entry) = journal.find(&args.old, &earlier).filter(|it| it.node.id() != new_id)
+        && let Some((completed, old)) = departure::find_removed(&departures, &args.old, &earlier)
+        && old.id != new_id
     {
         let keep_installed = args.force || args.removal.keep_installed;
-        Box::pin(remove::resume(&entry, keep_installed, args.options.install.yes)).await?;
-        return Box::pin(finish(client, &journal, &entry.node, new, args)).await;
+        Box::pin(remove::resume(old, keep_installed, args.options.install.yes)).await?;
+        return Box::pin(finish(client, completed, new, args)).await;
     }
 
     let old = membership::find_replaced(&nodes, &args.old, &new_id).map_err(refused)?;
 
     let leaving = slice::from_ref(old);
-    let adds_manager = membership::needs_manager_as_replacement(old) && !joined.is_some_and(Node::is_manager);
+    let adds_manager =
+        membership::needs_manager_as_replacement(old, &departures) && !joined.is_some_and(Node::is_manager);
     let managers = membership::check_quorum(&nodes, leaving, usize::from(adds_manager)).map_err(refused)?;
 
     // A reinstalled host can have the name and the address of the dead node.
@@ -71,9 +73,9 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
 
     let client = lasting_client(client, old, &sessions[0]).await.map_err(resumable)?;
     let retire = async {
-        removal.execute(&client).await?;
+        let completed = removal.execute(&client).await?;
         output::print(&format!("Node {} has replaced {}.", name(&new), name(old)));
-        finish(&client, &journal, old, &new, args).await
+        finish(&client, &completed, &new, args).await
     };
     interruptible(Box::pin(retire)).await
 }
@@ -96,8 +98,13 @@ fn check_claim(node: &Node, args: &NodeReplace) -> Outcome {
 /// Demotes a node before its replacement has joined, and records its role for a repeated command.
 async fn demote_early(client: &Client, old: &Node) -> Outcome {
     if old.is_manager() {
-        let labels = [(WAS_MANAGER_LABEL.to_owned(), "true".to_owned())];
-        change_node(client, old.id(), |spec| edit_map(spec, "Labels", &labels, &[])).await?;
+        let request = DepartureRequest {
+            nodes: Some(vec![old.id().to_owned()]),
+            purpose: Some(Departure::REMOVAL.to_owned()),
+            awaits_successor: Some(true),
+            ..DepartureRequest::default()
+        };
+        departure::start(client, request).await?;
     }
     remove::demote(client, old).await
 }
@@ -120,18 +127,17 @@ async fn lasting_client(client: &Client, old: &Node, new: &Session) -> Outcome<C
 }
 
 /// Takes the steps that follow the removal.
-async fn finish(client: &Client, journal: &Journal, old: &Node, new: &Node, args: &NodeReplace) -> Outcome {
-    report_addresses(old, new);
+async fn finish(client: &Client, completed: &Departure, new: &Node, args: &NodeReplace) -> Outcome {
+    completed.nodes.iter().for_each(|old| report_addresses(&old.addr, new));
     remove::settle_keys(client, &args.removal).await?;
     join::spread(client).await?;
 
-    journal.forget(old);
-    Ok(())
+    departure::forget(client, completed).await
 }
 
-fn report_addresses(old: &Node, new: &Node) {
-    if old.addr() != new.addr() {
-        let (from, to) = (sanitize(old.addr()), sanitize(new.addr()));
+fn report_addresses(old_addr: &str, new: &Node) {
+    if old_addr != new.addr() {
+        let (from, to) = (sanitize(old_addr), sanitize(new.addr()));
         output::print(&format!(
             "Change the DNS records that point to {from} to {to}. Behind NAT, use the public addresses.\n\
              `shoal doctor` checks the records of all routes."

@@ -1,19 +1,18 @@
-//! Saves the data of nodes that reboot or leave. Nodes are given by ID.
-//!
-//! The managers choose each action. The data is listed again after every one, so that the next
-//! target reflects the new load, and an interrupted command can be repeated.
+//! Describes what happens to the data of nodes that reboot or leave. Nodes are given by ID.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_api_types::v1::operations::{ListNodeData, ListPendingReplicas, PlanVolumeRemoval, RemoveVolume};
-use shoal_api_types::v1::{DataAction, MoveRequest, NodeData, RetiredCopy, VolumeMove, VolumeRemovalRequest};
+use shoal_api_types::v1::{
+    ConfirmedLoss, DataAction, Departure, DepartureRequest, NodeData, RetiredCopy, VolumeMove,
+    VolumeRemovalRequest,
+};
 use shoal_model::units::{format_duration, format_size};
 use tokio::time::{Instant, sleep};
 
-use crate::args::{ConvergeArgs, VolumePromote, VolumeRestore};
+use super::departure;
 use crate::client::Client;
-use crate::commands::{volume_move, volume_protection};
 use crate::error::{CliError, Outcome};
 use crate::progress::{ProgressDisplay, call_with_retries};
 
@@ -35,12 +34,10 @@ pub(super) struct SwitchPlan {
 #[derive(Debug, Default)]
 pub(super) struct RemovalPlan {
     pub(super) lines: Vec<String>,
-    /// The data that [`evacuate`] cannot save.
+    /// Describes the data that cannot be saved.
     pub(super) losses: Vec<String>,
-    /// The volumes for which `lines` announce lost writes.
-    recovered: BTreeSet<String>,
-    /// The node ID and the name of each loss.
-    abandoned: BTreeSet<(String, String)>,
+    /// Those losses, and the lost writes that `lines` announce.
+    pub(super) confirmed: Vec<ConfirmedLoss>,
 }
 
 impl RemovalPlan {
@@ -65,12 +62,12 @@ impl RemovalPlan {
                 }
                 DataAction::AddNode | DataAction::Lose | DataAction::Unknown => {
                     plan.losses.push(line(data));
-                    plan.abandoned.insert((data.node_id.clone(), data.name.clone()));
+                    plan.confirmed.push(confirmation(data, None));
+                    continue;
                 }
             }
-            if data.loses_writes {
-                plan.recovered.extend(data.volumes.iter().cloned());
-            }
+
+            plan.confirmed.extend(data.loses_writes.then(|| confirmation(data, Some(data.lost_seconds))));
         }
         plan
     }
@@ -79,24 +76,17 @@ impl RemovalPlan {
     pub(super) fn abandon(&mut self, left: &[NodeData]) {
         for data in left {
             self.losses.push(format!("{}: as requested with --leave-data", data.name));
-            self.abandoned.insert((data.node_id.clone(), data.name.clone()));
+            self.confirmed.push(confirmation(data, None));
         }
     }
+}
 
-    fn abandons(&self, data: &NodeData) -> bool {
-        self.abandoned.contains(&(data.node_id.clone(), data.name.clone()))
-    }
-
-    /// A node can fail after the confirmation, which then does not cover its lost writes.
-    fn covers(&self, data: &NodeData) -> bool {
-        match data.action {
-            _ if self.abandons(data) => false,
-            DataAction::Switch | DataAction::Move | DataAction::Wait => true,
-            DataAction::Promote | DataAction::Restore => {
-                data.volumes.iter().all(|volume| self.recovered.contains(volume))
-            }
-            _ => false,
-        }
+fn confirmation(data: &NodeData, lost_seconds: Option<u64>) -> ConfirmedLoss {
+    ConfirmedLoss {
+        node_id: data.node_id.clone(),
+        name: data.name.clone(),
+        volumes: data.volumes.clone(),
+        lost_seconds,
     }
 }
 
@@ -122,17 +112,37 @@ pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<Swi
     Ok(plan)
 }
 
-/// Moves the node's replicated volumes to their replicas, and waits until their tasks run.
-pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome<Vec<VolumeMove>> {
-    let nodes = [node.to_owned()];
-    let is_selected = |data: &NodeData| {
+/// Has the cluster move the node's replicated volumes to their replicas, and waits until their tasks run.
+pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome {
+    let nodes = vec![node.to_owned()];
+    let is_switched = |data: &NodeData| {
         matches!(data.action, DataAction::Switch | DataAction::Wait) && !data.volumes.is_empty()
     };
-    Box::pin(save_all(client, &nodes, is_selected)).await
+    if !list(client, &nodes).await?.iter().any(is_switched) {
+        return Ok(());
+    }
+
+    let purpose = Some(Departure::REBOOT.to_owned());
+    let request = DepartureRequest { nodes: Some(nodes), purpose, ..DepartureRequest::default() };
+    departure::follow(client, departure::start(client, request).await?).await.map(drop)
+}
+
+/// Deletes the copies that the switchovers of reboots have left, including those of interrupted commands.
+pub(super) async fn finish_switchovers(client: &Client) -> Outcome {
+    let mut all = departure::list(client).await?;
+    all.retain(|it| !departure::removes(it) && it.phase != Departure::RUNNING);
+
+    let moves: Vec<_> = all.iter().flat_map(|it| it.moves.iter().cloned()).collect();
+    delete_retired(client, &moves).await?;
+
+    for finished in &all {
+        departure::forget(client, finished).await?;
+    }
+    Ok(())
 }
 
 /// Deletes the copies that `moves` have left, as far as replicas supersede them.
-pub(super) async fn delete_retired(client: &Client, moves: &[VolumeMove]) -> Outcome {
+async fn delete_retired(client: &Client, moves: &[VolumeMove]) -> Outcome {
     let targets: BTreeSet<_> = moves.iter().map(|it| it.target.clone()).collect();
 
     let mut copies = Vec::new();
@@ -205,23 +215,10 @@ pub(super) fn split_left(
     Ok((named, others))
 }
 
-/// Moves the volumes of live nodes, and recovers those of dead ones. [`losses`] has the rest.
-pub(super) async fn evacuate(client: &Client, nodes: &[String], confirmed: &RemovalPlan) -> Outcome {
-    Box::pin(save_all(client, nodes, |data| confirmed.covers(data))).await.map(drop)
-}
-
-/// Describes the data that is lost if the nodes leave now, except for the confirmed losses.
-pub(super) async fn losses(
-    client: &Client,
-    nodes: &[String],
-    confirmed: &RemovalPlan,
-) -> Outcome<Vec<String>> {
+/// Describes the data that is lost if the nodes leave now.
+pub(super) async fn losses(client: &Client, nodes: &[String]) -> Outcome<Vec<String>> {
     let all = list(client, nodes).await?;
-    Ok(all
-        .iter()
-        .filter(|data| data.action != DataAction::Warn && !confirmed.abandons(data))
-        .map(loss)
-        .collect())
+    Ok(all.iter().filter(|data| data.action != DataAction::Warn).map(loss).collect())
 }
 
 /// The remedies also work after the node has been removed.
@@ -245,67 +242,6 @@ pub(super) async fn list(client: &Client, nodes: &[String]) -> Outcome<Vec<NodeD
     }
     call_with_retries(client, &ListNodeData { nodes: Some(nodes.join(",")) }, &ProgressDisplay::new(true))
         .await
-}
-
-/// Carries out the selected actions until none is left. Returns the moves that it has started.
-async fn save_all(
-    client: &Client,
-    nodes: &[String],
-    is_selected: impl Fn(&NodeData) -> bool,
-) -> Outcome<Vec<VolumeMove>> {
-    let mut moves = Vec::new();
-    let mut waiting = Waiting::new();
-    let mut attempted = BTreeSet::new();
-    loop {
-        let all = list(client, nodes).await?;
-        let next = all.into_iter().filter(&is_selected).min_by_key(|data| data.action == DataAction::Wait);
-        let Some(data) = next else { return Ok(moves) };
-
-        if data.action == DataAction::Wait {
-            waiting.pause(line(&data), STALL_TIMEOUT).await?;
-        } else if attempted.insert((data.node_id.clone(), data.volumes.clone())) {
-            print_status!("{}", line(&data));
-            moves.extend(save(client, data).await?);
-        } else {
-            return Err(CliError::failed(format!(
-                "failed to save {}: see `shoal volume inspect`",
-                data.name
-            )));
-        }
-    }
-}
-
-/// A promotion or a restore is only started, and is then listed with the action `wait`.
-async fn save(client: &Client, data: NodeData) -> Outcome<Vec<VolumeMove>> {
-    let volume =
-        data.volumes.first().cloned().ok_or_else(|| CliError::failed("the manager has named no volume"))?;
-    let node = data.target_id;
-    let converge = ConvergeArgs { detach: true, ..ConvergeArgs::default() };
-
-    match data.action {
-        DataAction::Promote => {
-            let flags = VolumePromote { volume, node, force: false, yes: true, converge };
-            Box::pin(volume_protection::promote(client, flags)).await.map(|()| Vec::new())
-        }
-        DataAction::Restore => {
-            let flags = VolumeRestore {
-                volume,
-                backup: None,
-                path: None,
-                name: None,
-                node,
-                replace: true,
-                force: false,
-                yes: true,
-                converge,
-            };
-            Box::pin(volume_protection::restore(client, flags)).await.map(|()| Vec::new())
-        }
-        _ => {
-            volume_move::run_step(client, MoveRequest { name: Some(volume), from: Some(data.node_id), node })
-                .await
-        }
-    }
 }
 
 /// A wait that lasts for as long as it makes progress, because a copy can take hours.
@@ -343,19 +279,6 @@ mod tests {
     }
 
     #[test]
-    fn confirmed_loss_covers_no_other_data() {
-        let lost = |name: &str, node: &str| NodeData {
-            name: name.into(),
-            node_id: node.into(),
-            ..data(DataAction::Lose, false)
-        };
-        let plan = RemovalPlan::new(&[lost("a", "n1")], true);
-
-        let found = [lost("a", "n1"), lost("b", "n1"), lost("a", "n2")];
-        assert_eq!(found.map(|it| plan.abandons(&it)), [true, false, false]);
-    }
-
-    #[test]
     fn left_volume_is_given_up_only_with_its_group() {
         let group = |names: &[&str]| NodeData {
             name: names.join(", "),
@@ -368,7 +291,7 @@ mod tests {
         let (left, others) = split("a").unwrap();
         let mut plan = RemovalPlan::new(&others, false);
         plan.abandon(&left);
-        assert_eq!([plan.covers(&all[0]), plan.covers(&all[1])], [false, true]);
+        assert_eq!(plan.confirmed, [confirmation(&all[0], None)]);
 
         assert!(split("b").unwrap_err().contains("--leave-data c"));
         assert!(split("typo").is_err());
@@ -391,11 +314,15 @@ mod tests {
 
     #[test]
     fn writes_are_lost_only_if_the_plan_has_announced_it() {
-        let restore = data(DataAction::Restore, true);
+        let confirmed = |action, loses_writes| {
+            let plan = RemovalPlan::new(&[NodeData { lost_seconds: 7, ..data(action, loses_writes) }], true);
+            Vec::from_iter(plan.confirmed.iter().map(|it| it.lost_seconds))
+        };
 
-        assert!(!RemovalPlan::new(&[data(DataAction::Move, false)], true).covers(&restore));
-        assert!(!RemovalPlan::new(&[data(DataAction::AddNode, false)], true).covers(&restore));
-        assert!(RemovalPlan::new(&[data(DataAction::AddNode, true)], true).covers(&restore));
+        assert_eq!(confirmed(DataAction::Move, false), []);
+        assert_eq!(confirmed(DataAction::AddNode, false), []);
+        assert_eq!(confirmed(DataAction::AddNode, true), [Some(7)]);
+        assert_eq!(confirmed(DataAction::Lose, false), [None]);
     }
 
     #[test]

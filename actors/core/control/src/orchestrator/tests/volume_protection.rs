@@ -1,5 +1,6 @@
 //! Tests the plan for replicas and backups together with the orchestrator and the scheduler.
 
+mod departures;
 mod drills;
 mod image_updates;
 mod node_data;

@@ -9,8 +9,7 @@ mod tests;
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use shoal_api_types::v1::{Evacuation, VolumeMove};
+use shoal_api_types::v1::Evacuation;
 use shoal_api_types::{Node, Swarm};
 use shoal_model::units::format_duration;
 use tokio::time::timeout;
@@ -34,13 +33,8 @@ const WINDOW_MARGIN: Duration = Duration::from_secs(30);
 pub(crate) async fn run(client: &Client, args: &ClusterReboot) -> Outcome {
     client.follow_managers();
 
-    let mut run = Run {
-        client,
-        args,
-        rolling: Rolling::new(client, "reboot", args.timeout),
-        switchovers: Mutex::default(),
-        members: Degraded::new(),
-    };
+    let mut run =
+        Run { client, args, rolling: Rolling::new(client, "reboot", args.timeout), members: Degraded::new() };
     let mut ids = Vec::new();
     for name in &args.nodes {
         ids.push(find_node(client, name).await?.id().to_owned());
@@ -83,8 +77,6 @@ struct Run<'a> {
     client: &'a Client,
     args: &'a ClusterReboot,
     rolling: Rolling<'a>,
-    /// The moves that this command has started.
-    switchovers: Mutex<Vec<VolumeMove>>,
     /// The services that lacked members in the catalog before the first change.
     members: Degraded,
 }
@@ -185,8 +177,7 @@ impl Run<'_> {
         let maintain = async |session: &Session, plan: &Reboot<'n>| self.maintain(session, plan).await;
         self.rolling.for_each(hosts, maintain).await?;
 
-        let switchovers = std::mem::take(&mut *self.switchovers.lock());
-        if let Err(error) = Box::pin(volumes::delete_retired(self.client, &switchovers)).await {
+        if let Err(error) = Box::pin(volumes::finish_switchovers(self.client)).await {
             print_status!("Warning: failed to delete the outdated copies of volumes: {error}");
         }
 
@@ -230,9 +221,7 @@ impl Run<'_> {
         maintenance::await_evacuation(self.client, node, self.args.timeout).await?;
 
         self.await_health(session, node).await?;
-        let moves =
-            self.limited("switch the volumes over", volumes::switch_over(self.client, node.id())).await?;
-        self.switchovers.lock().extend(moves);
+        self.limited("switch the volumes over", volumes::switch_over(self.client, node.id())).await?;
         self.await_health(session, node).await?;
 
         if let Some(command) = &self.args.run {

@@ -35,7 +35,7 @@ impl World {
 fn restoring_on(node: u128) -> World {
     let mut world = protected(&[("volume.replicas", "1")]);
     let restore = world.new_restore(ID, node).unwrap();
-    world.write(RestoreWrite::Start(restore).into());
+    world.write(RestoreWrite::Start(Box::new(restore)).into());
     world
 }
 
@@ -43,10 +43,10 @@ fn restoring_on(node: u128) -> World {
 fn volume_has_one_restore_at_a_time() {
     let mut world = protected(&[]);
     let [first, second] = [1, 2].map(|id| world.new_restore(RestoreId::from_u128(id), 1).unwrap());
-    world.write(RestoreWrite::Start(first).into());
+    world.write(RestoreWrite::Start(Box::new(first)).into());
 
     assert_eq!(world.new_restore(second.id, 1), Err(RestoreError::Busy("data".into())));
-    assert!(world.try_commit(Vec::new(), vec![RestoreWrite::Start(second).into()]).is_err());
+    assert!(world.try_commit(Vec::new(), vec![RestoreWrite::Start(Box::new(second)).into()]).is_err());
 }
 
 #[test]

@@ -1,0 +1,173 @@
+//! Moves the tasks off departing nodes, and ends their membership.
+
+use std::time::Duration;
+
+use shoal_model::units::format_size;
+use shoal_model::{AuditRecord, Availability, Maintenance, Node, NodeSpec, NodeState, ObjectId, Role, Task};
+use shoal_state::departures::{DeparturePhase, DeparturePurpose};
+use shoal_state::plan::Step;
+use shoal_state::storage::pinned_volumes;
+use shoal_state::store::{Expect, Write};
+use shoal_state::voters::keeps_quorum;
+
+use super::{Decision, Planner, STALL_MAX};
+use crate::orchestrator::{evacuation, hold_reason};
+use crate::scheduler::Scheduler;
+use crate::volume_moves::name_of;
+use crate::volume_protection::pending_replicas;
+
+/// Longer than a stall, so that the departure stops before its window expires.
+const WINDOW: Duration = STALL_MAX.saturating_mul(2);
+/// Time for which the updates of a replica may fail.
+const REPLICA_FAILURE_MAX: Duration = Duration::from_secs(120);
+
+fn is_ready(node: &Node) -> bool {
+    node.status.state == NodeState::Ready
+}
+
+fn unchanged(node: &Node) -> Expect {
+    Expect::SpecVersion(ObjectId::Node(node.id), node.meta.spec_version)
+}
+
+fn change(node: &Node, spec: NodeSpec, description: &str) -> Step {
+    let record = Write::audit(ObjectId::Node(node.id), AuditRecord::by_cluster(description));
+    Step { expects: vec![unchanged(node)], writes: vec![Write::NodeSpec(node.id, spec), record] }
+}
+
+impl Planner<'_> {
+    fn is_forced(&self) -> bool {
+        self.departure.purpose == DeparturePurpose::ForcedRemoval
+    }
+
+    /// Requires that a manager stays, and that each node is clearly live or dead. Recovering the volumes of
+    /// one that is about to return would discard writes.
+    pub(super) fn check_nodes(&self) -> Option<Decision> {
+        let mut staying = self.state.nodes().filter(|node| !self.departure.has_node(node.id));
+        if !staying.any(|node| node.spec.role == Role::Manager) {
+            let reason = "the cluster would lose its last manager: run `shoal node promote` for another node";
+            return Some(Decision::obstacle(reason.to_owned()));
+        }
+
+        let is_unclear = |node: &&&Node| !is_ready(node) && (!node.is_down() || node.in_maintenance());
+        let unclear = self.nodes.iter().find(is_unclear).filter(|_| !self.is_forced())?;
+        Some(Decision::obstacle(format!("node {} is neither ready nor known to be lost", unclear.name())))
+    }
+
+    /// A drain stops a task before it starts the next, so a maintenance window first moves all it can.
+    pub(super) fn move_tasks(&self) -> Option<Decision> {
+        let mut ready: Vec<_> = self.nodes.iter().copied().filter(|node| is_ready(node)).collect();
+        ready.sort_by_key(|node| (node.spec.availability != Availability::Drain, !node.in_maintenance()));
+
+        ready.into_iter().find_map(|node| match node.spec.availability {
+            Availability::Drain => self.await_drain(node),
+            _ => Some(self.start_drain(node)),
+        })
+    }
+
+    fn start_drain(&self, node: &Node) -> Decision {
+        let (state, now) = (self.state, self.circumstances.now);
+        let others = || state.nodes().filter(|other| other.id != node.id);
+        if let Some(other) = others().find(|other| other.in_maintenance()) {
+            return Decision::progress(format!("node {} is in maintenance", other.name()));
+        }
+
+        let evacuees = evacuation(state, &mut Scheduler::new(state), node.id, now);
+        let moving = evacuees.iter().find_map(|it| Some((it.task, it.departure.as_ref().ok()?)));
+
+        match moving {
+            Some((task, how)) if node.in_maintenance() => {
+                Decision::progress(format!("task {} is moving off {}: {how}", task.slot_name(), node.name()))
+            }
+            Some(_) => {
+                let window = Maintenance { started_at: now, until: now.plus(WINDOW) };
+                let writes = vec![Write::NodeMaintenance(node.id, Some(window))];
+                self.proceed(Step { expects: others().map(|other| unchanged(other)).collect(), writes })
+            }
+            None => {
+                let spec = NodeSpec { availability: Availability::Drain, ..node.spec.clone() };
+                let mut step = change(node, spec, "drained the node for its removal");
+                step.writes.extend(node.maintenance.map(|_| Write::NodeMaintenance(node.id, None)));
+                self.proceed(step)
+            }
+        }
+    }
+
+    /// A task stays if its volumes were given up.
+    fn await_drain(&self, node: &Node) -> Option<Decision> {
+        let state = self.state;
+        let stays = |task: &Task| {
+            let service = state.service(task.service_id);
+            hold_reason(state, task).is_some()
+                && service.is_some_and(|it| !pinned_volumes(state, it, task).is_empty())
+        };
+
+        let task = state.tasks_of_node(node.id).find(|task| task.occupies_node() && !stays(task))?;
+        Some(Decision::progress(format!("task {} has yet to stop on {}", task.slot_name(), node.name())))
+    }
+
+    /// The replicas on a drained node protect their volumes until the new ones are complete.
+    pub(super) fn await_replicas(&self) -> Option<Decision> {
+        if self.is_forced() || !self.nodes.iter().any(|node| is_ready(node)) {
+            return None;
+        }
+
+        let pending = pending_replicas(self.state, self.circumstances.now);
+        let replica = pending.into_iter().max_by_key(|it| it.updates.copied_bytes)?;
+        let volumes = Vec::from_iter(replica.volumes).join(", ");
+        let name = format!("the replica of volume {volumes} on {}", name_of(self.state, replica.node));
+
+        Some(match replica.updates.failure.filter(|_| replica.updates.copied_bytes == 0) {
+            Some(failure) => Decision::Wait {
+                reason: format!("{name} has failed: {}", failure.summary()),
+                limit: REPLICA_FAILURE_MAX,
+            },
+            None => {
+                let copied = format_size(replica.updates.copied_bytes as f64);
+                Decision::progress(format!("{name} is not up to date ({copied} copied)"))
+            }
+        })
+    }
+
+    /// Demotes one node at a time. Unreachable managers go first, because the quorum needs the others until
+    /// those are gone. The leader goes last, which causes only one election.
+    pub(super) fn demote(&self) -> Option<Decision> {
+        let (state, circumstances) = (self.state, self.circumstances);
+        if let Some(node) = self.nodes.iter().find(|it| it.spec.role == Role::Worker && it.manager.is_some())
+        {
+            return Some(Decision::progress(format!("node {} is still a manager", node.name())));
+        }
+
+        let managers = self.nodes.iter().filter(|node| node.spec.role == Role::Manager);
+        let node = managers.min_by_key(|it| {
+            (circumstances.reachable.contains(&it.id), circumstances.leader == Some(it.id))
+        })?;
+
+        let others = || state.nodes().filter(|other| other.id != node.id && other.spec.role == Role::Manager);
+        let voters: Vec<_> = others().filter(|other| other.manager.is_some()).collect();
+        let reachable = voters.iter().filter(|other| circumstances.reachable.contains(&other.id)).count();
+        if node.manager.is_some() && !keeps_quorum(voters.len(), reachable) {
+            return Some(Decision::obstacle(format!(
+                "without {}, the cluster would lose its quorum, with {reachable} of {} managers reachable",
+                node.name(),
+                voters.len()
+            )));
+        }
+
+        let spec = NodeSpec { role: Role::Worker, ..node.spec.clone() };
+        let mut step = change(node, spec, "demoted the node for its removal");
+        step.expects.extend(others().map(|other| unchanged(other)));
+        Some(self.proceed(step))
+    }
+
+    /// A live node is deleted before it leaves, so that it is never reported as down.
+    pub(super) fn remove(&self) -> Decision {
+        let mut step = Step::default();
+
+        for node in &self.nodes {
+            let record = AuditRecord::by_cluster(format!("removed node {}", node.name()));
+            step.expects.push(Expect::Revision(ObjectId::Node(node.id), node.meta.revision));
+            step.writes.extend([Write::NodeRemove(node.id), Write::audit(ObjectId::Cluster, record)]);
+        }
+        self.commit(DeparturePhase::Completed, None, step)
+    }
+}

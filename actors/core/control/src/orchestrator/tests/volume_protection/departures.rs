@@ -1,0 +1,115 @@
+//! Tests of the steps that take nodes out of service. `sim departures` adds faults.
+
+use shoal_model::{DepartureId, Role};
+use shoal_state::departures::{ConfirmedLoss, DeparturePhase, DeparturePurpose, DepartureWrite};
+
+use super::*;
+use crate::departures::{self, Decision, departing, new_departure};
+
+const ID: DepartureId = DepartureId::from_u128(1);
+
+impl World {
+    /// Requests the removal of a node, with this loss of the volume's writes.
+    fn depart(&mut self, node: u128, loss: Option<Option<Duration>>) {
+        let manager = self.state.node(n(3)).unwrap().spec.clone();
+        self.write(Write::NodeSpec(n(3), shoal_model::NodeSpec { role: Role::Manager, ..manager }));
+
+        let confirmed = |writes| ConfirmedLoss {
+            node: n(node),
+            volumes: ["data".into()].into(),
+            name: String::new(),
+            writes,
+        };
+        let nodes = vec![departing(self.state.node(n(node)).unwrap())];
+        let departure = new_departure(
+            &self.state,
+            ID,
+            DeparturePurpose::Removal,
+            nodes,
+            Vec::from_iter(loss.map(confirmed)),
+        );
+        self.write(DepartureWrite::Start(departure).into());
+    }
+
+    fn decision(&mut self) -> Decision {
+        let state = self.state.clone();
+        let circumstances =
+            departures::Circumstances { now: self.now, reachable: [n(3)].into(), leader: Some(n(3)) };
+        departures::decide(&state, state.departures().get(ID).unwrap(), &circumstances, &mut self.rng)
+    }
+
+    /// Returns the reason why the departure waits, or `None` once it has completed.
+    fn run_departure(&mut self) -> Option<String> {
+        while self.state.departures().get(ID).unwrap().phase != DeparturePhase::Completed {
+            self.run_jobs();
+            self.settle();
+
+            match self.decision() {
+                Decision::Commit { step, .. } => self.commit_steps([step]),
+                Decision::Wait { reason, .. } => return Some(reason),
+            }
+        }
+        None
+    }
+}
+
+/// The replica on node 2 lacks the writes of 30 s.
+fn with_dead_source() -> World {
+    let mut world = protected(&[("volume.replicas", "1")]);
+    world.wait(seconds(30));
+    world.node_state(n(1), NodeState::Down);
+    world
+}
+
+#[test]
+fn removal_stops_at_a_loss_that_exceeds_the_confirmed_one() {
+    for loss in [None, Some(Some(seconds(5)))] {
+        let mut world = with_dead_source();
+        world.depart(1, loss);
+
+        assert!(world.run_departure().unwrap().contains("not confirmed"));
+        assert_eq!(world.home(), 1);
+    }
+}
+
+#[test]
+fn confirmed_recovery_precedes_the_removal() {
+    let mut world = with_dead_source();
+    world.depart(1, Some(Some(seconds(40))));
+
+    assert_eq!(world.run_departure(), None);
+    assert!(world.state.node(n(1)).is_none() && world.home() == 2);
+}
+
+#[test]
+fn volume_that_is_given_up_is_not_recovered() {
+    let mut world = with_dead_source();
+    world.depart(1, Some(None));
+
+    assert_eq!(world.run_departure(), None);
+    assert!(world.state.node(n(1)).is_none() && world.home() == 1);
+}
+
+#[test]
+fn canceled_departure_takes_no_further_step() {
+    let mut world = with_dead_source();
+    world.depart(1, Some(Some(seconds(40))));
+    let Decision::Commit { step, .. } = world.decision() else { panic!("expected a promotion") };
+
+    world.write(DepartureWrite::Remove(ID).into());
+    assert!(world.try_commit(step.expects, step.writes).is_err());
+    assert_eq!(world.home(), 1);
+}
+
+#[test]
+fn last_manager_is_not_drained() {
+    let mut world = protected(&[]);
+    for node in [1, 2] {
+        let spec = world.state.node(n(node)).unwrap().spec.clone();
+        world.write(Write::NodeSpec(n(node), shoal_model::NodeSpec { role: Role::Worker, ..spec }));
+    }
+    world.depart(3, None);
+
+    assert!(world.run_departure().unwrap().contains("last manager"));
+    assert_eq!(world.state.node(n(3)).unwrap().spec.availability, Availability::Active);
+}
