@@ -1,6 +1,7 @@
 //! Plans and executes simulation runs.
 
 pub mod backups;
+pub mod departures;
 pub mod loads;
 pub mod overload;
 pub mod plan;

@@ -63,3 +63,16 @@ fn checker_fails_without_the_ownership_check() {
     let output = text(&sim(&["backups", "--bug", "repository-writer-ignored"]));
     assert!(output.contains("its cluster is not the writer"), "{output}");
 }
+
+#[test]
+fn departures_lose_no_row_without_confirmation() {
+    let output = sim(&["departures", "--seeds", "4"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
+#[ignore = "long simulation"]
+fn departure_that_skips_the_confirmation_is_found() {
+    let output = sim(&["departures", "--seeds", "40", "--bug", "departure-skips-confirmation"]);
+    assert_eq!(output.status.code(), Some(3), "{}", text(&output));
+}

@@ -49,6 +49,8 @@ pub(crate) enum CliCommand {
     Recovery(Seeds),
     /// Simulate backups, drills, restores and removals in two clusters that share a repository.
     Backups(Seeds),
+    /// Simulate the removal or the reboot of a node with a database, and a fault during it.
+    Departures(Seeds),
     /// Inject known bugs one at a time and report how many seeds it takes to detect each.
     Bugs(Bugs),
 }

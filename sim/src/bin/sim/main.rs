@@ -16,7 +16,7 @@ mod shrink;
 use std::process::ExitCode;
 
 use clap::Parser as _;
-use shoal_sim::runner::{backups, recovery};
+use shoal_sim::runner::{backups, departures, recovery};
 
 use cli::{Cli, CliCommand};
 
@@ -47,6 +47,7 @@ fn main() -> anyhow::Result<ExitCode> {
         CliCommand::Overload(args) => overload::run(&args),
         CliCommand::Recovery(args) => seeds::run("recovery", recovery::run, &args),
         CliCommand::Backups(args) => seeds::run("backups", backups::run, &args),
+        CliCommand::Departures(args) => seeds::run("departures", departures::run, &args),
         CliCommand::Bugs(args) => bugs::run(&args),
     }
 }

@@ -1,4 +1,4 @@
-//! `sim recovery` and `sim backups`: run a simulation that needs only a seed.
+//! `sim recovery`, `sim backups` and `sim departures`: run a simulation that needs only a seed.
 
 use std::process::ExitCode;
 

@@ -117,7 +117,7 @@ impl Operator {
             let request =
                 RestoreRequest { volume: VOLUME.to_owned(), backup, node, new_name: None, is_forced: true };
             let restore = new_restore(&self.state(site)?, id, request, [VOLUME.to_owned()].into())?;
-            self.write(site, vec![RestoreWrite::Start(restore).into()]).await?;
+            self.write(site, vec![RestoreWrite::Start(Box::new(restore)).into()]).await?;
 
             match self.await_restore(site, id).await? {
                 RestoreResult::Succeeded(_) => Ok(row),
