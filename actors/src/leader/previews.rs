@@ -92,7 +92,7 @@ impl PreviewReaper {
         let verdict = cleanup.verdict(&self.volumes.raft.state(), &owners);
         match verdict {
             Verdict::Delete(removal) => {
-                self.remove_copies(volume).await?;
+                self.remove_copies(volume).await;
                 Box::pin(self.volumes.remove(&removal, &self.clock)).await?;
                 tracing::info!(%stack, %volume, "deleted the volume of a removed preview");
             }
@@ -105,15 +105,17 @@ impl PreviewReaper {
         Ok(())
     }
 
-    /// The copies go first, because nothing would show their owner once the volume is gone.
-    async fn remove_copies(&self, volume: &str) -> Result<(), VolumeError> {
+    /// The copies go first, because nothing would show their owner once the volume is gone. Any worker can
+    /// report one, so a failure does not keep the volume.
+    async fn remove_copies(&self, volume: &str) {
         let state = self.volumes.raft.state();
 
         for copy in set_aside_copies(&state, volume) {
-            let removal = plan_removal(&state, copy.name, None).map_err(unavailable)?;
-            Box::pin(self.volumes.remove(&removal, &self.clock)).await?;
+            let Ok(removal) = plan_removal(&state, copy.name, None) else { continue };
+            if let Err(error) = Box::pin(self.volumes.remove(&removal, &self.clock)).await {
+                tracing::warn!(volume = copy.name, %error, "failed to delete a copy of a preview's volume");
+            }
         }
-        Ok(())
     }
 
     async fn commit(&self, term: u64, writes: Vec<Write>) -> Result<(), VolumeError> {

@@ -1,7 +1,7 @@
 //! Runs a user's command in the container of a drill.
 //!
-//! A database needs time to recover, so a command that fails without a result is repeated until the
-//! container is ready. That is harmless, because it reaches nothing but scratch volumes.
+//! A database needs time to recover, so the command waits for the container's probe. Without one, it is
+//! repeated while it fails without a result. That is harmless, because it reaches only scratch volumes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, StartExecOptions, StartExecResults};
 use futures_util::StreamExt as _;
+use shoal_model::units::format_duration;
 use shoal_state::storage::{DataWriter, DrillCheck, DrillCommand, OutputStream, VolumeError};
 use tokio::time::{Instant, sleep};
 
@@ -17,6 +18,7 @@ use crate::call::{INSPECT_TIMEOUT, within};
 use crate::exec::{execute_program, exit_code};
 use crate::volume_data::engine_error;
 
+const NOTICE_DELAY: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of the error messages that are held back while a command may still be repeated.
 const HELD_BYTES_MAX: usize = 64 << 10;
@@ -76,28 +78,33 @@ impl DrillContainer<'_> {
         let id = Box::pin(self.start(&command.container)).await?;
         let deadline = Instant::now() + command.container.timeout;
 
+        let service = &command.container.task.service_name;
+        let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
+
         let exit = loop {
             let is_last = Instant::now() >= deadline || self.is_ready(&id, command).await;
-            let mut output = Output { writer: &mut *writer, held: Some(Vec::new()) };
-            let result = self.run_once(&id, command, &mut output).await;
-
-            if output.held.is_none() {
-                return result;
-            }
-            if result != Ok(0)
-                && let Some(exit) = self.exit().await?
-            {
+            if let Some(exit) = self.exit().await? {
                 break exit;
             }
-            if is_last || result.as_ref().is_ok_and(|code| *code == 0 || NOT_EXECUTABLE.contains(code)) {
-                output.release().await?;
-                return result;
+
+            if is_last || command.probe.is_empty() {
+                let mut output = Output { writer: &mut *writer, held: Some(Vec::new()) };
+                let result = self.run_once(&id, command, &mut output).await;
+
+                let is_final = result.as_ref().is_ok_and(|code| *code == 0 || NOT_EXECUTABLE.contains(code));
+                if is_last || is_final || output.held.is_none() {
+                    output.release().await?;
+                    return result;
+                }
+            } else if notice_at.take_if(|at| Instant::now() >= *at).is_some() {
+                let limit = format_duration(command.container.timeout);
+                let notice = format!("shoal: waiting up to {limit} for the health check of {service}\n");
+                send(writer, OutputStream::Stderr, notice.as_bytes()).await?;
             }
             sleep(POLL_INTERVAL).await;
         };
 
         // An application often exits without its network, but its files can still be read.
-        let service = &command.container.task.service_name;
         let notice =
             format!("shoal: running the command without the program of {service}, which has {exit}\n");
         send(writer, OutputStream::Stderr, notice.as_bytes()).await?;

@@ -5,7 +5,7 @@ use shoal_model::{AuditRecord, ObjectId, RestoreId, VolumeId, sanitize_text};
 use shoal_state::plan::Step;
 use shoal_state::protection::{Restore, RestoreResult, RestoreWrite};
 use shoal_state::storage::VolumeError;
-use shoal_state::store::Write;
+use shoal_state::store::{Expect, Write};
 
 use super::jobs::{Attempt, JobResult, changed};
 
@@ -47,6 +47,11 @@ impl Attempt<'_> {
             step = check_unchanged(&state, restore, &swap.volumes())
                 .and_then(|()| swap.step(&state, new_id, now))
                 .map_err(|error| VolumeError::Conflict(error.to_string()))?;
+        }
+
+        // A lost node that returns before the commit has newer data.
+        if let Some(node) = restore.lost_node.and_then(|(id, _)| state.node(id)) {
+            step.expects.push(Expect::Revision(ObjectId::Node(node.id), node.meta.revision));
         }
 
         let text = format!("restored a backup of volume {}", restore.request.volume);

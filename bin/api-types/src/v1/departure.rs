@@ -18,6 +18,8 @@ object! {
         uninstall: Vec<String>,
         /// Whether to only record the nodes' roles, until another request follows.
         awaits_successor: bool,
+        /// Whether to only check the request. The message then names any effect on an upgrade.
+        dry_run: bool,
     }
 }
 

@@ -136,6 +136,9 @@ responses! {
         /// The name under which the old node keeps the volume's data. Empty in a dry run.
         #[serde(default)]
         pub replaced_copy: String,
+        /// The ID of that node.
+        #[serde(default, rename = "ReplacedNodeID")]
+        pub replaced_node_id: String,
     }
 
     /// A backup at the destination.
@@ -177,6 +180,9 @@ responses! {
         /// The name under which the volume's earlier data is kept, once it is being replaced.
         #[serde(default)]
         pub replaced_copy: String,
+        /// The ID of the node that has the earlier data, if the volume leaves it. Otherwise empty.
+        #[serde(default, rename = "ReplacedNodeID")]
+        pub replaced_node_id: String,
         /// The cause of a failure. Otherwise empty.
         pub error: String,
     }

@@ -8,7 +8,7 @@ use shoal_control::departures::{Circumstances, Decision, decide, departing, end_
 use shoal_model::labels::SSH_LABEL;
 use shoal_model::{DepartureId, ObjectId, Quoted, Role};
 use shoal_state::departures::{
-    ConfirmedLoss, DepartingNode, Departure, DeparturePhase, DeparturePurpose, DepartureWrite,
+    ConfirmedLoss, DepartingNode, Departure, DeparturePhase, DeparturePurpose, DepartureWrite, Departures,
 };
 use shoal_state::store::State;
 
@@ -57,6 +57,11 @@ pub(crate) async fn start(
         departure.phase = DeparturePhase::AwaitingSuccessor;
     }
     check_others(&state, &departure)?;
+
+    let message = check_upgrade(context, &state, &departure)?.to_owned();
+    if request.dry_run == Some(true) {
+        return Ok(Reply::json(&v1::Departure { message, ..v1::Departure::default() }));
+    }
 
     let description = format!("requested the {text} of {}", names(&departure));
     context
@@ -107,6 +112,20 @@ fn confirmed_loss(loss: v1::ConfirmedLoss) -> Result<ConfirmedLoss, HttpError> {
         name: loss.name,
         writes: loss.lost_seconds.map(Duration::from_secs),
     })
+}
+
+/// Returns the effect on an upgrade from 0.4, which the first departure finalizes. A reboot is too ordinary
+/// for that.
+fn check_upgrade(context: &Context, state: &State, departure: &Departure) -> Result<&'static str, HttpError> {
+    if state.needs() >= Departures::SINCE {
+        Ok("")
+    } else if departure.removes() && context.server.node.members_run(Departures::SINCE) {
+        Ok("finalize the upgrade, so that no node can return to Shoal 0.4")
+    } else {
+        Err(HttpError::conflict(
+            "the upgrade from Shoal 0.4 is not complete: finish it, or use the CLI of that version",
+        ))
+    }
 }
 
 /// A request must not silently end the removal of a node, by taking the place of its departure.

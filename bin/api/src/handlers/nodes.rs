@@ -61,15 +61,16 @@ pub fn resolve(context: &Context, state: &State, wanted: &str) -> Result<Arc<Nod
         return Ok(Arc::clone(node));
     }
 
-    // A host that has joined again keeps its name. A member that merely claims the name of a lost one must
-    // not get the commands for that.
+    // A host that has joined again keeps its name. Any new node can claim the name of a lost one, so it must
+    // also be reachable at the same address.
     let is_succeeded = |old: &Node| {
-        old.is_down()
-            && state.nodes().any(|new| {
-                new.id != old.id
-                    && new.hostname() == old.hostname()
-                    && new.meta.created_at >= old.status.since
-            })
+        let addr = |node: &Node| node.description.as_ref().map(|it| it.addr.clone());
+        let is_successor = |new: &Arc<Node>| {
+            (new.hostname(), addr(new)) == (old.hostname(), addr(old))
+                && new.meta.created_at > old.meta.created_at
+                && new.status.state == NodeState::Ready
+        };
+        old.is_down() && state.nodes().any(is_successor)
     };
     pick("node", wanted, state.nodes(), |n| n.id.to_string(), |n| is_named(n, wanted) && !is_succeeded(n))
         .cloned()

@@ -99,6 +99,7 @@ pub(crate) async fn promote(
 
     let mut response = v1::PromoteResponse {
         replaced_copy: String::new(),
+        replaced_node_id: chosen.group.source.to_string(),
         warnings,
         volumes: chosen.group.volumes.iter().cloned().collect(),
         node_id: chosen.node.id.to_string(),
@@ -128,9 +129,10 @@ pub(crate) async fn promote(
         };
         commit_takeover(context, &name, description, plan).await?;
 
-        let earlier = state.protection().takeover(&name).filter(|_| chosen.is_under_way(&state));
-        response.replaced_copy =
-            earlier.map_or_else(|| CopyCause::Replaced.name(&name, now), |it| it.replaced_name.clone());
+        // A repeated promotion has already changed the source.
+        if !chosen.is_under_way(&state) && state.node(chosen.group.source).is_some() {
+            response.replaced_copy = CopyCause::Replaced.name(&name, now);
+        }
     }
     Ok(Reply::json(&response))
 }

@@ -145,14 +145,17 @@ fn replacement_json(
     state: &State,
     volume: &str,
     volumes: &Volumes,
+    node: NodeId,
     data_at: Option<Timestamp>,
 ) -> v1::VolumeRestore {
     let group = Group::of(state, volume);
+    let left = group.as_ref().map(|group| group.source).filter(|source| *source != node);
     let mut warnings = group.map(|group| takeover_warnings(state, &group, volumes)).unwrap_or_default();
     warnings.extend(data_at.into_iter().flat_map(|at| migration_warnings(state, volumes, at)));
 
     v1::VolumeRestore {
         replaces: true,
+        replaced_node_id: left.map(|id| id.to_string()).unwrap_or_default(),
         warnings,
         services: service_names(volumes.iter().filter_map(|name| Group::of(state, name))),
         ..v1::VolumeRestore::default()
@@ -163,7 +166,13 @@ fn plan_json(state: &State, request: &RestoreRequest, plan: &RestorePlan) -> v1:
     let snapshots = || plan.parts.iter().map(|part| &part.snapshot);
     let replacement = match request.new_name {
         Some(_) => v1::VolumeRestore::default(),
-        None => replacement_json(state, &request.volume, &plan.volumes(), snapshots().next().map(|it| it.at)),
+        None => replacement_json(
+            state,
+            &request.volume,
+            &plan.volumes(),
+            request.node,
+            snapshots().next().map(|it| it.at),
+        ),
     };
 
     let doubts = snapshots().filter_map(|snapshot| warning_about(state, snapshot));
@@ -309,7 +318,7 @@ async fn return_to_copy(
         copies: swap.sources.values().cloned().collect(),
         volumes: swap.sources.keys().cloned().collect(),
         node: node_names(state, &[swap.node].into()),
-        ..replacement_json(state, volume, &swap.volumes(), swap.data_at)
+        ..replacement_json(state, volume, &swap.volumes(), swap.node, swap.data_at)
     };
     if request.dry_run == Some(true) {
         return Ok(Reply::single_line(&line));

@@ -76,6 +76,7 @@ async fn volume_reports_pins_copies_and_node_state() {
         "Size": 0, "WantedReplicas": 0, "Replicas": [], "Backups": null, "Takeover": null,
         "TakeoverError": "", "Alerts": [], "IsBackupEmpty": false,
         "Drills": null, "LastDrill": null, "Mount": null, "UnprotectedMounts": [],
+        "Restore": null, "SetAsideFrom": null, "SetAside": [],
     }]);
     assert_eq!(server.call("GET", "/shoal/v1/volumes", "").await.json(), expected);
     assert_eq!(server.call("GET", "/shoal/v1/volumes/other", "").await.status, 404);

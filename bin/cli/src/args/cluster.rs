@@ -68,7 +68,7 @@ pub struct NodeRemove {
     /// lost.
     #[arg(long, short)]
     pub force: bool,
-    /// Stop a removal that is in progress. What has moved stays where it is.
+    /// Stop a removal that is in progress. Tasks and volumes that have moved do not move back.
     #[arg(long, conflicts_with_all = ["force", "leave_data", "keep_installed", "rotate_keys"])]
     pub cancel: bool,
     /// Removal options.

@@ -112,9 +112,14 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
 
     let slow = client.clone().with_timeout(PROMOTE_TIMEOUT);
     let request = PromoteRequest { node: Some(plan.node_id), dry_run: None, ..request };
-    let PromoteResponse { volumes, node, services, replaced_copy, .. } =
+    let PromoteResponse { volumes, node, services, replaced_copy, replaced_node_id, .. } =
         slow.call(PromoteReplica { name: flags.volume.clone(), request }).await?;
-    print_undo("Once the old node is ready, this returns to its data", &flags.volume, &replaced_copy);
+    print_undo(
+        "Once the old node is ready, this returns to its data",
+        &flags.volume,
+        &replaced_copy,
+        &replaced_node_id,
+    );
     if !flags.converge.detach {
         await_takeover(client, &volumes, &node, &services, &flags.converge).await?;
         output::print(&format!("Volume {name} is now on node {node}."));
@@ -123,9 +128,10 @@ pub(super) async fn promote(client: &Client, flags: VolumePromote) -> Outcome {
 }
 
 /// Prints the command that undoes a takeover. It precedes the wait, which a bad restore can fail.
-fn print_undo(introduction: &str, volume: &str, replaced_copy: &str) {
+fn print_undo(introduction: &str, volume: &str, replaced_copy: &str, node_id: &str) {
+    let node = if node_id.is_empty() { String::new() } else { format!(" --node {node_id}") };
     if !replaced_copy.is_empty() {
-        print_status!("{introduction}: shoal volume restore {volume} {replaced_copy} --replace");
+        print_status!("{introduction}: shoal volume restore {volume} {replaced_copy} --replace{node}");
     }
 }
 
@@ -295,9 +301,9 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
     let request =
         VolumeRestoreRequest { backup: source, replace: Some(plan.replaces), dry_run: None, ..request };
     let lines = slow.call_for_stream(RestoreVolume { name: flags.volume.clone(), request }).await?;
-    let VolumeRestore { volumes, node, services, replaces, replaced_copy, .. } =
+    let VolumeRestore { volumes, node, services, replaces, replaced_copy, replaced_node_id, .. } =
         Box::pin(follow_restore(RestoreLines::new(lines), flags.converge.quiet)).await?;
-    print_undo("To undo the restore", &flags.volume, &replaced_copy);
+    print_undo("To undo the restore", &flags.volume, &replaced_copy, &replaced_node_id);
 
     let name = volumes.join(", ");
     if !replaces {

@@ -26,6 +26,7 @@ pub(crate) fn restores() -> Vec<u8> {
         },
         volumes: [("c".to_owned(), Some(VolumeStamp::new(VolumeId::from_u128(4))))].into(),
         epoch: Some(5),
+        lost_node: Some((node(15), Timestamp(16))),
         status: status.clone(),
         failed_attempts: 6,
         result: Some(RestoreResult::Succeeded(Timestamp(7))),

@@ -387,7 +387,11 @@ async fn check(is_first_node: bool, steps: Vec<Step>) -> Node {
     let events = watch(&node.outside);
     for (number, step) in steps.into_iter().enumerate() {
         Box::pin(node.run(number, step)).await;
-        assert!(rustix::io::read(&events, &mut [0; 4096]).is_err(), "step {number} accessed a file outside");
+
+        let mut buffer = [0; 4096];
+        let events =
+            rustix::io::read(&events, &mut buffer).map(|length| buffer[..length].escape_ascii().to_string());
+        assert!(events.is_err(), "step {number} accessed a file outside: {events:?}");
     }
 
     assert_eq!(contents(&node.outside), before);

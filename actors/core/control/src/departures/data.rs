@@ -19,6 +19,8 @@ use crate::volume_protection::{PreflightPlan, new_restore, plan_preflight};
 
 /// Time within which the nodes' reports show that data has been saved.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
+/// Each restore runs restic on the leader, which needs memory.
+const RESTORES_MAX: usize = 4;
 
 /// The start of a move or a recovery.
 #[derive(Default)]
@@ -46,25 +48,46 @@ impl Planner<'_> {
             return Some(Decision::obstacle(format!("{}: {obstacle}", data.name)));
         }
 
-        let in_progress = pending.iter().find_map(|data| match &data.rescue {
-            Rescue::InProgress(text) => Some(Decision::progress(format!("{}: {text}", data.name))),
-            _ => None,
-        });
+        let in_progress = pending.iter().find_map(|data| self.progress_of(data));
 
-        // A service on a dead node is down, so recoveries do not wait for each other. Moves do, so that
-        // the next target reflects the new load.
+        // A service on a dead node is down, so recoveries overlap. Moves do not, so that the next target
+        // reflects the new load.
         let can_start = |data: &&NodeData| match data.rescue {
-            Rescue::Promote { .. } | Rescue::Restore { .. } => true,
+            Rescue::Promote { .. } => true,
+            Rescue::Restore { .. } => self.state.protection().unfinished_restores().count() < RESTORES_MAX,
             _ => in_progress.is_none(),
         };
-        match pending.iter().filter(can_start).min_by_key(|data| self.was_attempted(data)) {
-            Some(data) if !self.was_attempted(data) => Some(self.start(data, rng)),
-            Some(data) if in_progress.is_none() => {
-                let reason = format!("failed to save {}: {}", data.name, self.failure_of(data));
-                Some(Decision::Wait { reason, limit: REPORT_DELAY })
-            }
-            _ => in_progress,
-        }
+        let first = pending.first()?;
+
+        Some(
+            match (pending.iter().filter(can_start).min_by_key(|data| self.was_attempted(data)), &in_progress)
+            {
+                (Some(data), _) if !self.was_attempted(data) => self.start(data, rng),
+                (_, Some(waiting)) => waiting.clone(),
+                (Some(data), None) => {
+                    let reason = format!("failed to save {}: {}", data.name, self.failure_of(data));
+                    Decision::Wait { reason, limit: REPORT_DELAY }
+                }
+                (None, None) => Decision::Wait {
+                    reason: format!("{}: other restores run", first.name),
+                    limit: Duration::MAX,
+                },
+            },
+        )
+    }
+
+    fn progress_of(&self, data: &NodeData) -> Option<Decision> {
+        let Rescue::InProgress(text) = &data.rescue else { return None };
+        let reason = format!("{}: {text}", data.name);
+
+        // A move can wait for others for hours, and fails by itself if its copy stalls.
+        let mut moves = self.state.volume_moves().filter(|it| !it.volumes.is_disjoint(&data.volumes));
+        let is_copying = moves.any(|it| matches!(it.phase, MovePhase::Copying | MovePhase::Syncing));
+        Some(if is_copying {
+            Decision::Wait { reason, limit: Duration::MAX }
+        } else {
+            Decision::progress(reason)
+        })
     }
 
     /// Returns the data that has to be saved first.
@@ -98,6 +121,10 @@ impl Planner<'_> {
     fn obstacle(&self, data: &NodeData) -> Option<String> {
         match &data.rescue {
             Rescue::Switch { .. } | Rescue::Move { .. } | Rescue::InProgress(_) | Rescue::Optional(_) => None,
+            // The reports of the two nodes follow the end of a move.
+            Rescue::Impossible(_) if data.services.is_empty() && self.has_moved(data) => {
+                Some("it has moved, but its new node has not confirmed that the data is available".to_owned())
+            }
             Rescue::NeedsNode(text) | Rescue::Impossible(text) => Some(text.clone()),
             Rescue::Restore { target: None, .. } => Some("no node can take its backup".to_owned()),
             Rescue::Promote { lost, .. } | Rescue::Restore { lost, .. } => {
@@ -111,6 +138,15 @@ impl Planner<'_> {
                 })
             }
         }
+    }
+
+    fn has_moved(&self, data: &NodeData) -> bool {
+        let mut moves = self.departure.moves.iter().filter_map(|id| self.state.volume_move(*id));
+        moves.any(|it| {
+            it.phase == MovePhase::Completed
+                && it.source == data.node
+                && !it.volumes.is_disjoint(&data.volumes)
+        })
     }
 
     fn was_attempted(&self, data: &NodeData) -> bool {
@@ -127,14 +163,14 @@ impl Planner<'_> {
 
         let restores =
             state.protection().restores.values().filter(|it| data.volumes.contains(&it.request.volume));
+        let restores = restores.filter(|it| it.status.requested_at >= Some(self.departure.requested_at));
         let of_restore =
             match restores.max_by_key(|it| it.status.requested_at).and_then(|it| it.result.clone()) {
                 Some(RestoreResult::Failed(cause)) => Some(cause),
                 _ => None,
             };
 
-        let cause = if matches!(data.rescue, Rescue::Restore { .. }) { of_restore } else { of_move };
-        cause.unwrap_or_else(|| "see `shoal volume inspect`".to_owned())
+        of_restore.or(of_move).unwrap_or_else(|| "see `shoal volume inspect`".to_owned())
     }
 
     fn start(&self, data: &NodeData, rng: &mut dyn Rng) -> Decision {
@@ -213,8 +249,10 @@ impl Planner<'_> {
     fn start_restore(&self, data: &NodeData, node: NodeId, rng: &mut dyn Rng) -> Result<Start, String> {
         let volume = data.volumes.first().cloned().unwrap_or_default();
         let request = RestoreRequest { volume, backup: None, node, new_name: None, is_forced: false };
-        let restore = new_restore(self.state, RestoreId::random(rng), request, data.volumes.clone())
+        let mut restore = new_restore(self.state, RestoreId::random(rng), request, data.volumes.clone())
             .map_err(|it| it.to_string())?;
+
+        restore.lost_node = self.state.node(data.node).map(|lost| (lost.id, lost.status.since));
 
         let writes = vec![RestoreWrite::Start(Box::new(restore)).into()];
         Ok(Start { step: Step { expects: Vec::new(), writes }, ..Start::default() })

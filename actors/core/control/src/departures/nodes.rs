@@ -42,6 +42,15 @@ impl Planner<'_> {
     /// Requires that a manager stays, and that each node is clearly live or dead. Recovering the volumes of
     /// one that is about to return would discard writes.
     pub(super) fn check_nodes(&self) -> Option<Decision> {
+        // The departure itself removes all of its nodes in its last step.
+        if let Some(gone) = self.departure.nodes.iter().find(|it| self.state.node(it.id).is_none()) {
+            let reason = format!(
+                "node {} was removed by another command, which may have lost its data",
+                gone.hostname
+            );
+            return Some(Decision::Wait { reason, limit: Duration::ZERO });
+        }
+
         let mut staying = self.state.nodes().filter(|node| !self.departure.has_node(node.id));
         if !staying.any(|node| node.spec.role == Role::Manager) {
             let reason = "the cluster would lose its last manager: run `shoal node promote` for another node";

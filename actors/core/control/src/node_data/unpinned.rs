@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use shoal_model::labels::is_disposable;
 use shoal_model::{Node, NodeId, Service, Volume, VolumeScope, WritableKind, has_shell_syntax};
 use shoal_state::protection::{Group, groups, mounts_lost_with};
-use shoal_state::storage::{SetAside, Uncovered, data_fault, has_mount, pinned_services, scope_on};
+use shoal_state::storage::{
+    CopyCause, SetAside, Uncovered, data_fault, has_mount, pinned_services, scope_on,
+};
 
 use super::{Leaving, NodeData, Rescue};
 use crate::volume_protection::is_ready;
@@ -41,7 +43,9 @@ impl Leaving<'_> {
             return None;
         }
 
-        if let Some(copy) = SetAside::of(state, name).filter(|copy| self.is_continued(copy.volume)) {
+        // A volume may have been emptied by accident, so its last files still count as a loss.
+        let copy = SetAside::of(state, name).filter(|copy| copy.cause != CopyCause::Emptied);
+        if let Some(copy) = copy.filter(|copy| self.is_continued(copy.volume)) {
             let content = copy.cause.content();
             return Some(Rescue::Optional(format!("this set-aside copy has {content}, and is not moved")));
         }

@@ -1,6 +1,6 @@
 //! Replaces the volumes of a group with a backup, or with their set-aside copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_model::{Node, NodeId, NodeState, RestoreId, Timestamp, VolumeId};
@@ -10,7 +10,7 @@ use shoal_state::protection::{
     check_replaceable, replace,
 };
 use shoal_state::releases::data_restored;
-use shoal_state::storage::{Replacement, SetAside, copy_identity};
+use shoal_state::storage::{Replacement, SetAside, copy_identity, node_names};
 use shoal_state::store::{State, Write};
 
 use super::{
@@ -49,8 +49,12 @@ pub enum RestoreError {
     UnknownCopy { volume: String, copy: String },
     #[error("copy {0} may have only some files of its volume: read them with `shoal volume export {0}`")]
     PartialCopy(String),
-    #[error("several nodes have a copy {0}: select one with --node")]
-    AmbiguousCopy(String),
+    #[error(
+        "copy {copy} is not on the node of its volume, but on {nodes}: pass --node to move the services there"
+    )]
+    DistantCopy { copy: String, nodes: String },
+    #[error("node {0} has returned with the volume's latest data")]
+    SourceReturned(String),
 }
 
 /// Volumes on one node that take the place of those of a group.
@@ -68,7 +72,8 @@ impl Swap {
     /// set aside with that.
     ///
     /// # Errors
-    /// Fails unless exactly one node has the copy, or `node` does, and it can run the services.
+    /// Fails unless `node` has the copy, and can run the services. It defaults to the volume's own node,
+    /// because any worker can report a volume with such a name.
     pub fn to_copy(
         state: &State,
         volume: &str,
@@ -81,16 +86,23 @@ impl Swap {
             return Err(RestoreError::PartialCopy(copy.to_owned()));
         }
 
-        let holders = |name: &str| state.volume(name).map(|it| Vec::from_iter(it.copies.keys().copied()));
-        let mut nodes = holders(copy).unwrap_or_default();
-        nodes.retain(|id| node.is_none_or(|only| only == *id));
-        let node = match nodes[..] {
-            [] => return Err(unknown()),
-            [node] => node,
-            _ => return Err(RestoreError::AmbiguousCopy(copy.to_owned())),
+        let group = Group::of(state, volume).ok_or_else(|| TakeoverError::NotPinned(volume.to_owned()))?;
+        let holders =
+            |name: &str| state.volume(name).map(|it| BTreeSet::from_iter(it.copies.keys().copied()));
+
+        let nodes = holders(copy).unwrap_or_default();
+        let node = match node {
+            Some(node) if nodes.contains(&node) => node,
+            Some(_) => return Err(unknown()),
+            None if nodes.contains(&group.source) => group.source,
+            None => {
+                return Err(RestoreError::DistantCopy {
+                    copy: copy.to_owned(),
+                    nodes: node_names(state, &nodes),
+                });
+            }
         };
 
-        let group = Group::of(state, volume).ok_or_else(|| TakeoverError::NotPinned(volume.to_owned()))?;
         let mut sources: BTreeMap<_, _> =
             group.volumes.iter().map(|it| (it.clone(), named.sibling(it))).collect();
         sources.retain(|_, name| {
@@ -249,6 +261,7 @@ pub fn new_restore(
         request,
         volumes: volumes.into_iter().map(|name| (name.clone(), claim(&name))).collect(),
         epoch: state.recovery().map(|recovery| recovery.epoch),
+        lost_node: None,
         status: WorkStatus::default(),
         failed_attempts: 0,
         result: None,
@@ -258,8 +271,16 @@ pub fn new_restore(
 /// Requires that `volumes` still have the data whose replacement was confirmed.
 ///
 /// # Errors
-/// Returns the first volume that has other data, or that the request did not cover.
+/// Returns the first volume that has other data, or that the request did not cover, or the lost node
+/// that has returned.
 pub fn check_unchanged(state: &State, restore: &Restore, volumes: &Volumes) -> Result<(), RestoreError> {
+    if let Some((id, down_since)) = restore.lost_node
+        && let Some(node) =
+            state.node(id).filter(|it| it.status.since != down_since || it.status.is_connected())
+    {
+        return Err(RestoreError::SourceReturned(node.name().to_owned()));
+    }
+
     let is_unchanged = |name: &&String| {
         let mut pins = state.volume(name).into_iter().flat_map(|it| it.pins.values());
         restore.volumes.get(*name).is_some_and(|confirmed| {
@@ -292,6 +313,9 @@ impl Planner<'_> {
         let state = self.state;
         if restore.epoch != state.recovery().map(|recovery| recovery.epoch) {
             return Some("the cluster itself was restored after the request".to_owned());
+        }
+        if let Err(error) = check_unchanged(state, restore, &restore.volumes.keys().cloned().collect()) {
+            return Some(error.to_string());
         }
         if restore.failed_attempts >= ATTEMPTS_MAX {
             return Some(restore.status.failure.clone().map(|it| it.message).unwrap_or_default());

@@ -12,8 +12,10 @@ use shoal_model::{Node, NodeId, Role};
 
 use super::weight::needs_of;
 use super::{Command, State, Write};
+use crate::tables::departures::Departures;
 use crate::tables::protection::{Drills, ProtectionWrite, Work, WorkChange};
 use crate::tables::releases::Releases;
+use crate::tables::restores::Restore;
 use crate::tables::sources::Sources;
 use crate::tables::stacks::Stacks;
 use crate::tables::tenancy::Quota;
@@ -142,7 +144,7 @@ impl Write {
             }
             Self::Protection(write) if write.concerns_restores() => Some(Requirement {
                 subject: "a restore by the leader",
-                since: crate::protection::Restore::SINCE,
+                since: Restore::SINCE,
                 readers: Readers::Managers,
             }),
             Self::ImageCheck(..) => Some(Requirement {
@@ -182,7 +184,7 @@ impl Write {
             }),
             Self::Departure(_) => Some(Requirement {
                 subject: "taking a node out of service",
-                since: crate::departures::Departures::SINCE,
+                since: Departures::SINCE,
                 readers: Readers::Managers,
             }),
             Self::Upload(_) => {

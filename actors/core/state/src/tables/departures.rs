@@ -31,7 +31,7 @@ pub enum DeparturePhase {
     Completed,
 }
 
-/// What is needed of a node after its removal.
+/// The properties of a node that clients need after its removal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DepartingNode {
     pub id: NodeId,
@@ -120,8 +120,8 @@ pub struct Departures(OrdMap<DepartureId, Arc<Departure>>);
 impl Departures {
     /// The first version that stores departures.
     pub const SINCE: ShoalVersion = ShoalVersion::new(0, 5);
-    /// Maximum number of completed departures that no client has deleted.
-    const COMPLETED_MAX: usize = 256;
+    /// Maximum number of departures that no longer run, and that no client has deleted.
+    const IDLE_MAX: usize = 256;
 
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Departure>> {
         self.0.values()
@@ -173,10 +173,10 @@ impl Departures {
         }
         self.put(Arc::new(new));
 
-        let completed = self.iter().filter(|it| it.phase == DeparturePhase::Completed);
-        let mut completed: Vec<_> = completed.map(|it| (it.requested_at, it.id)).collect();
-        completed.sort_unstable();
-        for (_, id) in completed.iter().rev().skip(Self::COMPLETED_MAX) {
+        let mut idle: Vec<_> =
+            self.iter().filter(|it| !it.is_running()).map(|it| (it.requested_at, it.id)).collect();
+        idle.sort_unstable();
+        for (_, id) in idle.iter().rev().skip(Self::IDLE_MAX) {
             self.0.remove(id);
         }
     }

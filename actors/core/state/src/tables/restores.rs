@@ -40,6 +40,9 @@ pub struct Restore {
     /// The epoch of the cluster's last recovery at the request. A state from a backup can show a
     /// restore that has long ended.
     pub epoch: Option<u64>,
+    /// Set if the restore was requested only because this node has been down since this time. If it
+    /// returns, it has newer data.
+    pub lost_node: Option<(NodeId, Timestamp)>,
     pub status: WorkStatus,
     pub failed_attempts: u32,
     pub result: Option<RestoreResult>,

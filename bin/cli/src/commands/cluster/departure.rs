@@ -27,6 +27,24 @@ pub(super) async fn start(client: &Client, request: DepartureRequest) -> Outcome
     call(client, StartDeparture { request }).await
 }
 
+/// Checks that the cluster can remove the nodes, and returns any effect on its upgrade.
+pub(super) async fn check_removal(client: &Client, nodes: Vec<String>) -> Outcome<Option<String>> {
+    let request = DepartureRequest {
+        nodes: Some(nodes),
+        purpose: Some(Departure::REMOVAL.to_owned()),
+        dry_run: Some(true),
+        ..DepartureRequest::default()
+    };
+
+    match start(client, request).await {
+        Ok(checked) => Ok(Some(checked.message).filter(|it| !it.is_empty())),
+        Err(CliError::Client(error)) if error.is_not_found() => Err(CliError::Failed(format!(
+            "{error}\nIf the manager runs Shoal 0.4, use the CLI of that version."
+        ))),
+        Err(error) => Err(error),
+    }
+}
+
 pub(super) async fn forget(client: &Client, departure: &Departure) -> Outcome {
     call(client, RemoveDeparture { id: departure.id.clone() }).await.map(drop)
 }
@@ -35,7 +53,7 @@ pub(super) fn removes(departure: &Departure) -> bool {
     departure.purpose != Departure::REBOOT
 }
 
-pub(super) fn has_node(departure: &Departure, id: &str) -> bool {
+fn has_node(departure: &Departure, id: &str) -> bool {
     departure.nodes.iter().any(|node| node.id == id)
 }
 

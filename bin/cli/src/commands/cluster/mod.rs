@@ -2,8 +2,8 @@
 //!
 //! Each command first gathers the [`facts`] of all hosts, from which [`plan`] derives steps or
 //! problems. A [`session`] changes its host only if no host has a problem. After an interruption,
-//! the facts show what remains to be done. The cluster carries out, and records, the [`departure`] of a
-//! node.
+//! the facts show what remains to be done. The leader carries out and records a node's
+//! [`departure`].
 
 pub(super) mod add;
 mod departure;

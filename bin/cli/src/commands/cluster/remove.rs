@@ -110,8 +110,10 @@ async fn cancel(client: &Client, names: &[String]) -> Outcome {
 
     let mut found = Vec::new();
     for name in names {
-        let node = find_node(client, name).await?;
-        let own = all.iter().find(|it| departure::removes(it) && departure::has_node(it, node.id()));
+        let unfinished = all.iter().filter(|it| departure::removes(it) && it.phase != Departure::COMPLETED);
+        let own = unfinished
+            .rev()
+            .find(|it| it.nodes.iter().any(|node| node.hostname == *name || node.id == *name));
         found.push(own.ok_or_else(|| refused(format!("node {name} is not being removed")))?);
     }
     for departure in &found {
@@ -242,6 +244,7 @@ impl<'a> Removal<'a> {
         warn_of_stranded(client, leaving).await?;
 
         let mut lines = data.lines.clone();
+        lines.extend(departure::check_removal(client, ids(leaving)).await.map_err(refused)?);
         let affects_services = leaving.iter().any(is_ready) || !lines.is_empty();
         let has_login = |node: &Node| logins.iter().any(|(it, _)| it.id() == node.id());
         lines.extend(data.losses.iter().map(|loss| format!("lose {loss}")));
@@ -259,7 +262,7 @@ impl<'a> Removal<'a> {
             purpose: Some(purpose.to_owned()),
             losses: Some(self.data.confirmed.clone()),
             uninstall: Some(self.logins.iter().map(|(node, _)| node.id().to_owned()).collect()),
-            awaits_successor: None,
+            ..DepartureRequest::default()
         };
         let started = departure::start(client, request).await.map_err(resumable)?;
         let completed = Box::pin(departure::follow(client, started)).await.map_err(resumable)?;

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_api_types::v1::operations::{ListNodeData, ListPendingReplicas, PlanVolumeRemoval, RemoveVolume};
+use shoal_api_types::v1::operations::{
+    ListNodeData, ListPendingReplicas, MoveVolumes, PlanVolumeRemoval, RemoveVolume,
+};
 use shoal_api_types::v1::{
-    ConfirmedLoss, DataAction, Departure, DepartureRequest, NodeData, RetiredCopy, VolumeMove,
+    ConfirmedLoss, DataAction, Departure, DepartureRequest, MoveRequest, NodeData, RetiredCopy, VolumeMove,
     VolumeRemovalRequest,
 };
 use shoal_model::units::{format_duration, format_size};
@@ -13,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::departure;
 use crate::client::Client;
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, ClientError, Outcome};
 use crate::progress::{ProgressDisplay, call_with_retries};
 
 const POLL: Duration = Duration::from_millis(500);
@@ -115,16 +117,49 @@ pub(super) async fn plan_switchovers(client: &Client, node: &str) -> Outcome<Swi
 /// Has the cluster move the node's replicated volumes to their replicas, and waits until their tasks run.
 pub(super) async fn switch_over(client: &Client, node: &str) -> Outcome {
     let nodes = vec![node.to_owned()];
-    let is_switched = |data: &NodeData| {
-        matches!(data.action, DataAction::Switch | DataAction::Wait) && !data.volumes.is_empty()
-    };
     if !list(client, &nodes).await?.iter().any(is_switched) {
         return Ok(());
     }
 
     let purpose = Some(Departure::REBOOT.to_owned());
     let request = DepartureRequest { nodes: Some(nodes), purpose, ..DepartureRequest::default() };
-    departure::follow(client, departure::start(client, request).await?).await.map(drop)
+    match departure::start(client, request).await {
+        Err(CliError::Client(ClientError::Rejected { status: 404 | 409, .. })) => {
+            Box::pin(switch_over_in_upgrade(client, node)).await
+        }
+        started => departure::follow(client, started?).await.map(drop),
+    }
+}
+
+/// A cluster stores no departure of a reboot until its upgrade from 0.4 is finalized. The copies that these
+/// moves leave stay with their volumes.
+async fn switch_over_in_upgrade(client: &Client, node: &str) -> Outcome {
+    let (mut waiting, mut attempted) = (Waiting::new(), BTreeSet::new());
+
+    loop {
+        let mut all = list(client, &[node.to_owned()]).await?;
+        all.retain(is_switched);
+        let Some(data) = all.into_iter().max_by_key(|data| data.action == DataAction::Wait) else {
+            return Ok(());
+        };
+
+        if data.action == DataAction::Wait {
+            waiting.pause(line(&data), STALL_TIMEOUT).await?;
+        } else if attempted.insert(data.volumes.clone()) {
+            let request = MoveRequest {
+                name: data.volumes.first().cloned(),
+                from: Some(data.node_id),
+                node: data.target_id,
+            };
+            client.call(MoveVolumes { request }).await?;
+        } else {
+            return Err(CliError::failed(format!("failed to move {}: see `shoal volume moves`", data.name)));
+        }
+    }
+}
+
+fn is_switched(data: &NodeData) -> bool {
+    matches!(data.action, DataAction::Switch | DataAction::Wait) && !data.volumes.is_empty()
 }
 
 /// Deletes the copies that the switchovers of reboots have left, including those of interrupted commands.

@@ -113,3 +113,29 @@ fn last_manager_is_not_drained() {
     assert!(world.run_departure().unwrap().contains("last manager"));
     assert_eq!(world.state.node(n(3)).unwrap().spec.availability, Availability::Active);
 }
+
+#[test]
+fn restore_ends_when_the_lost_node_returns() {
+    let mut world = protected(&[]);
+    node_data::back_up(&mut world);
+    world.node_state(n(1), NodeState::Down);
+    world.depart(1, Some(Some(seconds(3600))));
+    assert!(world.run_departure().unwrap().contains("is being restored"));
+
+    world.wait(seconds(1));
+    world.node_state(n(1), NodeState::Ready);
+    world.due_jobs();
+
+    assert_eq!(world.state.protection().unfinished_restores().count(), 0);
+    assert!(world.run_departure().unwrap().contains("has returned"));
+    assert_eq!(world.home(), 1);
+}
+
+#[test]
+fn removal_does_not_complete_after_a_forced_one() {
+    let mut world = with_dead_source();
+    world.depart(1, Some(Some(seconds(40))));
+    world.write(Write::NodeRemove(n(1)));
+
+    assert!(world.run_departure().unwrap().contains("removed by another command"));
+}

@@ -14,7 +14,7 @@ fn rescues(world: &World, nodes: &[u128]) -> Vec<Rescue> {
     node_data(&world.state, &nodes, world.now).into_iter().map(|data| data.rescue).collect()
 }
 
-fn back_up(world: &mut World) {
+pub(super) fn back_up(world: &mut World) {
     let (destination, key) = (Destination::default(), Default::default());
     world.write(ProtectionWrite::SetDestination { destination, key, verify_interval: seconds(999) }.into());
 
@@ -152,7 +152,7 @@ fn overdue_replica_is_pending_only_while_a_node_can_take_it() {
 
 #[test]
 fn set_aside_copy_is_a_loss_only_while_its_volume_is_unavailable() {
-    for word in ["replaced", "replica", "emptied", "failed", "restored", "preupdate"] {
+    for word in ["replaced", "replica", "failed", "restored", "preupdate"] {
         let mut world = protected(&[]);
         world.report_copy(n(2), &format!("data.{word}-20260102-030405"), FoundCopy::Unstamped);
         assert!(matches!(rescues(&world, &[2])[..], [Rescue::Optional(_)]), "{word}");
@@ -160,6 +160,14 @@ fn set_aside_copy_is_a_loss_only_while_its_volume_is_unavailable() {
         world.node_state(n(1), NodeState::Down);
         assert!(matches!(rescues(&world, &[2])[..], [Rescue::Impossible(_)]), "{word}");
     }
+}
+
+#[test]
+fn last_files_of_an_emptied_volume_are_a_loss() {
+    let mut world = protected(&[]);
+    world.report_copy(n(2), "data.emptied-20260102-030405", FoundCopy::Unstamped);
+
+    assert!(matches!(rescues(&world, &[2])[..], [Rescue::Impossible(_)]));
 }
 
 #[test]

@@ -100,7 +100,7 @@ fn return_to_a_copy_sets_the_present_data_aside() {
     let mut world = protected(&[]);
     world.report_copy(n(2), COPY, FoundCopy::Unstamped);
 
-    let swap = Swap::to_copy(&world.state, "data", COPY, None).unwrap();
+    let swap = Swap::to_copy(&world.state, "data", COPY, Some(n(2))).unwrap();
     let step = swap.step(&world.state, VolumeId::from_u128(9), world.now).unwrap();
     world.commit_steps([step]);
 
@@ -110,7 +110,7 @@ fn return_to_a_copy_sets_the_present_data_aside() {
 }
 
 #[test]
-fn copy_must_be_complete_unambiguous_and_of_the_volume() {
+fn copy_must_be_complete_of_the_volume_and_on_the_chosen_node() {
     let mut world = protected(&[]);
     let (part, foreign) = ("data.part-20260102-030405", "other.replaced-20260102-030405");
     for (node, name) in [(2, COPY), (3, COPY), (1, part), (1, "other"), (1, foreign)] {
@@ -118,7 +118,7 @@ fn copy_must_be_complete_unambiguous_and_of_the_volume() {
     }
     let swap = |copy, node| Swap::to_copy(&world.state, "data", copy, node);
 
-    assert!(matches!(swap(COPY, None), Err(RestoreError::AmbiguousCopy(_))));
+    assert!(matches!(swap(COPY, None), Err(RestoreError::DistantCopy { .. })));
     assert!(matches!(swap(part, None), Err(RestoreError::PartialCopy(_))));
     assert!(matches!(swap(foreign, None), Err(RestoreError::UnknownCopy { .. })));
     assert_eq!(swap(COPY, Some(n(3))).map(|it| it.node), Ok(n(3)));
