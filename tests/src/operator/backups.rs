@@ -50,6 +50,29 @@ impl Operator<'_> {
             .require(is_restored, || "the application has rows that are newer than the backup".to_owned())
     }
 
+    /// Only the rows that were written after the start may be lost.
+    pub(super) fn restore_and_undo(&mut self) -> Result<()> {
+        let (volume, began) = (self.pinned_data()?.name, SystemTime::now());
+        let copies = |operator: &Self| -> Result<BTreeSet<String>> {
+            let names = operator.api().all_volumes()?.into_iter().map(|it| it.name);
+            Ok(names.filter(|name| name.starts_with(&format!("{volume}.replaced-"))).collect())
+        };
+        let earlier = copies(self)?;
+
+        let newest = self.good_backups(&volume)?.into_iter().next();
+        let backup = newest.ok_or_else(|| Rule::Backups.violated("the backups are no longer listed"))?;
+        self.insist(&format!("shoal volume restore --replace --yes {volume} {}", backup.id))?;
+
+        // A repeated command can have restored the backup twice.
+        let first_new = || copies(self)?.difference(&earlier).next().cloned().context("nothing is set aside");
+        let copy = crate::life::until("the set-aside copy", first_new)?;
+
+        let is_undone = |operator: &Self| Ok(!copies(operator)?.contains(&copy));
+        self.insist_until(&format!("shoal volume restore --replace --yes {volume} {copy}"), is_undone)?;
+        self.ledger.announce_loss(began, SystemTime::now());
+        Ok(())
+    }
+
     /// Returns the backups that are listed as consistent and are newer than the first row, newest first.
     pub(super) fn good_backups(&self, volume: &str) -> Result<Vec<Backup>> {
         let since = self.backups_since - Duration::from_secs(1);

@@ -119,6 +119,7 @@ impl Dice {
             Operation::Backup,
             Operation::Drill,
             Operation::Restore(self.pick(&[0, 0, 1])),
+            Operation::UndoneRestore,
             Operation::Move,
             Operation::Failover,
             Operation::Drain(self.target()),
@@ -179,6 +180,7 @@ fn typical_ms(operation: Operation) -> u64 {
         Operation::Idle => 0,
         Operation::Deploy(Edit::Nothing) | Operation::Backup => 1_500,
         Operation::Redeploy | Operation::Cancel | Operation::Failover | Operation::Drill => 3_000,
+        Operation::UndoneRestore => 6_000,
         Operation::Restore(_) | Operation::Move | Operation::Drain(_) | Operation::RotateSecret => 6_000,
         Operation::Deploy(_) | Operation::Mistake(_) | Operation::Rollback(_) => 10_000,
         Operation::SetVariable | Operation::Colleague | Operation::Conflict(_) => 10_000,
@@ -210,6 +212,6 @@ mod tests {
         pairs.retain(|[first, _]| *first != Operation::Upgrade.kind());
 
         // A preview needs a project without a secret, so it never meets a rotation.
-        assert_eq!(pairs.len(), 23 * 23 - 2);
+        assert_eq!(pairs.len(), 24 * 24 - 2);
     }
 }

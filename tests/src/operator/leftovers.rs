@@ -9,6 +9,13 @@ use super::run::Operator;
 use super::violation::Rule;
 use crate::life::until;
 
+/// Returns whether `name` is a set-aside copy of a volume that is not listed.
+fn is_orphan(name: &str, listed: &BTreeSet<String>) -> bool {
+    let volume =
+        [".replaced-", ".replica-", ".moved-"].into_iter().find_map(|word| Some(name.rsplit_once(word)?.0));
+    volume.is_some_and(|volume| !listed.contains(volume))
+}
+
 impl Operator<'_> {
     pub(super) fn check_leftovers(&mut self) -> Result<()> {
         self.visitors.set_hosts(&BTreeSet::new());
@@ -16,6 +23,14 @@ impl Operator<'_> {
 
         let are_clean = || {
             let listed: BTreeSet<_> = self.api().all_volumes()?.into_iter().map(|it| it.name).collect();
+
+            let copies =
+                listed.iter().filter(|it| it.starts_with(&format!("{STACK}_")) && is_orphan(it, &listed));
+            ensure!(
+                copies.clone().count() == 0,
+                "copies have outlived their volumes: {:?}",
+                Vec::from_iter(copies)
+            );
 
             for host in self.present() {
                 let mut left = self.remains(host)?;

@@ -107,6 +107,8 @@ pub enum Operation {
     Drill,
     /// Replaces the data with the backup that lies this many before the newest one.
     Restore(usize),
+    /// Restores the newest backup, and returns to the data that this has set aside.
+    UndoneRestore,
     /// Moves the data to the next host.
     Move,
     /// Disconnects the host of the data, promotes a replica, and reconnects the host.

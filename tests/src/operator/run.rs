@@ -202,7 +202,9 @@ impl<'a> Operator<'a> {
         let has_prerequisites = match operation {
             Operation::Rollback(_) => self.releases.len() > 1,
             Operation::SetVariable => self.has_only_compose_releases(),
-            Operation::Backup | Operation::Drill | Operation::Restore(_) => self.data_volume()?.is_some(),
+            Operation::Backup | Operation::Drill | Operation::Restore(_) | Operation::UndoneRestore => {
+                self.data_volume()?.is_some()
+            }
             Operation::Move => members > 1 && self.data_volume()?.is_some(),
             Operation::Failover => survives_a_loss()? && self.data_volume()?.is_some(),
             Operation::Drain(_) => members > 1,
@@ -235,6 +237,7 @@ impl<'a> Operator<'a> {
             Operation::Backup => self.back_up(),
             Operation::Drill => self.drill(),
             Operation::Restore(distance) => self.restore(distance),
+            Operation::UndoneRestore => self.restore_and_undo(),
             Operation::Move => self.move_data(),
             Operation::Failover => self.fail_over(),
             Operation::Drain(target) => self.drain(self.host(target)?),

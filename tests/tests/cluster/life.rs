@@ -70,7 +70,7 @@ fn repeat_killed_reboot(shop: &Shop<'_>) -> Result<()> {
     ensure_redundant(shop)
 }
 
-/// The first command dies as the volume starts to move, and the second one after the drain.
+/// The first command dies as the volume starts to move, and the second one finds the node removed.
 fn repeat_killed_removal(shop: &mut Shop<'_>) -> Result<()> {
     let host = shop.database_host()?;
     shop.remove_record(host);
@@ -79,7 +79,7 @@ fn repeat_killed_removal(shop: &mut Shop<'_>) -> Result<()> {
     let script = format!(
         "{KILL_AT}
         kill_at '^[^ ].*shop_data' {command}
-        kill_at 'prepare to uninstall' {command}
+        while shoal node inspect h{host} >/dev/null; do sleep 1; done
         {command}"
     );
     run_without_loss(shop, &script)?;

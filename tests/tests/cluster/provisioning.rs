@@ -133,7 +133,7 @@ fn check_removal(laptop: Laptop<'_>, h4: &Systemd<'_>) -> Result<()> {
 
     let hook = "/etc/apt/apt.conf.d/99fail";
     h4.run(&["sh", "-ec", &format!("echo 'DPkg::Pre-Invoke {{ \"false\"; }};' >{hook}")])?;
-    check(laptop, &format!("{rm} --yes h4"), 1, &["h4: remove from the cluster", "repeat the command"])?;
+    check(laptop, &format!("{rm} --yes h4"), 1, &["h4: removed from the cluster", "repeat the command"])?;
 
     h4.run(&["rm", hook])?;
     check(laptop, &format!("{rm} --yes h4"), 0, &["h4: already removed", "uninstall Shoal"])?;

@@ -14,6 +14,7 @@ use super::ours;
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("postgres_loses_no_row_under_faults", |lab, _| replay(lab, "postgres-under-faults")).core(),
     ours("ledger_survives_the_life_of_a_cluster", |lab, _| replay(lab, "life-of-a-cluster")).alone().long(),
+    ours("procedures_outlive_their_client_and_leader", |lab, _| replay(lab, "interrupted-procedures")).long(),
     ours("host_reboots_again_after_a_power_loss", |lab, _| replay(lab, "reboot-after-power-loss")).long(),
     ours("moved_anonymous_volume_leaves_nothing", |lab, _| replay(lab, "anonymous-volume")).long(),
     ours("power_loss_at_a_durable_step_loses_nothing", power_losses).light().core(),

@@ -147,6 +147,11 @@ fn compose_command(program: &Path, project: &str) -> String {
 
 fn testcontainers(lab: &mut Lab, peer: Peer) -> Result<()> {
     const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/one_host/web_test.py");
+    // Like Ryuk, it acknowledges its client, and exits after that has disconnected.
+    const REAPER: &str = "echo read filter >/reply; echo echo ACK >>/reply; echo cat >>/reply; \
+                          echo touch /done >>/reply; nc -ll -p 8080 -e sh -e /reply & echo Started; \
+                          until [ -e /done ]; do sleep 1; done";
+
     let python = requirements::client("python/bin/python")?;
     let cluster = Cluster::form(lab, peer, 1, 1)?;
     let client = Client::on(&cluster, 1);
@@ -154,7 +159,7 @@ fn testcontainers(lab: &mut Lab, peer: Peer) -> Result<()> {
     // Testcontainers. The connection mode is set because CI runs in a container, where
     // Testcontainers would connect to the gateway instead of localhost.
     client.run(&format!(
-        "docker import --change 'CMD [\"sh\", \"-c\", \"echo Started; exec nc -ll -p 8080 -e cat\"]' ../busybox.tar reaper
+        "docker import --change 'CMD [\"sh\", \"-c\", \"{REAPER}\"]' ../busybox.tar reaper
          docker node update --availability drain h1
          docker run --rm --privileged -v /var/run/docker.sock:/var/run/docker.sock busybox true
          docker node update --availability active h1

@@ -5,6 +5,7 @@ mod drills;
 mod images;
 mod mounts;
 mod replicas;
+mod restores;
 mod store;
 
 use anyhow::{Result, ensure};
@@ -19,6 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("backup_passes_a_drill_and_its_stack_is_deleted", drills::drill_and_removal).alone().long(),
     ours("cluster_certificate_and_database_return_from_a_bucket", backups::total_loss).alone().core(),
     ours("directory_and_anonymous_volume_are_restored_and_moved", mounts::restore_and_move).alone(),
+    ours("backup_is_queried_and_its_restore_is_undone", restores::look_restore_and_undo).alone(),
     ours("database_is_promoted_after_its_host_is_destroyed", replicas::automatic_promotion).light().long(),
     ours("engine_moves_to_a_store_and_does_not_start_without_it", store::under_systemd).light().long(),
     ours("replica_can_be_promoted_after_a_crash_in_any_phase", replicas::crashes).long(),
