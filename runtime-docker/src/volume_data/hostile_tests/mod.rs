@@ -439,6 +439,31 @@ async fn each_step_succeeds_with_harmless_trees() {
 }
 
 #[tokio::test]
+async fn kept_point_has_the_files_of_its_replica_and_follows_no_link() {
+    let node = Node::new();
+    let mut tree = files(&["first"]);
+    tree.push(link("link", "full"));
+    node.replicate(&[tree, files(&["content"])]).await.unwrap();
+
+    let events = watch(&node.outside);
+    let replicas = Replicas::new(node.data.clone());
+    let names = DIRECTORIES.map(|(volume, _)| (volume.to_owned(), format!("{volume}.kept"))).into();
+    for _attempt in 0..2 {
+        replicas.keep(&names).await.unwrap();
+    }
+    assert!(rustix::io::read(&events, &mut [0; 4096]).is_err());
+
+    assert!(replicas.has_point(OUTER).await.unwrap());
+    replicas.remove(OUTER, false).await.unwrap();
+
+    let kept =
+        |volume: &str, file: &str| node.path.join(format!("engine/volumes/{volume}.kept/_data/{file}"));
+    assert!(kept(OUTER, "first").is_file() && kept(OUTER, "link").is_symlink());
+    assert!(kept(INNER, "content").is_file());
+    assert_eq!(node.data.inspect(&format!("{OUTER}.kept")).await.unwrap(), FoundCopy::Unstamped);
+}
+
+#[tokio::test]
 #[ignore = "needs root"]
 async fn rejected_link_does_not_replace_the_file_of_a_later_upload() {
     let tree =
