@@ -89,18 +89,27 @@ fn deploy_diagnose_and_roll_back(lab: &mut Lab, peer: Peer) -> Result<()> {
     preview(browser, &FILE.replace("secrets/key >", "secrets/typo >"))?;
     await_text(browser, "Changes to the file")?;
     browser.follow("Deploy")?;
-    await_status(browser, "failed")?;
+    await_status(browser, "rolled back")?;
     await_text(browser, "can't open '/run/secrets/typo'")?;
+
+    browser.follow("Edit")?;
+    preview(browser, &FILE.replace("sleep 1d", "sleep 2d"))?;
+    await_text(browser, "Changes to the file")?;
+    browser.follow("Deploy")?;
+    await_status(browser, "running")?;
 
     browser.confirm("Roll back to 1")?;
     await_status(browser, "running")?;
     cluster.await_running("shop_web", 2, &[], START_MAX)?;
     let spec = cluster.api(1).get("/services/shop_web")?["Spec"].to_string();
-    ensure!(!spec.contains("typo"), "the service was not rolled back: {spec}");
+    ensure!(
+        spec.contains("secrets/key") && spec.contains("sleep 1d"),
+        "the service was not rolled back: {spec}"
+    );
     browser.follow("Stacks")?;
     browser.follow("shop")?;
     browser.follow("History")?;
-    await_text(browser, "3 (current)")?;
+    await_text(browser, "4 (current)")?;
 
     let mut errors = browser.console_errors()?;
     // The browser logs the status of the rejected preview.

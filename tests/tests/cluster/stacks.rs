@@ -71,14 +71,21 @@ fn through_docker(lab: &mut Lab, peer: Peer) -> Result<()> {
     for _ in 0..2 {
         cluster.docker(1, &deploy)?;
         cluster.await_running("app_web", 3, &[], START_MAX)?;
-        let before = task_ids(&cluster, "app_web")?;
-        cluster.docker(1, &deploy)?;
-        ensure!(task_ids(&cluster, "app_web")? == before, "redeploying the unchanged file replaced tasks");
-        ensure_contains(&cluster.docker(1, &["stack", "ls"])?, "app")?;
+        // In the second round, those containers can still be the removed stack's.
         wait::until("three tasks to be reported as running", START_MAX, Duration::from_millis(100), || {
             let services = cluster.docker(1, &["stack", "services", "app"])?;
             wait::seen(services.contains("3/3"), || services.clone())
         })?;
+
+        let before = task_ids(&cluster, "app_web")?;
+        cluster.docker(1, &deploy)?;
+        let after = task_ids(&cluster, "app_web")?;
+        ensure!(
+            after == before,
+            "redeploying the unchanged file replaced the tasks {before:?} with {after:?}"
+        );
+
+        ensure_contains(&cluster.docker(1, &["stack", "ls"])?, "app")?;
         ensure_contains(&cluster.docker(1, &["stack", "ps", "app"])?, "app_web.2")?;
         let logs = || cluster.docker(1, &["service", "logs", "--raw", "app_web"]);
         wait::until("the logs of all tasks", START_MAX, Duration::from_millis(200), || {
