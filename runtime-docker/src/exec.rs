@@ -35,6 +35,29 @@ pub(crate) enum CommandError {
     TimedOut(Duration),
 }
 
+/// A command that has started.
+pub(crate) struct Execution {
+    pub(crate) id: String,
+    pub(crate) output: BoxStream<'static, Result<LogOutput, Error>>,
+}
+
+/// Starts a command in a container. Returns `None` if the engine does not attach to its output.
+pub(crate) async fn start(
+    docker: &Docker,
+    container: &str,
+    options: CreateExecOptions<String>,
+) -> Result<Option<Execution>, Failure> {
+    let options = CreateExecOptions { attach_stdout: Some(true), attach_stderr: Some(true), ..options };
+    let id = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await?.id;
+
+    // Without options, bollard would first inspect the command.
+    let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, Some(StartExecOptions::default()))).await?;
+    Ok(match started {
+        StartExecResults::Attached { output, .. } => Some(Execution { id, output }),
+        StartExecResults::Detached => None,
+    })
+}
+
 /// Runs a shell command in a container.
 pub(crate) async fn execute(
     docker: &Docker,
@@ -52,20 +75,9 @@ pub(crate) async fn execute_program(
     words: Vec<&str>,
     limit: Duration,
 ) -> Result<(), CommandError> {
-    let options = CreateExecOptions {
-        cmd: Some(words),
-        attach_stdout: Some(true),
-        attach_stderr: Some(true),
-        ..CreateExecOptions::default()
-    };
-    let created = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await;
-    let id = created.map_err(CommandError::Engine)?.id;
-
-    // Without options, bollard would first inspect the command.
-    let started = within(INSPECT_TIMEOUT, docker.start_exec(&id, Some(StartExecOptions::default()))).await;
-    let StartExecResults::Attached { output, .. } = started.map_err(CommandError::Engine)? else {
-        return Err(CommandError::Detached);
-    };
+    let cmd = Some(words.into_iter().map(str::to_owned).collect());
+    let started = start(docker, container, CreateExecOptions { cmd, ..CreateExecOptions::default() }).await;
+    let Execution { id, output } = started.map_err(CommandError::Engine)?.ok_or(CommandError::Detached)?;
 
     let ending = async {
         let output = output_tail(output).await;

@@ -1,20 +1,19 @@
-//! Brings the backups of volumes to a node, for a restore or for a user's command.
+//! Brings the backups of volumes to a node, for a restore, a drill or a user's command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use futures_util::future::try_join;
 use shoal_control::volume_protection::{
-    BackupRun, RestorePart, RestorePlan, Swap, check_unchanged, plan_restore_preflight,
+    BackupRun, RestorePart, RestorePlan, Snapshot, Swap, check_unchanged, plan_restore_preflight,
 };
+use shoal_model::{DrillId, NodeId};
 use shoal_state::protection::Restore;
 use shoal_state::storage::{CopyCause, DataWriter, ScratchVolume, VolumeError};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 
 use super::offsite::OffsiteBackups;
 use crate::clock::Clock;
-use crate::volumes::{ArchivePart, CallData, unavailable};
 
 fn conflict(error: impl ToString) -> VolumeError {
     VolumeError::Conflict(error.to_string())
@@ -71,6 +70,21 @@ impl OffsiteBackups {
         self.caller.preflight(checks).await
     }
 
+    /// Loads `snapshots` into the scratch volumes of a drill, which are numbered in the same order.
+    pub(crate) async fn import_scratch(
+        &self,
+        snapshots: &[Snapshot],
+        node: NodeId,
+        drill: DrillId,
+        bytes: &Arc<AtomicU64>,
+    ) -> Result<(), VolumeError> {
+        for (number, snapshot) in snapshots.iter().enumerate() {
+            let call = VolumeCall::ImportScratch(ScratchVolume { drill, number });
+            self.load_into(snapshot, None, node, call, bytes).await?;
+        }
+        Ok(())
+    }
+
     /// Runs a command on scratch copies of backups, and returns its exit code. The node removes the copies
     /// by itself, even if this future is dropped.
     pub(crate) async fn run_on_backup(
@@ -79,23 +93,10 @@ impl OffsiteBackups {
         bytes: &Arc<AtomicU64>,
         output: &mut dyn DataWriter,
     ) -> Result<i64, VolumeError> {
-        for (number, snapshot) in snapshots.iter().enumerate() {
-            let call = VolumeCall::ImportScratch(ScratchVolume { drill: command.id, number });
-            self.load_into(snapshot, None, node, call, bytes).await?;
-        }
+        self.import_scratch(&snapshots, node, command.id, bytes).await?;
 
-        let (data, mut parts) = CallData::default().with_output();
-        let running = self.caller.call(node, VolumeCall::RunInDrill(Box::new(command)), data);
-        let relaying = async {
-            while let Some(part) = parts.recv().await {
-                let ArchivePart::Data(part) = part else { continue };
-                output.write(part).await.map_err(unavailable)?;
-            }
-            Ok(())
-        };
-
-        match try_join(running, relaying).await? {
-            (VolumeOutcome::Exited(code), ()) => Ok(code),
+        match self.caller.call_with_output(node, VolumeCall::RunInDrill(Box::new(command)), output).await? {
+            VolumeOutcome::Exited(code) => Ok(code),
             _ => Err(VolumeError::Invalid("the node sent an invalid result of a command".into())),
         }
     }

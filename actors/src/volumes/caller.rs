@@ -105,14 +105,13 @@ impl VolumeCaller {
             .map_err(|_| unavailable("timed out checking the node"))?
     }
 
-    /// Writes a node's copy of a volume as a tar archive.
-    pub(crate) async fn export(
+    /// Sends a call to a node, and relays its output to `writer`.
+    pub(crate) async fn call_with_output(
         &self,
         node: NodeId,
-        volume: String,
-        is_live: bool,
+        call: VolumeCall,
         writer: &mut dyn DataWriter,
-    ) -> Result<(), VolumeError> {
+    ) -> Result<VolumeOutcome, VolumeError> {
         let (data, mut parts) = CallData::default().with_output();
         let writing = async {
             while let Some(part) = parts.recv().await {
@@ -121,7 +120,20 @@ impl VolumeCaller {
             }
             Ok(())
         };
-        try_join(self.call(node, VolumeCall::Export { volume, is_live }, data), writing).await.map(drop)
+
+        let (outcome, ()) = try_join(self.call(node, call, data), writing).await?;
+        Ok(outcome)
+    }
+
+    /// Writes a node's copy of a volume as a tar archive.
+    pub(crate) async fn export(
+        &self,
+        node: NodeId,
+        volume: String,
+        is_live: bool,
+        writer: &mut dyn DataWriter,
+    ) -> Result<(), VolumeError> {
+        self.call_with_output(node, VolumeCall::Export { volume, is_live }, writer).await.map(drop)
     }
 
     /// Creates a volume on a node from a tar archive, and waits until the state has it. A task that

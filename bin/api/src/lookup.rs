@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shoal_model::Network;
+use shoal_model::{Network, Service};
 use shoal_state::store::State;
 
 use crate::http::error::HttpError;
@@ -13,6 +13,17 @@ use crate::http::error::HttpError;
 /// 404 if nothing matches, 400 if `wanted` is ambiguous.
 pub(crate) fn network(state: &State, wanted: &str) -> Result<Arc<Network>, HttpError> {
     pick("network", wanted, state.networks(), |n| n.id.to_string(), |n| n.spec.name == wanted).cloned()
+}
+
+/// Finds the service in which a command runs, by its name or full ID. An ID prefix could turn a typo
+/// into a command in another service.
+///
+/// # Errors
+/// 404 if nothing matches.
+pub(crate) fn exact_service<'a>(state: &'a State, wanted: &str) -> Result<&'a Arc<Service>, HttpError> {
+    let found =
+        state.regular_services().find(|it| it.spec.name == wanted || Some(it.id) == wanted.parse().ok());
+    found.ok_or_else(|| HttpError::not_found(format!("service {wanted} not found")))
 }
 
 /// Finds an object by full ID, then by name, then by unique ID prefix.

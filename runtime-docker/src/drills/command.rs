@@ -7,15 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::container::LogOutput;
-use bollard::exec::{CreateExecOptions, StartExecOptions, StartExecResults};
+use bollard::exec::CreateExecOptions;
 use futures_util::StreamExt as _;
 use shoal_model::units::format_duration;
 use shoal_state::storage::{DataWriter, DrillCheck, DrillCommand, OutputStream, VolumeError};
 use tokio::time::{Instant, sleep};
 
 use super::{DrillContainer, POLL_INTERVAL, unavailable};
-use crate::call::{INSPECT_TIMEOUT, within};
-use crate::exec::{execute_program, exit_code};
+use crate::exec::{self, Execution, execute_program, exit_code};
 use crate::volume_data::engine_error;
 
 const NOTICE_DELAY: Duration = Duration::from_secs(10);
@@ -133,20 +132,11 @@ impl DrillContainer<'_> {
             env: Some(command.env.iter().map(|it| String::from_utf8_lossy(&it.0).into_owned()).collect()),
             user: command.user.clone(),
             working_dir: command.dir.clone(),
-            attach_stdout: Some(true),
-            attach_stderr: Some(true),
             ..CreateExecOptions::default()
         };
-        let created = within(INSPECT_TIMEOUT, docker.create_exec(container, options)).await;
-        let id = created.map_err(|failure| engine_error(&failure))?.id;
-
-        let started =
-            within(INSPECT_TIMEOUT, docker.start_exec(&id, Some(StartExecOptions::default()))).await;
-        let StartExecResults::Attached { output: mut chunks, .. } =
-            started.map_err(|it| engine_error(&it))?
-        else {
-            return Err(unavailable("the engine did not attach to the command"));
-        };
+        let started = exec::start(docker, container, options).await.map_err(|it| engine_error(&it))?;
+        let Execution { id, output: mut chunks } =
+            started.ok_or_else(|| unavailable("the engine did not attach to the command"))?;
 
         // A broken stream is an error, so that a truncated dump never counts as a success.
         while let Some(chunk) = chunks.next().await {

@@ -4,13 +4,33 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_model::labels::stack_of;
 use shoal_model::release::ReleasePhase;
-use shoal_model::{NodeId, Service, TaskId, Timestamp};
+use shoal_model::{Node, NodeId, ObjectId, Service, TaskId, Timestamp};
 use shoal_state::catalog::Health;
 use shoal_state::protection::Group;
 use shoal_state::storage::storage_of;
-use shoal_state::store::State;
+use shoal_state::store::{Expect, State};
 
 use crate::volume_protection::{Circumstances, Job, backup_standbys, plan};
+
+/// The maintenance window of another node.
+#[derive(Debug, Clone, Copy)]
+pub struct OtherWindow<'a> {
+    pub node: &'a Node,
+    pub until: Timestamp,
+}
+
+/// Returns the preconditions under which no node other than `node` has a maintenance window.
+///
+/// # Errors
+/// Returns the window of another node, if there is one.
+pub fn exclusive_window(state: &State, node: NodeId) -> Result<Vec<Expect>, OtherWindow<'_>> {
+    let others = state.nodes().filter(|other| other.id != node);
+    let unchanged = others.map(|other| match other.maintenance {
+        None => Ok(Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)),
+        Some(window) => Err(OtherWindow { node: other, until: window.until }),
+    });
+    unchanged.collect()
+}
 
 /// Names the work that ends by itself, and that the node's absence could make fail. Each entry
 /// includes the remedy in case the work is stuck.

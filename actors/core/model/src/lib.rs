@@ -13,6 +13,7 @@
 //! - [`fair`]: the division of a shared budget between its owners.
 //! - [`host`]: the checks of a host's disks and engine.
 //! - [`time_scale`] and [`cluster_size`]: the rules by which timeouts are extended.
+//! - [`waiting`]: the limits of the waits for data while a node is out of service.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
 //! - [`checksum`]: the hash in stored names and records.
 //! - [`fields`]: the marks for fields that a version adds to a stored or sent type.
@@ -40,5 +41,6 @@ pub mod time_scale;
 pub mod units;
 pub mod variables;
 pub mod version;
+pub mod waiting;
 
 pub use objects::*;

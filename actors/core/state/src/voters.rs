@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use shoal_model::{ManagerStatus, NodeId, Role};
+use shoal_model::{ManagerStatus, Node, NodeId, ObjectId, Role};
 
-use crate::store::{State, Write};
+use crate::store::{Expect, State, Write};
 
 /// An action that reconciles the Raft voters with the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,10 +48,20 @@ pub const fn keeps_quorum(remaining: usize, reachable: usize) -> bool {
     remaining > 0 && reachable > remaining / 2
 }
 
+/// Returns the nodes that have the manager role, except `node`.
+pub fn other_managers(state: &State, node: NodeId) -> impl Iterator<Item = &Node> {
+    let nodes = state.nodes().map(|other| &**other);
+    nodes.filter(move |other| other.id != node && other.spec.role == Role::Manager)
+}
+
+/// Returns the preconditions of the demotion of `node`. Two concurrent demotions could each keep the
+/// quorum, yet lose it together, so all other managers must be unchanged.
+pub fn demotion_preconditions(state: &State, node: NodeId) -> impl Iterator<Item = Expect> {
+    other_managers(state, node).map(|it| Expect::SpecVersion(ObjectId::Node(it.id), it.meta.spec_version))
+}
+
 #[cfg(test)]
 mod tests {
-    use shoal_model::Node;
-
     use super::*;
     use crate::store::Command;
 

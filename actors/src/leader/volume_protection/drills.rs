@@ -9,7 +9,7 @@ use shoal_model::{DrillId, NodeId, sanitize_text};
 use shoal_state::protection::{
     DrillError, DrillResult, Drills, Failure, ProtectionChange, drill_checks, drills_of,
 };
-use shoal_state::storage::{DrillCheck, ScratchVolume, VolumeError};
+use shoal_state::storage::{DrillCheck, VolumeError};
 use shoal_wire::v1::{VolumeCall, VolumeOutcome};
 use tokio::time::timeout;
 
@@ -34,10 +34,7 @@ impl Attempt<'_> {
 
         let drill = DrillId::from_u128(self.protector.caller.random());
         let checks = self.plan_checks(volumes, node, drill, &drills, &snapshots)?;
-        for (number, snapshot) in snapshots.iter().enumerate() {
-            let call = VolumeCall::ImportScratch(ScratchVolume { drill, number });
-            self.offsite()?.load_into(snapshot, None, node, call, &self.bytes).await?;
-        }
+        self.offsite()?.import_scratch(&snapshots, node, drill, &self.bytes).await?;
         let failure = self.run_checks(node, drill, checks).await?;
 
         let record = |snapshot: Snapshot| {

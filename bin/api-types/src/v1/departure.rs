@@ -46,7 +46,7 @@ responses! {
         pub purpose: String,
         /// `awaiting-successor`, `running`, `stopped` or `completed`.
         pub phase: String,
-        /// What it waits for, or why it has stopped. Otherwise empty.
+        /// Its pending condition, or the reason for its stop. Otherwise empty.
         pub message: String,
         /// Its nodes, even after their removal.
         pub nodes: Vec<DepartingNode>,

@@ -71,6 +71,20 @@ pub(crate) fn shares_engine(context: &Context, a: NodeId, b: NodeId) -> bool {
     a == b || fingerprint(a).is_some_and(|first| Some(first) == fingerprint(b))
 }
 
+/// Returns those of the `leaving` nodes whose engine this node continues to use. The nodes of a demo
+/// share one engine, which keeps their volumes.
+pub(crate) async fn nodes_whose_engine_stays(
+    context: &Context,
+    state: &State,
+    leaving: &[NodeId],
+) -> BTreeSet<NodeId> {
+    // This identifies the engines.
+    Fleet::of(context, state).await;
+
+    let own = context.api.local().node_id.filter(|own| !leaving.contains(own));
+    leaving.iter().copied().filter(|node| own.is_some_and(|own| shares_engine(context, own, *node))).collect()
+}
+
 pub(crate) fn is_manager(node: &Node) -> bool {
     node.manager.is_some()
 }

@@ -15,13 +15,13 @@ use tokio::time::timeout;
 
 use super::backup_destination::inventory;
 use super::volume_protection::PROGRESS_INTERVAL;
-use crate::clock;
 use crate::context::Context;
 use crate::convert::protection::backup_json;
 use crate::http::body::{self, HttpResponse};
 use crate::http::download::IDLE_TIMEOUT;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
+use crate::{clock, lookup};
 
 const QUEUED_LINES: usize = 4;
 
@@ -71,9 +71,7 @@ pub(crate) async fn run(
     let words = words.ok_or_else(|| HttpError::field("Command", "missing value: expected a program"))?;
 
     let state = context.read().await?.state;
-    let service =
-        state.regular_services().find(|it| it.spec.name == name || Some(it.id) == name.parse().ok());
-    let service = service.ok_or_else(|| HttpError::not_found(format!("service {name} not found")))?;
+    let service = lookup::exact_service(&state, &name)?;
 
     let command = BackupCommand { backup, words, env: env.unwrap_or_default(), user, dir };
     let (inventory, id) = (inventory(context, &state).await?, context.with_rng(DrillId::random));

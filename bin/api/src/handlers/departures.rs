@@ -16,7 +16,7 @@ use super::nodes;
 use crate::clock;
 use crate::context::Context;
 use crate::convert::volume_move::move_json;
-use crate::engine::fleet::{Fleet, shares_engine};
+use crate::engine::fleet::nodes_whose_engine_stays;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
 
@@ -84,9 +84,8 @@ async fn departing_nodes(
         return Err(HttpError::field("Nodes", "missing value: expected IDs or names"));
     }
 
-    // The nodes of a demo share one engine, which keeps their volumes. The fleet identifies it.
-    Fleet::of(context, state).await;
-    let own = context.api.local().node_id.filter(|own| found.iter().all(|node| node.id != *own));
+    let leaving: Vec<_> = found.iter().map(|node| node.id).collect();
+    let sharing = nodes_whose_engine_stays(context, state, &leaving).await;
 
     let described = found.iter().map(|node| DepartingNode {
         ssh_address: node
@@ -95,7 +94,7 @@ async fn departing_nodes(
             .get(SSH_LABEL)
             .filter(|_| uninstall.contains(&node.id.to_string()))
             .cloned(),
-        shares_engine: own.is_some_and(|own| shares_engine(context, own, node.id)),
+        shares_engine: sharing.contains(&node.id),
         ..departing(node)
     });
     Ok(described.collect())
@@ -166,7 +165,8 @@ fn names(departure: &Departure) -> String {
     Vec::from_iter(departure.nodes.iter().map(|node| node.hostname.as_str())).join(" ")
 }
 
-/// Asks the leader's function what a running departure waits for, so that no progress has to be stored.
+/// Returns the pending condition of a running departure. It comes from the leader's function, so that
+/// no progress has to be stored.
 fn waiting_reason(context: &Context, state: &State, departure: &Departure) -> String {
     let reachable = context.api.reachable_managers().into_iter().chain(context.api.local().node_id).collect();
     let circumstances = Circumstances { now: clock::now(), reachable, leader: None };

@@ -11,9 +11,9 @@ use shoal_api_types::v1::operations::{
 };
 use shoal_api_types::v1::{EvacuatedTask, Evacuation, SpreadStatus, UnreadyService};
 use shoal_control::orchestrator::{Evacuee, Obstacle, evacuation, has_failed_move, is_uneven};
-use shoal_control::readiness::{unfinished_work, unready_services};
-use shoal_model::{ContainerState, Maintenance, Node, ObjectId, Service};
-use shoal_state::store::{Expect, State, Write};
+use shoal_control::readiness::{exclusive_window, unfinished_work, unready_services};
+use shoal_model::{ContainerState, Maintenance, ObjectId, Service};
+use shoal_state::store::{State, Write};
 
 use super::nodes::resolve;
 use crate::context::Context;
@@ -73,7 +73,13 @@ pub(crate) async fn begin(
 
     let state = context.read_fresh().await?;
     let node = resolve(context, &state, &name)?;
-    let expects = exclusive(&state, &node)?;
+    let expects = exclusive_window(&state, node.id).map_err(|other| {
+        HttpError::conflict(format!(
+            "node {} is in maintenance until {}: finish its maintenance, or wait until then",
+            other.node.name(),
+            clock::text(other.until)
+        ))
+    })?;
 
     let now = clock::now();
     let window = Maintenance {
@@ -84,20 +90,6 @@ pub(crate) async fn begin(
     let description = format!("set a maintenance window until {}", clock::text(window.until));
     context.propose_described_if(expects, writes, ObjectId::Node(node.id), description).await?;
     Ok(Reply::empty_object())
-}
-
-/// Returns the preconditions under which no node other than `node` has a window.
-fn exclusive(state: &State, node: &Node) -> Result<Vec<Expect>, HttpError> {
-    let others = state.nodes().filter(|other| other.id != node.id);
-    let unchanged = others.map(|other| match other.maintenance {
-        None => Ok(Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)),
-        Some(window) => Err(HttpError::conflict(format!(
-            "node {} is in maintenance until {}: finish its maintenance, or wait until then",
-            other.name(),
-            clock::text(window.until)
-        ))),
-    });
-    unchanged.collect()
 }
 
 pub(crate) async fn end(context: &Context, EndMaintenance { name }: EndMaintenance) -> Handled<Empty> {

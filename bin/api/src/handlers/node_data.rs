@@ -14,7 +14,7 @@ use super::nodes;
 use crate::clock;
 use crate::context::Context;
 use crate::convert::protection::status_json;
-use crate::engine::fleet::{Fleet, shares_engine};
+use crate::engine::fleet::nodes_whose_engine_stays;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
 
@@ -32,13 +32,9 @@ pub(crate) async fn list(
         leaving.push(nodes::resolve(context, state, name)?.id);
     }
 
-    // The nodes of a demo share one engine, which keeps their volumes. The fleet identifies it.
-    Fleet::of(context, state).await;
-    let own = context.api.local().node_id.filter(|own| !leaving.contains(own));
+    let sharing = nodes_whose_engine_stays(context, state, &leaving).await;
     let mut found = node_data(state, &leaving, clock::now());
-    found.retain(|data| {
-        data.volumes.is_empty() || !own.is_some_and(|own| shares_engine(context, own, data.node))
-    });
+    found.retain(|data| data.volumes.is_empty() || !sharing.contains(&data.node));
 
     let found: Vec<_> = found.into_iter().map(|data| data_json(state, data)).collect();
     Ok(Reply::json(&found))

@@ -162,24 +162,14 @@ async fn check_update(
     let mut expects = vec![Expect::SpecVersion(ObjectId::Node(node.id), version)];
     if node.spec.role == Role::Manager && spec.role == Role::Worker {
         check_demotion(context, &snapshot.state, &node)?;
-        // Two concurrent demotions could each pass the check yet lose quorum together, so require
-        // all other managers to be unchanged.
-        expects.extend(
-            managers(&snapshot.state)
-                .filter(|other| other.id != node.id)
-                .map(|other| Expect::SpecVersion(ObjectId::Node(other.id), other.meta.spec_version)),
-        );
+        expects.extend(voters::demotion_preconditions(&snapshot.state, node.id));
     }
     Ok((node.id, expects))
 }
 
-fn managers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
-    state.nodes().filter(|node| node.spec.role == Role::Manager)
-}
-
 /// Rejects a demotion that would remove the last manager or lose quorum.
 fn check_demotion(context: &Context, state: &State, node: &Node) -> Result<(), HttpError> {
-    if managers(state).all(|other| other.id == node.id) {
+    if voters::other_managers(state, node.id).next().is_none() {
         return Err(HttpError::invalid(
             "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm: \
              promote another node first",

@@ -17,7 +17,7 @@ use crate::context::Context;
 use crate::convert::run;
 use crate::http::error::HttpError;
 use crate::http::reply::{Handled, Reply};
-use crate::{audit, clock, permissions};
+use crate::{audit, clock, lookup, permissions};
 
 /// The longest wait of a request, and the shortest time between two renewals in the log.
 const WAIT: Duration = Duration::from_secs(5);
@@ -25,9 +25,7 @@ const WAIT: Duration = Duration::from_secs(5);
 pub(crate) async fn create(context: &Context, CreateRun { name, request }: CreateRun) -> Handled<Run> {
     let snapshot = context.read().await?;
     let state = &snapshot.state;
-    // An ID prefix could turn a typo into a command in another service.
-    let parent = state.regular_services().find(|it| it.spec.name == name || Some(it.id) == name.parse().ok());
-    let parent = parent.ok_or_else(|| HttpError::not_found(format!("service {name} not found")))?;
+    let parent = lookup::exact_service(state, &name)?;
 
     // The job is a new service, so it is isolated even if an adopted parent is not yet.
     let mut spec = parent.spec.clone();

@@ -111,13 +111,8 @@ pub(crate) async fn promote(
     };
 
     if request.dry_run != Some(true) {
-        let replacement = |volume: &String| Replacement {
-            volume: volume.clone(),
-            replica: state.protection().replica(volume, chosen.node.id).and_then(|it| Some(it.point?.stamp)),
-            accepts_inconsistent: force,
-        };
         if !chosen.is_under_way(&state) {
-            preflight(context, chosen.node, chosen.group.volumes.iter().map(replacement).collect()).await?;
+            preflight(context, chosen.node, chosen.replacements(&state, force)).await?;
         }
 
         let description =

@@ -9,7 +9,6 @@ use shoal_model::{AuditRecord, MoveId, MovePhase, MoveWrite, NodeId, ObjectId, R
 use shoal_state::departures::{Attempt, ConfirmedLoss, DeparturePhase};
 use shoal_state::plan::Step;
 use shoal_state::protection::{RestoreRequest, RestoreResult, RestoreWrite, promote, promotion};
-use shoal_state::storage::Replacement;
 use shoal_state::store::{Expect, Write};
 
 use super::{Decision, Planner};
@@ -194,10 +193,7 @@ impl Planner<'_> {
         }
 
         let attempt = Attempt { node: data.node, volumes: data.volumes.clone(), moving };
-        match self.commit(DeparturePhase::Running, Some(attempt), step) {
-            Decision::Commit { step, .. } => Decision::Commit { step, preflight },
-            other => other,
-        }
+        Decision::Commit { step: self.advance(DeparturePhase::Running, Some(attempt), step), preflight }
     }
 
     fn start_move(
@@ -227,12 +223,7 @@ impl Planner<'_> {
         let chosen = promotion(state, volume, state.node(target).map(|node| &**node), false)
             .map_err(|it| it.to_string())?;
 
-        let replacement = |volume: &String| Replacement {
-            volume: volume.clone(),
-            replica: state.protection().replica(volume, target).and_then(|it| Some(it.point?.stamp)),
-            accepts_inconsistent: false,
-        };
-        let replacements = chosen.group.volumes.iter().map(replacement).collect();
+        let replacements = chosen.replacements(state, false);
         let preflight = plan_preflight(state, chosen.node, replacements, now).map_err(|it| it.to_string())?;
 
         let text = format!(

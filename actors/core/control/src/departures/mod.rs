@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::Rng;
+use shoal_model::waiting::STALL_MAX;
 use shoal_model::{AuditRecord, DepartureId, Node, NodeId, ObjectId, Timestamp};
 use shoal_state::departures::{
     Attempt, ConfirmedLoss, DepartingNode, Departure, DeparturePhase, DeparturePurpose, DepartureWrite,
@@ -23,10 +24,8 @@ use crate::volume_protection::PreflightPlan;
 /// Time for which an obstacle may last. It can be a node that restarts, or that a new leader has yet to
 /// hear from.
 const OBSTACLE_MAX: Duration = Duration::from_secs(60);
-/// Time for which work may make no progress.
-const STALL_MAX: Duration = Duration::from_mins(15);
 
-/// The next thing to do for a running departure.
+/// The next action of a running departure.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Decision {
     Commit {
@@ -94,7 +93,7 @@ pub fn departing(node: &Node) -> DepartingNode {
     }
 }
 
-/// Returns the next step of a running departure, or what it waits for.
+/// Returns the next step of a running departure, or its pending condition.
 #[must_use]
 pub fn decide(
     state: &State,
@@ -114,7 +113,7 @@ pub fn decide(
         // Without a window, the client has given up, and the node stays in service.
         let is_wanted = planner.nodes.iter().any(|node| node.in_maintenance());
         let switching = is_wanted.then(|| planner.save_data(rng)).flatten();
-        return switching.unwrap_or_else(|| planner.commit(DeparturePhase::Completed, None, Step::default()));
+        return switching.unwrap_or_else(|| planner.complete(Step::default()));
     }
 
     // Volumes go first, because a drained node could not restart the tasks of a failed move.
@@ -160,12 +159,17 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn commit(&self, phase: DeparturePhase, attempt: Option<Attempt>, mut step: Step) -> Decision {
+    /// Adds the write that records `step`, and that rejects it if the departure no longer runs.
+    fn advance(&self, phase: DeparturePhase, attempt: Option<Attempt>, mut step: Step) -> Step {
         step.writes.insert(0, DepartureWrite::Advance { id: self.departure.id, phase, attempt }.into());
-        Decision::Commit { step, preflight: None }
+        step
+    }
+
+    fn complete(&self, step: Step) -> Decision {
+        Decision::Commit { step: self.advance(DeparturePhase::Completed, None, step), preflight: None }
     }
 
     fn proceed(&self, step: Step) -> Decision {
-        self.commit(DeparturePhase::Running, None, step)
+        Decision::Commit { step: self.advance(DeparturePhase::Running, None, step), preflight: None }
     }
 }

@@ -2,24 +2,23 @@
 
 use std::time::Duration;
 
-use shoal_model::units::format_size;
+use shoal_model::waiting::{ReplicaProgress, STALL_MAX, Wait};
 use shoal_model::{AuditRecord, Availability, Maintenance, Node, NodeSpec, NodeState, ObjectId, Role, Task};
-use shoal_state::departures::{DeparturePhase, DeparturePurpose};
+use shoal_state::departures::DeparturePurpose;
 use shoal_state::plan::Step;
 use shoal_state::storage::pinned_volumes;
 use shoal_state::store::{Expect, Write};
-use shoal_state::voters::keeps_quorum;
+use shoal_state::voters::{demotion_preconditions, keeps_quorum, other_managers};
 
-use super::{Decision, Planner, STALL_MAX};
+use super::{Decision, Planner};
 use crate::orchestrator::{evacuation, hold_reason};
+use crate::readiness::exclusive_window;
 use crate::scheduler::Scheduler;
 use crate::volume_moves::name_of;
 use crate::volume_protection::pending_replicas;
 
 /// Longer than a stall, so that the departure stops before its window expires.
 const WINDOW: Duration = STALL_MAX.saturating_mul(2);
-/// Time for which the updates of a replica may fail.
-const REPLICA_FAILURE_MAX: Duration = Duration::from_secs(120);
 
 fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
@@ -75,10 +74,10 @@ impl Planner<'_> {
 
     fn start_drain(&self, node: &Node) -> Decision {
         let (state, now) = (self.state, self.circumstances.now);
-        let others = || state.nodes().filter(|other| other.id != node.id);
-        if let Some(other) = others().find(|other| other.in_maintenance()) {
-            return Decision::progress(format!("node {} is in maintenance", other.name()));
-        }
+        let expects = match exclusive_window(state, node.id) {
+            Ok(expects) => expects,
+            Err(other) => return Decision::progress(format!("node {} is in maintenance", other.node.name())),
+        };
 
         let evacuees = evacuation(state, &mut Scheduler::new(state), node.id, now);
         let moving = evacuees.iter().find_map(|it| Some((it.task, it.departure.as_ref().ok()?)));
@@ -90,7 +89,7 @@ impl Planner<'_> {
             Some(_) => {
                 let window = Maintenance { started_at: now, until: now.plus(WINDOW) };
                 let writes = vec![Write::NodeMaintenance(node.id, Some(window))];
-                self.proceed(Step { expects: others().map(|other| unchanged(other)).collect(), writes })
+                self.proceed(Step { expects, writes })
             }
             None => {
                 let spec = NodeSpec { availability: Availability::Drain, ..node.spec.clone() };
@@ -122,19 +121,15 @@ impl Planner<'_> {
 
         let pending = pending_replicas(self.state, self.circumstances.now);
         let replica = pending.into_iter().max_by_key(|it| it.updates.copied_bytes)?;
-        let volumes = Vec::from_iter(replica.volumes).join(", ");
-        let name = format!("the replica of volume {volumes} on {}", name_of(self.state, replica.node));
 
-        Some(match replica.updates.failure.filter(|_| replica.updates.copied_bytes == 0) {
-            Some(failure) => Decision::Wait {
-                reason: format!("{name} has failed: {}", failure.summary()),
-                limit: REPLICA_FAILURE_MAX,
-            },
-            None => {
-                let copied = format_size(replica.updates.copied_bytes as f64);
-                Decision::progress(format!("{name} is not up to date ({copied} copied)"))
-            }
-        })
+        let progress = ReplicaProgress {
+            volumes: &Vec::from_iter(replica.volumes),
+            node: &name_of(self.state, replica.node),
+            copied_bytes: replica.updates.copied_bytes,
+            failure: replica.updates.failure.as_ref().map(Failure::summary),
+        };
+        let Wait { reason, limit } = progress.wait();
+        Some(Decision::Wait { reason, limit })
     }
 
     /// Demotes one node at a time. Unreachable managers go first, because the quorum needs the others until
@@ -151,8 +146,7 @@ impl Planner<'_> {
             (circumstances.reachable.contains(&it.id), circumstances.leader == Some(it.id))
         })?;
 
-        let others = || state.nodes().filter(|other| other.id != node.id && other.spec.role == Role::Manager);
-        let voters: Vec<_> = others().filter(|other| other.manager.is_some()).collect();
+        let voters: Vec<_> = other_managers(state, node.id).filter(|it| it.manager.is_some()).collect();
         let reachable = voters.iter().filter(|other| circumstances.reachable.contains(&other.id)).count();
         if node.manager.is_some() && !keeps_quorum(voters.len(), reachable) {
             return Some(Decision::obstacle(format!(
@@ -164,7 +158,7 @@ impl Planner<'_> {
 
         let spec = NodeSpec { role: Role::Worker, ..node.spec.clone() };
         let mut step = change(node, spec, "demoted the node for its removal");
-        step.expects.extend(others().map(|other| unchanged(other)));
+        step.expects.extend(demotion_preconditions(state, node.id));
         Some(self.proceed(step))
     }
 
@@ -177,6 +171,6 @@ impl Planner<'_> {
             step.expects.push(Expect::Revision(ObjectId::Node(node.id), node.meta.revision));
             step.writes.extend([Write::NodeRemove(node.id), Write::audit(ObjectId::Cluster, record)]);
         }
-        self.commit(DeparturePhase::Completed, None, step)
+        self.complete(step)
     }
 }

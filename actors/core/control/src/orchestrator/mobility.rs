@@ -68,8 +68,7 @@ pub(super) fn obstacle(state: &State, service: &Service, task: &Task) -> Option<
         return Some(Obstacle::Held);
     }
     // The replacement would have a revision that has failed or is not promoted yet.
-    let is_paused = service.update.as_ref().is_some_and(|update| update.state.is_paused());
-    if state.rollout(service.id).is_some() || is_paused && outdated(state, service, task) {
+    if state.rollout(service.id).is_some() || service.has_paused_update() && outdated(state, service, task) {
         return Some(Obstacle::UnfinishedUpdate);
     }
 

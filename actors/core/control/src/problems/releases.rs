@@ -1,7 +1,5 @@
 //! Problems of stacks whose last release has not succeeded, or no longer works.
 
-use std::sync::Arc;
-
 use shoal_model::Timestamp;
 use shoal_model::labels::stack_of;
 use shoal_model::problems::{Occurrence, Problem, ProblemKind, Subject};
@@ -35,8 +33,7 @@ fn crashing(state: &State, stack: &str, now: Timestamp) -> Option<Problem> {
     let problem =
         Problem { task: Some(task.id), ..Problem::new(ProblemKind::ReleaseCrashing, subject, cause) };
 
-    let is_good = |it: &&Arc<Release>| it.number < number && it.status.phase == ReleasePhase::Succeeded;
-    Some(problem.with_remedy(match state.releases().of_stack(stack).rfind(is_good) {
+    Some(problem.with_remedy(match state.releases().last_successful_before(stack, number) {
         Some(good) => {
             format!("Deploy a correction, or run `shoal stack rollback {stack} --to {}`", good.number)
         }

@@ -101,7 +101,7 @@ pub fn replaces_tasks(state: &State, wanted: &ReleaseService) -> bool {
 /// Returns whether any deployment of `service` replaces tasks, because it continues a paused update.
 pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
     !service.spec.mode.is_job()
-        && service.update.as_ref().is_some_and(|update| update.state.is_paused())
+        && service.has_paused_update()
         && !Convergence::of(state, service).outdated.is_empty()
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_model::release::{Release, ReleasePhase, ReleaseService, StepKind, StepStatus, UndoObstacle};
+use shoal_model::release::{Release, ReleaseService, StepKind, StepStatus, UndoObstacle};
 use shoal_state::store::State;
 
 use super::change::Definition;
@@ -71,10 +71,7 @@ impl<'a> Outlook<'a> {
 #[must_use]
 pub fn describe_obstacle(state: &State, release: &Release, step: &StepStatus) -> Option<String> {
     let (name, stack) = (&step.service, &release.stack);
-    let good = state
-        .releases()
-        .of_stack(stack)
-        .rfind(|it| it.number < release.number && it.status.phase == ReleasePhase::Succeeded);
+    let good = state.releases().last_successful_before(stack, release.number);
     let rollback = match good {
         Some(good) => format!("`shoal stack rollback {stack} --to {}`", good.number),
         None => format!("`shoal service rollback {name}`"),

@@ -33,7 +33,8 @@ pub(super) fn halt(pass: &mut Pass<'_>) {
     });
     for step in updates {
         let Some(service) = pass.service(step).filter(|it| !is_overwritten(it, step)) else { continue };
-        let is_under_way = !service.spec.mode.is_job() && !service.is_rolling_back() && !is_paused(service);
+        let is_under_way =
+            !service.spec.mode.is_job() && !service.is_rolling_back() && !service.has_paused_update();
 
         if is_under_way && !Convergence::of(state, service).outdated.is_empty() {
             let paused = UpdateState::Paused(UpdateFailure::ReleaseStopped(release.number));
@@ -41,10 +42,6 @@ pub(super) fn halt(pass: &mut Pass<'_>) {
             pass.write(vec![Write::ServiceUpdate(service.id, Some(status))]);
         }
     }
-}
-
-fn is_paused(service: &Service) -> bool {
-    service.update.as_ref().is_some_and(|update| update.state.is_paused())
 }
 
 pub(super) fn wind_down(pass: &mut Pass<'_>) {
@@ -132,7 +129,7 @@ fn leave(pass: &mut Pass<'_>, steps: &[&StepStatus]) -> bool {
     let mut is_busy = false;
 
     for step in steps.iter().filter(|step| step.phase == StepPhase::Running) {
-        if pass.service(step).is_some_and(is_paused) {
+        if pass.service(step).is_some_and(Service::has_paused_update) {
             pass.keep(step, UndoObstacle::Paused);
         }
         is_busy = true;

@@ -641,6 +641,12 @@ impl Service {
         self.update.as_ref().is_some_and(|update| update.state.is_rollback())
     }
 
+    /// Returns whether a failure has paused the latest update or rollback.
+    #[must_use]
+    pub fn has_paused_update(&self) -> bool {
+        self.update.as_ref().is_some_and(|update| update.state.is_paused())
+    }
+
     /// Returns whether this is a one-off job with that purpose.
     #[must_use]
     pub fn has_purpose(&self, purpose: Purpose) -> bool {

@@ -36,7 +36,7 @@ pub(super) fn replaced_by(state: &State, release: &Release, step: &StepStatus) -
     Some(Replaced {
         id: service.id,
         spec: service.spec.clone(),
-        was_paused: service.update.as_ref().is_some_and(|update| update.state.is_paused()),
+        was_paused: service.has_paused_update(),
         volumes,
         mount_targets: mounts.map(|mount| mount.target.clone()).collect(),
     })

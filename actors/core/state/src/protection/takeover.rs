@@ -12,7 +12,7 @@ use super::consistency::{INCONSISTENT, is_inconsistent};
 use super::group::Group;
 use super::revert::previous_data;
 use crate::plan::Step;
-use crate::storage::{CopyCause, mounts, node_names, stop_tasks, takeover, users};
+use crate::storage::{CopyCause, Replacement, mounts, node_names, stop_tasks, takeover, users};
 use crate::store::{State, Write};
 use crate::tables::protection::{ProtectionChange, Takeover, TakeoverData, Work, WorkChange};
 use crate::tenancy::meets_constraints;
@@ -68,6 +68,17 @@ impl Promotion<'_> {
             let takeover = state.protection().takeover(volume);
             takeover.is_some_and(|it| it.node == self.node.id && matches!(it.data, TakeoverData::Replica(_)))
         })
+    }
+
+    /// Returns the replica that replaces each volume, for the preflight of the node.
+    #[must_use]
+    pub fn replacements(&self, state: &State, accepts_inconsistent: bool) -> Vec<Replacement> {
+        let replacement = |volume: &String| Replacement {
+            volume: volume.clone(),
+            replica: state.protection().replica(volume, self.node.id).and_then(|it| Some(it.point?.stamp)),
+            accepts_inconsistent,
+        };
+        self.group.volumes.iter().map(replacement).collect()
     }
 }
 

@@ -142,7 +142,7 @@ fn parse_time(text: &str) -> Option<Timestamp> {
 /// Returns the copies of a volume that are set aside, ordered by name.
 #[must_use]
 pub fn set_aside_copies<'a>(state: &'a State, volume: &str) -> Vec<SetAside<'a>> {
-    let named = state.volumes().map(|(name, _)| name).filter(|name| name.starts_with(volume));
+    let named = state.volume_names_with_prefix(format!("{volume}."));
     named.filter_map(|name| SetAside::of(state, name)).filter(|copy| copy.volume == volume).collect()
 }
 

@@ -107,6 +107,12 @@ impl State {
         self.volumes.iter().map(|(name, volume)| (name.as_str(), volume.as_ref()))
     }
 
+    /// Returns the names of the volumes that start with `prefix`, in order.
+    pub(crate) fn volume_names_with_prefix(&self, prefix: String) -> impl Iterator<Item = &str> {
+        let from = self.volumes.range(prefix.clone()..).map(|(name, _)| name.as_str());
+        from.take_while(move |name| name.starts_with(&prefix))
+    }
+
     /// Returns the named service's pin on a volume.
     #[must_use]
     pub fn volume_pin(&self, volume: &str, service: &str) -> Option<&VolumePin> {

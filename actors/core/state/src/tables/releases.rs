@@ -158,6 +158,21 @@ impl Releases {
         self.of_stack(stack).rfind(|release| release.status.phase == ReleasePhase::Succeeded)
     }
 
+    /// Returns the last successful release that precedes the one with this number.
+    #[must_use]
+    pub fn last_successful_before(&self, stack: &str, number: u32) -> Option<&Arc<Release>> {
+        self.of_stack(stack).rfind(|it| it.number < number && it.status.phase == ReleasePhase::Succeeded)
+    }
+
+    /// Returns the releases of a stack that a limit may remove, oldest first. The newest one and the
+    /// last two successful ones stay, so that failed attempts never displace the target of a rollback.
+    pub fn evictable<'a>(&'a self, stack: &str) -> impl Iterator<Item = &'a Arc<Release>> + use<'a> {
+        let successful = self.of_stack(stack).rev().filter(|it| it.status.phase == ReleasePhase::Succeeded);
+        let kept: Vec<_> = successful.take(2).chain(self.latest(stack)).map(|it| it.id).collect();
+
+        self.of_stack(stack).filter(move |it| it.status.phase.is_finished() && !kept.contains(&it.id))
+    }
+
     /// Returns the distinct services of a stack's releases.
     #[must_use]
     pub fn services_of(&self, stack: &str) -> &[Arc<ReleaseService>] {

@@ -57,6 +57,23 @@ fn has_node(departure: &Departure, id: &str) -> bool {
     departure.nodes.iter().any(|node| node.id == id)
 }
 
+/// Finds the node with this hostname or ID in the latest removal that is completed, or is not.
+fn find_in_removals<'a>(
+    all: &'a [Departure],
+    name: &str,
+    is_completed: bool,
+) -> Option<(&'a Departure, &'a DepartingNode)> {
+    let removals =
+        all.iter().rev().filter(|it| removes(it) && (it.phase == Departure::COMPLETED) == is_completed);
+    let mut nodes = removals.flat_map(|departure| departure.nodes.iter().map(move |node| (departure, node)));
+    nodes.find(|(_, node)| node.hostname == name || node.id == name)
+}
+
+/// Finds the removal of a node that has not completed.
+pub(super) fn find_unfinished<'a>(all: &'a [Departure], name: &str) -> Option<&'a Departure> {
+    find_in_removals(all, name, false).map(|(departure, _)| departure)
+}
+
 /// Finds a node that the cluster has already removed, unless one of the `members` has its name.
 pub(super) fn find_removed<'a>(
     all: &'a [Departure],
@@ -67,12 +84,10 @@ pub(super) fn find_removed<'a>(
         return None;
     }
 
-    let completed = all.iter().rev().filter(|it| removes(it) && it.phase == Departure::COMPLETED);
-    let mut nodes = completed.flat_map(|departure| departure.nodes.iter().map(move |node| (departure, node)));
-    nodes.find(|(_, node)| node.hostname == name || node.id == name)
+    find_in_removals(all, name, true)
 }
 
-/// Prints what a departure waits for, and returns it once it has completed.
+/// Prints a departure's pending conditions, and returns the departure once it has completed.
 pub(super) async fn follow(client: &Client, mut departure: Departure) -> Outcome<Departure> {
     let mut printed = String::new();
 

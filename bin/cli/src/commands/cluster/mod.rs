@@ -2,8 +2,7 @@
 //!
 //! Each command first gathers the [`facts`] of all hosts, from which [`plan`] derives steps or
 //! problems. A [`session`] changes its host only if no host has a problem. After an interruption,
-//! the facts show what remains to be done. The leader carries out and records a node's
-//! [`departure`].
+//! the facts show the remaining steps. The leader carries out and records a node's [`departure`].
 
 pub(super) mod add;
 mod departure;

@@ -110,10 +110,7 @@ async fn cancel(client: &Client, names: &[String]) -> Outcome {
 
     let mut found = Vec::new();
     for name in names {
-        let unfinished = all.iter().filter(|it| departure::removes(it) && it.phase != Departure::COMPLETED);
-        let own = unfinished
-            .rev()
-            .find(|it| it.nodes.iter().any(|node| node.hostname == *name || node.id == *name));
+        let own = departure::find_unfinished(&all, name);
         found.push(own.ok_or_else(|| refused(format!("node {name} is not being removed")))?);
     }
     for departure in &found {

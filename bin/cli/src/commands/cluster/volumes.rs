@@ -1,4 +1,4 @@
-//! Describes what happens to the data of nodes that reboot or leave. Nodes are given by ID.
+//! Describes the handling of the data on nodes that reboot or leave. Nodes are given by ID.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use shoal_api_types::v1::{
     ConfirmedLoss, DataAction, Departure, DepartureRequest, MoveRequest, NodeData, RetiredCopy, VolumeMove,
     VolumeRemovalRequest,
 };
-use shoal_model::units::{format_duration, format_size};
+use shoal_model::units::format_duration;
+use shoal_model::waiting::{ReplicaProgress, STALL_MAX, Wait};
 use tokio::time::{Instant, sleep};
 
 use super::departure;
@@ -19,10 +20,6 @@ use crate::error::{CliError, ClientError, Outcome};
 use crate::progress::{ProgressDisplay, call_with_retries};
 
 const POLL: Duration = Duration::from_millis(500);
-/// Time without progress after which a wait fails.
-const STALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Time for which the updates of a replica may fail.
-const FAILURE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The switchovers before a node reboots.
 #[derive(Debug, Default)]
@@ -144,7 +141,7 @@ async fn switch_over_in_upgrade(client: &Client, node: &str) -> Outcome {
         };
 
         if data.action == DataAction::Wait {
-            waiting.pause(line(&data), STALL_TIMEOUT).await?;
+            waiting.pause(line(&data), STALL_MAX).await?;
         } else if attempted.insert(data.volumes.clone()) {
             let request = MoveRequest {
                 name: data.volumes.first().cloned(),
@@ -199,7 +196,7 @@ fn is_left_by(copy: &RetiredCopy, moves: &[VolumeMove]) -> bool {
 }
 
 async fn delete(client: &Client, RetiredCopy { name, node_id }: &RetiredCopy) -> Outcome {
-    let client = client.clone().with_timeout(STALL_TIMEOUT);
+    let client = client.clone().with_timeout(STALL_MAX);
     let node = Some(node_id.clone());
 
     let query = PlanVolumeRemoval { volume: Some(name.clone()), node: node.clone(), stack: None };
@@ -217,14 +214,14 @@ pub(super) async fn await_replicas(client: &Client) -> Outcome {
         let pending = call_with_retries(client, &ListPendingReplicas {}, &ProgressDisplay::new(true)).await?;
         let Some(replica) = pending.iter().max_by_key(|it| it.status.copied_bytes) else { return Ok(()) };
 
-        let name = format!("the replica of volume {} on {}", replica.volumes.join(", "), replica.node);
-        let status = &replica.status;
-        if status.error.is_empty() || status.copied_bytes > 0 {
-            let copied = format_size(status.copied_bytes as f64);
-            waiting.pause(format!("{name} is not up to date ({copied} copied)"), STALL_TIMEOUT).await?;
-        } else {
-            waiting.pause(format!("{name} has failed: {}", status.error), FAILURE_TIMEOUT).await?;
-        }
+        let progress = ReplicaProgress {
+            volumes: &replica.volumes,
+            node: &replica.node,
+            copied_bytes: replica.status.copied_bytes,
+            failure: Some(replica.status.error.as_str()).filter(|error| !error.is_empty()),
+        };
+        let Wait { reason, limit } = progress.wait();
+        waiting.pause(reason, limit).await?;
     }
 }
 
