@@ -8,6 +8,7 @@ mod disk_watch;
 pub mod history;
 mod meter;
 pub mod problems;
+pub(crate) mod procedures;
 mod reader;
 mod recorder;
 mod sampler;

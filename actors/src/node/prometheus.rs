@@ -934,6 +934,7 @@ fn store(out: &mut MetricsWriter<'_>, state: &State) -> fmt::Result {
     previews(out, state)?;
     project_files(out, state)?;
     containers(out, state)?;
+    crate::metrics::procedures::encode(&mut out.0, state)?;
     let usage = state.usage();
     out.gauge("shoal_store_size_bytes", "Estimated size of the cluster state", usage.size)?;
     out.gauge("shoal_store_budget_bytes", "Size up to which the cluster state may grow", usage.budget)?;

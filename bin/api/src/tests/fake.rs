@@ -24,6 +24,7 @@ use shoal_agent::problems::ProblemReport;
 use shoal_control::problems::problems;
 use shoal_control::scheduler::Scheduler;
 use shoal_model::problems::Problem;
+use shoal_model::version::ShoalVersion;
 use shoal_model::*;
 use shoal_model::{EngineImage, ImageUser, Metric, ServiceId};
 use shoal_net::mesh::{MeshStats, PortStats};
@@ -55,6 +56,8 @@ pub(super) struct Faults {
     pub(super) stale: bool,
     /// Managers that are reported as unreachable.
     pub(super) unreachable: Vec<NodeId>,
+    /// The oldest version that a member runs, unless that is the current one.
+    pub(super) oldest_version: Option<ShoalVersion>,
     /// Nodes that fail to create containers.
     pub(super) broken_engines: Vec<NodeId>,
     /// A write of another client, which commits just before the next proposal.
@@ -457,6 +460,10 @@ impl NodeApi for Fake {
         let inner = self.inner.lock();
         let reached = |id: &NodeId| !inner.faults.unreachable.contains(id);
         inner.state.nodes().filter(|n| n.manager.is_some()).map(|n| n.id).filter(reached).collect()
+    }
+
+    fn members_run(&self, since: ShoalVersion) -> bool {
+        self.inner.lock().faults.oldest_version.is_none_or(|oldest| oldest >= since)
     }
 }
 

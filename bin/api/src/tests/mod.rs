@@ -7,6 +7,7 @@ mod cluster_containers;
 mod cluster_objects;
 mod containers;
 mod conversions;
+mod departures;
 mod docker_client;
 mod engine_real;
 mod extremes;

@@ -6,6 +6,7 @@
 //! reports of all nodes, so all managers find the same problems, also right after an election.
 
 mod cluster;
+mod departures;
 mod images;
 mod ingress;
 mod jobs;
@@ -52,6 +53,7 @@ pub fn problems(
     let mut found = cluster::problems(state, leader, now);
     found.extend(cluster::reported_by_all_managers(state, cache));
     found.extend(nodes::problems(state, cache, now));
+    found.extend(departures::problems(state, now));
     found.extend(previews::problems(state));
     found.extend(services::problems(state, cache, now));
     found.extend(images::problems(state));

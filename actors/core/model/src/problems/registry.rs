@@ -171,6 +171,13 @@ kinds! {
         condition: "A node is down, and its host has joined again as another node",
         remedy: "Remove the old entry with `shoal node rm ID`",
     }
+    RemovalStopped = "removal-stopped" {
+        check: "nodes",
+        severity: Warning,
+        condition: "The removal of a node has stopped, as at a loss that was not confirmed, or its replacement \
+                    has not continued for 30 minutes",
+        remedy: "Continue with `shoal node rm NODE`, or keep the node with `shoal node rm --cancel NODE`",
+    }
     TasksFailing = "tasks-failing" {
         check: "tasks",
         severity: Warning,

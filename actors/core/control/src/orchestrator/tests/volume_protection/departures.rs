@@ -1,7 +1,8 @@
 //! Tests of the steps that take nodes out of service. `sim departures` adds faults.
 
-use shoal_model::{DepartureId, Role};
+use shoal_model::{DepartureId, MoveId, Role, VolumeMove};
 use shoal_state::departures::{ConfirmedLoss, DeparturePhase, DeparturePurpose, DepartureWrite};
+use shoal_state::storage::is_queued;
 
 use super::*;
 use crate::departures::{self, Decision, departing, new_departure};
@@ -138,4 +139,25 @@ fn removal_does_not_complete_after_a_forced_one() {
     world.write(Write::NodeRemove(n(1)));
 
     assert!(world.run_departure().unwrap().contains("removed by another command"));
+}
+
+#[test]
+fn removal_waits_for_a_queued_move_without_a_limit() {
+    let mut world = protected(&[]);
+    let request = MoveRequest { name: Some("data"), source: None, target: Some(n(2)) };
+    let own = plan_moves(&world.cluster.state, request, world.cluster.now, &mut world.rng).unwrap().remove(0);
+    let id = own.id;
+
+    world.report_copy(n(3), "other", FoundCopy::Unstamped);
+    let volumes = ["other".to_owned()].into();
+    let earlier = VolumeMove { id: MoveId::from_u128(1), source: n(3), volumes, ..own.clone() };
+    for moving in [earlier, own] {
+        world.write(Write::VolumeMove(Box::new(MoveWrite::Start(moving))));
+    }
+    assert!(is_queued(&world.state, world.state.volume_move(id).unwrap()));
+
+    world.depart(1, None);
+    let Decision::Wait { reason, limit } = world.decision() else { panic!("expected a wait") };
+    assert!(reason.contains("its move to"), "{reason}");
+    assert_eq!(limit, Duration::MAX);
 }

@@ -16,14 +16,26 @@ impl World {
     }
 
     fn new_restore(&self, id: RestoreId, node: u128) -> Result<Restore, RestoreError> {
+        self.new_restore_of("data", id, node)
+    }
+
+    fn new_restore_of(&self, volume: &str, id: RestoreId, node: u128) -> Result<Restore, RestoreError> {
         let request = RestoreRequest {
-            volume: "data".into(),
+            volume: volume.into(),
             backup: None,
             node: n(node),
             new_name: None,
             is_forced: false,
         };
-        new_restore(&self.state, id, request, ["data".to_owned()].into())
+        new_restore(&self.state, id, request, [volume.to_owned()].into())
+    }
+
+    /// Starts the restore of a volume that no other number has.
+    fn start_numbered_restore(&mut self, number: usize) -> RestoreId {
+        let id = RestoreId::from_u128(number as u128);
+        let restore = self.new_restore_of(&format!("data{number}"), id, 1).unwrap();
+        self.write(RestoreWrite::Start(Box::new(restore)).into());
+        id
     }
 
     fn restore_result(&mut self) -> Option<RestoreResult> {
@@ -47,6 +59,39 @@ fn volume_has_one_restore_at_a_time() {
 
     assert_eq!(world.new_restore(second.id, 1), Err(RestoreError::Busy("data".into())));
     assert!(world.try_commit(Vec::new(), vec![RestoreWrite::Start(Box::new(second)).into()]).is_err());
+}
+
+#[test]
+fn restore_beyond_the_limit_is_rejected_until_another_has_ended() {
+    let mut world = protected(&[]);
+    let surplus = world.new_restore(RestoreId::from_u128(1000), 1).unwrap();
+    let start = || vec![RestoreWrite::Start(Box::new(surplus.clone())).into()];
+    let running: Vec<_> =
+        (1..=Restore::COUNT_MAX).map(|number| world.start_numbered_restore(number)).collect();
+
+    assert_eq!(world.new_restore(surplus.id, 1), Err(RestoreError::TooMany));
+    assert!(world.try_commit(Vec::new(), start()).is_err());
+
+    world.write(fail_restore(running[0], "canceled"));
+    assert!(world.try_commit(Vec::new(), start()).is_ok());
+}
+
+#[test]
+fn new_restore_removes_only_the_oldest_finished_ones() {
+    let mut world = protected(&[]);
+    let running = world.start_numbered_restore(1);
+
+    let mut finished = Vec::new();
+    for number in 2..=Restore::COUNT_MAX + 2 {
+        let id = world.start_numbered_restore(number);
+        world.write(fail_restore(id, "canceled"));
+        world.wait(seconds(1));
+        finished.push(id);
+    }
+    let newest = world.start_numbered_restore(1000);
+
+    let stored = Vec::from_iter(world.state.protection().restores.keys().copied());
+    assert_eq!(stored, [&[running], &finished[1..], &[newest]].concat());
 }
 
 #[test]
