@@ -43,10 +43,16 @@ pub(super) fn missing_points(
     for group in &groups {
         let is_complete = |copies: &[Vec<Work>]| copies.iter().any(|copy| copy.iter().all(is_done));
 
-        // The next round would overwrite a replica, so its node then keeps a copy of it.
         let mut copies = copies(state, group)?;
-        if is_complete(&copies) && group.policy.backup.is_none() && state.needs() >= Restore::SINCE {
+        if is_complete(&copies) && state.needs() >= Restore::SINCE {
             copies = vec![group.volumes.iter().cloned().map(Work::KeptPoint).collect()];
+
+            // A backup only has to be exempt from retention. The next round would overwrite a replica,
+            // so its node has to keep a copy of it.
+            if group.policy.backup.is_some() && !is_complete(&copies) {
+                requests.get_or_insert_default().extend(keep_backups(state, group));
+                continue;
+            }
         }
         if is_complete(&copies) {
             continue;
@@ -59,6 +65,14 @@ pub(super) fn missing_points(
         requests.get_or_insert_default().extend(new.map(|work| work.write(WorkChange::Requested)));
     }
     Ok(requests)
+}
+
+/// Returns the writes that record the last backup of each volume as its kept point.
+fn keep_backups(state: &State, group: &Group<'_>) -> impl Iterator<Item = Write> {
+    group.volumes.iter().filter_map(|volume| {
+        let at = state.protection().of(volume).backups.succeeded_at?;
+        Some(Work::KeptPoint(volume.clone()).write(WorkChange::Succeeded { at, request: None }))
+    })
 }
 
 /// Returns the work for each copy that would suffice. A group with backups needs a backup.

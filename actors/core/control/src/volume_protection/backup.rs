@@ -118,6 +118,7 @@ pub fn plan_backup(
             volume: Some(volume.clone()),
             lineage,
             backed_up_at: record.backups.succeeded_at,
+            kept_at: record.kept_point.succeeded_at,
         });
     }
 

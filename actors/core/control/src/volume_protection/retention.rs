@@ -32,6 +32,8 @@ pub struct Series {
     pub lineage: String,
     /// The time of the last backup that the cluster has recorded as successful.
     pub backed_up_at: Option<Timestamp>,
+    /// The time of the backup that precedes the last automatic image update, and can undo it.
+    pub kept_at: Option<Timestamp>,
 }
 
 impl Series {
@@ -39,7 +41,7 @@ impl Series {
     /// remains.
     #[must_use]
     pub fn of_cluster() -> Self {
-        Self { volume: None, lineage: "cluster".into(), backed_up_at: None }
+        Self { volume: None, lineage: "cluster".into(), backed_up_at: None, kept_at: None }
     }
 
     fn contains(&self, snapshot: &Snapshot) -> bool {
@@ -211,6 +213,8 @@ impl<'a> Listing<'a> {
         kept.extend(select(&ranked, retention));
         ranked.retain(|backup| self.is_complete(*backup));
         kept.extend(select(&ranked, retention));
+
+        kept.extend(ranked.iter().find(|backup| Some(backup.at) <= series.kept_at));
 
         // The volume may have been emptied by accident, so its last files never expire.
         let filled: BTreeSet<_> =

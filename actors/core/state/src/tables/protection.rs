@@ -258,7 +258,8 @@ pub struct VolumeProtection {
     /// The failure of the last promotion or restore, if it was reverted.
     #[serde(with = "InfoSince::<4>")]
     pub reverted: Option<String>,
-    /// The copying of a replica to a set-aside volume, which no later round changes.
+    /// The recovery point before the last automatic image update: a backup that does not expire, or
+    /// else a set-aside copy of a replica.
     #[serde(with = "ManagersSince::<5>")]
     pub kept_point: WorkStatus,
 }

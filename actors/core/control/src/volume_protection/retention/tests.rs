@@ -19,6 +19,7 @@ fn series_of(volumes: &[&str], backed_up_at: Option<u64>) -> Vec<Series> {
         volume: Some((*volume).to_owned()),
         lineage: CURRENT.into(),
         backed_up_at: backed_up_at.map(Timestamp),
+        kept_at: None,
     };
     volumes.iter().map(series).collect()
 }
@@ -93,6 +94,22 @@ fn rules_keep_the_newest_backup_of_each_period() {
         destination.times("data"),
         [last - DAY, last - 2 * HOUR, last - HOUR, last - 20 * MINUTE, last]
     );
+}
+
+#[test]
+fn last_backup_before_an_image_update_does_not_expire() {
+    let retention = keep(&[(Period::Last, 1)]);
+    let mut series = series_of(BOTH, None);
+    series.iter_mut().for_each(|it| it.kept_at = Some(Timestamp(20)));
+
+    let mut destination = Destination::default();
+    for at in [10, 20, 30, 40] {
+        let id = destination.store(BOTH, at);
+        let new = NewBackup { id: &id, series: &series, retention: &retention };
+        destination.forget(&expired(&destination.snapshots, new));
+    }
+
+    assert_eq!(destination.complete_times(), [20, 40].into());
 }
 
 #[test]

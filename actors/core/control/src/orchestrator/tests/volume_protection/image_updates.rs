@@ -84,5 +84,7 @@ fn image_update_needs_a_successful_backup() {
 
     let at = world.now;
     world.write(Work::Backup("data".into()).write(WorkChange::Succeeded { at, request: Some(at) }));
+    assert_eq!(advance(&mut world), Some(ImageUpdatePhase::Pending));
+    assert_eq!(world.state.protection().of("data").kept_point.succeeded_at, Some(at));
     assert_eq!(advance(&mut world), None);
 }
