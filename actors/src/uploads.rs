@@ -7,19 +7,22 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use shoal_agent::image::cleanup::KEYS_PER_REQUEST;
 use shoal_agent::image::{ImportError, UploadContent, UploadImport};
-use shoal_control::uploads::{COPIES, Survey};
+use shoal_control::uploads::{COPIES, Survey, evictions};
+use shoal_model::disk_limits::BuildPhase;
+use shoal_model::host::DiskSpace;
 use shoal_model::{BoxFuture, NodeId, Upload, UploadRef};
 use shoal_raft::{ProposeError, RaftHandle};
 use shoal_state::storage::DataReader;
 use shoal_state::store::{Command, State, Write};
 use shoal_state::uploads::UploadWrite;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::clock::Clock;
 use crate::images::Images;
 
 /// A manager that does not answer in this time gets no copy.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+const HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 const COMMAND_WRITES_MAX: usize = 512;
 
 /// A manager's access to the content of uploads. It does not authorize its callers.
@@ -37,6 +40,14 @@ pub trait UploadStore: Send + Sync {
     /// Copies a recorded upload until two managers have it, or all that answer. Returns the number
     /// of copies, which is 0 if the client must send it again.
     fn replicate(&self, upload: Arc<Upload>) -> BoxFuture<'_, Result<usize, CopyError>>;
+
+    /// Has a node free space for a build that is starting, and measure its engine's disk. Returns
+    /// `None` if the node cannot access that disk.
+    fn check_build(
+        &self,
+        node: NodeId,
+        phase: BuildPhase,
+    ) -> BoxFuture<'_, Result<Option<DiskSpace>, String>>;
 }
 
 /// The reason why an upload has too few copies.
@@ -56,6 +67,28 @@ pub(crate) struct UploadKeeper {
 }
 
 impl UploadKeeper {
+    /// Keeps the uploads of earlier releases within their share of this manager's disk. Every manager
+    /// runs this, because only it can measure that disk.
+    pub(crate) async fn limit_history(self: Arc<Self>) {
+        loop {
+            sleep(HISTORY_INTERVAL).await;
+
+            let Some(disk) = self.images.upload_disk().await else { continue };
+            let writes = evictions(&self.raft.state(), self.node, &disk);
+            if writes.is_empty() {
+                continue;
+            }
+
+            match self.commit(None, &writes).await {
+                Ok(()) => tracing::info!(
+                    uploads = writes.len(),
+                    "removed earlier releases because their uploads exceed their share of the disk"
+                ),
+                Err(error) => tracing::warn!(%error, "failed to remove earlier releases; retrying"),
+            }
+        }
+    }
+
     /// Asks the managers which of `uploads` they have, and corrects the recorded holders.
     pub(crate) async fn survey(
         &self,
@@ -121,7 +154,7 @@ impl UploadKeeper {
         result
     }
 
-    /// `term` is `None` for a client's request, which any manager serves.
+    /// `term` is `None` for work that any manager does.
     pub(crate) async fn commit(&self, term: Option<u64>, writes: &[Write]) -> Result<(), ProposeError> {
         for part in writes.chunks(COMMAND_WRITES_MAX) {
             self.raft
@@ -133,6 +166,14 @@ impl UploadKeeper {
 }
 
 impl UploadStore for UploadKeeper {
+    fn check_build(
+        &self,
+        node: NodeId,
+        phase: BuildPhase,
+    ) -> BoxFuture<'_, Result<Option<DiskSpace>, String>> {
+        Box::pin(self.images.check_build(node, phase))
+    }
+
     fn present<'a>(&'a self, images: &'a [UploadRef]) -> BoxFuture<'a, BTreeSet<UploadRef>> {
         Box::pin(async move { self.find_on(self.node, images).await.unwrap_or_default() })
     }

@@ -38,7 +38,7 @@ use crate::freezer::Freezer;
 use crate::gate::{Approved, Gate, JoinedContainer};
 use crate::generic::Reservations;
 use crate::id_map::IdMapCache;
-use crate::images::{self, Cleanup, Images, Loads, MeasureDisk, Owners, UploadStore};
+use crate::images::{self, Cleanup, CleanupRun, Images, Loads, MeasureDisk, Owners, UploadStore};
 use crate::log_limit::EngineDefaults;
 use crate::logs::Collector;
 use crate::mounts::{self, EngineDirectory};
@@ -623,6 +623,21 @@ impl DockerController {
         Ok(())
     }
 
+    /// Returns `None` if this controller removes no images.
+    pub(crate) fn cleanup(&self) -> Result<Option<CleanupRun<'_>>, ControllerError> {
+        let docker = self.docker()?;
+        let parts = self.images.cleanup.as_ref().zip(self.images.source.get());
+
+        Ok(parts.map(|(cleanup, cluster)| CleanupRun {
+            cleanup,
+            docker,
+            socket: &self.socket,
+            tasks: self,
+            cluster: &**cluster,
+            store: self.images.store.as_ref(),
+        }))
+    }
+
     pub(crate) async fn remove_container(&self, task: TaskId, id: &str) -> Result<(), ControllerError> {
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         let call = self.docker()?.remove_container(id, Some(options));
@@ -660,7 +675,12 @@ impl Controller for DockerController {
     fn describe(&self) -> BoxFuture<'_, Result<NodeDescription, ControllerError>> {
         Box::pin(async {
             let info = within(INSPECT_TIMEOUT, self.docker()?.info()).await;
-            Ok(describe::from_info(info.map_err(Failure::unavailable)?))
+            let info = info.map_err(Failure::unavailable)?;
+
+            let directory = info.docker_root_dir.clone();
+            let mut description = describe::from_info(info);
+            description.engine.volume_disk_bytes = describe::volume_disk_bytes(directory).await;
+            Ok(description)
         })
     }
 
@@ -686,10 +706,8 @@ impl Controller for DockerController {
                 tracing::info!(%error, "postponed the removal of the records of removed images");
             }
 
-            match self.images.cleanup.as_ref().zip(self.images.source.get()) {
-                Some((cleanup, cluster)) => {
-                    cleanup.run(self.docker()?, &**cluster, self.images.store.as_ref()).await
-                }
+            match self.cleanup()? {
+                Some(cleanup) => cleanup.run().await,
                 None => Ok(CleanupOutcome::Unsupported),
             }
         })

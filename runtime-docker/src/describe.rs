@@ -1,13 +1,19 @@
 //! Builds the node description from the engine's `/info`.
 
+use std::path::Path;
+use std::time::Duration;
+
 use bollard::models::SystemInfo;
 use shoal_model::{EngineInfo, NodeDescription, Platform, Resources};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::generic;
 
 /// Maximum number of reported resource names, because managers limit the size of a description.
 /// Further resources are only counted.
 const RESOURCE_NAMES_MAX: usize = 128;
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
     let plugins = info.plugins.unwrap_or_default();
@@ -36,6 +42,7 @@ pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
         kernel_version: info.kernel_version.unwrap_or_default(),
         operating_system: info.operating_system.unwrap_or_default(),
         named_resources: generic::names(&resources).into_iter().take(RESOURCE_NAMES_MAX).collect(),
+        volume_disk_bytes: 0,
     };
     NodeDescription {
         platform: Platform {
@@ -50,6 +57,17 @@ pub(crate) fn from_info(info: SystemInfo) -> NodeDescription {
         },
         engine,
         ..NodeDescription::default()
+    }
+}
+
+/// Returns the size of the file system with the volumes of the engine in `directory`, or 0 if this
+/// process cannot access it in time.
+pub(crate) async fn volume_disk_bytes(directory: Option<String>) -> u64 {
+    let measure = move || rustix::fs::statvfs(Path::new(&directory?).join("volumes")).ok();
+
+    match timeout(MEASURE_TIMEOUT, spawn_blocking(measure)).await {
+        Ok(Ok(Some(disk))) => disk.f_blocks.saturating_mul(disk.f_frsize),
+        _ => 0,
     }
 }
 

@@ -3,6 +3,8 @@
 use shoal_agent::image::{
     ExportedImage, ImageExport, ImageOffers, ImageStore, ImageUse, ImportError, UploadContent, UploadImport,
 };
+use shoal_model::disk_limits::BuildPhase;
+use shoal_model::host::DiskSpace;
 use shoal_model::{BoxFuture, Digest, UploadRef};
 use shoal_state::storage::DataReader;
 
@@ -16,6 +18,20 @@ fn text(error: impl ToString) -> String {
 impl ImageStore for DockerController {
     fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>> {
         Box::pin(async move { self.images.find_stored(images).await.map_err(text) })
+    }
+
+    fn upload_disk(&self) -> BoxFuture<'_, Option<DiskSpace>> {
+        Box::pin(async move {
+            let (cleanup, store) = self.images.cleanup.as_ref().zip(self.images.store.as_ref())?;
+            cleanup.measure(store.directory()).await
+        })
+    }
+
+    fn check_build(&self, phase: BuildPhase) -> BoxFuture<'_, Result<Option<DiskSpace>, String>> {
+        Box::pin(async move {
+            let Some(cleanup) = self.cleanup().map_err(text)? else { return Ok(None) };
+            cleanup.check_build(phase).await.map_err(text)
+        })
     }
 
     fn permits(&self, ImageUse { id, user }: ImageUse) -> BoxFuture<'_, Result<bool, String>> {

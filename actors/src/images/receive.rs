@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use shoal_agent::image::cleanup::UsageQuery;
 use shoal_agent::image::{
     ExportedImage, ImageExport, ImageOffer, ImageOffers, ImageRequest, ImageSource, PendingArchive, Transfer,
     TransferLimits, offer_upload,
@@ -53,12 +54,12 @@ impl ImageSource for ClusterImages {
         })
     }
 
-    fn keys_in_use(&self, keys: BTreeSet<String>) -> BoxFuture<'_, Result<BTreeSet<String>, String>> {
+    fn keys_in_use(&self, query: UsageQuery) -> BoxFuture<'_, Result<BTreeSet<String>, String>> {
         Box::pin(async move {
             let mut last_error = "no known manager".to_owned();
             for (manager, addr) in self.addresses.candidates() {
                 let peer = Peer { node_id: Some(manager), addr };
-                match self.endpoint.call(&peer, Kind::ImagesInUse, &keys, OPEN_TIMEOUT).await {
+                match self.endpoint.call(&peer, Kind::ImagesInUse, &query, OPEN_TIMEOUT).await {
                     Ok(response) => return response.decode().map_err(|error| error.to_string()),
                     Err(error) => last_error = error.to_string(),
                 }

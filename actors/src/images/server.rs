@@ -12,6 +12,8 @@ use shoal_agent::image::{
 use shoal_agent::task::Controller;
 use shoal_control::releases::prepared_image;
 use shoal_control::volume_protection::images::built_image;
+use shoal_model::disk_limits::BuildPhase;
+use shoal_model::host::DiskSpace;
 use shoal_model::{
     ContainerId, ContainerSpec, Digest, EngineImage, ImageUser, NodeId, NodeState, Reference, ResolvedImage,
     TaskId, UploadRef, resolved_image,
@@ -35,6 +37,8 @@ use crate::repository::OpenRepository;
 use crate::role::WhileManager;
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Includes the time that the node needs to free space.
+const BUILD_CHECK_TIMEOUT: Duration = Duration::from_secs(50);
 const ACCEPTANCE_BYTES_MAX: usize = 64;
 
 /// Finds images in the engines of the cluster. A worker can only look into its own engine.
@@ -92,6 +96,25 @@ impl Images {
         self.exporter.store()?.fetch_upload(image, &holders).await
     }
 
+    /// Measures the disk that has this node's copies of uploads.
+    pub(crate) async fn upload_disk(&self) -> Option<DiskSpace> {
+        self.exporter.store().ok()?.upload_disk().await
+    }
+
+    /// Measures the disk of a node's engine for a build.
+    pub(crate) async fn check_build(
+        &self,
+        node: NodeId,
+        phase: BuildPhase,
+    ) -> Result<Option<DiskSpace>, String> {
+        if node == self.node {
+            return self.exporter.store()?.check_build(phase).await;
+        }
+
+        let asking = timeout(BUILD_CHECK_TIMEOUT, Box::pin(self.call(node, ImageCall::CheckBuild(phase))));
+        asking.await.map_err(|_| format!("no response within {} s", BUILD_CHECK_TIMEOUT.as_secs()))?
+    }
+
     async fn call<T: DeserializeOwned>(&self, node: NodeId, call: ImageCall) -> Result<T, String> {
         let opened = self.engines.open_stream(node, Kind::ImageCall, &call, Window::Large).await;
         let (_tx, mut rx) = opened.map_err(|error| error.to_string())?;
@@ -139,6 +162,10 @@ impl Images {
                 ImageCall::Permits(image) => {
                     let permits = self.permits_here(image).await;
                     tx.send_message(Kind::ImageCall, &permits).await
+                }
+                ImageCall::CheckBuild(phase) => {
+                    let disk = self.check_build(self.node, phase).await;
+                    tx.send_message(Kind::ImageCall, &disk).await
                 }
                 ImageCall::Fetch(image) => {
                     let copied = self.copy_upload(self.node, image).await;

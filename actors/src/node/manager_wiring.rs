@@ -188,6 +188,7 @@ impl Wiring<'_> {
             images: Arc::clone(&self.member.components.images),
         });
         self.scope.spawn(uploads::run(Arc::clone(&keeper)));
+        self.scope.spawn(Arc::clone(&keeper).limit_history());
         keeper
     }
 

@@ -262,9 +262,9 @@ impl Handler for Router {
                 }
                 (Kind::ImagesInUse, _) => {
                     let (manager, _) = require_manager_caller(manager, &from)?;
-                    let keys = from.decode(&body)?;
+                    let query = from.decode(&body)?;
                     manager.raft.read_index().await.map_err(|error| reject(error.to_string()))?;
-                    let in_use = shoal_agent::image::cleanup::keys_in_use(&manager.raft.state(), &keys);
+                    let in_use = shoal_agent::image::cleanup::keys_in_use(&manager.raft.state(), &query);
                     from.encode(&in_use)
                 }
                 (Kind::Restarting, _) => {

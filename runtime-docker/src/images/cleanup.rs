@@ -1,5 +1,5 @@
-//! Records the images that this node adds to its engine, and removes expired uploads and, when the
-//! engine's disk is nearly full, other unused images. [`shoal_agent::image::cleanup`] has the rules.
+//! Records the images that this node adds to its engine, and whether it is a build node.
+//! [`super::cleanup_run`] removes them, by the rules of [`shoal_agent::image::cleanup`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,37 +8,37 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 
 use bollard::Docker;
-use bollard::query_parameters::{
-    ListContainersOptionsBuilder, ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
-};
+use bollard::query_parameters::{ListImagesOptionsBuilder, RemoveImageOptionsBuilder};
 use parking_lot::Mutex;
-use shoal_agent::image::cleanup::{
-    Candidate, FetchedImages, KEYS_PER_REQUEST, StoredImage, StoredImages, UPLOAD_GRACE,
-};
-use shoal_agent::image::{ImageSource, KnownLayer, UploadContent};
-use shoal_agent::task::{CleanupOutcome, ControllerError};
+use shoal_agent::image::KnownLayer;
+use shoal_agent::image::cleanup::{BuildTags, Candidate, FetchedImages, StoredImage, StoredImages};
+use shoal_agent::task::ControllerError;
 use shoal_model::host::{CleanupThreshold, DiskSpace};
-use shoal_model::{ContainerSpec, Timestamp, UploadRef};
+use shoal_model::{ContainerSpec, Timestamp, UploadLayer, UploadRef};
 use tokio::sync::RwLock;
 
 use super::id_of;
-use super::upload_store::UploadStore;
 use crate::call::{CHANGE_TIMEOUT, Failure, INSPECT_TIMEOUT, within};
 use crate::durable::Stored;
 
-/// How often a node with uploads asks a manager which of them have expired.
-const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The file with the time of the last build, next to the list of fetched images.
+const LAST_BUILD_FILE: &str = "last-build.json";
+/// Time after its last build for which a node is a build node.
+const BUILD_NODE_TIME: Duration = Duration::from_hours(30 * 24);
 
 /// Measures the file system that contains a path. It may block.
 pub type MeasureDisk = fn(&Path) -> io::Result<DiskSpace>;
 
 pub(crate) struct Cleanup {
     /// If `None`, only uploads are removed.
-    threshold: Option<CleanupThreshold>,
+    pub(super) threshold: Option<CleanupThreshold>,
     measure: MeasureDisk,
     engine_directory: OnceLock<PathBuf>,
-    fetched: Stored<FetchedImages>,
-    uploads_checked_at: Mutex<Instant>,
+    pub(super) fetched: Stored<FetchedImages>,
+    built_at: Stored<Option<Timestamp>>,
+    pub(super) build_tags: Mutex<BuildTags>,
+    /// When the limits were last applied. It is locked while they are.
+    pub(super) limited_at: tokio::sync::Mutex<Instant>,
     /// Held exclusively during a removal, so that no task selects an image that is being removed.
     removing: RwLock<()>,
 }
@@ -54,8 +54,10 @@ impl Cleanup {
             threshold,
             measure,
             engine_directory: OnceLock::new(),
+            built_at: Stored::open(file.with_file_name(LAST_BUILD_FILE)),
             fetched: Stored::open(file),
-            uploads_checked_at: Mutex::new(Instant::now()),
+            build_tags: Mutex::default(),
+            limited_at: Instant::now().into(),
             removing: RwLock::default(),
         }
     }
@@ -75,8 +77,8 @@ impl Cleanup {
         self.fetched.lock().touch_upload(image, now());
     }
 
-    pub(super) async fn record_upload(&self, id: &str, content: &UploadContent) {
-        self.fetched.lock().record_upload(id, content, now());
+    pub(super) async fn record_upload(&self, id: &str, upload: UploadRef, layers: &[UploadLayer]) {
+        self.fetched.lock().record_upload(id, upload, layers, now());
         self.save().await;
     }
 
@@ -120,110 +122,47 @@ impl Cleanup {
         self.save().await;
     }
 
-    async fn save(&self) {
+    pub(super) async fn save(&self) {
         if let Err(error) = self.fetched.save().await {
             tracing::warn!(%error, "failed to write the list of fetched images");
         }
     }
 
+    /// Records that a user has named this node for a build, which permits pruning its build cache.
+    pub(super) async fn record_build(&self) {
+        *self.built_at.lock() = Some(now());
+
+        if let Err(error) = self.built_at.save().await {
+            tracing::warn!(%error, "failed to record the time of a build");
+        }
+    }
+
+    pub(super) fn may_prune_build_cache(&self) -> bool {
+        self.threshold.is_some() && self.built_at.lock().is_some_and(|at| now().since(at) < BUILD_NODE_TIME)
+    }
+
     /// Returns `None` if this process cannot access the engine's directory.
-    async fn used_percent(&self, docker: &Docker) -> Result<Option<u8>, ControllerError> {
-        if self.engine_directory.get().is_none() {
-            let info = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
-            self.engine_directory.get_or_init(|| info.docker_root_dir.unwrap_or_default().into());
+    pub(super) async fn engine_disk(&self, docker: &Docker) -> Result<Option<DiskSpace>, ControllerError> {
+        if let Some(directory) = self.engine_directory.get() {
+            return Ok(self.measure(directory).await);
         }
-        let (measure, directory) = (self.measure, self.engine_directory.get().cloned().unwrap_or_default());
-        let space = tokio::task::spawn_blocking(move || measure(&directory)).await;
-        Ok(space.ok().and_then(Result::ok).map(|space| space.used_percent().max(space.used_inodes_percent())))
+
+        let info = within(INSPECT_TIMEOUT, docker.info()).await.map_err(Failure::unavailable)?;
+        let directory = self.engine_directory.get_or_init(|| info.docker_root_dir.unwrap_or_default().into());
+        Ok(self.measure(directory).await)
     }
 
-    pub(crate) async fn run(
-        &self,
-        docker: &Docker,
-        cluster: &dyn ImageSource,
-        store: Option<&UploadStore>,
-    ) -> Result<CleanupOutcome, ControllerError> {
-        let expired = self.remove_expired_uploads(docker, cluster, store).await?;
-        if expired > 0 {
-            self.save().await;
-            return Ok(CleanupOutcome::Removed(expired));
-        }
-
-        let Some(threshold) = self.threshold.filter(|_| !self.fetched.lock().is_empty()) else {
-            return Ok(CleanupOutcome::NotNeeded);
-        };
-        if !self.used_percent(docker).await?.is_some_and(|used| threshold.starts_at(used)) {
-            return Ok(CleanupOutcome::NotNeeded);
-        }
-        let mut candidates = self.candidates(docker).await?;
-        candidates.retain(|candidate| !candidate.is_upload);
-
-        let mut removed = 0;
-        for candidate in unused_by_cluster(cluster, candidates).await? {
-            removed += u64::from(self.try_remove(docker, &candidate).await);
-            if !matches!(self.used_percent(docker).await, Ok(Some(used)) if threshold.continues_at(used)) {
-                break;
-            }
-        }
-        if removed > 0 {
-            self.save().await;
-        }
-        Ok(CleanupOutcome::Removed(removed))
+    pub(crate) async fn measure(&self, directory: &Path) -> Option<DiskSpace> {
+        let (measure, directory) = (self.measure, directory.to_owned());
+        tokio::task::spawn_blocking(move || measure(&directory)).await.ok()?.ok()
     }
 
-    async fn remove_expired_uploads(
-        &self,
-        docker: &Docker,
-        cluster: &dyn ImageSource,
-        store: Option<&UploadStore>,
-    ) -> Result<u64, ControllerError> {
-        if self.uploads_checked_at.lock().elapsed() < UPLOAD_CHECK_INTERVAL {
-            return Ok(0);
-        }
-        *self.uploads_checked_at.lock() = Instant::now();
-
-        if let Some(store) = store
-            && let Err(error) = remove_expired_copies(store, cluster).await
-        {
-            tracing::info!(%error, "postponed the removal of stored uploads");
-        }
-
-        // Asking the manager first usually saves listing the engine's images and containers.
-        let idle = self.fetched.lock().idle_uploads(now());
-        let expired = unused_by_cluster(cluster, idle).await?;
-        if expired.is_empty() {
-            return Ok(0);
-        }
-
-        let mut removed = 0;
-        for candidate in self.candidates(docker).await? {
-            if expired.contains(&candidate) {
-                removed += u64::from(self.try_remove(docker, &candidate).await);
-            }
-        }
-        Ok(removed)
-    }
-
-    async fn try_remove(&self, docker: &Docker, candidate: &Candidate) -> bool {
+    /// Returns whether the image was removed.
+    pub(super) async fn try_remove(&self, docker: &Docker, candidate: &Candidate) -> bool {
         self.remove(docker, candidate).await.unwrap_or_else(|failure| {
             tracing::info!(image = candidate.id, error = failure.message(), "failed to remove an image");
             false
         })
-    }
-
-    async fn candidates(&self, docker: &Docker) -> Result<Vec<Candidate>, ControllerError> {
-        let listed_at = now();
-        let mut stored = list_images(docker).await.map_err(Failure::unavailable)?;
-        let all = ListContainersOptionsBuilder::default().all(true).build();
-        let containers = within(INSPECT_TIMEOUT, docker.list_containers(Some(all))).await;
-        for id in
-            containers.map_err(Failure::unavailable)?.into_iter().filter_map(|container| container.image_id)
-        {
-            stored.entry(id).and_modify(|image| image.has_dependents = true);
-        }
-        let mut fetched = self.fetched.lock();
-        fetched.forget_missing(&stored, listed_at);
-        Ok(fetched.candidates(&stored))
     }
 
     /// Returns `false` if a task has selected the image in the meantime.
@@ -247,32 +186,6 @@ impl Cleanup {
         self.fetched.lock().forget(&candidate.id);
         Ok(true)
     }
-}
-
-async fn remove_expired_copies(store: &UploadStore, cluster: &dyn ImageSource) -> io::Result<()> {
-    let stored_until = SystemTime::now() - UPLOAD_GRACE;
-    let manifests = store.run(UploadStore::manifests).await?;
-
-    let mut unused = BTreeSet::new();
-    for part in manifests.chunks(KEYS_PER_REQUEST) {
-        let keys = part.iter().map(ToString::to_string).collect();
-        let in_use = cluster.keys_in_use(keys).await.map_err(io::Error::other)?;
-        unused.extend(part.iter().copied().filter(|id| !in_use.contains(&id.to_string())));
-    }
-    store.run(move |store| store.remove(&unused, stored_until)).await
-}
-
-async fn unused_by_cluster(
-    cluster: &dyn ImageSource,
-    mut candidates: Vec<Candidate>,
-) -> Result<Vec<Candidate>, ControllerError> {
-    let keys: Vec<_> = candidates.iter().flat_map(|candidate| candidate.keys.iter().cloned()).collect();
-    for keys in keys.chunks(KEYS_PER_REQUEST) {
-        let response = cluster.keys_in_use(keys.iter().cloned().collect()).await;
-        let in_use = response.map_err(ControllerError::Unavailable)?;
-        candidates.retain(|candidate| candidate.keys.is_disjoint(&in_use));
-    }
-    Ok(candidates)
 }
 
 /// Lists all images, including intermediate ones. Only child images count as dependents.

@@ -3,6 +3,7 @@
 
 mod archive;
 mod cleanup;
+mod cleanup_run;
 mod compression;
 mod export;
 mod layer;
@@ -42,6 +43,7 @@ pub use self::archive::fuzz_archive;
 use self::archive::{ArchiveError, Wanted};
 pub(crate) use self::cleanup::Cleanup;
 pub use self::cleanup::MeasureDisk;
+pub(crate) use self::cleanup_run::CleanupRun;
 use self::export::Exports;
 pub(crate) use self::loads::Loads;
 pub(crate) use self::owners::Owners;

@@ -115,7 +115,7 @@ pub(super) async fn engine_directory(docker: &Docker) -> Option<PathBuf> {
     Some(within(INSPECT_TIMEOUT, docker.info()).await.ok()?.docker_root_dir?.into())
 }
 
-pub(super) fn free_bytes(directory: &Path) -> io::Result<u64> {
+fn free_bytes(directory: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(directory)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::archive::{ArchiveFilter, BLOCK_BYTES, Wanted, padding, write_header};
 use super::compression::{CHUNK_BYTES, Decompressed};
-use super::transfer::{QUEUE_CHUNKS, TransferError, forward, free_bytes};
+use super::transfer::{QUEUE_CHUNKS, TransferError, forward};
 use crate::durable::sync_path;
 use crate::volume_data::reserve::Reserve;
 
@@ -71,6 +71,10 @@ impl UploadStore {
     pub(crate) fn open(directory: PathBuf) -> Self {
         drop(fs::remove_dir_all(directory.join(INCOMING)));
         Self { directory, changing: Arc::default() }
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
     }
 
     pub(super) async fn run<T: Send + 'static>(
@@ -131,17 +135,15 @@ impl UploadStore {
     }
 
     /// Verifies an archive, which may omit the `present` layers, and returns once it is durable.
-    /// `size` is that of the upload, if a trusted source has reported it.
+    /// It fails before it takes the disk's [reserve](Reserve::UPLOAD).
     pub(super) async fn receive(
         &self,
         wanted: Wanted,
-        size: Option<u64>,
         limits: TransferLimits,
         present: &[KnownLayer],
         archive: Box<dyn DataReader>,
     ) -> Result<UploadContent, TransferError> {
-        let (staging, free) = self.run(Self::stage).await?;
-        let limits = limits.within(size, free);
+        let staging = self.run(Self::stage).await?;
 
         let (sender, chunks) = mpsc::channel(QUEUE_CHUNKS);
         let input = ChunkReader { chunks, current: Bytes::new() };
@@ -172,14 +174,14 @@ impl UploadStore {
         spawn_blocking(finish).await.map_err(io::Error::other)?
     }
 
-    /// Returns a directory for one transfer, and the free space on its disk.
-    fn stage(&self) -> io::Result<(TempDir, u64)> {
+    /// Returns a directory for one transfer.
+    fn stage(&self) -> io::Result<TempDir> {
         let incoming = self.directory.join(INCOMING);
         if !incoming.exists() {
             DirBuilder::new().recursive(true).mode(0o700).create(&incoming)?;
             sync_path(self.directory.join(".."))?;
         }
-        Ok((tempfile::tempdir_in(&incoming)?, free_bytes(&incoming)?))
+        tempfile::tempdir_in(&incoming)
     }
 
     /// Moves the files of a verified upload into the store. Other files of its archive stay behind.
@@ -341,7 +343,7 @@ mod tests {
         let archive = from_stream(Box::new(Cursor::new(bytes)), true).unwrap();
         let wanted = Wanted::NewUpload(digest(config.as_bytes()));
         let limits = TransferLimits::for_upload(1 << 20);
-        Ok(store.receive(wanted, None, limits, &layers[..1], archive).await?.image)
+        Ok(store.receive(wanted, limits, &layers[..1], archive).await?.image)
     }
 
     fn read_layers(store: &UploadStore, image: UploadRef, omit: usize) -> io::Result<Vec<String>> {

@@ -46,6 +46,11 @@ impl Images {
             // A build of version 0.4 is recognized only by its tag, which the next build takes.
             if inspect(docker, &id).await?.is_some_and(|found| self.facts(&found).is_build()) {
                 self.owners.change(|it| it.record_upload(&id, now())).await?;
+
+                // `shoal deploy` has built it in this engine. Once it has no tag, nothing else removes it.
+                if let Some(cleanup) = self.cleanup.as_ref().filter(|it| !it.has_fetched(&id)) {
+                    cleanup.record_upload(&id, image, &[]).await;
+                }
             }
             return Ok(id);
         }
@@ -145,7 +150,7 @@ impl Images {
         let id = Box::pin(self.loads.run(docker, &ids, reception.load(present))).await?;
 
         if let Some(cleanup) = self.cleanup.as_ref().filter(|_| is_new) {
-            cleanup.record_upload(&id, &content).await;
+            cleanup.record_upload(&id, image, &content.layers).await;
         }
         Ok(id)
     }
@@ -205,7 +210,7 @@ impl Images {
         archive: Box<dyn DataReader>,
     ) -> Result<(), TransferError> {
         let limits = TransferLimits::for_size(size);
-        Box::pin(self.store()?.receive(Wanted::Upload(image), size, limits, present, archive)).await.map(drop)
+        Box::pin(self.store()?.receive(Wanted::Upload(image), limits, present, archive)).await.map(drop)
     }
 
     pub(crate) async fn import_upload(
@@ -218,15 +223,10 @@ impl Images {
         let store = self.store().map_err(|error| ImportError::Failed(error.to_string()))?;
 
         let limits = TransferLimits::for_upload(bytes_max);
-        let imported = Box::pin(store.receive(Wanted::NewUpload(id), None, limits, &present, archive)).await;
+        let imported = Box::pin(store.receive(Wanted::NewUpload(id), limits, &present, archive)).await;
         imported.map_err(|error| match error {
             TransferError::Archive(ArchiveError::Missing(blob)) if blob != id => ImportError::MissingLayers,
-            TransferError::Archive(ArchiveError::TooLarge(bytes)) if bytes == bytes_max => {
-                ImportError::TooLarge(bytes)
-            }
-            TransferError::Archive(ArchiveError::TooLarge(_)) => {
-                ImportError::Failed(format!("{error}, for which the manager has room: free some disk space"))
-            }
+            TransferError::Archive(ArchiveError::TooLarge(bytes)) => ImportError::TooLarge(bytes),
             TransferError::Store(cause) if cause.kind() == io::ErrorKind::StorageFull => {
                 ImportError::Failed("the manager's disk is nearly full: free some disk space".to_owned())
             }

@@ -165,6 +165,7 @@ pub(crate) fn plan_move(
         copied_bytes: 0,
         index: 0,
         created_at: now,
+        source_stamps: Default::default(),
     };
     check_source(state, &planned)?;
 

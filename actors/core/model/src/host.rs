@@ -1,6 +1,8 @@
 //! The disks and the engine of a host. The daemon checks them, and so does the CLI while the daemon
 //! is down.
 
+use serde::{Deserialize, Serialize};
+
 use crate::problems::{Problem, ProblemKind, Severity};
 use crate::units::format_size;
 
@@ -135,7 +137,7 @@ impl Disk {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSpace {
     pub used_bytes: u64,
     /// Excludes the space that is reserved for root.
@@ -145,6 +147,12 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
+    /// Returns the size of the disk, without the space that is reserved for root.
+    #[must_use]
+    pub const fn total_bytes(&self) -> u64 {
+        self.used_bytes.saturating_add(self.free_bytes)
+    }
+
     /// Returns the share of used bytes as `df` computes it.
     #[must_use]
     pub fn used_percent(&self) -> u8 {

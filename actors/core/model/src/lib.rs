@@ -12,6 +12,7 @@
 //! - [`problems`]: the registry of everything that can need an operator's attention.
 //! - [`fair`]: the division of a shared budget between its owners.
 //! - [`host`]: the checks of a host's disks and engine.
+//! - [`disk_limits`]: the shares of a disk that Shoal's own data may take.
 //! - [`time_scale`] and [`cluster_size`]: the rules by which timeouts are extended.
 //! - [`waiting`]: the limits of the waits for data while a node is out of service.
 //! - [`version`]: Shoal's version, by which nodes check their compatibility.
@@ -23,6 +24,7 @@
 pub mod checksum;
 pub mod cluster_size;
 pub mod directives;
+pub mod disk_limits;
 pub mod fair;
 pub mod fields;
 pub mod grants;

@@ -71,6 +71,7 @@ fn work_of(job: &Job) -> Vec<Work> {
         Job::Supersede { .. }
         | Job::RemoveReplica { .. }
         | Job::Measure { .. }
+        | Job::DeleteCopy { .. }
         | Job::CheckReplica { .. } => Vec::new(),
     }
 }
@@ -122,6 +123,7 @@ impl<'a> Attempt<'a> {
             }
             Job::CheckReplica { volume, node } => self.check_replica(volume, *node).await,
             Job::Measure { volume, node } => self.measure(volume, *node).await,
+            Job::DeleteCopy { volume, node } => self.delete_copy(volume, *node).await,
             Job::BackUp { volumes, .. } => self.back_up(volumes).await,
             Job::Restore(id) => self.restore(*id).await,
             Job::KeepPoint { volumes, node } => Box::pin(self.keep_point(volumes, *node)).await,

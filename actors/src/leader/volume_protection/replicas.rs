@@ -88,6 +88,13 @@ impl Attempt<'_> {
         Ok(writes)
     }
 
+    pub(super) async fn delete_copy(&self, volume: &str, node: NodeId) -> JobResult {
+        self.call(node, VolumeCall::Delete { volume: volume.to_owned(), stamp: None }).await?;
+
+        tracing::info!(volume, %node, "deleted a redundant copy to free disk space");
+        Ok(Vec::new())
+    }
+
     pub(super) async fn take_over(&self, volume: &str, node: NodeId) -> JobResult {
         let state = self.state();
         let takeover = state.protection().takeover(volume).ok_or_else(changed)?.clone();

@@ -120,7 +120,7 @@ pub use stack::{
     VariableName,
 };
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
-pub use uploads::{Upload, UploadQuery, UploadStatus};
+pub use uploads::{BuildQuery, Upload, UploadQuery, UploadStatus};
 pub use volume::{
     CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, SetAsideCopy, UnpinResponse,
     Volume, VolumeCopy, VolumeMove, VolumePin,

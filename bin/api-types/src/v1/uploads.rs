@@ -15,6 +15,17 @@ object! {
     }
 }
 
+object! {
+    /// A build in the engine of a node.
+    #[cfg_attr(test, derive(utoipa::ToSchema))]
+    BuildQuery {
+        /// The node's name or ID. A Git source always gets its own build node.
+        node: String,
+        /// Whether the build has started. It then needs less space, and the node removes nothing.
+        is_running: bool,
+    }
+}
+
 responses! {
     /// The parts of an image that a client has to send.
     pub struct UploadStatus {

@@ -4,6 +4,7 @@ pub(super) mod backup_destination;
 pub(crate) mod backup_files;
 pub(crate) mod backup_runs;
 pub(super) mod backups;
+pub(super) mod builds;
 pub(super) mod certificates;
 pub(super) mod container_list;
 pub(super) mod container_views;

@@ -3,10 +3,10 @@
 
 use crate::cluster::containers::{explain_request, explain_scheduling};
 use crate::handlers::{
-    backup_destination, backup_files, backup_runs, backups, certificates, container_list, departures, doctor,
-    engines, history, ingress, log_search, maintenance, names, node_data, notifications, overview, peers,
-    plans, port_forward, ports, preview_removal, previews, releases, remote, runs, schedules, sources, swarm,
-    tenants, tokens, uploads, users, volume_drills, volume_import, volume_moves, volume_protection,
+    backup_destination, backup_files, backup_runs, backups, builds, certificates, container_list, departures,
+    doctor, engines, history, ingress, log_search, maintenance, names, node_data, notifications, overview,
+    peers, plans, port_forward, ports, preview_removal, previews, releases, remote, runs, schedules, sources,
+    swarm, tenants, tokens, uploads, users, volume_drills, volume_import, volume_moves, volume_protection,
     volume_removal, volume_restores, volumes,
 };
 use crate::http::routes::Routes;
@@ -76,6 +76,7 @@ fn releases_routes(routes: Routes) -> Routes {
     routes
         .operation(releases::source)
         .operation(releases::cancel)
+        .operation(builds::check)
         .operation(uploads::check)
         .operation(uploads::create)
 }

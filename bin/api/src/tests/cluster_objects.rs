@@ -226,7 +226,9 @@ async fn image_prune_and_cleanup_keep_images_of_pre_start_commands() {
     request["Services"][0]["PreStart"] = json!([{"Command": ["migrate"], "Image": id('1')}]);
     releases::post(&without_engine, RELEASES, &request).await;
 
-    let in_use = shoal_agent::image::cleanup::keys_in_use(&cluster.fake.now(), &[id('1'), id('2')].into());
+    let query =
+        shoal_agent::image::cleanup::UsageQuery { keys: [id('1'), id('2')].into(), cached_bytes: None };
+    let in_use = shoal_agent::image::cleanup::keys_in_use(&cluster.fake.now(), &query);
     assert_eq!(Vec::from_iter(in_use), [id('1')]);
     assert_prune_keeps_only_the_first_image(&cluster).await;
 }

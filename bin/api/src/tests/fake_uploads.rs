@@ -6,7 +6,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use shoal_actors::api::{CopyError, UploadStore};
 use shoal_agent::image::{ImportError, UploadContent, UploadImport};
-use shoal_model::{BoxFuture, Digest, Upload, UploadLayer, UploadRef};
+use shoal_model::disk_limits::BuildPhase;
+use shoal_model::host::DiskSpace;
+use shoal_model::{BoxFuture, Digest, NodeId, Upload, UploadLayer, UploadRef};
 use shoal_state::storage::DataReader;
 
 #[derive(Default)]
@@ -40,6 +42,12 @@ impl UploadStore for FakeUploads {
             self.0.lock().insert(image);
             Ok(UploadContent { image, architecture: "amd64".into(), layers })
         })
+    }
+
+    /// Every node has 1 GB of 6 GB free, which is enough only for a build that is running.
+    fn check_build(&self, _: NodeId, _: BuildPhase) -> BoxFuture<'_, Result<Option<DiskSpace>, String>> {
+        let disk = DiskSpace { used_bytes: 5_000_000_000, free_bytes: 1_000_000_000, ..DiskSpace::default() };
+        Box::pin(async move { Ok(Some(disk)) })
     }
 
     fn replicate(&self, upload: Arc<Upload>) -> BoxFuture<'_, Result<usize, CopyError>> {

@@ -144,7 +144,8 @@ pub struct BuildArgs {
     /// Buildx builder [default: that of the local engine].
     #[arg(long, value_name = "NAME", env = "BUILDX_BUILDER")]
     pub builder: Option<String>,
-    /// Build in the engine of this node instead of a local one (administrators only).
+    /// Build in the engine of this node instead of a local one (administrators only). This permits
+    /// pruning its unused build cache.
     #[arg(long, value_name = "NODE")]
     pub build_node: Option<String>,
     /// Accepted for compatibility with Compose. The images are always built.

@@ -160,7 +160,8 @@ pub struct SourcePermissions {
     /// Let the source reach a Git server on a node's address (repeatable).
     #[arg(long, value_name = "ADDRESS[@PORT]")]
     pub allow_outbound: Vec<String>,
-    /// Build images in this node's engine. This trusts the repository with the node.
+    /// Build images in this node's engine. This trusts the repository with the node, and permits
+    /// pruning its unused build cache.
     #[arg(long, value_name = "NODE")]
     pub build_node: Option<String>,
     /// Deploy as an administrator, for a stack that needs host access. This trusts the branch with

@@ -132,6 +132,7 @@ pub(crate) fn volume_moves() -> Vec<u8> {
         copied_bytes: 5,
         index: 6,
         created_at: Timestamp(7),
+        source_stamps: [].into(),
     };
     let advance =
         MoveWrite::Advance { id, from: MovePhase::Syncing, to: MovePhase::Aborting, message: "full".into() };

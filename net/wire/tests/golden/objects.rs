@@ -196,6 +196,7 @@ pub(crate) fn description() -> NodeDescription {
             kernel_version: "6.1".into(),
             operating_system: "Debian".into(),
             named_resources: vec![("gpu".into(), "GPU-1".into())],
+            volume_disk_bytes: 0,
         },
         addr: "10.0.0.2:2377".into(),
     }

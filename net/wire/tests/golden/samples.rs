@@ -185,6 +185,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("transfer of layers", layer_transfer()),
         ("users of images", image_users()),
+        ("limits of disks", disk_limits()),
         ("registry credentials request", bytes(&InputRequest::RegistryAuth(TaskId::from_u128(5)))),
         ("registry credentials", bytes(&Input::RegistryAuth(Some(RegistryAuth::Header(Secret(vec![1])))))),
         ("propose volumes and a stop", bytes(&ProposeRequest { id: 17, command: volumes() })),
@@ -374,6 +375,34 @@ fn image_users() -> Vec<u8> {
     let fetch =
         VolumeCall::FetchImage { task: TaskId::from_u128(5), container: Box::default(), user, check: None };
     codec::encode(&(permits, fetch), ImageUse::SINCE).unwrap()
+}
+
+fn disk_limits() -> Vec<u8> {
+    use shoal_agent::image::ImageCall;
+    use shoal_agent::image::cleanup::UsageQuery;
+    use shoal_model::disk_limits::BuildPhase;
+    use shoal_model::host::DiskSpace;
+    use shoal_model::{EngineInfo, MoveId, MovePhase, VolumeId, VolumeMove, VolumeStamp};
+    use shoal_state::uploads::{UploadKey, UploadWrite, Uploads};
+
+    let checks = [BuildPhase::Starting, BuildPhase::Running].map(ImageCall::CheckBuild);
+    let disk = DiskSpace { used_bytes: 1, free_bytes: 2, used_inodes: 3, free_inodes: 4 };
+    let query = UsageQuery { keys: ["app:1".to_owned()].into(), cached_bytes: Some(5) };
+    let eviction = UploadWrite::Evict(UploadKey { stack: "shop".into(), id: Digest([6; 32]) });
+    let engine = EngineInfo { volume_disk_bytes: 7, ..EngineInfo::default() };
+    let moved = VolumeMove {
+        id: MoveId::from_u128(8),
+        volumes: ["data".to_owned()].into(),
+        source: node(1),
+        target: node(2),
+        phase: MovePhase::Completed,
+        message: String::new(),
+        copied_bytes: 9,
+        index: 10,
+        created_at: Timestamp(11),
+        source_stamps: [("data".to_owned(), VolumeStamp::new(VolumeId::from_u128(12)))].into(),
+    };
+    codec::encode(&(checks, disk, query, eviction, engine, moved), Uploads::EVICTION_SINCE).unwrap()
 }
 
 fn kept_address() -> Vec<u8> {

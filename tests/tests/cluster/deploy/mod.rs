@@ -6,6 +6,7 @@ mod life;
 mod previews;
 mod recovery;
 mod releases;
+mod small_disk;
 mod sources;
 mod startup;
 mod team;
@@ -36,6 +37,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("project_uploads_omit_layers_of_a_classic_manager", uploads::classic).long(),
     ours("project_uploads_omit_layers_of_a_containerd_manager", uploads::containerd).long(),
     ours("project_uploads_are_confined_to_their_tenant", uploads::confinement).light().core(),
+    ours("project_releases_fit_a_small_disk_with_the_classic_store", small_disk::classic).long(),
+    ours("project_releases_fit_a_small_disk_with_the_containerd_store", small_disk::containerd)
+        .before_release(),
     ours("project_survives_the_manager_that_received_it", recovery::lost_manager).long(),
     ours("project_returns_from_a_bucket", recovery::total_loss).long(),
     ours("previews_are_isolated_and_expire_while_their_node_is_down", previews::isolate_and_expire).long(),

@@ -1,4 +1,5 @@
-//! Decides which images a node may remove: expired uploads, and others when its disk is nearly full.
+//! Decides which images a node may remove: uploads that have expired or exceed their share of its disk,
+//! and other images when that disk is nearly full.
 //!
 //! A node records the images that it has added to its engine in [`FetchedImages`]. Only those are
 //! ever removed, and only after a manager has confirmed that the cluster does not use them.
@@ -7,19 +8,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::disk_limits::is_low;
 use shoal_model::fields::InfoSince;
-use shoal_model::{ContainerSpec, Digest, Reference, ResolvedImage, Timestamp, UploadRef, resolved_image};
+use shoal_model::host::DiskSpace;
+use shoal_model::labels::BUILD_REPOSITORY;
+use shoal_model::{
+    ContainerSpec, Digest, Reference, ResolvedImage, Timestamp, Upload, UploadLayer, UploadRef,
+    resolved_image,
+};
 use shoal_state::store::State;
+use shoal_state::uploads;
 
-use super::store::UploadContent;
 use super::transfer::{KnownLayer, shared_layers};
 
 /// How long an upload stays after its last use. A manager stores it before the cluster records it.
 pub const UPLOAD_GRACE: Duration = Duration::from_secs(120);
+const LOW_DISK_GRACE: Duration = Duration::from_secs(15);
+/// Time within which a client uploads all images of a build.
+const BUILD_AGE_MAX: Duration = Duration::from_hours(3);
 /// Maximum number of keys in one request to a manager.
 pub const KEYS_PER_REQUEST: usize = 200;
 /// Maximum number of recorded images. Further images are not recorded, and so never removed.
 const IMAGES_MAX: usize = 1024;
+
+/// Returns [`UPLOAD_GRACE`], or a shorter time on a disk that a few more releases could fill. An upload
+/// that is removed too early only has to be sent again.
+#[must_use]
+pub fn upload_grace(disk: Option<DiskSpace>) -> Duration {
+    if disk.as_ref().is_some_and(is_low) { LOW_DISK_GRACE } else { UPLOAD_GRACE }
+}
 
 /// Returns the strings by which a spec identifies its image: its digests, or else its name.
 #[must_use]
@@ -37,24 +54,45 @@ fn upload_keys(image: UploadRef) -> [String; 2] {
     [image.id.to_string(), image.manifest.to_string()]
 }
 
-/// Returns those of the `candidates` that are a [key](keys) of a service, of the revision that its
-/// rollback restores, of a retained release, of an active task, of a cluster container or of a
-/// retained upload.
+/// A node's request for the images that it must keep.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageQuery {
+    /// The [keys] of the images that the node could remove.
+    pub keys: BTreeSet<String>,
+    /// The space that the node has for [cached](uploads::cached) uploads. If `None`, it keeps all of
+    /// them.
+    #[serde(with = "InfoSince::<5>")]
+    pub cached_bytes: Option<u64>,
+}
+
+/// Returns those of the query's keys that are a [key](keys) of a service, of the revision that its
+/// rollback restores, of a retained release, of an active task, of a cluster container or of an
+/// upload that the node must keep.
 #[must_use]
-pub fn keys_in_use(state: &State, candidates: &BTreeSet<String>) -> BTreeSet<String> {
+pub fn keys_in_use(state: &State, query: &UsageQuery) -> BTreeSet<String> {
     let revisions = state.services().flat_map(|service| service.specs());
     let tasks = state.tasks().filter(|task| task.occupies_node());
     let specs = revisions.map(|spec| &spec.task).chain(tasks.map(|task| &task.spec));
     let of_services = specs.chain(state.releases().task_specs()).flat_map(|spec| keys(&spec.container));
     let of_commands = state.releases().command_images().flat_map(|container| keys(&container));
     let of_containers = state.containers().flat_map(|container| keys(&container.spec.image_spec()));
-    let of_uploads = shoal_state::uploads::retained_images(state).into_iter().flat_map(upload_keys);
+    let of_uploads = kept_uploads(state, query).into_iter().flat_map(upload_keys);
     of_services
         .chain(of_commands)
         .chain(of_containers)
         .chain(of_uploads)
-        .filter(|key| candidates.contains(key))
+        .filter(|key| query.keys.contains(key))
         .collect()
+}
+
+/// Returns the retained uploads, except those that exceed the node's limit and that it can fetch
+/// again.
+fn kept_uploads(state: &State, query: &UsageQuery) -> BTreeSet<UploadRef> {
+    let Some(bytes_max) = query.cached_bytes else { return uploads::retained_images(state, &[]) };
+
+    let is_present = |upload: &Upload| query.keys.contains(&upload.image.id.to_string());
+    let excess = uploads::excess(state, uploads::cached(state), bytes_max, is_present);
+    uploads::retained_images(state, &excess)
 }
 
 /// An image in a node's engine.
@@ -144,11 +182,12 @@ impl FetchedImages {
         }
     }
 
-    /// Records that the engine has loaded an upload as the image `id`.
-    pub fn record_upload(&mut self, id: &str, content: &UploadContent, now: Timestamp) {
+    /// Records that the engine has loaded or built an upload as the image `id`. The `layers` of a build
+    /// are empty, because no transfer can use it as a base.
+    pub fn record_upload(&mut self, id: &str, upload: UploadRef, layers: &[UploadLayer], now: Timestamp) {
         let image = self.0.entry(id.to_owned()).or_default();
-        image.keys = upload_keys(content.image).into();
-        image.layers = content.layers.iter().map(|layer| layer.digest).collect();
+        image.keys = upload_keys(upload).into();
+        image.layers = layers.iter().map(|layer| layer.digest).collect();
         image.is_upload = true;
         image.use_at(now);
     }
@@ -166,11 +205,11 @@ impl FetchedImages {
         bases
     }
 
-    /// Returns the uploads that were not used within [`UPLOAD_GRACE`], as if the engine had no
-    /// tags or containers for them.
+    /// Returns the uploads that were not used within `grace`, as if the engine had no tags or
+    /// containers for them.
     #[must_use]
-    pub fn idle_uploads(&self, now: Timestamp) -> Vec<Candidate> {
-        let idle = self.0.iter().filter(|(_, it)| it.is_upload && it.last_used.plus(UPLOAD_GRACE) <= now);
+    pub fn idle_uploads(&self, grace: Duration, now: Timestamp) -> Vec<Candidate> {
+        let idle = self.0.iter().filter(|(_, it)| it.is_upload && it.last_used.plus(grace) <= now);
         let stored = idle.map(|(id, _)| (id.clone(), StoredImage::default())).collect();
         self.candidates(&stored)
     }
@@ -228,6 +267,26 @@ impl FetchedImages {
     }
 }
 
+/// The tags of Shoal's builds in an engine, each with the time at which it was first seen. The time of
+/// an image's creation is of no use, because a build can come from the cache.
+#[derive(Debug, Default)]
+pub struct BuildTags(BTreeMap<String, Timestamp>);
+
+impl BuildTags {
+    /// Records the engine's `references`, and returns the builds that no client is still uploading.
+    pub fn abandoned(&mut self, references: impl Iterator<Item = String>, now: Timestamp) -> Vec<String> {
+        let is_build = |name: &String| name.split_once(':').is_some_and(|(it, _)| it == BUILD_REPOSITORY);
+        let first_seen = |name: String| {
+            let at = self.0.get(&name).copied().unwrap_or(now);
+            (name, at)
+        };
+        self.0 = references.filter(is_build).map(first_seen).collect();
+
+        let old = self.0.iter().filter(|(_, at)| now.since(**at) >= BUILD_AGE_MAX);
+        old.map(|(name, _)| name.clone()).collect()
+    }
+}
+
 impl FetchedImage {
     fn use_at(&mut self, now: Timestamp) {
         self.last_used = now.max(Timestamp(self.last_used.0.saturating_add(1)));
@@ -241,13 +300,18 @@ mod tests {
     use shoal_state::store::{Command, Write};
 
     use super::*;
+    use crate::image::UploadContent;
+
+    fn record_upload(fetched: &mut FetchedImages, id: &str, content: &UploadContent, now: Timestamp) {
+        fetched.record_upload(id, content.image, &content.layers, now);
+    }
 
     fn spec(image: &str) -> ContainerSpec {
         ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() }
     }
 
     fn upload(id: u8, layers: &[u8]) -> UploadContent {
-        let layer = |byte: &u8| shoal_model::UploadLayer { digest: Digest([*byte; 32]), size: 1 };
+        let layer = |byte: &u8| UploadLayer { digest: Digest([*byte; 32]), size: 1 };
         UploadContent {
             image: UploadRef { id: Digest([id; 32]), manifest: Digest([!id; 32]) },
             architecture: "amd64".to_owned(),
@@ -258,9 +322,9 @@ mod tests {
     #[test]
     fn base_with_the_most_leading_layers_comes_first() {
         let mut fetched = FetchedImages::default();
-        fetched.record_upload("a", &upload(1, &[1, 9, 3]), Timestamp(1));
-        fetched.record_upload("b", &upload(2, &[1, 2, 9]), Timestamp(1));
-        fetched.record_upload("c", &upload(3, &[9, 2, 3]), Timestamp(1));
+        record_upload(&mut fetched, "a", &upload(1, &[1, 9, 3]), Timestamp(1));
+        record_upload(&mut fetched, "b", &upload(2, &[1, 2, 9]), Timestamp(1));
+        record_upload(&mut fetched, "c", &upload(3, &[9, 2, 3]), Timestamp(1));
 
         let wanted: Vec<_> = upload(4, &[1, 2, 3]).layers.iter().map(KnownLayer::from).collect();
         assert_eq!(fetched.bases(&wanted, true), [("b".to_owned(), 2), ("a".to_owned(), 1)]);
@@ -270,16 +334,16 @@ mod tests {
     #[test]
     fn upload_is_idle_only_after_its_grace_period() {
         let (mut fetched, content) = (FetchedImages::default(), upload(1, &[1]));
-        fetched.record_upload("upload", &content, Timestamp(1));
+        record_upload(&mut fetched, "upload", &content, Timestamp(1));
         fetched.record(&spec("app"), "pulled", &set(&[]), None, Timestamp(1));
-        assert!(fetched.idle_uploads(Timestamp(2)).is_empty());
+        assert!(fetched.idle_uploads(UPLOAD_GRACE, Timestamp(2)).is_empty());
 
         let later = Timestamp(1).plus(UPLOAD_GRACE);
-        let idle = fetched.idle_uploads(later);
+        let idle = fetched.idle_uploads(UPLOAD_GRACE, later);
         assert_eq!(idle.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), ["upload"]);
 
         fetched.touch_upload(content.image, later);
-        assert!(!fetched.is_still_unused(&idle[0]) && fetched.idle_uploads(later).is_empty());
+        assert!(!fetched.is_still_unused(&idle[0]) && fetched.idle_uploads(UPLOAD_GRACE, later).is_empty());
     }
 
     fn set(items: &[&str]) -> BTreeSet<String> {
@@ -383,7 +447,18 @@ mod tests {
                 Command { term: None, at: Timestamp(index), expects: Vec::new(), writes: vec![write] };
             state.apply(index, 1, command).unwrap();
         }
-        assert_eq!(keys_in_use(&state, &set(&["app:1", "app:2", "app:3"])), set(&["app:2", "app:3"]));
+        let query = UsageQuery { keys: set(&["app:1", "app:2", "app:3"]), cached_bytes: None };
+        assert_eq!(keys_in_use(&state, &query), set(&["app:2", "app:3"]));
+    }
+
+    #[test]
+    fn only_old_tags_of_builds_are_abandoned() {
+        let mut tags = BuildTags::default();
+        let (start, later) = (Timestamp(1), Timestamp(1).plus(BUILD_AGE_MAX));
+        assert!(tags.abandoned(set(&["shoal-build:old", "mine:1"]).into_iter(), start).is_empty());
+
+        let references = set(&["shoal-build:old", "shoal-build:new", "mine:1"]);
+        assert_eq!(tags.abandoned(references.into_iter(), later), ["shoal-build:old"]);
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! The operations on a node's own images that transfers, uploads and backups need.
 
 use serde::{Deserialize, Serialize};
+use shoal_model::disk_limits::BuildPhase;
 use shoal_model::fields::VariantSince;
+use shoal_model::host::DiskSpace;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{BoxFuture, Digest, ImageUser, UploadLayer, UploadRef};
 use shoal_state::storage::DataReader;
@@ -26,6 +28,8 @@ pub enum ImageCall {
     Fetch(UploadRef),
     /// Returns whether the node has the image, and lets the user run it.
     Permits(#[serde(with = "VariantSince::<5>")] ImageUse),
+    /// Returns the result of [`ImageStore::check_build`].
+    CheckBuild(#[serde(with = "VariantSince::<5>")] BuildPhase),
 }
 
 /// An image in a node's engine, and the party that would run it.
@@ -89,6 +93,13 @@ pub enum ImportError {
 pub trait ImageStore: Send + Sync {
     /// Returns those of the `images` that the node holds.
     fn find_uploads(&self, images: Vec<UploadRef>) -> BoxFuture<'_, Result<Vec<UploadRef>, String>>;
+
+    /// Measures the disk that has the node's copies of uploads. Returns `None` if it has none.
+    fn upload_disk(&self) -> BoxFuture<'_, Option<DiskSpace>>;
+
+    /// Measures the engine's disk for a build, or returns `None` if the node cannot access it. When
+    /// the build is starting, the node becomes a build node, and first frees space.
+    fn check_build(&self, phase: BuildPhase) -> BoxFuture<'_, Result<Option<DiskSpace>, String>>;
 
     /// Returns whether the engine has the image, and its [owners](super::owners) include the user.
     fn permits(&self, image: ImageUse) -> BoxFuture<'_, Result<bool, String>>;

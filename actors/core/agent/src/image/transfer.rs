@@ -12,6 +12,8 @@ use shoal_model::{
 use shoal_state::storage::DataReader;
 use shoal_state::store::State;
 
+use super::cleanup::UsageQuery;
+
 /// Maximum number of nodes that are asked for one image.
 pub const HOLDERS_MAX: usize = 16;
 
@@ -318,5 +320,5 @@ pub trait ImageSource: Send + Sync + 'static {
 
     /// Asks a manager which of these [keys](super::cleanup::keys) the cluster uses. Fails without a
     /// leader, because an outdated state may lack a service.
-    fn keys_in_use(&self, keys: BTreeSet<String>) -> BoxFuture<'_, Result<BTreeSet<String>, String>>;
+    fn keys_in_use(&self, query: UsageQuery) -> BoxFuture<'_, Result<BTreeSet<String>, String>>;
 }

@@ -6,6 +6,7 @@
 //! reports of all nodes, so all managers find the same problems, also right after an election.
 
 mod cluster;
+mod copies;
 mod departures;
 mod images;
 mod ingress;
@@ -54,6 +55,7 @@ pub fn problems(
     found.extend(cluster::reported_by_all_managers(state, cache));
     found.extend(nodes::problems(state, cache, now));
     found.extend(departures::problems(state, now));
+    found.extend(copies::problems(state));
     found.extend(previews::problems(state));
     found.extend(services::problems(state, cache, now));
     found.extend(images::problems(state));

@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_model::disk_limits::history_bytes;
+use shoal_model::host::DiskSpace;
 use shoal_model::labels::stack_of;
 use shoal_model::{Backoff, Digest, NodeId, NodeState, Role, ServiceSpec, Timestamp, Upload, UploadRef};
 use shoal_state::store::{State, Write};
 use shoal_state::tenancy::Quota;
-use shoal_state::uploads::{self, UploadWrite};
+use shoal_state::uploads::{self, UploadKey, UploadWrite, Uploads};
 
 /// The number of managers that keep each upload.
 pub const COPIES: usize = 2;
@@ -20,6 +22,8 @@ pub const COPIES: usize = 2;
 const GRACE: Duration = Duration::from_secs(60 * 60);
 /// The time between the attempts to repair one upload.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(120));
+/// Maximum number of evictions in one command. `apply` searches the state for each of them.
+const EVICTIONS_MAX: usize = 16;
 /// Maximum size of an upload to a stack that has no quota.
 const BYTES_MAX: u64 = 100 << 30;
 /// Room for the configuration and the headers of an archive, which count against no quota.
@@ -69,6 +73,20 @@ pub fn expiry(state: &State, now: Timestamp) -> Option<Write> {
     let renewed_until = now.minus(GRACE);
     let is_due = !uploads::expired(state, renewed_until).is_empty();
     is_due.then(|| UploadWrite::Expire { renewed_until }.into())
+}
+
+/// Returns the writes that shorten the history until the uploads that `manager` holds fit its disk.
+#[must_use]
+pub fn evictions(state: &State, manager: NodeId, disk: &DiskSpace) -> Vec<Write> {
+    // The write would end the possibility of a downgrade.
+    if state.needs() < Uploads::EVICTION_SINCE || state.is_collecting_reports() {
+        return Vec::new();
+    }
+
+    let is_held = |upload: &Upload| upload.holders.contains(&manager);
+    let excess = uploads::excess(state, uploads::history(state), history_bytes(disk), is_held);
+    let keys = excess.iter().map(|upload| UploadKey { stack: upload.stack.clone(), id: upload.image.id });
+    keys.rev().take(EVICTIONS_MAX).map(|key| UploadWrite::Evict(key).into()).collect()
 }
 
 /// Describes an upload of `spec` that has no ready holder, such as `image shop-web:latest`.

@@ -45,6 +45,11 @@ pub enum Job {
         volume: String,
         node: NodeId,
     },
+    /// Deletes a set-aside copy that has no writes of its own.
+    DeleteCopy {
+        volume: String,
+        node: NodeId,
+    },
     /// Uploads a replica to the destination that was set at `destination`, after a round if the
     /// replica is not recent enough.
     BackUp {

@@ -1,8 +1,8 @@
 //! Decides where volumes have replicas, when they are updated, backed up and promoted, and when
 //! they are removed. See [`shoal_state::protection`] for the terms.
 //!
-//! - [`plan`] returns the next writes and jobs. Its parts are in `replicas`, `schedule` and
-//!   `takeovers`.
+//! - [`plan`] returns the next writes and jobs. Its parts are in `replicas`, `schedule`,
+//!   `takeovers` and `copies`.
 //! - [`plan_backup`] selects the content of one backup.
 //! - [`images`] selects the images that accompany a backup of the cluster.
 //! - [`Slots`] decides which jobs run at the same time.
@@ -12,6 +12,7 @@
 //! - [`Inventory::access`] decides which cluster may write to the destination.
 
 mod backup;
+pub(crate) mod copies;
 mod doubt;
 mod drills;
 pub mod images;
@@ -96,6 +97,7 @@ pub fn plan(state: &State, circumstances: Circumstances) -> ProtectionPlan {
         planner.verify(offsite);
     }
     planner.measure_volumes();
+    planner.limit_copies();
 
     planner.plan
 }

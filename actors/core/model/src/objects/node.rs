@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Meta, NodeCondition, NodeId, Resources, StatusReason, Timestamp};
-use crate::fields::Since;
+use crate::fields::{InfoSince, Since};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
@@ -89,6 +89,9 @@ pub struct EngineInfo {
     /// Generic resources as (kind, name) pairs, such as the IDs of GPUs. Only their count in
     /// [`Resources::generic`] affects scheduling.
     pub named_resources: Vec<(String, String)>,
+    /// The size of the file system that has the engine's volumes, or 0 if it is unknown.
+    #[serde(default, with = "InfoSince::<5>")]
+    pub volume_disk_bytes: u64,
 }
 
 impl EngineInfo {

@@ -1,10 +1,12 @@
 //! The record of a move of local volumes from one node to another.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{MoveId, NodeId, Timestamp};
+use super::{MoveId, NodeId, Timestamp, VolumeStamp};
+use crate::fields::InfoSince;
+use crate::version::ShoalVersion;
 
 /// The progress of a move.
 ///
@@ -98,9 +100,16 @@ pub struct VolumeMove {
     /// Raft index of the command that started the move. Set by `State::apply`.
     pub index: u64,
     pub created_at: Timestamp,
+    /// The stamp of each volume on the source, whose next generation the target continues. Set by
+    /// `State::apply` when the pins move.
+    #[serde(with = "InfoSince::<5>")]
+    pub source_stamps: BTreeMap<String, VolumeStamp>,
 }
 
 impl VolumeMove {
+    /// The first version that stores [`Self::source_stamps`].
+    pub const STAMPS_SINCE: ShoalVersion = ShoalVersion::new(0, 5);
+
     /// Returns the name that the source's copy of `volume` gets after the move.
     #[must_use]
     pub fn retired_name(&self, volume: &str) -> String {

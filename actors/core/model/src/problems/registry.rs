@@ -232,6 +232,13 @@ kinds! {
         source: Source::Metrics,
         released_key: Some("{subject}-disk"),
     }
+    CopiesLarge = "copies-large" {
+        check: "disk",
+        severity: Warning,
+        condition: "Set-aside copies that Shoal may not delete take more than 20% of a node's disk",
+        remedy: "Delete those that you no longer need with `shoal volume rm`",
+        form: Form::Predicate,
+    }
     LogsFailed = "logs-failed" {
         check: "logs",
         severity: Warning,

@@ -51,9 +51,10 @@ impl Applying<'_> {
         self.state.releases.insert(release);
         self.event(ObjectId::Release(id), EventKind::Created);
 
-        if let Some(excess) = excess_release(self.state, &stack).cloned() {
-            self.remove_release(&excess);
-            self.prune_versions(excess.services.iter().map(|service| &service.spec.task));
+        let has_too_many = self.state.releases.of_stack(&stack).count() > RELEASES_MAX;
+        let oldest = self.state.releases.evictable(&stack).next().cloned();
+        if let Some(oldest) = oldest.filter(|_| has_too_many) {
+            self.evict_release(&oldest);
         }
         Ok(())
     }
@@ -143,6 +144,12 @@ impl Applying<'_> {
         self.event(ObjectId::Release(release.id), EventKind::Removed);
     }
 
+    /// Removes a release from the history, with the versions of secrets and configs that only it uses.
+    pub(super) fn evict_release(&mut self, release: &Release) {
+        self.remove_release(release);
+        self.prune_versions(release.services.iter().map(|service| &service.spec.task));
+    }
+
     /// Removes the releases of a stack, and the jobs of their `pre_start` steps.
     pub(super) fn remove_releases(&mut self, stack: &str) -> Result<(), ApplyError> {
         self.detach_stack(stack);
@@ -216,19 +223,6 @@ fn check_submission(state: &State, release: &Release) -> Result<(), ApplyError> 
 
     let mut needed = release.services.iter().flat_map(|service| releases::references(&service.spec.task));
     needed.find(|it| state.meta(*it).is_none()).map_or(Ok(()), |gone| Err(ApplyError::NotFound(gone)))
-}
-
-/// Returns the release to evict if a stack has too many. The last two successful ones stay, so that
-/// failed attempts never displace the target of a rollback.
-fn excess_release<'a>(state: &'a State, stack: &str) -> Option<&'a Arc<Release>> {
-    let all = || state.releases.of_stack(stack);
-    if all().count() <= RELEASES_MAX {
-        return None;
-    }
-
-    let successful = all().rev().filter(|it| it.status.phase == ReleasePhase::Succeeded);
-    let kept: Vec<_> = successful.take(2).map(|it| it.id).collect();
-    all().find(|it| it.status.phase.is_finished() && !kept.contains(&it.id))
 }
 
 /// Adds a step, or replaces it and keeps its beginning.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use shoal_model::Upload;
+use shoal_model::labels::stack_of;
 
 use super::{ApplyError, Applying};
 use crate::tenancy;
-use crate::uploads::{self, UploadWrite};
+use crate::uploads::{self, UploadKey, UploadWrite};
 
 impl Applying<'_> {
     pub(super) fn upload(&mut self, write: UploadWrite) -> Result<(), ApplyError> {
@@ -22,8 +23,32 @@ impl Applying<'_> {
                     self.state.uploads.remove(upload);
                 }
             }
+            UploadWrite::Evict(key) => self.evict_upload(&key),
         }
         Ok(())
+    }
+
+    fn evict_upload(&mut self, UploadKey { stack, id }: &UploadKey) {
+        let before = self.state.clone();
+        let history = uploads::history(&before);
+        let Some(upload) = history.iter().find(|it| it.stack == *stack && it.image.id == *id) else { return };
+
+        for release in before.releases.of_stack(stack) {
+            if uploads::of_release(release).any(|image| image == upload.image) {
+                self.evict_release(release);
+            }
+        }
+
+        for service in before.services().filter(|it| stack_of(&it.spec.labels) == Some(stack)) {
+            for (number, spec) in before.revisions(service.id) {
+                if spec.container.uploads().any(|image| image == upload.image) {
+                    self.state.revisions.remove(&(service.id, number));
+                    self.prune_versions([spec]);
+                }
+            }
+        }
+
+        self.state.uploads.remove(upload);
     }
 
     fn add_upload(&mut self, mut upload: Upload) -> Result<(), ApplyError> {

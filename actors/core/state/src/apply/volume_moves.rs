@@ -1,12 +1,13 @@
 //! Applies the transitions of volume moves.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_model::{MoveId, MovePhase, MoveWrite, NodeId, ObjectId, VolumeClaim, VolumeMove};
+use shoal_model::{MoveId, MovePhase, MoveWrite, NodeId, ObjectId, VolumeClaim, VolumeMove, VolumeStamp};
 
 use super::{ApplyError, Applying};
 use crate::storage::{MOVES_MAX, is_pinned_to, overlaps, pinned_services, tasks_on};
-use crate::store::EventKind;
+use crate::store::{EventKind, State};
 
 const CONFLICT: ApplyError = ApplyError::OutOfSequence(ObjectId::Cluster);
 
@@ -54,7 +55,10 @@ impl Applying<'_> {
             MovePhase::Sealing if tasks_on(self.state, &moving, moving.source).next().is_some() => {
                 return Err(CONFLICT);
             }
-            MovePhase::Starting => self.repin(&moving, moving.target, VolumeClaim::after_move)?,
+            MovePhase::Starting => {
+                moving.source_stamps = source_stamps(self.state, &moving);
+                self.repin(&moving, moving.target, VolumeClaim::after_move)?;
+            }
             MovePhase::Aborting if from == MovePhase::Sealing && self.state.node(moving.source).is_some() => {
                 self.repin(&moving, moving.source, VolumeClaim::after_failed_move)?;
             }
@@ -97,4 +101,18 @@ impl Applying<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the stamps of the data that a move is about to hand over.
+fn source_stamps(state: &State, moving: &VolumeMove) -> BTreeMap<String, VolumeStamp> {
+    if state.needs() < VolumeMove::STAMPS_SINCE {
+        return BTreeMap::new();
+    }
+
+    let stamp_of = |volume: &String| {
+        let service = pinned_services(state, volume, moving.source).next()?;
+        let claim = state.volume_pin(volume, service)?.claim;
+        Some((volume.clone(), claim.stamp.filter(|_| claim.origin.is_none())?))
+    };
+    moving.volumes.iter().filter_map(stamp_of).collect()
 }

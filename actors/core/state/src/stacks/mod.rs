@@ -136,7 +136,7 @@ pub fn pending_variables(state: &State, stack: &str) -> BTreeSet<Key> {
 }
 
 /// Returns whether a release has written a service, and not undone that.
-fn has_left_services(release: &Release) -> bool {
+pub(crate) fn has_left_services(release: &Release) -> bool {
     release.status.steps.iter().any(|step| {
         step.kind == StepKind::Deploy
             && step.change != StepChange::Unchanged

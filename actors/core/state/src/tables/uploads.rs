@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::VariantSince;
 use shoal_model::version::ShoalVersion;
 use shoal_model::{Digest, NodeId, Timestamp, Upload, UploadLayer};
 
@@ -17,6 +18,16 @@ pub enum UploadWrite {
     Holder { id: Digest, node: NodeId, has_copy: bool },
     /// Removes the uploads that nothing uses, unless they were renewed after this time.
     Expire { renewed_until: Timestamp },
+    /// Removes an upload together with the releases and revisions that use it. Ignored unless it is
+    /// part of the [history](crate::uploads::history).
+    Evict(#[serde(with = "VariantSince::<5>")] UploadKey),
+}
+
+/// Identifies the record of an upload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadKey {
+    pub stack: String,
+    pub id: Digest,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,6 +38,8 @@ pub struct Uploads {
 impl Uploads {
     /// The first version that has uploads.
     pub const SINCE: ShoalVersion = ShoalVersion::new(0, 4);
+    /// The first version that has [`UploadWrite::Evict`].
+    pub const EVICTION_SINCE: ShoalVersion = ShoalVersion::new(0, 5);
 
     /// Returns all uploads, ordered by stack. Several stacks can have the same image.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Upload>> {

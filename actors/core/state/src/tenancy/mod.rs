@@ -267,7 +267,9 @@ pub(crate) fn check_write(state: &State, author: Option<&str>, write: &Write) ->
         Write::Stack(write) => check(state, author, state.tenants.of_stack(write.stack()), |_| ()),
         Write::Upload(write) => match &**write {
             UploadWrite::Add(upload) => check(state, author, state.tenants.of_stack(&upload.stack), |_| ()),
-            UploadWrite::Holder { .. } | UploadWrite::Expire { .. } => check(state, author, None, |_| ()),
+            UploadWrite::Holder { .. } | UploadWrite::Expire { .. } | UploadWrite::Evict(_) => {
+                check(state, author, None, |_| ())
+            }
         },
         Write::Source(write) => match &**write {
             SourceWrite::Resume { name } | SourceWrite::Report { name, .. } => {

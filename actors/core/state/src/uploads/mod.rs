@@ -1,12 +1,15 @@
 //! The uploads of stacks, with their access rules and retention.
 
+mod history;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_model::labels::stack_of;
-use shoal_model::release::ReleaseService;
+use shoal_model::release::{Release, ReleaseService};
 use shoal_model::{Digest, NodeId, NodeState, Reference, Service, ServiceSpec, Timestamp, Upload, UploadRef};
 
+pub use self::history::{cached, excess, history};
 use crate::store::{ApplyError, State, Write};
 pub use crate::tables::uploads::*;
 
@@ -33,12 +36,15 @@ pub fn expired(state: &State, renewed_until: Timestamp) -> Vec<&Arc<Upload>> {
     unused.filter(|upload| upload.renewed_at <= renewed_until).collect()
 }
 
-/// Returns the images that nodes must not remove. After a restore, a service can use an upload that
-/// is newer than the backup, and therefore has no record.
+/// Returns the images that nodes must not remove, apart from the records in `except`. After a
+/// restore, a service can use an upload that is newer than the backup, and therefore has no record.
 #[must_use]
-pub fn retained_images(state: &State) -> BTreeSet<UploadRef> {
-    let used = uses(state).into_iter().map(|(_, image)| image);
-    used.chain(state.uploads.iter().map(|upload| upload.image)).collect()
+pub fn retained_images(state: &State, except: &[&Arc<Upload>]) -> BTreeSet<UploadRef> {
+    let mut retained = uses(state);
+    retained.extend(state.uploads.iter().map(|upload| (upload.stack.as_str(), upload.image)));
+
+    let except: BTreeSet<_> = except.iter().map(|upload| (upload.stack.as_str(), upload.image)).collect();
+    retained.difference(&except).map(|(_, image)| *image).collect()
 }
 
 /// Returns the holders of an upload that are ready.
@@ -58,13 +64,14 @@ fn owner_of<'a>(state: &'a State, stack: &str) -> Option<&'a str> {
     state.tenants.of_stack(stack).map(|tenant| tenant.name.as_str())
 }
 
-/// Returns the uploads that are needed, each with the stack that needs it.
+/// Returns the uploads that are in use, each with the stack that uses it.
 fn uses(state: &State) -> BTreeSet<(&str, UploadRef)> {
     let mut uses = BTreeSet::new();
 
     for service in state.services() {
         let Some(stack) = stack_of(&service.spec.labels) else { continue };
-        uses.extend(of_service(state, service).map(|image| (stack, image)));
+        let revisions = state.revisions(service.id).flat_map(|(_, spec)| spec.container.uploads());
+        uses.extend(of_service(state, service).chain(revisions).map(|image| (stack, image)));
     }
     for stack in state.releases.stacks() {
         let images = state.releases.services_of(stack).iter().flat_map(|it| of_release_service(it));
@@ -73,12 +80,18 @@ fn uses(state: &State) -> BTreeSet<(&str, UploadRef)> {
     uses
 }
 
+/// Returns the uploads of a service's tasks, and of its current and previous specs.
 fn of_service<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = UploadRef> {
     let tasks = state.tasks_of_service(service.id).filter(|task| task.occupies_node());
-    let revisions = state.revisions(service.id).map(|(_, spec)| spec);
 
-    let specs = service.specs().map(|spec| &spec.task).chain(revisions).chain(tasks.map(|task| &task.spec));
+    let specs = service.specs().map(|spec| &spec.task).chain(tasks.map(|task| &task.spec));
     specs.flat_map(|spec| spec.container.uploads())
+}
+
+/// Returns the uploads that a release deploys, and those to which it would return after a failure.
+pub(crate) fn of_release(release: &Release) -> impl Iterator<Item = UploadRef> {
+    let replaced = release.status.replaced.values().flat_map(|it| it.spec.task.container.uploads());
+    release.services.iter().flat_map(|it| of_release_service(it)).chain(replaced)
 }
 
 fn of_release_service(service: &ReleaseService) -> impl Iterator<Item = UploadRef> {

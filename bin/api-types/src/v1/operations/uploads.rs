@@ -1,13 +1,28 @@
 //! The images and project files of stacks that no registry has.
 
 use super::{Failure, INVALID, NOT_A_MANAGER, failure};
+use crate::Empty;
 use crate::v1::operation::operations;
-use crate::v1::{Upload, UploadBytes, UploadQuery, UploadStatus};
+use crate::v1::{BuildQuery, Upload, UploadBytes, UploadQuery, UploadStatus};
 
 const DENIED: Failure = failure(403, "The stack belongs to another tenant, or its quota is exceeded.");
 
 operations! {
     const UPLOADS;
+
+    /// Have a node free space for a build, and check that it has enough. This permits the node to prune
+    /// its engine's unused build cache. Only administrators and Git sources with a build node may do this.
+    CheckBuild: Post "/builds/check" {
+        access: Deploy,
+        request: BuildQuery,
+        response: Empty,
+        errors: [
+            failure(404, "The node does not exist."),
+            failure(409, "The node's disk is nearly full."),
+            NOT_A_MANAGER,
+        ],
+        is_change: false,
+    }
 
     /// Ask which parts of an image a stack lacks. An image that it has is kept for the next release.
     CheckUpload: Post "/stacks/{name}/uploads/check" {

@@ -75,7 +75,7 @@ pub(super) fn needed(state: &State) -> Vec<(Cow<'_, str>, Option<ResolvedImage>)
     let tasks = tasks.map(|task| (Cow::from(&task.container.image), task.container.resolved_image));
     let commands = state.releases().command_images().map(|it| (Cow::from(it.image), it.resolved_image));
     let containers = state.containers().map(|it| (Cow::from(&it.spec.image), it.spec.resolved_image));
-    let uploads = retained_images(state).into_iter().flat_map(|image| [image.id, image.manifest]);
+    let uploads = retained_images(state, &[]).into_iter().flat_map(|image| [image.id, image.manifest]);
     let uploads = uploads.map(|id| (Cow::from(id.to_string()), None));
 
     let key = |resolved: Option<ResolvedImage>| match resolved {

@@ -35,6 +35,7 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
     DELETE /shoal/v1/stacks/{name}/previews/{preview}, \
     POST /shoal/v1/stacks/{name}/rollback, POST /shoal/v1/stacks/{name}/cancel, \
     POST /shoal/v1/stacks/{name}/uploads, POST /shoal/v1/stacks/{name}/uploads/check, \
+    POST /shoal/v1/builds/check, \
     GET /shoal/v1/stacks/{name}/releases/{number}/source, GET /shoal/v1/stacks/{name}/releases/{number}/input, \
     GET /shoal/v1/stacks/{name}/variables, PUT /shoal/v1/stacks/{name}/variables, \
     DELETE /shoal/v1/stacks/{name}, GET /shoal/v1/volume-backups, POST /shoal/v1/volumes/{name}/backup, \
@@ -49,7 +50,7 @@ const DEPLOYER: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply, \
 const CONFIDENTIAL: &str = "GET /shoal/v1/backups/{name}, GET /shoal/v1/volumes/{name}/archive";
 /// The operations other than `GET` that change nothing.
 const UNAUDITED: &str = "POST /shoal/v1/plan, POST /shoal/v1/explain/container, \
-    POST /shoal/v1/sources/{name}/report, \
+    POST /shoal/v1/sources/{name}/report, POST /shoal/v1/builds/check, \
     POST /shoal/v1/runs/{name}/wait, POST /shoal/v1/stacks/{name}/uploads/check";
 /// The operations other than `GET` whose users are not confirmed by a quorum beforehand.
 const UNCONFIRMED: &str = "POST /shoal/v1/plan, POST /shoal/v1/apply";

@@ -15,6 +15,7 @@ use shoal_model::labels::BUILD_REPOSITORY;
 use shoal_stack::deploy::bake::{Bake, Destination, Run, check_paths, is_guessable};
 use shoal_stack::deploy::{bases, confined};
 
+use super::build_node;
 use super::engine::LocalEngine;
 use crate::args::{BuildArgs, DeployArgs};
 use crate::client::Client;
@@ -85,13 +86,32 @@ impl<'a> Builds<'a> {
             })?,
         };
         let is_on_node = self.flags.build_node.is_some();
+        if let Some(node) = &self.flags.build_node {
+            if !self.is_confined {
+                print_status!("{}", build_node::pruning_notice(node));
+            }
+            build_node::prepare(client, node).await?;
+        }
+
         let earlier = self.prepare(&engine, is_on_node).await.map_err(|cause| {
             CliError::Failed(format!("failed to prepare the engine for the build: {cause}"))
         })?;
 
-        let outcome = match self.run_bake(&engine, is_on_node, is_quiet).await {
-            Ok(results) => self.send(client, &engine, project, &results).await,
-            Err(cause) => Err(failure(&engine, &cause).await),
+        let full_disk = async {
+            match &self.flags.build_node {
+                Some(node) => build_node::await_full_disk(client, node).await,
+                None => std::future::pending().await,
+            }
+        };
+        let built = tokio::select! {
+            built = self.run_bake(&engine, is_on_node, is_quiet) => Ok(built),
+            error = Box::pin(full_disk) => Err(error),
+        };
+
+        let outcome = match built {
+            Ok(Ok(results)) => self.send(client, &engine, project, &results).await,
+            Ok(Err(cause)) => Err(failure(&engine, &cause).await),
+            Err(stopped) => Err(stopped),
         };
 
         // The earlier images stay until now. If containerd collects their layers during the build,

@@ -4,6 +4,7 @@
 //! nothing is sent before the build has succeeded. [`shoal_stack::deploy`] has the decisions.
 
 mod build;
+pub(crate) mod build_node;
 mod engine;
 mod files;
 mod guard;

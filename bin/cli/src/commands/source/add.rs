@@ -1,5 +1,6 @@
 //! The `shoal source add` command.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_api_types::v1::GitSource;
@@ -15,6 +16,7 @@ use super::show::webhook_url;
 use crate::args::{ConvergeArgs, SourceAdd};
 use crate::client::Client;
 use crate::commands::cluster::image;
+use crate::commands::deploy::build_node::pruning_notice;
 use crate::commands::env::Change;
 use crate::commands::{remote, tenant};
 use crate::error::{CliError, Outcome};
@@ -44,6 +46,11 @@ pub(super) async fn run(client: &Client, flags: &SourceAdd) -> Outcome {
             "warning: previews and production are both built on {node}, so any preview branch is trusted \
              with production's images: pass another node to --preview-build-node"
         );
+    }
+
+    let build_nodes = flags.permissions.build_node.iter().chain(&flags.previews.preview_build_node);
+    for node in BTreeSet::from_iter(build_nodes) {
+        print_status!("{}", pruning_notice(node));
     }
 
     let existing = client.call(ListSources {}).await?;

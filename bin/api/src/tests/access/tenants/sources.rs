@@ -102,6 +102,26 @@ async fn source_deploys_its_stack_and_cannot_reach_its_own_secrets() {
 }
 
 #[tokio::test]
+async fn only_administrators_and_sources_with_a_build_node_prepare_builds() {
+    let team = Team::new().await;
+    let check = async |token: &Token, node: &str, is_running: bool| {
+        team.call(token, "POST", "/shoal/v1/builds/check", &json!({"Node": node, "IsRunning": is_running}))
+            .await
+    };
+
+    assert_rejected(&check(ROOT, "host1", false).await, 409, &["build node host1", "a build needs 1.1 GB"]);
+    assert_ok(&check(ROOT, "host1", true).await);
+    assert_rejected(&check(ROOT, "typo", false).await, 404, &["typo"]);
+    assert_rejected(&check(&team.deployer, "host1", false).await, 403, &[]);
+
+    let plain = team.add_source("shop", json!({})).await;
+    assert_rejected(&check(&plain, "host1", false).await, 403, &[]);
+
+    let building = team.add_source("shop", json!({"BuildNode": "host1"})).await;
+    assert_rejected(&check(&building, "another", false).await, 409, &["build node host1"]);
+}
+
+#[tokio::test]
 async fn replaced_source_loses_its_token_and_a_removed_one_leaves_nothing() {
     let team = Team::new().await;
     let before = team.object_counts();
