@@ -7,15 +7,12 @@ use shoal_api_types::v1::operations::RunOnBackup;
 use shoal_api_types::v1::{BackupRun, BackupRunRequest};
 
 use super::backup_destination::RESTIC_TIMEOUT;
-use super::volume_protection::{RestoreLines, print_backup};
+use super::volume_protection::{LATEST, RestoreLines, print_backup};
 use crate::args::OneOffArgs;
 use crate::client::Client;
 use crate::error::{CliError, Outcome};
 use crate::platform::Signal;
 use crate::spec::environment;
-
-/// The value of `--backup` that selects the newest backup.
-const LATEST: &str = "latest";
 
 /// Runs the command and propagates its exit code.
 pub(super) async fn run(client: &Client, backup: String, flags: OneOffArgs) -> Outcome {

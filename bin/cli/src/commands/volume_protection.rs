@@ -20,14 +20,13 @@ use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::progress::{Goal, ProgressOutput, Watch, follow_work, work_text};
 
+/// The name that selects the newest backup.
+pub(super) const LATEST: &str = "latest";
 /// How long a restore may send no line, and the maximum size of one.
 const LINE_TIMEOUT: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// The node first checks its replica and fetches the images, for up to ten minutes.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(660);
-
-const CONTINUES: &str = "The restore may continue: see `shoal volume ls`. Repeat the command to follow it, or run \
-                         `shoal volume cancel`.";
 
 /// Returns the number of complete replicas on other nodes, and the age of the newest.
 pub(super) fn replicas_text(volume: &Volume) -> String {
@@ -258,7 +257,7 @@ pub(super) fn print_backup(backup: &VolumeBackup) {
 /// Returns the request for the dry run of a restore.
 pub(super) fn restore_plan_request(flags: &args::VolumeRestore) -> VolumeRestoreRequest {
     VolumeRestoreRequest {
-        backup: flags.backup.clone(),
+        backup: flags.backup.clone().filter(|it| it != LATEST),
         name: flags.name.clone(),
         node: flags.node.clone(),
         replace: Some(flags.replace),
@@ -302,7 +301,7 @@ pub(super) async fn restore(client: &Client, flags: args::VolumeRestore) -> Outc
         VolumeRestoreRequest { backup: source, replace: Some(plan.replaces), dry_run: None, ..request };
     let lines = slow.call_for_stream(RestoreVolume { name: flags.volume.clone(), request }).await?;
     let VolumeRestore { volumes, node, services, replaces, replaced_copy, replaced_node_id, .. } =
-        Box::pin(follow_restore(RestoreLines::new(lines), flags.converge.quiet)).await?;
+        Box::pin(follow_restore(RestoreLines::new(lines), &flags.volume, flags.converge.quiet)).await?;
     print_undo("To undo the restore", &flags.volume, &replaced_copy, &replaced_node_id);
 
     let name = volumes.join(", ");
@@ -356,7 +355,13 @@ impl RestoreLines {
 }
 
 /// Shows the progress of a restore, and returns its last line.
-async fn follow_restore(mut lines: RestoreLines, is_quiet: bool) -> Outcome<VolumeRestore> {
+async fn follow_restore(mut lines: RestoreLines, volume: &str, is_quiet: bool) -> Outcome<VolumeRestore> {
+    // Once the restore has finished, the same command would also replace the writes since then.
+    let advice = format!(
+        "The restore may continue without this command. `shoal volume inspect {volume}` shows its result, and \
+         the set-aside copy that undoes it. To stop it, run `shoal volume cancel {volume}`."
+    );
+
     let mut draw = ProgressOutput::new(is_quiet);
     loop {
         let progress: VolumeRestore = tokio::select! {
@@ -364,7 +369,7 @@ async fn follow_restore(mut lines: RestoreLines, is_quiet: bool) -> Outcome<Volu
             _ = tokio::signal::ctrl_c() => Err(CliError::failed("interrupted")),
             line = lines.next() => line,
         }
-        .map_err(|error| CliError::NotConverged(format!("{error}\n{CONTINUES}")))?;
+        .map_err(|error| CliError::NotConverged(format!("{error}\n{advice}")))?;
 
         if !progress.error.is_empty() {
             return Err(CliError::failed(progress.error));

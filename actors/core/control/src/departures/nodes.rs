@@ -6,7 +6,8 @@ use shoal_model::waiting::{ReplicaProgress, STALL_MAX, Wait};
 use shoal_model::{AuditRecord, Availability, Maintenance, Node, NodeSpec, NodeState, ObjectId, Role, Task};
 use shoal_state::departures::DeparturePurpose;
 use shoal_state::plan::Step;
-use shoal_state::storage::pinned_volumes;
+use shoal_state::protection::Failure;
+use shoal_state::storage::{pinned_volumes, unpin_unused};
 use shoal_state::store::{Expect, Write};
 use shoal_state::voters::{demotion_preconditions, keeps_quorum, other_managers};
 
@@ -169,6 +170,9 @@ impl Planner<'_> {
         for node in &self.nodes {
             let record = AuditRecord::by_cluster(format!("removed node {}", node.name()));
             step.expects.push(Expect::Revision(ObjectId::Node(node.id), node.meta.revision));
+            if is_ready(node) {
+                step.writes.extend(unpin_unused(self.state, node.id));
+            }
             step.writes.extend([Write::NodeRemove(node.id), Write::audit(ObjectId::Cluster, record)]);
         }
         self.complete(step)

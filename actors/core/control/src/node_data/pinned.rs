@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_model::units::format_size;
-use shoal_model::{FoundCopy, MovePhase, Node, NodeId, VolumeScope};
-use shoal_state::protection::{Group, check_replaceable, has_inconsistent_replica, lost_time, promotion};
-use shoal_state::storage::{group, moving_group, pinned_services, plan_removal, recovery_remedy, scope_on};
+use shoal_model::{Node, NodeId, VolumeScope};
+use shoal_state::protection::{Group, check_replaceable, lost_time, promotion};
+use shoal_state::storage::{
+    SetAside, group, moved_copy, moving_group, pinned_services, recovery_remedy, scope_on,
+};
 
 use super::{Leaving, NodeData, Rescue};
 use crate::scheduler::Scheduler;
 use crate::volume_moves::{MoveError, Target, name_of, plan_move};
+use crate::volume_protection::copies::is_redundant;
 use crate::volume_protection::is_ready;
 
 impl Leaving<'_> {
@@ -102,32 +105,21 @@ impl Leaving<'_> {
                 Rescue::Impossible("a volume with driver options cannot be moved".to_owned())
             }
             Some(group) if !group.services.is_empty() && group.current_point_on(target).is_some() => {
-                Rescue::Switch { target, retired: self.retired_copies(&group, target) }
+                Rescue::Switch { target, retired: self.retired_copies(&group) }
             }
             _ => Rescue::Move { target },
         }
     }
 
-    /// Returns the unused copies that moves have left, if the replica on `standby` supersedes them.
-    fn retired_copies(&self, group: &Group<'_>, standby: NodeId) -> BTreeMap<String, NodeId> {
+    /// Returns the copies that moves have left, and that are no longer needed.
+    fn retired_copies(&self, group: &Group<'_>) -> BTreeMap<String, NodeId> {
         let state = self.state;
         let mut retired = BTreeMap::new();
-        if has_inconsistent_replica(state, group, standby) {
-            return retired;
-        }
 
-        for moved in state.volume_moves().filter(|it| it.phase == MovePhase::Completed) {
+        for moved in state.volume_moves() {
             for volume in moved.volumes.intersection(&group.volumes) {
-                let point = state.protection().replica(volume, standby).and_then(|it| it.point);
-                let is_superseded =
-                    point.is_some_and(|it| it.at > moved.created_at && it.has_files && it.kept_at.is_none());
-
-                // A service that has mounted the copy has also stamped it.
                 let name = moved.retired_name(volume);
-                let is_unused =
-                    state.volume(&name).is_some_and(|it| it.found_on(moved.source) == FoundCopy::Unstamped)
-                        && plan_removal(state, &name, None).is_ok();
-                if is_superseded && is_unused {
+                if SetAside::of(state, &name).is_some_and(|copy| is_redundant(state, &copy, moved.source)) {
                     retired.insert(name, moved.source);
                 }
             }
@@ -135,10 +127,12 @@ impl Leaving<'_> {
         retired
     }
 
-    /// Selects the newest replica or backup of a dead node's volume.
+    /// Selects the newest replica or backup of a dead node's volume, unless a move has left newer data.
     fn recovery(&self, name: &str, source: NodeId) -> Rescue {
         let state = self.state;
-        let Some(group) = Group::of(state, name) else { return self.manual_recovery(name, source) };
+        let Some(group) = Group::of(state, name).filter(|_| moved_copy(state, name, source).is_none()) else {
+            return self.manual_recovery(name, source);
+        };
         let lost = |at| lost_time(state, source, at, self.now);
 
         let backups: BTreeSet<_> =

@@ -50,9 +50,9 @@ pub(crate) use naming::{
 };
 pub use naming::{Uncovered, is_implicit_name};
 pub(crate) use pin::stop_tasks;
-pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, users};
+pub use pin::{PinError, PinRequest, creators, forget, pin, unpin, unpin_unused, users};
 pub use preflight::{Preflight, Replacement, TargetDirectory};
-pub use remedy::recovery_remedy;
+pub use remedy::{moved_copy, recovery_remedy};
 pub use removal::{
     RemovalError, StackRemoval, VolumeRemoval, copy_identity, has_mount, plan_removal, plan_stack_removal,
     stack_leftovers, unpin_all,

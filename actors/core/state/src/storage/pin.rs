@@ -193,6 +193,22 @@ pub fn forget(state: &State, volume: &str, node: NodeId, removed: FoundCopy) -> 
     claimed.map(change).collect()
 }
 
+/// Returns the writes that remove the pins to a ready node on which their volumes were never created.
+/// Their services could otherwise not start once that node is removed.
+#[must_use]
+pub fn unpin_unused(state: &State, node: NodeId) -> Vec<Write> {
+    let mut writes = Vec::new();
+    if !state.has_reported_volumes(node) {
+        return writes;
+    }
+
+    for (name, volume) in state.volumes().filter(|(_, volume)| !volume.copies.contains_key(&node)) {
+        let unused = volume.pins.iter().filter(|(_, pin)| pin.node == node && pin.is_provisional);
+        writes.extend(unused.map(|(service, pin)| removal(name, service, pin)));
+    }
+    writes
+}
+
 pub(super) fn removal(volume: &str, service: &str, pin: &VolumePin) -> Write {
     let (volume, service) = (volume.to_owned(), service.to_owned());
     Write::VolumePin(Box::new(PinChange {

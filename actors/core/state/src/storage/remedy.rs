@@ -1,8 +1,9 @@
 //! Finds the best remaining data of a volume, so that messages name it before any remedy that loses
 //! more.
 
-use shoal_model::{Availability, NodeId, NodeState};
+use shoal_model::{Availability, MovePhase, NodeId, NodeState};
 
+use super::set_aside::SetAside;
 use crate::store::State;
 use crate::tables::protection::Consistency;
 
@@ -44,7 +45,9 @@ pub(super) fn unavailable_remedy(state: &State, volume: &str, id: NodeId) -> Str
 /// from it. No command has `--force`, so each one still reports a loss before it accepts it.
 #[must_use]
 pub fn recovery_remedy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
-    let sentences = [other_copy(state, volume, lost), protected_copy(state, volume, lost)];
+    let saved = moved_copy(state, volume, lost).or_else(|| protected_copy(state, volume, lost));
+
+    let sentences = [other_copy(state, volume, lost), saved];
     sentences.into_iter().flatten().reduce(|first, second| format!("{first}. {second}"))
 }
 
@@ -58,6 +61,32 @@ fn other_copy(state: &State, name: &str, lost: NodeId) -> Option<String> {
     let node = state.node(node)?.name();
     let data = if stamp.version() >= used.version() { "the data" } else { "an earlier copy" };
     Some(format!("Node {node} has {data}: to use it, run `shoal volume pin {name} {node}`"))
+}
+
+/// Describes the copy that the move of a volume to `lost` has left, if no replica or backup on another
+/// node is as new.
+#[must_use]
+pub fn moved_copy(state: &State, volume: &str, lost: NodeId) -> Option<String> {
+    let moves =
+        state.volume_moves().filter(|it| it.phase == MovePhase::Completed && it.volumes.contains(volume));
+    let last = moves.max_by_key(|it| it.index).filter(|it| it.target == lost)?;
+
+    let name = last.retired_name(volume);
+    let node = state.node(last.source).filter(|node| node.status.state == NodeState::Ready)?;
+    let is_kept = SetAside::of(state, &name).is_some() && state.volume(&name)?.copies.contains_key(&node.id);
+
+    let record = state.protection().of(volume);
+    let replicas =
+        record.replicas.iter().filter(|(id, _)| **id != lost).filter_map(|(_, it)| Some(it.point?.at));
+    let saved_at = replicas.chain(record.backups.succeeded_at).max();
+
+    (is_kept && saved_at < Some(last.created_at)).then(|| {
+        let node = node.name();
+        format!(
+            "Node {node} has the data from the volume's last move: to continue without the later writes, run \
+             `shoal volume restore {volume} {name} --replace --node {node}`"
+        )
+    })
 }
 
 /// Describes the newest replica, or the last backup if that is better.

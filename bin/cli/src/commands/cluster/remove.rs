@@ -26,7 +26,6 @@ use crate::output::{self, sanitize};
 use crate::spec::json::put;
 
 const UNINSTALL: &str = "uninstall Shoal and delete its replicas (Docker and its volumes stay)";
-const INTERRUPTED: &str = "interrupted: the cluster continues. Repeat the command to finish, or stop it with `shoal node rm --cancel`";
 /// Without `--force`, the command still refuses to discard a copy that remains.
 const START_EMPTY: &str = "shoal volume pin VOLUME NODE --allow-empty";
 
@@ -123,7 +122,8 @@ async fn cancel(client: &Client, names: &[String]) -> Outcome {
         let node = find_node(client, &former.id).await.map_err(|it| it.failed_to(&format!("keep {name}")))?;
 
         output::print(&format!(
-            "Canceled the removal of {name}. A move or a restore that has begun continues."
+            "Canceled the removal of {name}. A move or a restore that has begun continues, unless you stop it with \
+             `shoal volume cancel`."
         ));
         if node.availability() == "drain" {
             print_status!("To give it tasks again, run `shoal node update --availability active {name}`.");
@@ -195,7 +195,7 @@ async fn remove_in_order(
         output::confirm("")?;
     }
 
-    interruptible(removal.execute(client)).await
+    interruptible(&args.nodes.join(" "), removal.execute(client)).await
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -496,10 +496,15 @@ async fn rotate_keys(client: &Client) -> Outcome {
 }
 
 /// Explains at Ctrl-C that the removal goes on.
-pub(super) async fn interruptible<T>(work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+pub(super) async fn interruptible<T>(nodes: &str, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    let message = format!(
+        "interrupted: the cluster continues. Repeat the command to finish, or stop it with `shoal node rm \
+         --cancel {nodes}`"
+    );
+
     tokio::select! {
         biased;
-        _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(INTERRUPTED.into())),
+        _ = tokio::signal::ctrl_c() => Err(CliError::NotConverged(message)),
         done = work => done,
     }
 }

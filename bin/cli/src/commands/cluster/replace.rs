@@ -77,7 +77,7 @@ pub(crate) async fn run(client: &Client, args: &NodeReplace) -> Outcome {
         output::print(&format!("Node {} has replaced {}.", name(&new), name(old)));
         finish(&client, &completed, &new, args).await
     };
-    interruptible(Box::pin(retire)).await
+    interruptible(&args.old, Box::pin(retire)).await
 }
 
 /// Any host can claim the ID of a node, which would then get the role and the labels.

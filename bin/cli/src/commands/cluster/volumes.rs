@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::departure;
 use crate::client::Client;
 use crate::error::{CliError, ClientError, Outcome};
+use crate::output::sanitize;
 use crate::progress::{ProgressDisplay, call_with_retries};
 
 const POLL: Duration = Duration::from_millis(500);
@@ -234,7 +235,12 @@ pub(super) fn split_left(
         all.into_iter().partition(|data| data.volumes.iter().any(|volume| left.contains(volume)));
 
     if let Some(unknown) = left.iter().find(|name| named.iter().all(|data| !data.volumes.contains(name))) {
-        return Err(format!("invalid --leave-data {unknown:?}: expected a volume whose data is on the node"));
+        let volumes = named.iter().chain(&others).flat_map(|data| data.volumes.iter().map(String::as_str));
+        let names = volumes.map(sanitize).reduce(|all, name| format!("{all}, {name}"));
+        return Err(format!(
+            "invalid --leave-data {unknown:?}: expected the full name of a volume whose data is on the node ({})",
+            names.as_deref().unwrap_or("there is none")
+        ));
     }
     for data in &named {
         if let Some(other) = data.volumes.iter().find(|volume| !left.contains(volume)) {
@@ -326,7 +332,7 @@ mod tests {
         assert_eq!(plan.confirmed, [confirmation(&all[0], None)]);
 
         assert!(split("b").unwrap_err().contains("--leave-data c"));
-        assert!(split("typo").is_err());
+        assert!(split("typo").unwrap_err().contains("(a, b, c)"));
     }
 
     #[test]

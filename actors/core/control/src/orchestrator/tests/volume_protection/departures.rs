@@ -1,6 +1,6 @@
 //! Tests of the steps that take nodes out of service. `sim departures` adds faults.
 
-use shoal_model::{DepartureId, MoveId, Role, VolumeMove};
+use shoal_model::{DepartureId, MoveId, PinCause, PinChange, Role, VolumeMove};
 use shoal_state::departures::{ConfirmedLoss, DeparturePhase, DeparturePurpose, DepartureWrite};
 use shoal_state::storage::is_queued;
 
@@ -60,6 +60,21 @@ fn with_dead_source() -> World {
     world.wait(seconds(30));
     world.node_state(n(1), NodeState::Down);
     world
+}
+
+#[test]
+fn removal_frees_a_service_whose_volume_was_never_created() {
+    let mut world = World::scheduled(3);
+    world.report_copy(n(1), "other", FoundCopy::Missing);
+
+    let (volume, service) = ("data".into(), "app".into());
+    let change = PinChange { volume, service, from: None, to: Some(n(1)), cause: PinCause::NewVolume };
+    world.write(Write::VolumePin(Box::new(change)));
+    assert!(world.state.volume_pin("data", "app").is_some_and(|pin| pin.is_provisional));
+
+    world.depart(1, None);
+    assert_eq!(world.run_departure(), None);
+    assert_eq!(world.state.volume_pin("data", "app"), None);
 }
 
 #[test]

@@ -1,11 +1,13 @@
 //! Tests of the plans for the data of nodes that reboot or leave.
 
+use shoal_model::labels::MIN_VERSION;
+use shoal_model::problems::ProblemKind;
 use shoal_model::{MovePhase, StampChange};
 
 use super::*;
 use crate::node_data::{Rescue, node_data};
 use crate::volume_moves::{MoveAction, MoveJob, finish_job, next_action};
-use crate::volume_protection::pending_replicas;
+use crate::volume_protection::{Swap, pending_replicas};
 
 const REPLICATED: [(&str, &str); 1] = [("volume.replicas", "1")];
 
@@ -24,6 +26,8 @@ pub(super) fn back_up(world: &mut World) {
 
 /// Moves the volume from node 1 to node 2, and returns the name of the copy that is left.
 fn switch(world: &mut World) -> String {
+    world.write(Write::Cluster(shoal_state::testkit::cluster_record(&[(MIN_VERSION.key, "0.5")])));
+
     let request = MoveRequest { name: Some("data"), source: None, target: Some(n(2)) };
     let planned =
         plan_moves(&world.cluster.state, request, world.cluster.now, &mut world.rng).unwrap().remove(0);
@@ -86,6 +90,77 @@ fn retired_copy_is_deleted_only_once_a_good_replica_supersedes_it() {
     let emptied = world.point_write(n(1), |point| point.has_files = false);
     world.write(emptied);
     assert_eq!(rescues(&world, &[2]), [Rescue::Switch { target: n(1), retired: Default::default() }]);
+}
+
+/// Gives node 1 a disk of 1,000 bytes, of which `copy` takes `bytes`.
+fn measure(world: &mut World, copy: &str, bytes: u64) {
+    let mut description = world.state.node(n(1)).unwrap().description.clone().unwrap();
+    description.engine.volume_disk_bytes = 1000;
+
+    world.write(Write::NodeDescription(n(1), description));
+    world.write(ProtectionChange::Measured(bytes).of(copy));
+}
+
+/// Returns whether the copies of node 1 are deleted, and whether they are reported.
+fn limit_copies(world: &mut World) -> (bool, bool) {
+    let is_deleted = world.due_jobs().iter().any(|job| matches!(job, Job::DeleteCopy { .. }));
+
+    let found = crate::problems::problems(&world.state, None, &Default::default(), None, world.now);
+    (is_deleted, found.iter().any(|it| it.kind == ProblemKind::CopiesLarge))
+}
+
+#[test]
+fn large_copy_is_reported_until_a_recovery_point_makes_it_redundant() {
+    let mut world = protected(&REPLICATED);
+    world.availability(n(3), Availability::Drain);
+    let retired = switch(&mut world);
+
+    measure(&mut world, &retired, 0);
+    assert!(world.due_jobs().contains(&Job::Measure { volume: retired.clone(), node: n(1) }));
+
+    measure(&mut world, &retired, 300);
+    assert_eq!(limit_copies(&mut world), (false, true));
+
+    world.run_jobs();
+    assert_eq!(limit_copies(&mut world), (true, false));
+
+    measure(&mut world, &retired, 200);
+    assert_eq!(limit_copies(&mut world), (false, false));
+}
+
+#[test]
+fn copy_is_only_reported_after_a_failover_that_may_lack_its_writes() {
+    let mut world = protected(&REPLICATED);
+    world.availability(n(3), Availability::Drain);
+    let retired = switch(&mut world);
+    world.run_jobs();
+
+    world.node_state(n(2), NodeState::Down);
+    world.force_promotion();
+    world.run_jobs();
+    world.node_state(n(2), NodeState::Ready);
+    world.settle();
+    world.run_jobs();
+    assert_eq!((world.home(), world.replicas()), (1, vec![2]));
+
+    measure(&mut world, &retired, 300);
+    assert_eq!(limit_copies(&mut world), (false, true));
+}
+
+#[test]
+fn dead_node_is_not_recovered_from_data_that_is_older_than_its_last_move() {
+    let mut world = protected(&[("volume.backup", "daily")]);
+    back_up(&mut world);
+    world.wait(seconds(60));
+    let retired = switch(&mut world);
+    world.node_state(n(2), NodeState::Down);
+
+    let [Rescue::Impossible(reason)] = &rescues(&world, &[2])[..] else { panic!("the backup is restored") };
+    assert!(reason.contains(&format!("shoal volume restore data {retired} --replace --node")), "{reason}");
+    assert!(Swap::to_copy(&world.state, "data", &retired, Some(n(1))).is_ok());
+
+    back_up(&mut world);
+    assert!(matches!(rescues(&world, &[2])[..], [Rescue::Restore { .. }]));
 }
 
 #[test]
