@@ -60,6 +60,8 @@ const PROCESSES: &str = "processes";
 const PROCESS_MARKER: &str = "containers-visible";
 /// File in the data directory that lists the images that this node has added to its engine.
 const FETCHED_IMAGES: &str = "fetched-images.json";
+/// The directory in the data directory that records the `exec` streams in progress.
+const EXEC_STREAMS: &str = "exec-streams";
 /// The file in the data directory that records which tenants may use each image.
 const IMAGE_OWNERS: &str = "image-owners.json";
 /// The file in the data directory that lists the loaded images that may not be on disk yet.
@@ -115,6 +117,7 @@ pub async fn run(config: NodeConfig) -> anyhow::Result<ExitCode> {
         extensions,
         checks_swarm: true,
         isolates_users: true,
+        exec_directory: Some(config.data_dir.join(EXEC_STREAMS)),
         remote_ip: Some(config.listen.ip()),
         ..ServeOptions::default()
     };

@@ -1,4 +1,4 @@
-//! Serves the connections that the daemon does not get.
+//! Serves the connections that the daemon does not get, or returns.
 
 use std::io;
 use std::path::Path;
@@ -30,7 +30,7 @@ pub(super) async fn forward(mut client: UnixStream, socket: &Path) -> io::Result
 pub(super) async fn fall_back(mut client: UnixStream, socket: &Path) -> io::Result<()> {
     let (from_client, mut to_client) = client.split();
     let mut from_client = BufReader::new(from_client);
-    let mut head = timeout(REQUEST_TIMEOUT, read_head(&mut from_client)).await??;
+    let head = timeout(REQUEST_TIMEOUT, read_head(&mut from_client)).await??;
     let text = String::from_utf8_lossy(&head).into_owned();
 
     // The engine would create a Swarm, or apply the request to one that is being migrated.
@@ -44,11 +44,28 @@ pub(super) async fn fall_back(mut client: UnixStream, socket: &Path) -> io::Resu
         return Ok(());
     }
 
-    if !switches_protocol(&text) {
+    pipe(last_request(head).as_slice().chain(from_client), to_client, socket).await
+}
+
+/// Forwards one request, with the path and query that the daemon has chosen for it.
+pub(super) async fn forward_to(mut client: UnixStream, target: &str, socket: &Path) -> io::Result<()> {
+    let (from_client, to_client) = client.split();
+    let mut from_client = BufReader::new(from_client);
+    let head = timeout(REQUEST_TIMEOUT, read_head(&mut from_client)).await??;
+
+    let mut words: Vec<_> = head.splitn(3, |byte| *byte == b' ').collect();
+    *words.get_mut(1).ok_or(io::ErrorKind::InvalidData)? = target.as_bytes();
+
+    pipe(last_request(words.join(&b' ')).as_slice().chain(from_client), to_client, socket).await
+}
+
+/// Completes a request's head, so that the engine serves no further request on the connection.
+fn last_request(mut head: Vec<u8>) -> Vec<u8> {
+    if !switches_protocol(&String::from_utf8_lossy(&head)) {
         head.extend_from_slice(b"Connection: close\r\n");
     }
     head.extend_from_slice(b"\r\n");
-    pipe(head.as_slice().chain(from_client), to_client, socket).await
+    head
 }
 
 /// Returns the request line and the headers, without the empty line that ends them.

@@ -1,7 +1,8 @@
 //! The relay that serves the node's API on the engine's socket.
 //!
 //! It is a process of its own, so that Docker works while the daemon is down. It passes each
-//! connection to the daemon, or else forwards it to the engine.
+//! connection to the daemon, or else forwards it to the engine. The daemon returns the connections
+//! for the engine's own streams, such as the output of `docker exec`, so that they outlive it.
 
 mod drain;
 mod engine;

@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::engine::{REQUEST_TIMEOUT, fall_back, forward};
+use super::engine::{REQUEST_TIMEOUT, fall_back, forward, forward_to};
 
 /// The sockets that can serve a client.
 #[derive(Clone)]
@@ -45,7 +45,10 @@ impl Routes {
                 return forward(client, &self.engine).await;
             }
             match send_connection(daemon, &client).await {
-                Ok(()) => return Ok(()),
+                Ok(sent) => {
+                    let Some(target) = sent.returned().await else { return Ok(()) };
+                    return forward_to(client, &target, &self.engine).await;
+                }
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => self.skip_hung_daemon(),
                 Err(_) => {}
             }

@@ -2,6 +2,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use shoal_net::handover::receive_connection;
 use shoal_runtime_docker::socket::file_id;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -128,6 +129,25 @@ async fn engine_serves_one_request_per_connection_while_the_daemon_is_down() {
         served.write_u8(2).await.unwrap();
         assert_eq!(client.read_u8().await.unwrap(), 2);
     }
+}
+
+#[tokio::test]
+async fn returned_request_reaches_the_engine_with_the_daemons_target() {
+    let (dir, path, engine) = engine();
+    let routes = Routes::new(dir.path().join("daemon"), path);
+    let daemon = UnixListener::bind(dir.path().join("daemon")).unwrap();
+
+    let mut client = send(&routes, None, "PUT /containers/web.1/archive HTTP/1.1\r\nA: b c\r\n\r\ntar").await;
+    let received = receive_connection(daemon.accept().await.unwrap().0).await.unwrap();
+    received.sender.unwrap().give_back("/containers/c1/archive").await.unwrap();
+    drop((daemon, received.client));
+
+    let (mut served, _) = engine.accept().await.unwrap();
+    let expected = "PUT /containers/c1/archive HTTP/1.1\r\nA: b c\r\nConnection: close\r\n\r\ntar";
+    assert_eq!(read(&mut served).await, expected);
+
+    served.write_u8(2).await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), 2);
 }
 
 #[tokio::test]

@@ -30,7 +30,9 @@ use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, UdpSocket, UnixListener};
 
-pub use connection::{receive_connection, send_connection};
+pub use connection::{
+    ConnectionSender, ReceivedConnection, SentConnection, receive_connection, send_connection,
+};
 pub use transfer::hold;
 pub(crate) use transfer::require_same_user;
 

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -19,17 +21,22 @@ pub type RawStream = (Box<dyn Tx>, Box<dyn Rx>, Bytes);
 /// so a half-closed connection stays open.
 pub async fn relay(local: impl AsyncRead + AsyncWrite + Send, (tx, rx, first): RawStream) {
     let (reader, writer) = tokio::io::split(local);
-    tokio::join!(biased; send(reader, tx), receive(first, rx, writer));
+    tokio::join!(biased; send(reader, tx), receive(first, rx, writer, || {}));
 }
 
 /// Returns a local end for a stream, and the future that relays its bytes. Dropping that end stops
 /// the other node's [`relay`], even if it has nothing to send.
+///
+/// If the other node does not finish the stream, a read fails with [`io::ErrorKind::ConnectionAborted`]
+/// after the last byte.
 pub fn local_end(
     (tx, rx, first): RawStream,
     buffer_bytes: usize,
 ) -> (impl AsyncRead + AsyncWrite + Send + Unpin, impl Future<Output = ()> + Send) {
     let (near, far) = tokio::io::duplex(buffer_bytes);
     let (guard, dropped) = oneshot::channel();
+    let is_finished = Arc::new(AtomicBool::new(false));
+    let finishing = Arc::clone(&is_finished);
 
     let relayed = async move {
         let (reader, writer) = tokio::io::split(far);
@@ -37,18 +44,19 @@ pub fn local_end(
             tokio::select! {
                 biased;
                 _ = dropped => {}
-                () = receive(first, rx, writer) => {}
+                () = receive(first, rx, writer, || finishing.store(true, Ordering::Release)) => {}
             }
         };
         tokio::join!(biased; send(reader, tx), received);
     };
 
     let (reader, writer) = tokio::io::split(near);
-    (tokio::io::join(Guarded { reader, _guard: guard }, writer), relayed)
+    (tokio::io::join(Guarded { reader, is_finished, _guard: guard }, writer), relayed)
 }
 
-async fn send(mut reader: impl AsyncRead + Unpin, mut tx: Box<dyn Tx>) {
+async fn send(mut reader: impl AsyncRead + Unpin, tx: Box<dyn Tx>) {
     let mut stopped = tx.stopped();
+    let mut sender = ResetOnDrop { tx, is_finished: false };
     let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
 
     loop {
@@ -58,29 +66,57 @@ async fn send(mut reader: impl AsyncRead + Unpin, mut tx: Box<dyn Tx>) {
             () = &mut stopped => return,
         };
         match read {
-            Ok(0) => return drop(tx.finish()),
-            Ok(_) if tx.write(buffer.split().freeze()).await.is_err() => return,
+            Ok(0) => break,
+            // A process that closes its socket with unread input ends its output in this way.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => break,
+            Ok(_) if sender.tx.write(buffer.split().freeze()).await.is_err() => return,
             Ok(_) => buffer.reserve(BUFFER_BYTES),
-            Err(_) => return tx.reset(),
+            Err(_) => return,
+        }
+    }
+
+    sender.is_finished = sender.tx.finish().is_ok();
+}
+
+/// QUIC would finish a dropped stream, and its receiver would take the bytes for complete.
+struct ResetOnDrop {
+    tx: Box<dyn Tx>,
+    is_finished: bool,
+}
+
+impl Drop for ResetOnDrop {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            self.tx.reset();
         }
     }
 }
 
-async fn receive(first: Bytes, mut rx: Box<dyn Rx>, mut writer: impl AsyncWrite + Unpin) {
-    let mut next = Some(first);
-    while let Some(bytes) = next {
-        if writer.write_all(&bytes).await.is_err() {
+/// Calls `finished` before the end of `writer`, if the sender has finished the stream.
+async fn receive(
+    first: Bytes,
+    mut rx: Box<dyn Rx>,
+    mut writer: impl AsyncWrite + Unpin,
+    finished: impl FnOnce(),
+) {
+    let mut next = Ok(Some(first));
+    while let Ok(Some(bytes)) = &next {
+        if writer.write_all(bytes).await.is_err() {
             return;
         }
-        next = rx.read().await.unwrap_or_default();
+        next = rx.read().await;
     }
 
+    if next.is_ok() {
+        finished();
+    }
     let _ = writer.shutdown().await;
 }
 
-/// A reader that closes a channel when it is dropped.
+/// A reader that closes a channel when it is dropped, and that fails at an early end.
 struct Guarded<R> {
     reader: R,
+    is_finished: Arc<AtomicBool>,
     _guard: oneshot::Sender<()>,
 }
 
@@ -90,7 +126,14 @@ impl<R: AsyncRead + Unpin> AsyncRead for Guarded<R> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.reader).poll_read(cx, buf)
+        let room = buf.remaining();
+        ready!(Pin::new(&mut self.reader).poll_read(cx, buf))?;
+
+        let has_ended = room > 0 && buf.remaining() == room;
+        if has_ended && !self.is_finished.load(Ordering::Acquire) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -159,6 +202,26 @@ mod tests {
         drop(server);
 
         assert_eq!(read_all(client).await, "late");
+    }
+
+    #[tokio::test]
+    async fn lost_stream_is_an_error_after_its_last_byte() {
+        #[derive(Debug)]
+        struct Lost;
+
+        impl Rx for Lost {
+            fn read(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
+                Box::pin(async { Err("connection lost".to_owned()) })
+            }
+        }
+
+        let (tx, _server) = unbounded_channel::<Bytes>();
+        let (mut client, relayed) = local_end((Box::new(tx), Box::new(Lost), "part".into()), 64);
+        tokio::spawn(relayed);
+
+        let mut received = Vec::new();
+        let error = client.read_to_end(&mut received).await.unwrap_err();
+        assert_eq!((&received[..], error.kind()), (&b"part"[..], io::ErrorKind::ConnectionAborted));
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer, containers};
-use shoal_tests::lab::Lab;
+use shoal_tests::lab::{Lab, binary, docker};
 use shoal_tests::runner::Scenario;
-use shoal_tests::wait;
 use shoal_tests::web::{self, at, lost};
+use shoal_tests::{sh, wait};
 
 use super::networks::{container, form, load, lookup, request};
 use super::{START_MAX, ours};
@@ -16,6 +16,7 @@ use super::{START_MAX, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("stopping_node_completes_in_flight_requests", restart_under_load).long(),
     ours("overlay_connections_survive_node_restart", traffic_outlives_daemon).long(),
+    ours("exec_outlives_a_daemon_restart_or_fails", exec_during_restart),
 ];
 
 const POLL: Duration = Duration::from_millis(100);
@@ -23,6 +24,53 @@ const POLL: Duration = Duration::from_millis(100);
 /// Returns whether a request failed because the connection was refused, so it never started.
 fn is_connection_refused(reason: &str) -> bool {
     reason.contains("Connection refused")
+}
+
+/// A command on Docker's default socket gets all of its output. One on the node's own socket is cut,
+/// and must not report success although the command itself succeeds.
+fn exec_during_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 0)?;
+    web::run(&cluster, 1, "db", &[])?;
+    let host = cluster.lab.host(1);
+    let (engine, node) = (host.engine_socket(), host.node_socket());
+
+    let program = binary("node")?.display().to_string();
+    let data = host.node_data().display().to_string();
+    let [api, target] = [&node, &engine].map(|socket| format!("unix://{}", socket.display()));
+    let arguments = [&program, "docker-socket", "--data-dir", &data, "--api", &api, "--engine", &target];
+    let mut relay = host.inside().spawn(
+        &arguments.map(str::to_owned),
+        &host.dir().join("relay.log"),
+        &host.dir().join("relay.pid"),
+    )?;
+    cluster.lab.discard_after_use();
+
+    let on_engine = |lab: &Lab, args: &[&str]| {
+        sh::run_checked(docker(&lab.host(1).engine_socket()).args(args), START_MAX)
+    };
+    wait::until("the relay to serve the engine's socket", START_MAX, POLL, || {
+        let state = on_engine(cluster.lab, &["info", "--format", "{{.Swarm.LocalNodeState}}"]);
+        wait::seen(state.as_ref().is_ok_and(|state| state.trim() == "active"), || format!("{state:?}"))
+    })?;
+
+    let commands = [(engine, "kept"), (node, "cut")].map(|(socket, name)| {
+        let script = format!("echo first; touch /{name}; until [ -e /go ]; do sleep 0.1; done; echo last");
+        thread::spawn(move || {
+            sh::run(docker(&socket).args(["exec", "db", "sh", "-c", &script]), 3 * START_MAX)
+        })
+    });
+    on_engine(cluster.lab, &["exec", "db", "sh", "-c", "until [ -e /kept -a -e /cut ]; do sleep 0.1; done"])?;
+
+    cluster.lab.host_mut(1).restart_node()?;
+    on_engine(cluster.lab, &["exec", "db", "touch", "/go"])?;
+
+    let [kept, cut] = commands.map(|command| command.join().ok().context("the command's thread panicked")?);
+    let (kept, cut) = (kept?, cut?);
+    ensure!(kept.ok() && kept.stdout == "first\nlast\n", "the default socket lost output: {kept:?}");
+    ensure!(!cut.ok(), "a command that was cut reported success: {cut:?}");
+
+    cluster.lab.host(1).inside().signal("TERM", &cluster.lab.host(1).dir().join("relay.pid"))?;
+    sh::wait(&mut relay, START_MAX).context("the relay did not stop").map(drop)
 }
 
 /// Restarts the node that clients connect through. Every accepted request must get a response.

@@ -4,6 +4,7 @@ mod authenticate;
 mod caller;
 mod connection;
 pub(crate) mod engine_facts;
+pub(crate) mod exec_streams;
 pub(crate) mod execs;
 pub(crate) mod extract;
 mod forwards;

@@ -14,6 +14,7 @@ use tower::util::BoxCloneSyncService;
 
 use super::authenticate::Authenticator;
 use super::engine_facts::FactsCache;
+use super::exec_streams::ExecStreams;
 use super::execs::Execs;
 use super::forwards::RecordedForwards;
 use super::logged_tasks::LoggedTasks;
@@ -43,6 +44,7 @@ pub(crate) struct ServerState {
     pub(crate) journal: Arc<Journal>,
     /// Exec sessions started in containers on other nodes.
     pub(crate) execs: Execs,
+    pub(crate) exec_streams: Arc<ExecStreams>,
     pub(crate) forwards: RecordedForwards,
     pub(crate) logged_tasks: LoggedTasks,
     pub(crate) log_searches: LogSearches,

@@ -3,6 +3,7 @@
 //! Bodies are streamed in both directions. A hijacked connection (`attach`, `exec`, `/session`,
 //! `/grpc`) becomes a raw pipe that preserves half-closes.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::remote;
 use crate::context::Context;
+use crate::context::exec_streams::ExecStream;
 use crate::http::body::{self, HttpResponse};
 use crate::http::client::exchange;
 use crate::http::error::HttpError;
@@ -88,14 +90,41 @@ pub(crate) async fn forward_to(
     engine: EngineOf,
     request: Request<Body>,
 ) -> Result<HttpResponse, HttpError> {
-    let upgrades = request.headers().contains_key(UPGRADE);
-    if upgrades {
+    if request.extensions().get::<TargetQuery>().is_some() {
+        return Ok(describe_target(engine, request));
+    }
+    if opens_stream(&request) {
         return forward_upgrade(context, engine, request).await;
     }
     let (mut parts, incoming) = request.into_parts();
     strip(&mut parts.headers);
     let request = Request::from_parts(parts, incoming);
     Ok(relay_response(send_to(context, engine, strip_origin(request)).await?))
+}
+
+/// A request extension that asks for the request's [`EngineTarget`], instead of sending it.
+#[derive(Clone)]
+pub(crate) struct TargetQuery;
+
+/// A response extension with the path and query that a request has in this node's engine.
+#[derive(Clone)]
+pub(crate) struct EngineTarget(pub(crate) Uri);
+
+fn describe_target(engine: EngineOf, request: Request<Body>) -> HttpResponse {
+    let mut response = Response::new(Body::empty());
+
+    if engine == EngineOf::ThisNode {
+        response.extensions_mut().insert(EngineTarget(strip_origin(request).uri().clone()));
+    } else {
+        // The request will come again, and must be audited only then.
+        *response.status_mut() = StatusCode::MISDIRECTED_REQUEST;
+    }
+    response
+}
+
+/// Returns whether forwarding a request hijacks its connection.
+pub(crate) fn opens_stream(request: &Request<Body>) -> bool {
+    request.headers().contains_key(UPGRADE) && request.extensions().get::<TargetQuery>().is_none()
 }
 
 /// Forwards a request whose body has already been read to the local engine.
@@ -152,6 +181,7 @@ async fn forward_upgrade(
     let client = hyper::upgrade::on(&mut request);
     let permit = request.extensions_mut().remove::<ConnectionPermit>();
     let signal = request.extensions_mut().remove::<CloseSignal>();
+    let exec = request.extensions_mut().remove::<Arc<ExecStream>>();
     let agent = request.headers().get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let is_python = agent.contains("docker-sdk-python/") || agent.contains("docker-py/");
     let (mut parts, incoming) = request.into_parts();
@@ -168,10 +198,11 @@ async fn forward_upgrade(
     let request = strip_origin(Request::from_parts(parts, body::full(bytes)));
     let mut response = send_to(context, engine, request).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        exec.iter().for_each(|exec| exec.complete());
         return Ok(relay_response(response));
     }
     let engine = hyper::upgrade::on(&mut response);
-    let spliced = splice(client, engine, Arc::clone(context), (permit, signal));
+    let spliced = splice(client, engine, Arc::clone(context), exec, (permit, signal));
     tokio::spawn(async move {
         if is_python {
             tokio::time::sleep(PYTHON_OUTPUT_DELAY).await;
@@ -215,15 +246,18 @@ async fn splice(
     client: OnUpgrade,
     engine: OnUpgrade,
     context: Arc<Context>,
+    exec: Option<Arc<ExecStream>>,
     guards: (Option<ConnectionPermit>, Option<CloseSignal>),
 ) {
     let ends = async { Ok::<(Upgraded, Upgraded), hyper::Error>((client.await?, engine.await?)) };
     match ends.await {
         Ok((client, engine)) => {
+            // A cut is recorded when the pipe is dropped, which must precede the client's close.
+            let mut client = TokioIo::new(client);
             tokio::select! {
                 biased;
                 () = context.identity.connection.revoked() => {}
-                () = pipe(TokioIo::new(client), TokioIo::new(engine)) => {}
+                () = pipe(&mut client, TokioIo::new(engine), exec) => {}
                 () = context.stopped() => {}
             }
         }
@@ -234,7 +268,11 @@ async fn splice(
 
 /// Copies data in both directions. A half-close by the client is forwarded while the engine's
 /// output continues. Once the engine closes, the client has `LINGER` to finish.
-async fn pipe(client: impl AsyncRead + AsyncWrite, engine: impl AsyncRead + AsyncWrite) {
+async fn pipe(
+    client: impl AsyncRead + AsyncWrite,
+    engine: impl AsyncRead + AsyncWrite,
+    exec: Option<Arc<ExecStream>>,
+) {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_engine, mut to_engine) = tokio::io::split(engine);
     let up = async {
@@ -243,7 +281,12 @@ async fn pipe(client: impl AsyncRead + AsyncWrite, engine: impl AsyncRead + Asyn
         let _ = to_engine.shutdown().await;
     };
     let down = async {
-        let _ = tokio::io::copy(&mut from_engine, &mut to_client).await;
+        let copied = tokio::io::copy(&mut from_engine, &mut to_client).await;
+
+        let is_cut = copied.is_err_and(|error| error.kind() == ErrorKind::ConnectionAborted);
+        if let Some(exec) = exec.filter(|_| !is_cut) {
+            exec.complete();
+        }
         let _ = to_client.shutdown().await;
     };
     let (mut up, mut down) = (std::pin::pin!(up), std::pin::pin!(down));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use hyper::http::uri::PathAndQuery;
-use hyper::{Request, Response, StatusCode, Uri};
+use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::{Value, json};
 use shoal_model::{AuditKind, NodeId, ObjectId, Task, TaskId};
 use shoal_state::store::State;
@@ -250,6 +250,19 @@ pub(crate) async fn exec(
     mut request: Request<Body>,
     id: &str,
 ) -> Result<HttpResponse, HttpError> {
+    let streams = &context.server.exec_streams;
+    if request.method() == Method::GET && streams.is_cut(id) {
+        return Err(HttpError::bad_gateway(
+            "the connection to the command was interrupted, so its input or output may be incomplete: run \
+             it again",
+        ));
+    }
+    if proxy::opens_stream(&request)
+        && let Some(stream) = streams.begin(id)
+    {
+        request.extensions_mut().insert(Arc::new(stream));
+    }
+
     let Some(exec) = context.server.execs.get(id) else { return proxy::forward(context, request).await };
     *request.uri_mut() = renamed(request.uri(), &exec.id)?;
     proxy::forward_to(context, EngineOf::Node(exec.node), request).await

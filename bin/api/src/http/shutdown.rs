@@ -35,8 +35,13 @@ pub(super) async fn handshake_until_stopped<T>(
 
 /// Makes `response` the last one of its connection if the server is stopping, so that the client
 /// sends its next request on a new connection.
-pub fn close_if_stopping<B>(mut response: Response<B>, stop: &watch::Receiver<bool>) -> Response<B> {
-    if *stop.borrow() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+pub fn close_if_stopping<B>(response: Response<B>, stop: &watch::Receiver<bool>) -> Response<B> {
+    if *stop.borrow() { close_after(response) } else { response }
+}
+
+/// Makes `response` the last one of its connection.
+pub(crate) fn close_after<B>(mut response: Response<B>) -> Response<B> {
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().entry(CONNECTION).or_insert(const { HeaderValue::from_static("close") });
     }
     response

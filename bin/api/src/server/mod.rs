@@ -1,11 +1,13 @@
 //! The API server's listeners, connection limits and graceful shutdown.
 
+mod engine_streams;
 pub(crate) mod metrics;
 mod remote_api;
 
 use parking_lot::Mutex;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +30,7 @@ use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
 use crate::access::read_only;
+use crate::context::exec_streams::ExecStreams;
 use crate::context::{Caller, Context, ServerState};
 use crate::http::accept::{HandshakeError, Listener, accept_tls, accept_until_stopped};
 use crate::http::client::{Engine, EngineProxy};
@@ -76,6 +79,9 @@ pub struct ServeOptions {
     /// Whether the requests of users run on other threads, where they cannot delay other clients.
     /// Without it, the order of all work is deterministic.
     pub isolates_users: bool,
+    /// The directory that records the `exec` streams in progress, so that the next server knows which
+    /// ones were cut. If `None`, only this server does.
+    pub exec_directory: Option<PathBuf>,
 }
 
 impl Default for ServeOptions {
@@ -88,6 +94,7 @@ impl Default for ServeOptions {
             checks_swarm: false,
             remote_ip: None,
             isolates_users: false,
+            exec_directory: None,
         }
     }
 }
@@ -138,6 +145,7 @@ pub async fn serve(
         authenticator: Arc::default(),
         journal: Arc::default(),
         execs: Default::default(),
+        exec_streams: Arc::new(ExecStreams::open(options.exec_directory)),
         lookups: Default::default(),
         engine_facts: Default::default(),
         unread: Default::default(),
@@ -189,7 +197,13 @@ impl Server {
         accept_until_stopped("API", listener, stop, |accepted| match accepted {
             Accepted::Plain(stream, caller, permit) => {
                 let context = Arc::new(clients.server.context.for_client(caller, None, clients.access));
-                Some(Either::Left(connection(stream, context, Arc::new(permit.into()), clients.server.grace)))
+                Some(Either::Left(connection(
+                    stream,
+                    context,
+                    Arc::new(permit.into()),
+                    Reuse::KeepAlive,
+                    clients.server.grace,
+                )))
             }
             Accepted::Tls(client) => {
                 let ticket = clients.admit(client.peer.ip())?;
@@ -233,11 +247,20 @@ impl Clients {
 
     /// Serves the connection that `relay` passes. It passes none if the client is this process.
     async fn serve_relayed(self: Arc<Self>, relay: UnixStream, permit: OwnedSemaphorePermit) {
-        let Ok(stream) = receive_connection(relay).await else { return };
-        let Ok(peer) = stream.peer_cred() else { return };
-
+        let Ok(mut received) = receive_connection(relay).await else { return };
+        let Ok(peer) = received.client.peer_cred() else { return };
         let context = Arc::new(self.server.context.for_client(Caller::Local(peer.uid()), None, self.access));
-        connection(Box::new(stream), context, Arc::new(permit.into()), self.server.grace).await;
+
+        let mut reuse = Reuse::KeepAlive;
+        if let Some(sender) = received.sender.take() {
+            if let Some(target) = Box::pin(engine_streams::local_target(&context, &received.peek())).await {
+                return drop(sender.give_back(&target.to_string()).await);
+            }
+            reuse = Reuse::Never;
+        }
+
+        let permit = Arc::new(permit.into());
+        connection(Box::new(received.client), context, permit, reuse, self.server.grace).await;
     }
 
     /// Serves a TLS connection. Until the client has authenticated, with a certificate from the
@@ -258,8 +281,13 @@ impl Clients {
         let caller = Caller::of_certificate(certificate, verifies_clients);
         let context = Arc::new(self.server.context.for_client(caller, Some(peer.ip()), self.access));
         let permit = ConnectionPermit::default();
-        let mut serving =
-            pin!(connection(stream, Arc::clone(&context), Arc::clone(&permit), self.server.grace));
+        let mut serving = pin!(connection(
+            stream,
+            Arc::clone(&context),
+            Arc::clone(&permit),
+            Reuse::KeepAlive,
+            self.server.grace
+        ));
         if !context.is_authenticated() {
             tokio::select! {
                 biased;
@@ -326,7 +354,21 @@ impl Listener for LimitedListener {
     }
 }
 
-async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: ConnectionPermit, grace: Duration) {
+/// Whether a connection serves several requests.
+#[derive(Clone, Copy)]
+enum Reuse {
+    KeepAlive,
+    /// Only the first request of a connection can be returned to the relay.
+    Never,
+}
+
+async fn connection(
+    stream: Box<dyn Io>,
+    context: Arc<Context>,
+    permit: ConnectionPermit,
+    reuse: Reuse,
+    grace: Duration,
+) {
     let (connection, stop) = (Arc::clone(&context.identity.connection), context.stop.clone());
     let mut builder = http1::Builder::new();
     if context.identity.access == Access::ReadOnly {
@@ -344,7 +386,12 @@ async fn connection(stream: Box<dyn Io>, context: Arc<Context>, permit: Connecti
                 response
             });
         let (response, stop) = (service.oneshot(request.map(Body::new)), context.stop.clone());
-        async move { response.await.map(|response| shutdown::close_if_stopping(response, &stop)) }
+        async move {
+            response.await.map(|response| match reuse {
+                Reuse::KeepAlive => shutdown::close_if_stopping(response, &stop),
+                Reuse::Never => shutdown::close_after(response),
+            })
+        }
     });
     let serving = builder
         .timer(TokioTimer::new())

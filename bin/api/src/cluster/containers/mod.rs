@@ -147,7 +147,7 @@ pub(super) async fn exec(
     request: Request,
 ) -> Result<HttpResponse, HttpError> {
     let Some(exec) = context.server.execs.get(path.id()) else {
-        return proxy::forward(context, request).await;
+        return forward::exec(context, request, path.id()).await;
     };
     engines::engine_of(context, exec.node)?;
     let response = forward::exec(context, request, path.id()).await?;

@@ -83,6 +83,7 @@ impl Api {
             authenticator: Arc::default(),
             journal: Arc::default(),
             execs: Default::default(),
+            exec_streams: Default::default(),
             lookups: Default::default(),
             engine_facts: Default::default(),
             unread: Default::default(),
