@@ -116,6 +116,46 @@ pub(crate) fn forget_now(is_stale: impl Fn(bool, SocketAddr, IpAddr) -> bool) ->
     pass.delete(&pass.list(|flow| is_stale(flow.is_tcp, flow.to, flow.reply_source))?)
 }
 
+/// The addresses of the packets in one direction of a TCP connection, before their translation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Direction {
+    pub(crate) from: SocketAddr,
+    pub(crate) to: SocketAddr,
+}
+
+/// Returns the directions of established TCP connections whose sender `is_wanted` selects.
+///
+/// # Errors
+/// Returns an error if listing the connections fails.
+pub(crate) fn connections_from(is_wanted: impl Fn(IpAddr) -> bool) -> io::Result<Vec<Direction>> {
+    let (pass, mut found) = (Pass::start()?, Vec::new());
+
+    all(&pass.socket, pass.until, |entry| {
+        if found.len() < DELETIONS_MAX {
+            found.extend(read_directions(entry).into_iter().flatten().filter(|it| is_wanted(it.from.ip())));
+        }
+    })?;
+    Ok(found)
+}
+
+/// Returns `None` unless the entry is a TCP connection that has had a reply.
+fn read_directions(body: &[u8]) -> Option<[Direction; 2]> {
+    let attributes = body.get(ATTRIBUTES_OFFSET..)?;
+    let status = u32::from_be_bytes(attribute(attributes, STATUS)?.try_into().ok()?);
+
+    let direction = |number| {
+        let tuple = attribute(attributes, number)?;
+        let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
+        let is_tcp = i32::from(*attribute(protocol, PROTOCOL_NUMBER)?.first()?) == libc::IPPROTO_TCP;
+
+        let port = u16::from_be_bytes(attribute(protocol, SOURCE_PORT)?.try_into().ok()?);
+        let direction =
+            Direction { from: SocketAddr::new(address(tuple, SOURCE)?, port), to: destination(tuple)? };
+        (is_tcp && status & SEEN_REPLY != 0).then_some(direction)
+    };
+    Some([direction(TUPLE_ORIGINAL)?, direction(TUPLE_REPLY)?])
+}
+
 /// One round of listing and deleting flows, with a shared time limit.
 struct Pass {
     socket: Socket,
@@ -129,9 +169,9 @@ impl Pass {
 
     fn list(&self, is_stale: impl Fn(&Flow) -> bool) -> io::Result<Vec<Flow>> {
         let mut stale = Vec::new();
-        all(&self.socket, self.until, |flow| {
-            if stale.len() < DELETIONS_MAX && is_stale(&flow) {
-                stale.push(flow);
+        all(&self.socket, self.until, |entry| {
+            if stale.len() < DELETIONS_MAX {
+                stale.extend(read_flow(entry).filter(&is_stale));
             }
         })?;
         Ok(stale)
@@ -144,9 +184,9 @@ impl Pass {
     }
 }
 
-/// Visits every [`Flow`]. Dumps IPv4 and IPv6 together because the kernel walks its whole table for
+/// Visits every entry. Dumps IPv4 and IPv6 together because the kernel walks its whole table for
 /// each request.
-fn all(socket: &Socket, until: Instant, mut visit: impl FnMut(Flow)) -> io::Result<()> {
+fn all(socket: &Socket, until: Instant, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
     socket.send(&message(GET, REQUEST | DUMP, ANY_FAMILY, &[]))?;
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut seen = 0;
@@ -155,7 +195,7 @@ fn all(socket: &Socket, until: Instant, mut visit: impl FnMut(Flow)) -> io::Resu
         let is_last = read_dump(&buffer[..count], |kind, body| {
             if kind == NEW {
                 seen += 1;
-                read_flow(body).into_iter().for_each(&mut visit);
+                visit(body);
             }
         })?;
         if is_last {

@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 pub(crate) mod bind;
 pub(crate) mod changes;
+pub(crate) mod checksum;
 pub(crate) mod conntrack;
 pub(crate) mod descriptors;
 pub(crate) mod generation;

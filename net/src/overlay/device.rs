@@ -45,6 +45,10 @@ impl Device {
         self.0.try_io(Interest::READABLE, |mut file| file.read(buffer))
     }
 
+    pub(super) fn try_send(&self, packet: &[u8]) -> io::Result<()> {
+        self.0.get_ref().write(packet).map(drop)
+    }
+
     pub(super) async fn send(&self, packet: &[u8]) -> io::Result<usize> {
         self.0.async_io(Interest::WRITABLE, |mut file| file.write(packet)).await
     }

@@ -16,6 +16,7 @@ mod nodes;
 mod outbox;
 mod packet;
 mod queues;
+mod resets;
 mod tunnel;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -54,7 +55,7 @@ pub(crate) use tunnel::fuzz;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying after rules or routes could not be applied.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Number of conntrack scans after a backend is removed: one immediately and one on the next pass.
+/// Number of conntrack scans after a backend is removed or lost: one immediately and one on the next pass.
 const CONNTRACK_SCANS: u8 = 2;
 /// A kernel update that takes longer than this is followed by a pause of the same length (at most
 /// `UPDATE_PAUSE_MAX`), which limits updates to about half a CPU.
@@ -454,6 +455,7 @@ impl Keeper {
             host::set_neighbours(&nft_rules::neighbours(&here, table))?;
         }
         self.flows.follow(table);
+        self.flows.reset_lost(&inner.shared);
         Ok(())
     }
 
@@ -484,20 +486,23 @@ impl Drop for Keeper {
     }
 }
 
-/// Moves UDP flows and TCP connection attempts away from tasks that no longer accept traffic.
+/// Moves UDP flows and TCP connection attempts away from tasks that no longer accept traffic, and
+/// resets the connections of lost tasks.
 struct Flows {
     /// The table as of the previous call to `follow`.
     known: Arc<OverlayTable>,
     /// Number of conntrack scans still to run. Scans are repeated because a datagram that is in
     /// flight during a rule change can create its conntrack entry just after the first scan.
     scans_left: u8,
+    /// Like `scans_left`, for the connections of lost tasks.
+    resets_left: u8,
     handshakes: Handshakes,
 }
 
 impl Default for Flows {
     fn default() -> Self {
         // Scan once at startup, because tasks may have been removed while the daemon was down.
-        Self { known: Arc::default(), scans_left: 1, handshakes: Handshakes::default() }
+        Self { known: Arc::default(), scans_left: 1, resets_left: 0, handshakes: Handshakes::default() }
     }
 }
 
@@ -508,6 +513,9 @@ impl Flows {
         if !Arc::ptr_eq(&self.known, table) {
             if table.lacks_backend_of(&self.known) {
                 self.scans_left = CONNTRACK_SCANS;
+            }
+            if table.has_lost_task_since(&self.known) {
+                self.resets_left = CONNTRACK_SCANS;
             }
             self.known = Arc::clone(table);
         }
@@ -523,6 +531,17 @@ impl Flows {
             Err(error) => {
                 tracing::info!(%error, "failed to move flows away from tasks that no longer accept traffic");
             }
+        }
+    }
+
+    fn reset_lost(&mut self, shared: &Shared) {
+        let Some(device) = shared.device.read().clone().filter(|_| self.resets_left > 0) else { return };
+        self.resets_left -= 1;
+
+        match resets::challenge(&device, &self.known, shared.here) {
+            Ok(0) => {}
+            Ok(connections) => tracing::debug!(connections, "resetting the connections of lost tasks"),
+            Err(error) => tracing::warn!(%error, "failed to reset the connections of lost tasks"),
         }
     }
 }

@@ -160,6 +160,8 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
         let mut set = |name: String, kind: String, elements| drop(rules.sets.insert(name, (kind, elements)));
         set(format!("map {keyword}_virtual"), format!("{kind} : verdict"), leads);
         set(format!("set {keyword}_dead"), (*kind).to_owned(), dead);
+        let lost = table.lost_addresses().filter(|ip| ip.is_ipv4() == *v4).map(|ip| ip.to_string());
+        set(format!("set {keyword}_lost"), (*kind).to_owned(), plain(lost.collect()));
         set(format!("set {keyword}_self"), format!("{kind} . {kind}"), plain(own.collect()));
         set(format!("set {keyword}_waiting"), (*kind).to_owned(), waiting);
     }
@@ -348,6 +350,11 @@ fn filter_rules(here: &LocalNetworks) -> String {
         "    iifname \"{BRIDGE_PREFIX}*\" meta l4proto {{ tcp, udp }} th dport {{ 8500, 8600 }} {entering}"
     );
     text.push_str("  }\n  chain forward {\n    type filter hook forward priority -10; policy drop;\n");
+    for Family { keyword, .. } in &FAMILIES {
+        // A connection attempt is not reset, because it moves to another task.
+        let segment = format!("oifname \"{DEVICE}\" {keyword} daddr @{keyword}_lost tcp flags & syn == 0");
+        let _ = writeln!(text, "    {segment} reject with tcp reset");
+    }
     // The tunnel checks the networks of the packets that it carries.
     let _ = writeln!(text, "    iifname \"{DEVICE}\" oifname \"{BRIDGE_PREFIX}*\" accept");
     let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" oifname \"{DEVICE}\" meta nfproto ipv6 accept");

@@ -1,7 +1,8 @@
 //! Overlay networks: containers reach each other by address, virtual IP and name, and are isolated
 //! from other networks.
 
-use std::net::UdpSocket;
+use std::io::{ErrorKind, Read as _};
+use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -19,6 +20,7 @@ use shoal_tests::load_generator::{LoadGenerator, parse_stats};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("overlay_connects_tasks_across_hosts", cross_host_traffic).core(),
     ours("unanswered_connection_attempt_moves_to_another_task", unanswered_connection).long(),
+    ours("waiting_connection_to_a_lost_task_is_reset", lost_task),
     ours("large_transfers_work_with_small_host_mtu", small_mtu).long(),
     ours("networks_are_isolated", network_isolation).core(),
     ours("internal_network_reaches_only_its_members", internal_network),
@@ -330,6 +332,34 @@ fn unanswered_connection(lab: &mut Lab, peer: Peer) -> Result<()> {
     let stats = requests.end()?;
     ensure!(lost(&stats) == 0, "the connection attempt did not move to the other task: {stats}");
     Ok(())
+}
+
+/// The clients send nothing, like those that wait for the result of a query.
+fn lost_task(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = form(lab, peer, 1, 1)?;
+    cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
+    create(&cluster, "client", 1, &["--network", "back", "--constraint", "node.hostname==h1"])?;
+    cluster.set_availability(1, "pause")?;
+    create(&cluster, "web", 1, &["--network", "back"])?;
+    cluster.set_availability(1, "active")?;
+
+    let client = container(&cluster, 1, "client")?;
+    await_response(&cluster, (1, &client), "http://web:80/")?;
+    let pid = process_id(&cluster, &client)?.parse()?;
+
+    let mut streams = Vec::new();
+    for address in [cluster.virtual_address("web")?].into_iter().chain(addresses(&cluster, "web")?) {
+        let connect = || Ok(TcpStream::connect((address.as_str(), 80))?);
+        streams.push(cluster.lab.host(1).inside().in_network_of(pid, connect)?);
+    }
+    cluster.lab.cut(2)?;
+
+    for mut stream in streams {
+        stream.set_read_timeout(Some(START_MAX))?;
+        let read = stream.read(&mut [0]).map_err(|error| error.kind());
+        ensure!(read == Err(ErrorKind::ConnectionReset), "expected a reset of {stream:?}, got {read:?}");
+    }
+    await_response(&cluster, (1, &client), "http://web:80/")
 }
 
 fn internal_network(lab: &mut Lab, peer: Peer) -> Result<()> {

@@ -12,7 +12,7 @@ use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use shoal_model::{Balance, NetworkId, NodeId, TaskId};
 
-use crate::mesh::{Backend, RouteChange, RouteOwner};
+use crate::mesh::{Backend, Reach, RouteChange, RouteOwner};
 use gateways::Gateways;
 
 pub use gateways::GatewaySubnets;
@@ -26,6 +26,12 @@ pub struct OverlayEndpoint {
     pub node: NodeId,
     /// The node's advertised address, as `ip:port`.
     pub addr: String,
+}
+
+impl OverlayEndpoint {
+    fn of(task: &Backend, network: NetworkId) -> Self {
+        Self { network, task: task.task, node: task.node, addr: task.addr.clone() }
+    }
 }
 
 /// A virtual IP's network and backends.
@@ -45,6 +51,8 @@ pub struct VirtualIp {
 const STOP_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of released addresses to retain.
 const RELEASED_MAX: usize = 4096;
+/// Time for which the connections of a lost task are reset. It is TCP's longest retransmission timeout.
+const LOSS_RETENTION: Duration = Duration::from_secs(120);
 
 /// Addresses of all overlay networks, updated incrementally from route changes. Clones share
 /// unmodified data.
@@ -55,6 +63,8 @@ pub struct OverlayTable {
     /// Released addresses and their expiry times. The container of a failed task or a removed
     /// service may still be finishing requests, and its peers must see its connections close.
     past: OrdMap<IpAddr, (OverlayEndpoint, Duration)>,
+    /// The addresses of tasks that the leader has given up with their node, and their expiry times.
+    lost: OrdMap<IpAddr, (OverlayEndpoint, Duration)>,
     now: Duration,
     gateways: Gateways,
 }
@@ -65,9 +75,12 @@ impl OverlayTable {
     pub fn advance_to(&mut self, now: Duration) {
         self.now = self.now.max(now);
         let now = self.now;
-        let over = self.past.iter().filter(|(_, (_, until))| *until <= now).map(|(address, _)| *address);
-        for address in over.collect::<Vec<_>>() {
-            self.past.remove(&address);
+
+        for addresses in [&mut self.past, &mut self.lost] {
+            let over = addresses.iter().filter(|(_, (_, until))| *until <= now).map(|(address, _)| *address);
+            for address in over.collect::<Vec<_>>() {
+                addresses.remove(&address);
+            }
         }
     }
 
@@ -87,14 +100,54 @@ impl OverlayTable {
         }
         for task in tasks.iter().filter_map(|task| task.after) {
             for (network, address) in task.endpoints() {
-                let endpoint =
-                    OverlayEndpoint { network, task: task.task, node: task.node, addr: task.addr.clone() };
-                self.endpoints.insert(address, endpoint);
+                self.endpoints.insert(address, OverlayEndpoint::of(task, network));
                 self.past.remove(&address);
             }
         }
+        for task in &tasks {
+            self.update_lost(task.before.map(AsRef::as_ref), task.after.map(AsRef::as_ref));
+        }
         self.update_vips(change);
         self.gateways.follow(change);
+    }
+
+    fn update_lost(&mut self, before: Option<&Backend>, after: Option<&Backend>) {
+        let is_lost = match after {
+            Some(task) => task.reach == Reach::Abandoned,
+            None => before.is_some_and(|task| task.reach >= Reach::Down),
+        };
+
+        // The replacement may take over an address in the same change.
+        for task in before.into_iter().chain(after) {
+            for (network, address) in task.endpoints() {
+                if is_lost && self.lost.len() < RELEASED_MAX {
+                    let until = self.now.saturating_add(LOSS_RETENTION);
+                    self.lost.insert(address, (OverlayEndpoint::of(task, network), until));
+                } else if !is_lost && self.lost.get(&address).is_some_and(|(it, _)| it.task == task.task) {
+                    self.lost.remove(&address);
+                }
+            }
+        }
+    }
+
+    /// Returns the lost task that has had `address`. Another task may have that address by now.
+    #[must_use]
+    pub fn lost_task(&self, address: IpAddr) -> Option<&OverlayEndpoint> {
+        self.lost.get(&address).map(|(endpoint, _)| endpoint)
+    }
+
+    /// Returns the addresses of lost tasks that no other task has taken.
+    pub fn lost_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let vacant = self.lost.iter().filter(|(address, (lost, _))| {
+            self.endpoint(**address).is_none_or(|endpoint| endpoint.task == lost.task)
+        });
+        vacant.map(|(address, _)| *address)
+    }
+
+    /// Returns whether a task has been lost since `before`.
+    #[must_use]
+    pub fn has_lost_task_since(&self, before: &Self) -> bool {
+        self.lost.iter().any(|(address, (lost, _))| before.lost_task(*address) != Some(lost))
     }
 
     fn update_vips(&mut self, change: &RouteChange) {
@@ -180,10 +233,10 @@ impl OverlayTable {
         self.endpoints().chain(self.past.iter().map(|(address, (endpoint, _))| (*address, endpoint)))
     }
 
-    /// Returns whether any released addresses are still retained.
+    /// Returns whether any released or lost addresses are still retained.
     #[must_use]
     pub fn has_released(&self) -> bool {
-        !self.past.is_empty()
+        !self.past.is_empty() || !self.lost.is_empty()
     }
 
     /// Returns all current task addresses.
@@ -254,6 +307,33 @@ mod tests {
             table.follow(&RouteChange { before: None, after: Some(Arc::clone(route)) });
         }
         table
+    }
+
+    #[test]
+    fn address_is_lost_only_while_its_task_is_given_up() {
+        use Reach::{Abandoned, Down, Up};
+
+        // Each step lists the tasks with one address, and their reach.
+        let lost_after = |steps: &[&[(u128, Reach)]]| {
+            let (mut table, mut before) = (OverlayTable::default(), None);
+            for tasks in steps {
+                let task = |&(id, reach)| Backend { reach, ..backend(id, THERE, 1, "10.1.0.3") };
+                let after = Some(route(1, &[], Vec::new(), tasks.iter().map(task).collect()));
+                table.follow(&RouteChange { before: std::mem::replace(&mut before, after.clone()), after });
+            }
+
+            let lost = (table.has_lost_task_since(&OverlayTable::default()), table.lost_addresses().count());
+            table.advance_to(LOSS_RETENTION);
+            assert_eq!(table.lost_task(ip("10.1.0.3")), None);
+            lost
+        };
+
+        assert_eq!(lost_after(&[&[(1, Up)], &[(1, Down)]]), (false, 0), "an interruption");
+        assert_eq!(lost_after(&[&[(1, Up)], &[]]), (false, 0), "a regular stop");
+        assert_eq!(lost_after(&[&[(1, Down)], &[(1, Abandoned)]]), (true, 1));
+        assert_eq!(lost_after(&[&[(1, Down)], &[]]), (true, 1));
+        assert_eq!(lost_after(&[&[(1, Abandoned)], &[(1, Up)]]), (false, 0), "the node has returned");
+        assert_eq!(lost_after(&[&[(1, Down)], &[(2, Up)]]), (true, 0), "a stable address has moved");
     }
 
     #[test]
