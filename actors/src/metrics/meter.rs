@@ -123,7 +123,9 @@ impl HostReader {
             oom_kills,
             traffic,
             port_errors: port_errors(&stats.ports),
-            routes: Some(RouteReport { responses: stats.responses, ports }.bounded()),
+            routes: Some(
+                RouteReport { responses: stats.responses, ports, outliers: stats.outliers }.bounded(),
+            ),
             ..NodeMetrics::default()
         })
     }

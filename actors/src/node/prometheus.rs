@@ -366,6 +366,11 @@ fn mesh(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
         "Number of connections reset because their task's node has failed",
         stats.cut,
     )?;
+    out.gauge(
+        "shoal_mesh_ejected_tasks",
+        "Number of task ports that get no traffic from this node, because they fail its probes",
+        stats.outliers.iter().filter(|outlier| outlier.is_ejected).count() as u64,
+    )?;
     out.counter(
         "shoal_mesh_evicted_connections",
         "Number of connections, flows and requests closed because their client was above its share",

@@ -324,7 +324,7 @@ pub(super) struct Attempt<'a> {
     pub(super) backend: &'a Backend,
     /// The port in the task's container.
     pub(super) port: u16,
-    within: Duration,
+    pub(super) within: Duration,
 }
 
 impl Attempt<'_> {
@@ -390,8 +390,11 @@ pub(super) async fn find<C: Connector>(
     while tries < TRIES_MAX {
         changed.mark_unchanged();
         let (route, port) = connector.target(&shared.table())?;
+        let health = (C::PROTOCOL == Protocol::Tcp).then(|| shared.outliers.port(route.owner, port));
+        let ejected = health.as_ref().map(|health| health.ejected()).unwrap_or_default();
         let load = |backend: &Backend| {
             let (open, failed) = shared.flows.load(backend.task, backend.node);
+            let failed = failed || ejected.contains(&backend.task);
             let failed = failed || backend.node != shared.node && shared.presence() == Presence::Away;
             Load { open, failed, tried: tried.contains(&backend.task) || !shared.can_reach(backend) }
         };
@@ -426,8 +429,21 @@ pub(super) async fn find<C: Connector>(
             Ok(counted) => connector.connect(shared, attempt).await.map(|connection| (connection, counted)),
             Err(Draining) => Err(ConnectFailure::Draining),
         };
+
+        let health = health.map(|health| health.task(backend.task));
+        match (&health, &connected) {
+            (Some(health), Ok(_)) => health.record_connection(),
+            (Some(health), Err(ConnectFailure::Failed(_) | ConnectFailure::Silent(_))) => {
+                health.record_failure()
+            }
+            _ => {}
+        }
+
         match connected {
-            Ok(found) => return Some(found),
+            Ok((connection, mut counted)) => {
+                counted.health = health;
+                return Some((connection, counted));
+            }
             Err(ConnectFailure::Draining) => retry.draining = true,
             Err(ConnectFailure::Failed(why)) => {
                 tracing::debug!(task = %backend.task, why, "failed to connect to task");

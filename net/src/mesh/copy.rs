@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::client::reset;
 use super::flows::{ConnectionGuard, DrainSignal};
 use super::http::{Exchanges, Side};
+use super::outliers::TaskHealth;
 use super::splice;
 use super::stats::{PortCounters, add};
 
@@ -160,6 +161,7 @@ struct Followed {
     rebalance_checked_at: Option<Instant>,
     /// Counters of the connected task, if it runs on this node.
     task: Option<Arc<PortCounters>>,
+    health: Option<TaskHealth>,
     /// Held while the connection is plain HTTP/1, so that a drain waits for its requests.
     http_tokens: Vec<Arc<()>>,
     /// Whether the task has closed the connection, and all of its data has been passed on.
@@ -211,6 +213,7 @@ impl Watch {
         let mut followed = self.lock();
         if followed.exchanges.is_idle() {
             followed.requested_at = Some(Instant::now());
+            followed.health.iter().for_each(|health| health.record_request(None));
         }
         followed.exchanges.on_request_bytes(bytes);
         followed.is_opaque();
@@ -269,6 +272,9 @@ impl Watch {
         let now = Instant::now();
         let requested_at = followed.requested_at.take_if(|_| !bytes.is_empty());
         let responses = followed.exchanges.take_response_counts();
+        if let Some(health) = followed.health.as_ref().filter(|_| responses.all > 0) {
+            health.record_response(responses.errors == responses.all);
+        }
         for counters in self.counters.iter().chain(&followed.task) {
             if let Some(requested_at) = requested_at {
                 counters.first_byte.record(now - requested_at);
@@ -402,6 +408,7 @@ pub(super) async fn relay(
     should_move: impl Fn(&ConnectionGuard) -> bool,
 ) -> Ended {
     let ((mut from_client, to_client), (mut from_task, to_task)) = (client.split(), task.split());
+    watch.lock().health.clone_from(&counted.health);
     let over = AtomicBool::new(false);
     let both = async {
         let upload = async {

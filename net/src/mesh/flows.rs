@@ -10,6 +10,7 @@ use shoal_model::{NodeId, TaskId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::outliers::TaskHealth;
 use super::table::BackendChanges;
 
 /// How long a failed backend is avoided.
@@ -122,6 +123,8 @@ pub(super) struct ConnectionGuard {
     signal: watch::Receiver<(DrainSignal, u64)>,
     /// How often the task had been vacated when the connection was opened.
     vacated: u64,
+    /// Set for a TCP client that has entered through this node.
+    pub(super) health: Option<TaskHealth>,
 }
 
 impl ConnectionGuard {
@@ -205,7 +208,13 @@ impl Flows {
 
         flow.open += 1;
         let vacated = flow.signal.borrow().1;
-        Ok(ConnectionGuard { flows: self.clone(), task, signal: flow.signal.subscribe(), vacated })
+        Ok(ConnectionGuard {
+            flows: self.clone(),
+            task,
+            signal: flow.signal.subscribe(),
+            vacated,
+            health: None,
+        })
     }
 
     /// Returns how long `task` has been draining, if it is.

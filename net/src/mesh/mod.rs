@@ -3,7 +3,7 @@
 //! Each client connection goes to the next available task: directly to a local container, or over a
 //! TCP connection to the proxy of the task's node. The overlay tunnel carries that connection, so
 //! it only pauses while a daemon is down. A failed connect is transparently retried on another
-//! task.
+//! task, and `outliers` keeps clients away from a task that fails or hangs.
 //!
 //! A task that is about to stop is drained: new connections are rejected, and keep-alive
 //! connections move to other tasks. The node that runs the task decides when draining is over, so
@@ -25,6 +25,7 @@ pub(crate) mod http;
 mod in_process;
 mod ingress;
 pub(crate) mod messages;
+mod outliers;
 mod peer;
 mod permits;
 mod proxy_protocol;
@@ -122,6 +123,7 @@ pub(crate) struct Shared {
     origins: watch::Sender<Origins>,
     silent_nodes: RwLock<BTreeSet<NodeId>>,
     flows: Flows,
+    outliers: outliers::Outliers,
     /// Cloned for each plain HTTP connection that depends on the tunnel.
     tunneled: Arc<()>,
     permits: Permits,
@@ -156,6 +158,12 @@ impl Shared {
         client::prepare(&stream).map(|()| stream)
     }
 
+    /// Makes the idle connections to these tasks move to others.
+    fn vacate(&self, tasks: Vec<TaskId>) {
+        self.flows.vacate(tasks.clone());
+        self.ingress.close_idle(|task| tasks.contains(&task));
+    }
+
     async fn retirement(&self) {
         let _ = self.retired.subscribe().wait_for(|is_retired| *is_retired).await;
     }
@@ -185,6 +193,7 @@ impl Traffic {
             origins: watch::Sender::default(),
             silent_nodes: RwLock::default(),
             flows: Flows::default(),
+            outliers: outliers::Outliers::default(),
             tunneled: Arc::default(),
             permits: Permits::new(open_files::mesh_budget()),
             partial_datagrams: Arc::new(FairLimit::anonymous(PARTIAL_DATAGRAMS_MAX)),
@@ -236,16 +245,10 @@ impl Traffic {
         self.shared.ports_changed.send_replace(());
     }
 
-    /// Makes the idle connections to these tasks move to others.
-    fn vacate(&self, tasks: Vec<TaskId>) {
-        self.shared.flows.vacate(tasks.clone());
-        self.shared.ingress.close_idle(|task| tasks.contains(&task));
-    }
-
     fn set_presence(&self, presence: Presence) {
         self.shared.presence.send_replace(presence);
         if presence >= Presence::Gone {
-            self.vacate(self.shared.table().tasks_on(|node| node != self.shared.node));
+            self.shared.vacate(self.shared.table().tasks_on(|node| node != self.shared.node));
         }
     }
 
@@ -267,13 +270,14 @@ impl Traffic {
         let routes = self.shared.ingress.stats(&self.shared.table());
         let responses = self.shared.ingress.responses();
         let rejected = self.shared.ingress.rejections.read();
-        Report { ports, stats: MeshStats { rejected, kept, evicted, routes, responses, ..stats } }
+        let outliers = self.shared.outliers.report();
+        Report { ports, stats: MeshStats { rejected, kept, evicted, routes, responses, outliers, ..stats } }
     }
 
     /// Prefers other tasks to those of a node whose daemon is about to stop or restart.
     fn peer_restarting(&self, node: NodeId) {
         self.shared.flows.restarting(node);
-        self.vacate(self.shared.table().tasks_on(|other| other == node));
+        self.shared.vacate(self.shared.table().tasks_on(|other| other == node));
     }
 
     /// Resolves when every traffic thread has started the work that it was given so far.
@@ -329,7 +333,12 @@ impl EventSink for Traffic {
             }
             (Event::RulesRepaired, _) => shared.clients.forget_failures(),
             (Event::Retired, _) => shared.retired.send_modify(|is_retired| *is_retired = true),
-            (Event::Tick, _) => shared.ingress.close_idle(|_| false),
+            (Event::Tick, _) => {
+                shared.ingress.close_idle(|_| false);
+                for examination in outliers::due_examinations(shared) {
+                    shared.threads.next().spawn(examination);
+                }
+            }
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::RouteOwner;
-use shoal_agent::traffic::RouteResponses;
+use shoal_agent::traffic::{Outlier, RouteResponses};
 use shoal_model::fields::InfoSince;
 use shoal_model::{Protocol, TaskId};
 
@@ -155,6 +155,9 @@ pub struct MeshStats {
     /// How often the sandboxed process has ended or failed to start.
     #[serde(with = "InfoSince::<4>")]
     pub restarts: u64,
+    /// The tasks that have failed their probes. Those of older proxies are not included.
+    #[serde(with = "InfoSince::<5>")]
+    pub outliers: Vec<Outlier>,
     /// Connection requests from other nodes for local tasks.
     pub served: u64,
     /// Connection requests from other nodes that were rejected, for example because the task was
@@ -353,6 +356,7 @@ impl Counters {
             responses: Vec::new(),
             rejected: Default::default(),
             restarts: 0,
+            outliers: Vec::new(),
             kept: 0,
             evicted: 0,
             warning: String::new(),
@@ -422,6 +426,7 @@ mod tests {
             kept: count,
             rejected: [count; 5],
             restarts: count,
+            outliers: Vec::new(),
             warning: String::new(),
         }
     }

@@ -82,6 +82,6 @@ impl Visitors {
         let (service, name) = self.route.as_ref()?;
         let responses =
             self.logs.get_mut(&host)?.report(*service, name, Timestamp::default().plus(elapsed))?;
-        Some(RouteReport { responses: vec![responses], ports: Vec::new() })
+        Some(RouteReport { responses: vec![responses], ..RouteReport::default() })
     }
 }

@@ -29,10 +29,11 @@ fn port_row(cluster: &Cluster<'_>, host: usize, service: &str) -> Result<String>
     output.lines().nth(1).map(str::to_owned).with_context(|| format!("`port ls` lists no port: {output}"))
 }
 
-/// One of two tasks runs without listening. The other must serve all requests through every node.
+/// One of two tasks runs without listening. The other must serve all requests through every node, until
+/// the first one listens.
 fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 2)?;
-    let on_third = "sh -c 'if [ \"$(hostname)\" = h3 ]; then exec sleep 1d; fi; exec \"$@\"' --";
+    let on_third = "sh -c 'if [ \"$(hostname)\" = h3 ]; then until [ -e /listen ]; do sleep 1; done; fi; exec \"$@\"' --";
     let placed = ["--constraint", "node.role==worker", "--replicas-max-per-node", "1"];
     let flags = ["--publish", "8080:80", "--hostname", "{{.Node.Hostname}}", "--entrypoint", on_third];
     web::create(&cluster, "web", 2, &[&placed[..], &flags].concat())?;
@@ -46,12 +47,12 @@ fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
         let before = port(&cluster, host, "web")?["Retries"]
             .as_u64()
             .context("the port status has no `Retries` count")?;
-        // The task that refused a connection is retried after two seconds.
+
         let clients = web::request(&cluster, CLIENT, &web::at(host, 8080), &["clients=4", "each"])?;
-        // Each of the four clients can cause one retry before the task is avoided.
-        eventually("another attempt with the refusing task", || {
+        eventually("an attempt with the refusing task, and many requests", || {
             let port = port(&cluster, host, "web")?;
-            wait::seen(port["Retries"].as_u64() > Some(before + 4), || port.to_string())
+            let is_done = port["Retries"].as_u64() > Some(0) && port["Connections"].as_u64() > Some(500);
+            wait::seen(is_done, || port.to_string())
         })?;
         let stats = clients.end()?;
         ensure!(lost(&stats) == 0, "requests through h{host} were lost: {stats}");
@@ -70,6 +71,20 @@ fn task_refuses_connections(lab: &mut Lab, peer: Peer) -> Result<()> {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let column = columns.get(8).and_then(|column| column.parse::<u64>().ok());
         ensure!(column >= Some(retries), "expected at least {retries} in the RETRIES column: {line}");
+    }
+
+    // The nodes probe the task instead of sending clients to it, and must notice its recovery.
+    let container = networks::container(&cluster, 3, "web")?;
+    ensure!(
+        cluster.lab.docker(3, &["exec", &container, "touch", "/listen"])?.ok(),
+        "failed to start the server"
+    );
+
+    for host in 1..=3 {
+        eventually("responses from both tasks", || {
+            let stats = load(&cluster, CLIENT, &web::at(host, 8080), &["requests=20", "each"])?;
+            wait::seen(networks::servers(&stats) == 2, || stats.to_string())
+        })?;
     }
     Ok(())
 }

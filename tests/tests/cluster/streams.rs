@@ -13,10 +13,12 @@ use shoal_tests::web::{self, await_response, load, lost};
 use shoal_tests::{pattern, wait};
 
 use super::mesh::port;
+use super::networks::{container, create, servers};
 use super::{START_MAX, STOP_MAX, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("proxy_forwards_half_close_and_reset", half_close_and_reset),
+    ours("published_port_avoids_and_reports_a_hung_task", hung_task),
     ours("slow_readers_block_no_other_clients_and_lose_no_data", slow_readers).long(),
     ours("idle_connections_stay_usable", idle_connections).light().long(),
 ];
@@ -38,6 +40,37 @@ fn form(lab: &mut Lab, peer: Peer) -> Result<Cluster<'_>> {
         await_response(&cluster, CLIENT, host, PORT)?;
     }
     Ok(cluster)
+}
+
+/// The hung task runs on another node than the one that its clients use.
+fn hung_task(lab: &mut Lab, peer: Peer) -> Result<()> {
+    let cluster = Cluster::form(lab, peer, 1, 1)?;
+    create(&cluster, "web", 2, &["--publish", "8080:80", "--replicas-max-per-node", "1"])?;
+    let url = web::at(1, PORT);
+    let await_servers = |count| {
+        wait::until(&format!("responses from {count} tasks"), START_MAX, POLL, || {
+            let stats = load(&cluster, CLIENT, &url, &["requests=4", "each"])?;
+            wait::seen(lost(&stats) == 0 && servers(&stats) == count, || stats.to_string())
+        })
+    };
+    await_servers(2)?;
+
+    let task = container(&cluster, 2, "web")?;
+    let signal = |name| cluster.lab.docker(2, &["kill", "--signal", name, &task]);
+    signal("STOP")?;
+
+    let mut clients = [connect(&cluster, 1, PORT)?, connect(&cluster, 1, PORT)?];
+    clients.iter_mut().try_for_each(|client| client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"))?;
+    wait::until("a report of the hung task", START_MAX, 5 * POLL, || {
+        let top = cluster.shoal(1, &["top", "--once"])?;
+        wait::seen(top.contains("its task on h2 does not respond on port 80"), || top)
+    })?;
+
+    let stats = load(&cluster, CLIENT, &url, &["requests=20", "each"])?;
+    ensure!(lost(&stats) == 0, "the hung task still gets clients: {stats}");
+
+    signal("CONT")?;
+    await_servers(2).map(drop)
 }
 
 /// Connects from the client host to a published port on `host`.

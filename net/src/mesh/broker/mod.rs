@@ -336,6 +336,10 @@ impl Broker {
             .collect();
         stats.responses.retain(|route| routes.remove(&(route.service, route.name.clone())));
 
+        let backends: BTreeSet<_> =
+            served().flat_map(|route| route.backends.iter()).map(|it| it.task).collect();
+        stats.outliers.retain(|outlier| backends.contains(&outlier.task));
+
         stats.sanitize();
         stats
     }

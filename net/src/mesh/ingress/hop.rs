@@ -10,6 +10,7 @@ use hyper::header::{CONTENT_LENGTH, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::{Method, Request, StatusCode, Uri, Version};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use shoal_agent::mesh::Route;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -50,6 +51,20 @@ pub(super) async fn start(stream: TcpStream, tls: Option<Tls<'_>>, is_http2: boo
     let stream = timeout(CONNECT_TIMEOUT, handshake).await??;
 
     Sender::start(Box::new(stream), is_http2).await
+}
+
+/// Starts HTTP on a connection to a task of `route`.
+pub(super) async fn start_with_task(
+    stream: TcpStream,
+    route: &Route,
+    is_tls: bool,
+    is_http2: bool,
+) -> io::Result<Sender> {
+    let mut tls = None;
+    if is_tls {
+        tls = Some(Tls { config: super::tls::task_client(is_http2)?, server_name: &route.name });
+    }
+    start(stream, tls, is_http2).await
 }
 
 /// Opens an HTTP/1 connection to a server that is not a task.

@@ -16,17 +16,23 @@ const DELIVERIES_MAX: usize = 2;
 pub(super) struct Failure {
     /// The request, if no part of it was sent.
     unsent: Option<Request<RequestBody>>,
-    /// `None` if the task's node was given up.
+    /// `None` if the task's node was given up, or the task hangs.
     cause: Option<hyper::Error>,
+    is_hang: bool,
 }
 
 impl From<TrySendError<Request<RequestBody>>> for Failure {
     fn from(mut error: TrySendError<Request<RequestBody>>) -> Self {
-        Self { unsent: error.take_message(), cause: Some(error.into_error()) }
+        Self { unsent: error.take_message(), cause: Some(error.into_error()), is_hang: false }
     }
 }
 
 impl Failure {
+    /// Returns the failure of a request whose task responds to nothing.
+    pub(super) fn hang() -> Self {
+        Self { is_hang: true, ..Self::default() }
+    }
+
     /// Returns the error, if the server has caused it.
     pub(super) fn server_error(&self) -> Option<&hyper::Error> {
         self.cause.as_ref().filter(|error| !error.is_user())
@@ -60,6 +66,7 @@ impl Attempts {
         self.deliveries += usize::from(failure.unsent.is_none());
 
         match failure.cause {
+            None if failure.is_hang => Err(StatusCode::GATEWAY_TIMEOUT),
             Some(error) if error.is_user() && self.has_body => Err(StatusCode::BAD_REQUEST),
             Some(error) if error.is_parse() => Err(StatusCode::BAD_GATEWAY),
             _ if self.count == ATTEMPTS_MAX || self.deliveries == DELIVERIES_MAX => {

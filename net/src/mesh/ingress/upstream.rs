@@ -1,6 +1,5 @@
 //! Sends requests to the tasks of a service.
 
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -18,13 +17,13 @@ use super::body::{self, RequestBody, Response};
 use super::downstream::Downstream;
 use super::exchange::{Exchange, is_grpc};
 use super::headers::value;
-use super::hop::{self, Tls};
+use super::hop;
 use super::lease::{Lease, Reusable, TaskBody};
 use super::login::{Login, Server};
 use super::outcomes::Visit;
 use super::pool::{Key, Sender};
+use super::probe::HttpProbe;
 use super::retry::{Attempts, Failure};
-use super::tls;
 use super::upgrade::{Upgrade, switch_protocols};
 use crate::mesh::Shared;
 use crate::mesh::client::{self, Attempt, ConnectFailure, Connector, Destination};
@@ -125,19 +124,14 @@ impl Target<'_> {
         client: SocketAddr,
         server: SocketAddr,
     ) -> Result<Sender, ConnectFailure> {
-        let failed = |error: io::Error| ConnectFailure::Failed(error.to_string());
         let (Destination::Local(stream) | Destination::Remote(stream)) =
             attempt.open::<TcpStream>(shared, (client, server)).await?;
         if attempt.backend.node == shared.node {
             hop::limit_window(&stream);
         }
 
-        let mut tls = None;
-        if self.is_tls() {
-            let config = tls::task_client(self.is_http2).map_err(failed)?;
-            tls = Some(Tls { config, server_name: &attempt.route.name });
-        }
-        hop::start(stream, tls, self.is_http2).await.map_err(failed)
+        let started = hop::start_with_task(stream, attempt.route, self.is_tls(), self.is_http2).await;
+        started.map_err(|error| ConnectFailure::Failed(error.to_string()))
     }
 
     /// Sends a request to the next task, and to others for as long as that is safe.
@@ -149,6 +143,7 @@ impl Target<'_> {
         mut request: Request<RequestBody>,
     ) -> Result<Delivered, StatusCode> {
         let shared = &self.downstream.shared;
+        let host = request.headers().get(HOST).cloned();
         if self.is_http2 {
             hop::prepare_http2(&mut request, self.is_tls())?;
         } else {
@@ -177,6 +172,10 @@ impl Target<'_> {
                 request.body_mut().meters = lease.meters.clone();
             }
             attempts.start(&request);
+            if let Some(health) = &lease.counted.health {
+                let probe = HttpProbe { host: host.clone(), is_http2: self.is_http2, is_tls: self.is_tls() };
+                health.record_request(Some(probe));
+            }
 
             let failure = match send_once(connection, lease, self.login.clone(), request).await {
                 Ok(delivered) => return Ok(delivered),
@@ -188,7 +187,7 @@ impl Target<'_> {
             }
 
             // The task is not marked as failed for other requests, because this one may be the
-            // cause.
+            // cause. It has not responded, so it is probed.
             if is_new_connection {
                 session = None;
             } else if failure.is_disconnect() {
@@ -211,13 +210,22 @@ async fn send_once(
     let started = Instant::now();
     // The block defers the subscription until the request has to wait.
     let cut = async { lease.counted.cut().await };
+    let health = lease.counted.health.as_ref();
+    let hung = async {
+        health?.hung().await;
+        Some(())
+    };
     let sent = tokio::select! {
         biased;
         sent = connection.sender.send(request) => sent,
         () = cut => return Err(Box::default()),
+        Some(()) = hung => return Err(Box::new(Failure::hang())),
     };
 
     let response = sent.map_err(|error| Box::new(Failure::from(error)))?;
+    if let Some(health) = health {
+        health.record_response(response.status().is_server_error());
+    }
 
     if let Some(task) = &lease.meters.task {
         task.first_byte.record(started.elapsed());

@@ -49,6 +49,7 @@ pub(crate) fn route() -> Route {
             is_replacing: true,
             resolves_own_address: false,
             peer_group: None,
+            is_updating: false,
         },
         backends: vec![backend(5)].into(),
         networks: vec![RouteNetwork {

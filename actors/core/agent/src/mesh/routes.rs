@@ -67,6 +67,10 @@ pub struct Options {
     /// Tasks with the same value count as members of one clustered application.
     #[serde(default, with = "InfoSince::<4>")]
     pub peer_group: Option<u32>,
+    /// Whether an update is replacing the tasks. No task is ejected then, because a new task that
+    /// fails its visitors must fail the update.
+    #[serde(default, with = "InfoSince::<5>")]
+    pub is_updating: bool,
 }
 
 impl Default for Options {
@@ -80,6 +84,7 @@ impl Default for Options {
             is_replacing: false,
             resolves_own_address: false,
             peer_group: None,
+            is_updating: false,
         }
     }
 }
@@ -101,6 +106,7 @@ impl Options {
             is_replacing: false,
             resolves_own_address: DNS_OWN_ADDRESS.stored_or_default(labels),
             peer_group: None,
+            is_updating: false,
         }
     }
 }
@@ -153,6 +159,10 @@ pub struct Route {
     pub next_version_field: bool,
 }
 
+fn is_under_update(service: &Service) -> bool {
+    service.update.as_ref().is_some_and(|update| update.state.is_under_way())
+}
+
 /// Returns a warning if [`Route::for_hostname`] withholds the hostnames of a service's tasks.
 #[must_use]
 pub fn hostname_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
@@ -203,6 +213,7 @@ impl Route {
         }
 
         let stage = state.rollout(service.id).map(|rollout| rollout.stage);
+        route.options.is_updating = stage.is_some() || is_under_update(service);
         if matches!(stage, Some(RolloutStage::BlueLive { .. })) && !route.http.ports.is_empty() {
             route.http.previews = Some(Vec::new());
         }
@@ -236,8 +247,7 @@ impl Route {
         self.options.is_replacing = self.backends.is_empty()
             && tasks()
                 .any(|task| task.desired <= TaskState::Running && task.status.state < TaskState::Running)
-            && (service.update.as_ref().is_some_and(|update| update.state.is_under_way())
-                || tasks().any(|task| is_stopping(task) && is_reachable(task)));
+            && (is_under_update(service) || tasks().any(|task| is_stopping(task) && is_reachable(task)));
     }
 
     /// Updates a task that has changed, and those that gain or lose an address as a result.

@@ -4,18 +4,21 @@
 //! on their published ports and those of their routes. Each report covers the recent past, so a manager needs no history.
 
 mod log;
+mod outliers;
 mod ports;
 mod responses;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::fields::InfoSince;
 use shoal_model::{ServiceId, TaskId};
 
 pub use self::log::{Outcome, RepeatableRequest, RouteLog};
+pub use self::outliers::{Consequences, Examination, Outlier, OutlierDetector, ProbeFailure};
 pub use self::ports::{ClosedPort, PortCheck, PortWatch};
 pub(crate) use self::ports::{is_loopback, is_resolver};
 pub use self::responses::{ClientGroup, Counts, Repeats, Responses};
 
-/// Maximum number of routes, of their tasks, and of port checks in a report.
+/// Maximum number of routes, of their tasks, of port checks and of outliers in a report.
 const ITEMS_MAX: usize = 1_000;
 /// Number of published TCP ports of a service that nodes check, starting with the first.
 pub const PUBLISHED_CHECKS_MAX: usize = 16;
@@ -38,6 +41,9 @@ pub struct RouteReport {
     /// Empty unless the node serves the ingress.
     pub responses: Vec<RouteResponses>,
     pub ports: Vec<PortCheck>,
+    /// The tasks, on any node, that fail the traffic that enters through this node.
+    #[serde(with = "InfoSince::<5>")]
+    pub outliers: Vec<Outlier>,
 }
 
 impl RouteReport {
@@ -64,6 +70,9 @@ impl RouteReport {
         self.ports.truncate(ITEMS_MAX);
         self.ports.iter_mut().filter_map(|check| check.closed.as_mut()).for_each(ClosedPort::bound);
         self.ports.sort_by_key(|check| (check.task, check.port));
+
+        self.outliers.sort_by_key(|outlier| outlier.is_ejected);
+        self.outliers.truncate(ITEMS_MAX);
         self
     }
 
@@ -99,7 +108,8 @@ mod tests {
         };
 
         let report =
-            RouteReport { responses: vec![route(1, ITEMS_MAX), route(2, 4)], ports: Vec::new() }.bounded();
+            RouteReport { responses: vec![route(1, ITEMS_MAX), route(2, 4)], ..RouteReport::default() }
+                .bounded();
 
         assert_eq!(Vec::from_iter(report.responses.iter().map(|it| it.tasks.len())), [ITEMS_MAX - 4, 4]);
     }
@@ -115,7 +125,7 @@ mod tests {
         let mut responses = Vec::from_iter((0..=ITEMS_MAX).map(route));
         responses[ITEMS_MAX].all.failure_ages = vec![Duration::MAX; 500];
 
-        let report = RouteReport { responses, ports: Vec::new() }.bounded();
+        let report = RouteReport { responses, ..RouteReport::default() }.bounded();
 
         assert_eq!(report.responses.len(), ITEMS_MAX);
         assert_eq!(report.responses.iter().map(|route| route.tasks.len()).sum::<usize>(), ITEMS_MAX);

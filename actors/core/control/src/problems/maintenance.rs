@@ -102,7 +102,9 @@ impl<'a> Window<'a> {
             ProblemKind::ServiceDown | ProblemKind::ServiceDegraded | ProblemKind::ServiceStarting => {
                 self.interrupts(id) || self.services.contains(&id) && !self.fails_elsewhere(id)
             }
-            ProblemKind::RouteFailing | ProblemKind::ConnectionsRefused => self.interrupts(id),
+            ProblemKind::RouteFailing | ProblemKind::TaskNotServing | ProblemKind::ConnectionsRefused => {
+                self.interrupts(id)
+            }
             ProblemKind::JobFailed => self.services.contains(&id) && !self.fails_elsewhere(id),
             ProblemKind::PortUnavailable => state.nodes().count() == 1,
             _ => false,

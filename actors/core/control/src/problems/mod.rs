@@ -14,6 +14,7 @@ mod jobs;
 mod maintenance;
 mod memory;
 mod nodes;
+mod outliers;
 mod previews;
 mod releases;
 mod services;
@@ -58,6 +59,7 @@ pub fn problems(
     found.extend(copies::problems(state));
     found.extend(previews::problems(state));
     found.extend(services::problems(state, cache, now));
+    found.extend(outliers::problems(state, cache));
     found.extend(images::problems(state));
     found.extend(memory::problems(state, cache, now));
     found.extend(releases::problems(state, now));
@@ -73,13 +75,21 @@ pub fn problems(
     found
 }
 
-/// Removes the failing routes of services that are reported as down, which explains them.
+/// Removes the problems that another problem of the same service explains: a service that is down has
+/// failing routes, and a failing route has tasks that do not serve.
 fn drop_symptoms(found: &mut Vec<Problem>) {
-    let is_down =
-        |it: &&Problem| matches!(it.kind, ProblemKind::ServiceDown | ProblemKind::VolumeUnavailable);
-    let down: BTreeSet<_> = found.iter().filter(is_down).map(|problem| problem.subject.clone()).collect();
+    use ProblemKind::{RouteFailing, ServiceDown, TaskNotServing, VolumeUnavailable};
 
-    found.retain(|problem| problem.kind != ProblemKind::RouteFailing || !down.contains(&problem.subject));
+    let subjects = |kinds: &[ProblemKind]| -> BTreeSet<Subject> {
+        found.iter().filter(|it| kinds.contains(&it.kind)).map(|it| it.subject.clone()).collect()
+    };
+    let (down, failing) = (subjects(&[ServiceDown, VolumeUnavailable]), subjects(&[RouteFailing]));
+
+    found.retain(|problem| match problem.kind {
+        RouteFailing => !down.contains(&problem.subject),
+        TaskNotServing => !down.contains(&problem.subject) && !failing.contains(&problem.subject),
+        _ => true,
+    });
 }
 
 /// Returns the part of the sorted `problems` that an overview shows, in the same order. These are the

@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
 use shoal_agent::traffic::Outcome::{self, Abandoned, Error, Success};
 use shoal_agent::traffic::{
-    ClientGroup, Counts, PortWatch, RepeatableRequest, Responses, RouteLog, RouteReport, RouteResponses,
+    ClientGroup, Counts, Outlier, PortWatch, ProbeFailure, RepeatableRequest, Responses, RouteLog,
+    RouteReport, RouteResponses,
 };
 use shoal_model::labels::INGRESS;
 use shoal_model::problems::{ProblemKind, Severity};
@@ -129,7 +130,7 @@ impl Site {
         for (node, log) in &mut self.logs {
             let responses = Vec::from_iter(log.report(WEB, &route.name, now));
             let ports = if *node == self.checker { checks.clone() } else { Vec::new() };
-            let routes = Some(RouteReport { responses, ports });
+            let routes = Some(RouteReport { responses, ports, outliers: Vec::new() });
             self.cache.take(node_id(*node), NodeMetrics { routes, ..NodeMetrics::default() }, now);
         }
     }
@@ -145,7 +146,7 @@ impl Site {
     fn forge(&mut self, tasks: Vec<(TaskId, Responses)>) {
         let name = ingress::routes(&self.cluster.state).remove(0).name;
         let responses = vec![RouteResponses { service: WEB, name, all: Responses::default(), tasks }];
-        let routes = Some(RouteReport { responses, ports: Vec::new() });
+        let routes = Some(RouteReport { responses, ..RouteReport::default() });
         self.cache.take(node_id(2), NodeMetrics { routes, ..NodeMetrics::default() }, self.cluster.now);
     }
 
@@ -582,4 +583,22 @@ fn one_worker_cannot_hide_the_rejection_of_several_clients() {
     site.each_second(5, |site| (1..4).for_each(|client| site.answer_client(1, NEW, client, Some(7), 400)));
 
     assert!(site.has_failed());
+}
+
+#[test]
+fn outlier_is_critical_only_if_it_keeps_its_traffic() {
+    let report = |task, is_ejected| {
+        let mut site = Site::new();
+        let outlier =
+            Outlier { task: TaskId::from_u128(task), port: 80, failure: ProbeFailure::TimedOut, is_ejected };
+        let routes = Some(RouteReport { outliers: vec![outlier], ..RouteReport::default() });
+        site.cache.take(node_id(2), NodeMetrics { routes, ..NodeMetrics::default() }, site.cluster.now);
+
+        let all = crate::problems::problems(&site.cluster.state, None, &site.cache, None, site.cluster.now);
+        all.into_iter().find(|problem| problem.kind == ProblemKind::TaskNotServing).map(|it| it.severity)
+    };
+
+    assert_eq!(report(OLD, true), Some(Severity::Warning));
+    assert_eq!(report(OLD, false), Some(Severity::Critical));
+    assert_eq!(report(NEW, false), None, "the task does not exist");
 }

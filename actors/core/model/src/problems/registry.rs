@@ -559,6 +559,15 @@ kinds! {
         source: Source::Metrics,
         released_key: Some("{subject}-refused"),
     }
+    TaskNotServing = "task-not-serving" {
+        check: "services",
+        severity: Warning,
+        condition: "A task fails or does not respond on a published or routed port. Critical if it keeps \
+                    its traffic, because no other task works",
+        remedy: "Read `shoal logs SERVICE`, and replace the tasks with `shoal service update --force \
+                 SERVICE`. With a health check, that happens automatically",
+        delay: Duration::from_secs(20),
+    }
     ContainerWaiting = "container-waiting" {
         check: "services",
         severity: Warning,

@@ -14,6 +14,7 @@ mod login;
 mod middlewares;
 mod non_interference;
 mod outcomes;
+mod outliers;
 mod pages;
 mod passthrough;
 mod paths;

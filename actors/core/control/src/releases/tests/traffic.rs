@@ -21,7 +21,7 @@ fn reports(world: &World) -> MetricsCache {
     let mut cache = MetricsCache::default();
     for node in world.state.nodes() {
         let ports = world.state.tasks_of_node(node.id).map(check).collect();
-        let routes = Some(RouteReport { responses: Vec::new(), ports });
+        let routes = Some(RouteReport { ports, ..RouteReport::default() });
         cache.take(node.id, NodeMetrics { routes, ..NodeMetrics::default() }, world.now);
     }
     cache
