@@ -103,13 +103,13 @@ fn daemon_down() -> String {
     )
 }
 
-async fn pipe(
+pub(super) async fn pipe(
     mut from_client: impl AsyncRead + Unpin,
     mut to_client: impl AsyncWrite + Unpin,
     socket: &Path,
 ) -> io::Result<()> {
     let mut engine = connect_engine(socket).await?;
-    let (mut from_engine, mut to_engine) = engine.split();
+    let (from_engine, mut to_engine) = engine.split();
 
     let requests = async {
         // If the engine rejects an upload halfway, the client must still get the response.
@@ -118,8 +118,11 @@ async fn pipe(
         io::Result::Ok(())
     };
     let responses = async {
-        tokio::io::copy(&mut from_engine, &mut to_client).await?;
-        to_client.shutdown().await
+        // The engine resets a connection with unread input, and `copy` would then discard its last bytes.
+        match tokio::io::copy_buf(&mut BufReader::new(from_engine), &mut to_client).await {
+            Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error),
+            _ => to_client.shutdown().await,
+        }
     };
     tokio::try_join!(requests, responses).map(drop)
 }

@@ -151,6 +151,21 @@ async fn returned_request_reaches_the_engine_with_the_daemons_target() {
 }
 
 #[tokio::test]
+async fn slow_client_gets_all_output_of_a_command_that_ignores_its_input() {
+    let (_dir, path, engine) = engine();
+    let (mut client, to_client) = tokio::io::duplex(16);
+    let piped = tokio::spawn(async move { super::engine::pipe(&b"input"[..], to_client, &path).await });
+
+    let (mut served, _) = engine.accept().await.unwrap();
+    served.read_u8().await.unwrap();
+    served.write_all(&[1; 1_000]).await.unwrap();
+    drop(served);
+
+    assert_eq!(client.read_to_end(&mut Vec::new()).await.unwrap(), 1_000);
+    piped.await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn swarm_requests_are_rejected_while_the_daemon_is_down() {
     let routes = Routes::new("/nonexistent/daemon".into(), "/nonexistent/engine".into());
 

@@ -16,7 +16,7 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{HeaderMap, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use shoal_model::NodeId;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
 use super::remote;
 use crate::context::Context;
@@ -274,14 +274,15 @@ async fn pipe(
     exec: Option<Arc<ExecStream>>,
 ) {
     let (mut from_client, mut to_client) = tokio::io::split(client);
-    let (mut from_engine, mut to_engine) = tokio::io::split(engine);
+    let (from_engine, mut to_engine) = tokio::io::split(engine);
     let up = async {
         // An error means that a peer disconnected, which is normal here.
         let _ = tokio::io::copy(&mut from_client, &mut to_engine).await;
         let _ = to_engine.shutdown().await;
     };
     let down = async {
-        let copied = tokio::io::copy(&mut from_engine, &mut to_client).await;
+        // Unlike `copy`, this delivers the bytes that precede an error.
+        let copied = tokio::io::copy_buf(&mut BufReader::new(from_engine), &mut to_client).await;
 
         let is_cut = copied.is_err_and(|error| error.kind() == ErrorKind::ConnectionAborted);
         if let Some(exec) = exec.filter(|_| !is_cut) {
