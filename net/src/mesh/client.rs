@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::copy::{self, ByteCounts, Ended, Watch};
 use super::flows::{ConnectionGuard, DrainSignal, Draining};
 use super::messages::{Refusal, Reply, Request};
+use super::outliers::TaskHealth;
 use super::permits::ConnectionPermit;
 use super::sockets::{Sockets, TaskSockets};
 use super::stats::{PortCounters, add};
@@ -130,7 +131,9 @@ pub(super) async fn serve(shared: Arc<Shared>, client: Client, mut permit: Conne
 /// Returns whether an idle keep-alive connection should leave its task.
 fn should_move(shared: &Shared, route: &Route, counted: &ConnectionGuard, counters: &PortCounters) -> bool {
     let (balance, others) = (route.options.balance, route.backends.iter().map(|backend| &**backend));
-    let mut others = others.filter(|backend| backend.task != counted.task() && shared.can_reach(backend));
+    let ejected = counted.health.as_ref().map(TaskHealth::ejected).unwrap_or_default();
+    let mut others =
+        others.filter(|it| it.task != counted.task() && shared.can_reach(it) && !ejected.contains(&it.task));
     if counted.signal() == DrainSignal::Draining {
         // With nowhere else to go, the connection waits for an interrupted node to return.
         let is_interrupted = route

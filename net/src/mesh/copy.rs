@@ -273,7 +273,7 @@ impl Watch {
         let requested_at = followed.requested_at.take_if(|_| !bytes.is_empty());
         let responses = followed.exchanges.take_response_counts();
         if let Some(health) = followed.health.as_ref().filter(|_| responses.all > 0) {
-            health.record_response(responses.errors == responses.all);
+            health.record_response(responses.errors == responses.all, None);
         }
         for counters in self.counters.iter().chain(&followed.task) {
             if let Some(requested_at) = requested_at {

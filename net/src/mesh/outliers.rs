@@ -78,6 +78,11 @@ impl PortHealth {
 }
 
 impl TaskHealth {
+    /// Returns the ejected tasks of the same port.
+    pub(super) fn ejected(&self) -> Vec<TaskId> {
+        self.port.ejected()
+    }
+
     /// Records an accepted connection, which is a success unless the port serves HTTP.
     pub(super) fn record_connection(&self) {
         let mut state = self.port.state.lock();
@@ -86,20 +91,24 @@ impl TaskHealth {
         }
     }
 
-    /// Records a request. `http` is `None` if only the client claims that the port serves HTTP.
-    pub(super) fn record_request(&self, http: Option<HttpProbe>) {
+    /// Records a request. `http` is `None` if only the client claims that the port serves its protocol.
+    pub(super) fn record_request(&self, http: Option<&HttpProbe>) {
         let mut state = self.port.state.lock();
         state.detector.record_request(self.task, self.port.now());
 
-        if http.is_some() {
-            state.http = http;
+        if state.http.is_none() {
+            state.http = http.cloned();
         }
     }
 
-    /// Records the head of an HTTP response.
-    pub(super) fn record_response(&self, is_server_error: bool) {
+    /// Records the head of an HTTP response. Only a request that has worked may change the probe, so no
+    /// client can make it fail.
+    pub(super) fn record_response(&self, is_server_error: bool, http: Option<HttpProbe>) {
         let mut state = self.port.state.lock();
-        state.http.get_or_insert_default();
+        let known = state.http.get_or_insert_default();
+        if let Some(http) = http.filter(|_| !is_server_error) {
+            *known = http;
+        }
 
         if is_server_error {
             state.detector.record_failure(self.task, self.port.now());
@@ -159,10 +168,11 @@ async fn examine(shared: Arc<Shared>, route: Arc<Route>, port: u16, suspect: Tas
             };
 
             // The update's own checks judge its tasks, and need the failures of their clients.
-            if has_substitute && route.options.is_updating {
+            let keeps_traffic = route.options.is_updating && !health.ejected().contains(&task);
+            if keeps_traffic && has_substitute && shared.flows.is_new(task) {
                 Examination::Passed
             } else {
-                Examination::Failed { failure, has_substitute }
+                Examination::Failed { failure, has_substitute: has_substitute && !keeps_traffic }
             }
         }
     };

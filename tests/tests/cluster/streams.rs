@@ -56,8 +56,8 @@ fn hung_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     await_servers(2)?;
 
     let task = container(&cluster, 2, "web")?;
-    let signal = |name| cluster.lab.docker(2, &["kill", "--signal", name, &task]);
-    signal("STOP")?;
+    let signal = |name| cluster.lab.docker(2, &["exec", &task, "kill", name, "-1"]);
+    signal("-STOP")?;
 
     let mut clients = [connect(&cluster, 1, PORT)?, connect(&cluster, 1, PORT)?];
     clients.iter_mut().try_for_each(|client| client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"))?;
@@ -69,7 +69,7 @@ fn hung_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     let stats = load(&cluster, CLIENT, &url, &["requests=20", "each"])?;
     ensure!(lost(&stats) == 0, "the hung task still gets clients: {stats}");
 
-    signal("CONT")?;
+    signal("-CONT")?;
     await_servers(2).map(drop)
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{COOKIE, HOST, SET_COOKIE};
+use hyper::header::{CONTENT_LENGTH, COOKIE, HOST, SET_COOKIE, TRANSFER_ENCODING};
 use hyper::{HeaderMap, Request, StatusCode};
 use shoal_agent::mesh::{Route, RouteOwner};
 use shoal_model::ingress::{Backend, Scheme, StickyCookie};
@@ -29,6 +29,8 @@ use crate::mesh::Shared;
 use crate::mesh::client::{self, Attempt, ConnectFailure, Connector, Destination};
 use crate::mesh::stats::{PortCounters, add};
 use crate::mesh::table::Table;
+
+const SMALL_BODY_BYTES: u64 = 64 << 10;
 
 /// Connects a request to a task of a service.
 pub(super) struct Target<'a> {
@@ -172,12 +174,14 @@ impl Target<'_> {
                 request.body_mut().meters = lease.meters.clone();
             }
             attempts.start(&request);
-            if let Some(health) = &lease.counted.health {
-                let probe = HttpProbe { host: host.clone(), is_http2: self.is_http2, is_tls: self.is_tls() };
-                health.record_request(Some(probe));
+
+            let probe = HttpProbe { host: host.clone(), is_http2: self.is_http2, is_tls: self.is_tls() };
+            if let Some(health) = lease.counted.health.as_ref().filter(|_| !is_upload(&request)) {
+                let is_configured = self.is_http2 == (self.backend.scheme == Scheme::H2c);
+                health.record_request(is_configured.then_some(&probe));
             }
 
-            let failure = match send_once(connection, lease, self.login.clone(), request).await {
+            let failure = match send_once(connection, lease, self.login.clone(), request, probe).await {
                 Ok(delivered) => return Ok(delivered),
                 Err(failure) => *failure,
             };
@@ -201,18 +205,26 @@ impl Target<'_> {
     }
 }
 
+/// Returns whether a request can occupy a healthy task for as long as its client takes to send it.
+fn is_upload(request: &Request<RequestBody>) -> bool {
+    let length = request.headers().get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+    length > Some(SMALL_BODY_BYTES) || request.headers().contains_key(TRANSFER_ENCODING)
+}
+
 async fn send_once(
     mut connection: Connection,
     mut lease: Lease,
     login: Option<Arc<Login>>,
     request: Request<RequestBody>,
+    probe: HttpProbe,
 ) -> Result<Delivered, Box<Failure>> {
     let started = Instant::now();
     // The block defers the subscription until the request has to wait.
     let cut = async { lease.counted.cut().await };
     let health = lease.counted.health.as_ref();
+    let watched = health.filter(|_| !is_upload(&request));
     let hung = async {
-        health?.hung().await;
+        watched?.hung().await;
         Some(())
     };
     let sent = tokio::select! {
@@ -224,7 +236,7 @@ async fn send_once(
 
     let response = sent.map_err(|error| Box::new(Failure::from(error)))?;
     if let Some(health) = health {
-        health.record_response(response.status().is_server_error());
+        health.record_response(response.status().is_server_error(), Some(probe));
     }
 
     if let Some(task) = &lease.meters.task {

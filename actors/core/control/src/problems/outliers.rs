@@ -19,13 +19,23 @@ pub(super) fn problems(state: &State, cache: &MetricsCache) -> Vec<Problem> {
             let Some(task) = task.filter(|task| !state.is_on_down_node(task)) else { continue };
 
             let known = worst.entry(task.service_id).or_insert((reporter, outlier));
-            if known.1.is_ejected && !outlier.is_ejected {
+            if urgency(outlier) > urgency(known.1) {
                 *known = (reporter, outlier);
             }
         }
     }
 
     worst.into_values().filter_map(|(reporter, outlier)| problem(state, reporter, outlier)).collect()
+}
+
+/// A task that refuses connections may still be starting, and a blocked path has a problem of its own.
+/// Nothing but an operator repairs the other faults.
+fn is_critical(outlier: &Outlier) -> bool {
+    !outlier.is_ejected || matches!(outlier.failure, ProbeFailure::TimedOut | ProbeFailure::ServerError)
+}
+
+fn urgency(outlier: &Outlier) -> (bool, bool) {
+    (is_critical(outlier), !outlier.is_ejected)
 }
 
 fn problem(state: &State, reporter: NodeId, outlier: &Outlier) -> Option<Problem> {
@@ -51,5 +61,5 @@ fn problem(state: &State, reporter: NodeId, outlier: &Outlier) -> Option<Problem
         problem = problem
             .with_remedy(format!("Run `shoal doctor`, and check the network from {reporter} to {host}"));
     }
-    Some(Problem { task: Some(task.id), ..problem.critical_if(!outlier.is_ejected) })
+    Some(Problem { task: Some(task.id), ..problem.critical_if(is_critical(outlier)) })
 }

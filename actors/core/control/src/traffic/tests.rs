@@ -130,7 +130,7 @@ impl Site {
         for (node, log) in &mut self.logs {
             let responses = Vec::from_iter(log.report(WEB, &route.name, now));
             let ports = if *node == self.checker { checks.clone() } else { Vec::new() };
-            let routes = Some(RouteReport { responses, ports, outliers: Vec::new() });
+            let routes = Some(RouteReport { responses, ports, ..RouteReport::default() });
             self.cache.take(node_id(*node), NodeMetrics { routes, ..NodeMetrics::default() }, now);
         }
     }
@@ -586,11 +586,10 @@ fn one_worker_cannot_hide_the_rejection_of_several_clients() {
 }
 
 #[test]
-fn outlier_is_critical_only_if_it_keeps_its_traffic() {
-    let report = |task, is_ejected| {
+fn outlier_is_critical_if_it_hangs_or_keeps_its_traffic() {
+    let report = |task, failure, is_ejected| {
         let mut site = Site::new();
-        let outlier =
-            Outlier { task: TaskId::from_u128(task), port: 80, failure: ProbeFailure::TimedOut, is_ejected };
+        let outlier = Outlier { task: TaskId::from_u128(task), port: 80, failure, is_ejected };
         let routes = Some(RouteReport { outliers: vec![outlier], ..RouteReport::default() });
         site.cache.take(node_id(2), NodeMetrics { routes, ..NodeMetrics::default() }, site.cluster.now);
 
@@ -598,7 +597,8 @@ fn outlier_is_critical_only_if_it_keeps_its_traffic() {
         all.into_iter().find(|problem| problem.kind == ProblemKind::TaskNotServing).map(|it| it.severity)
     };
 
-    assert_eq!(report(OLD, true), Some(Severity::Warning));
-    assert_eq!(report(OLD, false), Some(Severity::Critical));
-    assert_eq!(report(NEW, false), None, "the task does not exist");
+    assert_eq!(report(OLD, ProbeFailure::Failed, true), Some(Severity::Warning));
+    assert_eq!(report(OLD, ProbeFailure::TimedOut, true), Some(Severity::Critical));
+    assert_eq!(report(OLD, ProbeFailure::Failed, false), Some(Severity::Critical));
+    assert_eq!(report(NEW, ProbeFailure::Failed, false), None, "the task does not exist");
 }

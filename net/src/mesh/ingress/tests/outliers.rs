@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use shoal_agent::traffic::ProbeFailure;
 use shoal_model::TaskId;
 
-use super::fixture::{Fixture, REQUEST, Stub, advance, bounded, get, response};
+use super::fixture::{Fixture, REQUEST, Received, Stub, advance, bounded, get, post, response};
 use crate::mesh::outliers::due_examinations;
 
 /// Starts the probes on the test's runtime, which has the frozen clock.
@@ -92,6 +92,11 @@ async fn failing_task_returns_once_its_probe_passes() {
 
     statuses(&fixture, 6).await;
     await_outliers(&fixture, &[(task, ProbeFailure::ServerError, true)]).await;
+
+    // The start of an update must not return the task.
+    fixture.change_route("app", |route| route.options.is_updating = true);
+    advance(10).await;
+    assert_eq!(complete_examinations(&fixture).await, 1);
     assert_eq!(statuses(&fixture, 4).await, [200; 4]);
 
     is_broken.store(false, Ordering::Relaxed);
@@ -128,4 +133,36 @@ async fn hostile_requests_only_cause_a_probe() {
     let probes = fixture.received_exactly::<2>();
     assert!(probes.iter().all(|probe| probe.target() == "/" && probe.header("host") == "a.test"));
     assert_eq!(fixture.mesh.stats().outliers, []);
+}
+
+#[tokio::test]
+async fn slow_upload_raises_no_suspicion() {
+    let mut fixture = Fixture::without_task();
+    let task = fixture.start_manual_task("app");
+    let _client = fixture.connect("PUT / HTTP/1.1\r\nHost: a.test\r\nContent-Length: 9000000\r\n\r\nx").await;
+    let _request = task.accept_request().await;
+
+    advance(5).await;
+    assert_eq!(complete_examinations(&fixture).await, 0);
+}
+
+#[tokio::test]
+async fn failing_requests_do_not_change_the_probe() {
+    let mut fixture = Fixture::without_task();
+    let rejects_grpc = |request: &Received| {
+        response(if request.header("content-type").is_empty() { 200 } else { 500 }, &[], "")
+    };
+    fixture.start_task("app", Stub::responding(rejects_grpc));
+
+    statuses(&fixture, 1).await;
+    for _ in 0..3 {
+        fixture
+            .send(post("http://a.test/", "x").header("content-type", "application/grpc").http2(true))
+            .await;
+    }
+    fixture.received();
+
+    assert_eq!(complete_examinations(&fixture).await, 1);
+    let [probe] = fixture.received_exactly();
+    assert_eq!(probe.head.version, hyper::Version::HTTP_11);
 }
