@@ -12,6 +12,7 @@ use shoal_agent::dns::{ContainerResolver, NameTable};
 use shoal_agent::feed::View;
 use shoal_agent::image::{ImageSource, ImageStore};
 use shoal_agent::mesh::{Exclusions, IngressConfig, Options, Origins, Perimeter, Route, RouteOwner, Routes};
+use shoal_agent::overlay::NodePath;
 use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers, startup,
@@ -126,6 +127,10 @@ pub trait Mesh: Send + Sync + 'static {
     /// Returns statistics for overlay networks.
     fn overlay(&self) -> OverlayStats {
         OverlayStats::default()
+    }
+    /// Returns the nodes that do not respond to this one.
+    fn blocked_paths(&self) -> Vec<NodePath> {
+        Vec::new()
     }
     /// Returns statistics for the DNS server.
     fn names(&self) -> DnsStats {
@@ -461,6 +466,10 @@ impl Mesh for RealMesh {
 
     fn overlay(&self) -> OverlayStats {
         self.overlay.stats()
+    }
+
+    fn blocked_paths(&self) -> Vec<NodePath> {
+        self.overlay.blocked_paths()
     }
 
     fn names(&self) -> DnsStats {

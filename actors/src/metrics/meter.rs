@@ -117,6 +117,7 @@ impl HostReader {
         let ports = self.check_ports(running, &tasks, elapsed).await?;
         let tasks = tasks.into_iter().take(REPORT_ITEMS_MAX).collect();
         let node = node.with(Metric::Disk, self.disks.check().unwrap_or(f32::NAN));
+        let blocked_paths = self.mesh.as_ref().map(|mesh| mesh.blocked_paths()).unwrap_or_default();
         Some(NodeMetrics {
             node,
             tasks,
@@ -124,7 +125,8 @@ impl HostReader {
             traffic,
             port_errors: port_errors(&stats.ports),
             routes: Some(
-                RouteReport { responses: stats.responses, ports, outliers: stats.outliers }.bounded(),
+                RouteReport { responses: stats.responses, ports, outliers: stats.outliers, blocked_paths }
+                    .bounded(),
             ),
             ..NodeMetrics::default()
         })

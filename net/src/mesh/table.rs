@@ -74,8 +74,7 @@ impl BackendChanges {
             }
         }
         for task in change.tasks().iter().filter_map(|task| task.before.or(task.after)) {
-            let now = change.after.as_ref().and_then(|route| route.task(task.task));
-            if now.map_or(task.reach >= Reach::Down, |now| now.reach == Reach::Abandoned) {
+            if change.abandons(task) {
                 self.abandoned.insert(task.task);
             }
         }

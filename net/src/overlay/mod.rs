@@ -15,6 +15,7 @@ mod nft_rules;
 mod nodes;
 mod outbox;
 mod packet;
+mod paths;
 mod queues;
 mod resets;
 mod tunnel;
@@ -28,7 +29,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use shoal_agent::mesh::RouteChange;
-use shoal_agent::overlay::{Dropped, OverlayTable};
+use shoal_agent::overlay::{Dropped, NodePath, OverlayTable};
 use shoal_model::{BoxFuture, NetworkId, NetworkInfo, NodeId, TaskId, TaskNetwork};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -114,6 +115,8 @@ struct DesiredState {
     /// The overlay namespace or the reason why there is none, once the proxy has reported it.
     namespace: Option<Result<Namespace, String>>,
     table: Arc<OverlayTable>,
+    /// The nodes that do not respond to this one.
+    blocked: Vec<NodePath>,
     /// Whether routes have arrived from the leader. Until then, the rules from the previous run
     /// stay in place.
     informed: bool,
@@ -214,6 +217,9 @@ impl Overlay {
         });
         let keeper = Arc::clone(&inner);
         std::thread::Builder::new().name("networks".into()).spawn(move || keep(&keeper))?;
+        if !inner.one_host {
+            inner.spawn(paths::watch(Arc::clone(&inner)));
+        }
         Ok(Self(inner))
     }
 
@@ -324,6 +330,12 @@ impl Overlay {
                 let _ = served.await;
             }
         })
+    }
+
+    /// Returns the nodes that do not respond to this one.
+    #[must_use]
+    pub fn blocked_paths(&self) -> Vec<NodePath> {
+        self.0.desired().blocked.clone()
     }
 
     #[must_use]
@@ -552,6 +564,9 @@ fn here(inner: &OverlayState, desired: &DesiredState) -> LocalNetworks {
     let round_robin_offset = inner.shared.here.as_u128() as u16;
     let mut here = LocalNetworks { device: !inner.one_host, round_robin_offset, ..LocalNetworks::default() };
     for (address, endpoint) in desired.table.endpoints() {
+        if desired.blocked.iter().any(|path| path.node == endpoint.node) {
+            here.unreachable.insert(address);
+        }
         if (endpoint.node == inner.shared.here || inner.one_host)
             && let Some(network) = desired.networks.get(&endpoint.network)
         {

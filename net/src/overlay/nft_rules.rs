@@ -28,6 +28,8 @@ pub(super) struct LocalNetworks {
     pub(super) networks: BTreeMap<NetworkId, Arc<NetworkInfo>>,
     /// Addresses of local tasks and their networks.
     pub(super) addresses: BTreeMap<IpAddr, NetworkId>,
+    /// Addresses of the tasks on nodes that do not respond to this one.
+    pub(super) unreachable: BTreeSet<IpAddr>,
 
     /// Whether bridged traffic passes through netfilter.
     pub(super) bridge_filter: bool,
@@ -45,9 +47,16 @@ impl LocalNetworks {
 
     /// Returns the backends of `vip` that get new connections from this host.
     fn targets(&self, vip: &VirtualIp) -> Vec<IpAddr> {
-        let is_local = |ip: &IpAddr| self.addresses.contains_key(ip);
-        let stays_local = vip.prefers_local && vip.backends.iter().any(is_local);
-        vip.backends.iter().copied().filter(|ip| !stays_local || is_local(ip)).collect()
+        let mut targets = Vec::from_iter(vip.backends.iter().copied());
+        let mut prefer = |is_preferred: &dyn Fn(&IpAddr) -> bool| {
+            if targets.iter().any(is_preferred) {
+                targets.retain(is_preferred);
+            }
+        };
+
+        prefer(&|ip| vip.prefers_local && self.addresses.contains_key(ip));
+        prefer(&|ip| !self.unreachable.contains(ip));
+        targets
     }
 }
 
@@ -160,8 +169,6 @@ pub(super) fn rules(here: &LocalNetworks, table: &OverlayTable) -> Rules {
         let mut set = |name: String, kind: String, elements| drop(rules.sets.insert(name, (kind, elements)));
         set(format!("map {keyword}_virtual"), format!("{kind} : verdict"), leads);
         set(format!("set {keyword}_dead"), (*kind).to_owned(), dead);
-        let lost = table.lost_addresses().filter(|ip| ip.is_ipv4() == *v4).map(|ip| ip.to_string());
-        set(format!("set {keyword}_lost"), (*kind).to_owned(), plain(lost.collect()));
         set(format!("set {keyword}_self"), format!("{kind} . {kind}"), plain(own.collect()));
         set(format!("set {keyword}_waiting"), (*kind).to_owned(), waiting);
     }
@@ -350,11 +357,6 @@ fn filter_rules(here: &LocalNetworks) -> String {
         "    iifname \"{BRIDGE_PREFIX}*\" meta l4proto {{ tcp, udp }} th dport {{ 8500, 8600 }} {entering}"
     );
     text.push_str("  }\n  chain forward {\n    type filter hook forward priority -10; policy drop;\n");
-    for Family { keyword, .. } in &FAMILIES {
-        // A connection attempt is not reset, because it moves to another task.
-        let segment = format!("oifname \"{DEVICE}\" {keyword} daddr @{keyword}_lost tcp flags & syn == 0");
-        let _ = writeln!(text, "    {segment} reject with tcp reset");
-    }
     // The tunnel checks the networks of the packets that it carries.
     let _ = writeln!(text, "    iifname \"{DEVICE}\" oifname \"{BRIDGE_PREFIX}*\" accept");
     let _ = writeln!(text, "    iifname \"{BRIDGE_PREFIX}*\" oifname \"{DEVICE}\" meta nfproto ipv6 accept");
@@ -407,6 +409,7 @@ mod tests {
         LocalNetworks {
             addresses: BTreeMap::from([(ip("10.1.0.3"), network.id)]),
             networks: BTreeMap::from([(network.id, network)]),
+            unreachable: BTreeSet::new(),
             bridge_filter,
             device: true,
             round_robin_offset: 0,
@@ -438,6 +441,18 @@ mod tests {
         let text = rules(&LocalNetworks { round_robin_offset: 3, ..here(false) }, &table).whole();
         assert!(text.contains("map { 0 : 10.1.0.4, 1 : 10.1.0.3 }"), "{text}");
         assert!(text.contains("ct status dnat oifname \"shl-*\" masquerade"), "{text}");
+    }
+
+    #[test]
+    fn virtual_ip_avoids_unreachable_backends_unless_all_are() {
+        let mut table = OverlayTable::default();
+        table.follow(&change(1, "10.1.0.2", &["10.1.0.4", "10.1.0.5"]));
+        let (_, vip) = table.vips().next().unwrap();
+        let [first, second] = ["10.1.0.4", "10.1.0.5"].map(ip);
+
+        let targets = |unreachable| LocalNetworks { unreachable, ..here(true) }.targets(vip);
+        assert_eq!(targets([first].into()), [second]);
+        assert_eq!(targets([first, second].into()), [first, second]);
     }
 
     #[test]

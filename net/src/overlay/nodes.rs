@@ -50,6 +50,10 @@ impl Nodes {
         self.known.lock().get(&id.tunnel_address().into()).filter(|node| node.id == id)?.seen_at
     }
 
+    pub(super) fn members(&self) -> impl Iterator<Item = NodeId> + use<> {
+        (self.members)().into_iter().map(|(id, _)| id)
+    }
+
     pub(super) fn find(&self, address: IpAddr) -> Option<(NodeId, SocketAddr)> {
         let known = self.known.lock().get(&address).map(|node| (node.id, node.advertised));
         // After a restart, a local task may be the first to send on a connection from a node without

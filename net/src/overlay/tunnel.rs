@@ -20,6 +20,7 @@ use super::nodes::Nodes;
 use super::outbox::{Outbox, PeerCounters};
 use super::packet::{LENGTH, PACKET_MAX, VIRTIO_HEADER, ends};
 use super::queues::STREAMS;
+use super::resets;
 use crate::handover::Inheritable;
 use crate::limits::{ConcurrencyLimit, LogLimit};
 use crate::transport::stats::{add, count};
@@ -189,6 +190,13 @@ impl LastPath {
 
 fn enqueue(shared: &Arc<Shared>, table: &OverlayTable, last: &mut LastPath, now: Instant, packet: &[u8]) {
     let Some(ends) = ends(packet) else { return count(&shared.counters.malformed) };
+    if table.is_lost(ends.from, ends.to)
+        && let Some(reset) = resets::reset_of(packet, ends)
+        && let Some(device) = &*shared.device.read()
+    {
+        return drop(device.try_send(&reset));
+    }
+
     let find =
         || destination(shared, table, ends.from, ends.to).map(|(node, addr)| shared.outbox(node, addr));
 

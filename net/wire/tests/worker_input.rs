@@ -104,6 +104,7 @@ fn every_field_from_a_worker_is_listed_in_worker_input_doc() {
         ("Metrics", names::<Alert>()),
         ("Metrics", names::<shoal_agent::traffic::RouteReport>()),
         ("Metrics", names::<shoal_agent::traffic::Outlier>()),
+        ("Metrics", names::<shoal_agent::overlay::NodePath>()),
         ("Metrics", names::<shoal_agent::port_errors::PortError>()),
         ("Problems", names::<v1::ProblemReport>()),
         ("Problems", names::<v1::ReportedProblem>()),

@@ -336,12 +336,12 @@ fn unanswered_connection(lab: &mut Lab, peer: Peer) -> Result<()> {
 
 /// The clients send nothing, like those that wait for the result of a query.
 fn lost_task(lab: &mut Lab, peer: Peer) -> Result<()> {
-    let cluster = form(lab, peer, 1, 1)?;
+    let cluster = form(lab, peer, 1, 2)?;
     cluster.docker(1, &["network", "create", "--driver", "overlay", "back"])?;
     create(&cluster, "client", 1, &["--network", "back", "--constraint", "node.hostname==h1"])?;
-    cluster.set_availability(1, "pause")?;
-    create(&cluster, "web", 1, &["--network", "back"])?;
-    cluster.set_availability(1, "active")?;
+    cluster.set_availability(3, "pause")?;
+    create(&cluster, "web", 1, &["--network", "back", "--constraint", "node.role==worker"])?;
+    cluster.set_availability(3, "active")?;
 
     let client = container(&cluster, 1, "client")?;
     await_response(&cluster, (1, &client), "http://web:80/")?;

@@ -134,7 +134,7 @@ pub(crate) fn route_report() -> Vec<u8> {
     let report = RouteReport {
         responses: Vec::from_iter(log.report(ServiceId::from_u128(1), "web", Timestamp(9))),
         ports: vec![PortCheck { task, port: 80, closed: Some(closed) }],
-        outliers: Vec::new(),
+        ..RouteReport::default()
     };
     codec::encode(&NodeMetrics { routes: Some(report), ..metrics() }, ShoalVersion::new(0, 4)).unwrap()
 }

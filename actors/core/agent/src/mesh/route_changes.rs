@@ -8,7 +8,7 @@ use shoal_model::version::ShoalVersion;
 use shoal_model::{NodeId, TaskId};
 use shoal_state::store::is_readable;
 
-use super::backends::{Backend, BackendChange, Backends};
+use super::backends::{Backend, BackendChange, Backends, Reach};
 use super::{Options, Route, RouteOwner};
 
 /// Target message size in bytes. No more routes or patches are added once it is reached, but the
@@ -243,6 +243,14 @@ impl RouteChange {
             self.after.as_ref().map(|route| &route.others),
         );
         self.backends().into_iter().chain(others).collect()
+    }
+
+    /// Returns whether one of the [changed tasks](Self::tasks) is on a failed node, and will not serve its
+    /// open connections again.
+    #[must_use]
+    pub fn abandons(&self, task: &Backend) -> bool {
+        let now = self.after.as_ref().and_then(|route| route.task(task.task));
+        now.map_or(task.reach >= Reach::Down, |now| now.reach == Reach::Abandoned)
     }
 
     /// Returns the new traffic options of each backend on `node` whose options may have changed.

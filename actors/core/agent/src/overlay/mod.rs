@@ -3,6 +3,7 @@
 
 mod gateways;
 mod packet_filter;
+mod paths;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,11 +13,12 @@ use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use shoal_model::{Balance, NetworkId, NodeId, TaskId};
 
-use crate::mesh::{Backend, Reach, RouteChange, RouteOwner};
+use crate::mesh::{Backend, RouteChange, RouteOwner};
 use gateways::Gateways;
 
 pub use gateways::GatewaySubnets;
 pub use packet_filter::Dropped;
+pub use paths::{NodePath, PathWatch, TunnelCounts};
 
 /// The network, task and node that an overlay address belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,24 +106,20 @@ impl OverlayTable {
                 self.past.remove(&address);
             }
         }
-        for task in &tasks {
-            self.update_lost(task.before.map(AsRef::as_ref), task.after.map(AsRef::as_ref));
-        }
+        self.update_lost(change);
         self.update_vips(change);
         self.gateways.follow(change);
     }
 
-    fn update_lost(&mut self, before: Option<&Backend>, after: Option<&Backend>) {
-        let is_lost = match after {
-            Some(task) => task.reach == Reach::Abandoned,
-            None => before.is_some_and(|task| task.reach >= Reach::Down),
-        };
+    fn update_lost(&mut self, change: &RouteChange) {
+        let until = self.now.saturating_add(LOSS_RETENTION);
 
-        // The replacement may take over an address in the same change.
-        for task in before.into_iter().chain(after) {
+        // The replacement may take over an address in the same change, so the earlier addresses count too.
+        for task in change.tasks().iter().flat_map(|task| task.before.into_iter().chain(task.after)) {
+            let is_lost = change.abandons(task);
+
             for (network, address) in task.endpoints() {
                 if is_lost && self.lost.len() < RELEASED_MAX {
-                    let until = self.now.saturating_add(LOSS_RETENTION);
                     self.lost.insert(address, (OverlayEndpoint::of(task, network), until));
                 } else if !is_lost && self.lost.get(&address).is_some_and(|(it, _)| it.task == task.task) {
                     self.lost.remove(&address);
@@ -136,12 +134,14 @@ impl OverlayTable {
         self.lost.get(&address).map(|(endpoint, _)| endpoint)
     }
 
-    /// Returns the addresses of lost tasks that no other task has taken.
-    pub fn lost_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let vacant = self.lost.iter().filter(|(address, (lost, _))| {
-            self.endpoint(**address).is_none_or(|endpoint| endpoint.task == lost.task)
-        });
-        vacant.map(|(address, _)| *address)
+    /// Returns whether `to` is the address of a lost task in the network of `from`, and no other task has
+    /// taken it.
+    #[must_use]
+    pub fn is_lost(&self, from: IpAddr, to: IpAddr) -> bool {
+        self.lost_task(to).is_some_and(|lost| {
+            self.endpoint(to).is_none_or(|endpoint| endpoint.task == lost.task)
+                && self.known(from).is_some_and(|sender| sender.network == lost.network)
+        })
     }
 
     /// Returns whether a task has been lost since `before`.
@@ -318,22 +318,28 @@ mod tests {
             let (mut table, mut before) = (OverlayTable::default(), None);
             for tasks in steps {
                 let task = |&(id, reach)| Backend { reach, ..backend(id, THERE, 1, "10.1.0.3") };
-                let after = Some(route(1, &[], Vec::new(), tasks.iter().map(task).collect()));
+                let (mut backends, others): (Vec<_>, _) =
+                    tasks.iter().map(task).partition(|it| it.reach == Up);
+                backends.push(backend(9, HERE, 1, "10.1.0.9"));
+
+                let after = Some(route(1, &[], backends, others));
                 table.follow(&RouteChange { before: std::mem::replace(&mut before, after.clone()), after });
             }
 
-            let lost = (table.has_lost_task_since(&OverlayTable::default()), table.lost_addresses().count());
+            let is_reset = table.is_lost(ip("10.1.0.9"), ip("10.1.0.3"));
+            let lost = (table.has_lost_task_since(&OverlayTable::default()), is_reset);
             table.advance_to(LOSS_RETENTION);
             assert_eq!(table.lost_task(ip("10.1.0.3")), None);
             lost
         };
 
-        assert_eq!(lost_after(&[&[(1, Up)], &[(1, Down)]]), (false, 0), "an interruption");
-        assert_eq!(lost_after(&[&[(1, Up)], &[]]), (false, 0), "a regular stop");
-        assert_eq!(lost_after(&[&[(1, Down)], &[(1, Abandoned)]]), (true, 1));
-        assert_eq!(lost_after(&[&[(1, Down)], &[]]), (true, 1));
-        assert_eq!(lost_after(&[&[(1, Abandoned)], &[(1, Up)]]), (false, 0), "the node has returned");
-        assert_eq!(lost_after(&[&[(1, Down)], &[(2, Up)]]), (true, 0), "a stable address has moved");
+        assert_eq!(lost_after(&[&[(1, Up)], &[(1, Down)]]), (false, false), "an interruption");
+        assert_eq!(lost_after(&[&[(1, Down)], &[(1, Up)]]), (false, false), "its end");
+        assert_eq!(lost_after(&[&[(1, Up)], &[]]), (false, false), "a regular stop");
+        assert_eq!(lost_after(&[&[(1, Down)], &[(1, Abandoned)]]), (true, true));
+        assert_eq!(lost_after(&[&[(1, Down)], &[]]), (true, true));
+        assert_eq!(lost_after(&[&[(1, Abandoned)], &[(1, Up)]]), (false, false), "the node has returned");
+        assert_eq!(lost_after(&[&[(1, Down)], &[(2, Up)]]), (true, false), "a stable address has moved");
     }
 
     #[test]

@@ -17,8 +17,9 @@ pub use self::outliers::{Consequences, Examination, Outlier, OutlierDetector, Pr
 pub use self::ports::{ClosedPort, PortCheck, PortWatch};
 pub(crate) use self::ports::{is_loopback, is_resolver};
 pub use self::responses::{ClientGroup, Counts, Repeats, Responses};
+use crate::overlay::NodePath;
 
-/// Maximum number of routes, of their tasks, of port checks and of outliers in a report.
+/// Maximum number of routes, of their tasks, and of the other items in a report.
 const ITEMS_MAX: usize = 1_000;
 /// Number of published TCP ports of a service that nodes check, starting with the first.
 pub const PUBLISHED_CHECKS_MAX: usize = 16;
@@ -44,6 +45,9 @@ pub struct RouteReport {
     /// The tasks, on any node, that fail the traffic that enters through this node.
     #[serde(with = "InfoSince::<5>")]
     pub outliers: Vec<Outlier>,
+    /// The nodes that do not respond to this one.
+    #[serde(with = "InfoSince::<5>")]
+    pub blocked_paths: Vec<NodePath>,
 }
 
 impl RouteReport {
@@ -73,6 +77,7 @@ impl RouteReport {
 
         self.outliers.sort_by_key(|outlier| outlier.is_ejected);
         self.outliers.truncate(ITEMS_MAX);
+        self.blocked_paths.truncate(ITEMS_MAX);
         self
     }
 
