@@ -55,6 +55,7 @@ pub fn ingress(data: &[u8]) {
 /// Fuzzes the DNS server's handling of one message.
 pub fn names(data: &[u8], table: &NameTable) {
     crate::dns::fuzz(data, table);
+    crate::dns::entry::fuzz(data);
 }
 
 /// Fuzzes the decoding of overlay network packets. The first byte sets the chunk size.

@@ -122,6 +122,10 @@ impl Question {
         &self.name
     }
 
+    pub(super) fn kind(&self) -> RecordType {
+        self.kind
+    }
+
     pub(super) fn transport(&self) -> Transport {
         self.transport
     }

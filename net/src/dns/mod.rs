@@ -8,6 +8,7 @@
 mod consul;
 mod container;
 
+pub(crate) mod entry;
 mod forward;
 mod listen;
 mod message;
@@ -40,7 +41,7 @@ pub(crate) use container::Interception;
 use listen::Listeners;
 use message::{Question, Read, Reply, Transport};
 use resolv::Upstreams;
-pub(crate) use resolv::host_resolvers;
+pub use resolv::host_resolvers;
 use stats::count;
 
 use crate::host::namespace::Namespace;

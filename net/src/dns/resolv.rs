@@ -93,7 +93,7 @@ impl Upstreams {
 
 /// Returns the servers to which the engine's resolver may forward. It reads systemd's file if the
 /// host uses systemd's local resolver.
-pub(crate) fn host_resolvers() -> impl Iterator<Item = IpAddr> {
+pub fn host_resolvers() -> impl Iterator<Item = IpAddr> {
     let texts =
         [RESOLV_CONF, "/run/systemd/resolve/resolv.conf"].into_iter().flat_map(|path| read(path.as_ref()));
     texts.flat_map(|text| servers(&text, PORT)).map(|server| server.ip())

@@ -37,10 +37,18 @@ pub(super) async fn serve_client(
     let counters = shared.stats.port(port);
     add(&counters.accepted, 1);
 
-    let Some(permit) = shared.permits.connection(from.ip().into()) else {
+    let Some(mut permit) = shared.permits.connection(from.ip().into()) else {
         add(&counters.refused, 1);
         return client::reset(&stream);
     };
+
+    if port.2 == RouteOwner::Ingress && shared.ingress.is_dns_port(port.1) {
+        return tokio::select! {
+            biased;
+            () = permit.evicted() => {}
+            () = Box::pin(ingress::entry::serve_queries(&shared, stream, from)) => {}
+        };
+    }
 
     let client = Client { stream, from, server, counters };
     if port.2 == RouteOwner::Ingress {

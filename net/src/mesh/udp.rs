@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
+use shoal_agent::mesh::RouteOwner;
 use shoal_model::Protocol;
 use socket2::Socket;
 use tokio::net::TcpStream;
@@ -26,7 +27,7 @@ use super::permits::FlowPermit;
 use super::stats::{PortCounters, add};
 use super::table::BindAddress;
 use super::upstream::Upstream;
-use super::{Shared, copy, raw};
+use super::{Shared, copy, ingress, raw};
 use crate::host::addresses::canonical;
 use crate::limits::shares::{FairLimit, FairPermit, evicted};
 
@@ -121,6 +122,16 @@ impl Listener {
         shared.threads.next().spawn(flow(Arc::clone(shared), client));
     }
 
+    /// Answers a query for the entry name. It needs no flow, and causes no request to the broker.
+    async fn answer(&self, shared: &Shared, ends: Ends, query: &[u8]) {
+        let counters = shared.stats.port((Protocol::Udp, ends.1.port(), RouteOwner::Ingress));
+        add(&counters.accepted, 1);
+
+        if let Some(response) = ingress::entry::respond_to_datagram(shared, query, ends.0) {
+            add(&counters.dropped, self.reply(shared, ends, &response).await.is_err().into());
+        }
+    }
+
     /// Notifies a client that its datagram of `length` bytes has reached no task.
     fn reject(&self, shared: &Shared, ends: Ends, length: usize) {
         if shared.sockets.has_room_for_udp() {
@@ -167,6 +178,9 @@ pub(super) async fn serve(shared: Arc<Shared>, entrance: Entrance, socket: Owned
     let receive_all = async {
         loop {
             match listener.socket.receive(|| listener.burst.store(0, Relaxed)).await {
+                Ok((ends, query)) if shared.ingress.is_dns_port(ends.1.port()) => {
+                    listener.answer(&shared, ends, &query).await
+                }
                 Ok((ends, datagram)) => listener.receive(&shared, ends, datagram),
                 Err(error) => {
                     tracing::debug!(%error, "failed to receive datagram");

@@ -311,6 +311,8 @@ mod tests {
             accepts_proxy_protocol: false,
             has_access_log: false,
             dashboard: None,
+            entry: None,
+            withdrawn: [].into(),
         };
         IngressConfig { listeners: Some(Arc::new(listeners)), ..IngressConfig::default() }
     }

@@ -124,6 +124,8 @@ fn config() -> IngressConfig {
         accepts_proxy_protocol: false,
         has_access_log: true,
         dashboard: None,
+        entry: None,
+        withdrawn: [].into(),
     };
     let mut config = IngressConfig { listeners: Some(Arc::new(listeners)), ..IngressConfig::default() };
 

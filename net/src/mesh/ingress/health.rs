@@ -12,12 +12,19 @@ use crate::mesh::{Presence, Shared};
 pub(super) const PATH: &str = "/.well-known/shoal/health";
 
 pub(super) fn respond(shared: &Shared, site: &Site) -> Response {
-    let can_serve =
-        site.config.listeners.is_some() && shared.presence() < Presence::Closing && !is_cut_off(shared, site);
+    let is_healthy = wants_visitors(shared, site);
 
-    let mut response = body::status(if can_serve { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE });
+    let mut response =
+        body::status(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE });
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
+}
+
+/// Returns whether load balancers and the entry name should send new visitors to this node.
+pub(super) fn wants_visitors(shared: &Shared, site: &Site) -> bool {
+    site.config.listeners.as_ref().is_some_and(|listeners| !listeners.withdrawn.contains(&shared.node))
+        && shared.presence() < Presence::Closing
+        && !is_cut_off(shared, site)
 }
 
 /// Returns whether all tasks of all routes are on nodes that do not respond to this one. A service

@@ -23,6 +23,7 @@ mod compress;
 mod connection;
 mod dashboard;
 mod downstream;
+pub(super) mod entry;
 mod exchange;
 mod external;
 mod forwarding;
@@ -70,6 +71,7 @@ use shoal_agent::mesh::{Backends, HttpTargets, IngressConfig, Options, Origins, 
 use shoal_agent::port_errors::INGRESS_NAME;
 use shoal_agent::traffic::RouteResponses;
 use shoal_model::{PortConfig, TaskId};
+use shoal_state::ingress::DNS_PORT;
 
 use self::budget::Budget;
 pub(super) use self::connection::serve;
@@ -95,6 +97,7 @@ pub(super) struct Ingress {
     passwords: Passwords,
     matching: Matching,
     dashboard_limits: dashboard::Limits,
+    query_limit: entry::QueryLimit,
     pub(super) rejections: Arc<Rejections>,
 }
 
@@ -113,6 +116,7 @@ impl Ingress {
             request_limits: RequestLimits::default(),
             passwords: Passwords::new(threads),
             dashboard_limits: dashboard::Limits::new(),
+            query_limit: entry::QueryLimit::default(),
             rejections,
         }
     }
@@ -146,6 +150,11 @@ impl Ingress {
         self.external.close_expired();
     }
 
+    /// Returns whether `port` serves the entry name, and not HTTP.
+    pub(super) fn is_dns_port(&self, port: u16) -> bool {
+        port == DNS_PORT && self.site().config.listeners.as_ref().is_some_and(|it| it.entry.is_some())
+    }
+
     /// Returns the number of connections and requests that were ended to free their memory.
     pub(super) fn evicted(&self) -> u64 {
         self.budget.bytes.evicted()
@@ -173,11 +182,19 @@ impl Ingress {
 /// Returns the route that has the ports of the ingress, unless this node does not serve it.
 pub(super) fn ports(config: &IngressConfig) -> Option<Arc<Route>> {
     let listeners = config.listeners.as_ref()?;
-    let port = |number| PortConfig { published_port: number, target_port: number, ..PortConfig::default() };
+    let ports =
+        shoal_state::ingress::ports(listeners.http_port, listeners.https_port, listeners.entry.is_some());
+    let port = |(protocol, number)| PortConfig {
+        protocol,
+        published_port: number,
+        target_port: number,
+        ..PortConfig::default()
+    };
+
     Some(Arc::new(Route {
         owner: RouteOwner::Ingress,
         name: INGRESS_NAME.into(),
-        ports: vec![port(listeners.http_port), port(listeners.https_port)],
+        ports: ports.map(port).collect(),
         options: Options::default(),
         backends: Backends::default(),
         networks: Vec::new(),

@@ -160,3 +160,25 @@ pub(crate) fn imported() -> Vec<u8> {
     settings.traefik.imported = Some(imported.into());
     codec::encode(&settings, ShoalVersion::new(0, 4)).unwrap()
 }
+
+/// The entry name, and what nodes report about dead tasks and paths.
+pub(crate) fn entry_name() -> Vec<u8> {
+    use shoal_agent::mesh::{EntryZone, Options};
+    use shoal_agent::overlay::NodePath;
+    use shoal_agent::traffic::{Outlier, ProbeFailure, RouteReport};
+
+    let (node, task) = (NodeId::from_u128(1), TaskId::from_u128(2));
+    let entry = EntryName { name: "entry.a.test".into(), name_servers: vec!["ns.a.test".into()] };
+    let settings = IngressSettings { entry: Some(entry.clone()), ..IngressSettings::default() };
+    let zone = EntryZone { entry, addresses: [(node, vec![[192, 0, 2, 1].into()])].into() };
+
+    let report = RouteReport {
+        outliers: vec![Outlier { task, port: 80, failure: ProbeFailure::Unreachable, is_ejected: true }],
+        blocked_paths: vec![NodePath { node, has_traffic: true }],
+        ..RouteReport::default()
+    };
+    let options = Options { is_updating: true, ..Options::default() };
+
+    assert!(codec::encode(&settings, ShoalVersion::new(0, 4)).is_err(), "an older node would not answer");
+    codec::encode(&(settings, zone, report, options), ShoalVersion::new(0, 5)).unwrap()
+}

@@ -225,6 +225,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("ingress", ingress::ingress()),
         ("ingress import of 0.4", ingress::imported()),
         ("ingress_tls", ingress::tls()),
+        ("entry name of 0.5", ingress::entry_name()),
         ("ingress callers of 0.4", ingress::callers()),
         ("ingress limits and servers of 0.4", ingress::limits_and_servers()),
         ("route report", route_report()),

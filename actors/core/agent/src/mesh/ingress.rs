@@ -1,7 +1,7 @@
 //! What an ingress node needs to serve HTTP routes, and the messages that keep its copy up to date.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -9,8 +9,10 @@ use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use shoal_model::fields::{InfoSince, VariantSince};
-use shoal_model::{Secret, ServiceId};
-use shoal_state::ingress::{Certificate, Challenge, HttpRoute, Ingress, IngressSettings, Issued};
+use shoal_model::{NodeId, Secret, ServiceId};
+use shoal_state::ingress::{
+    self, Certificate, Challenge, EntryName, HttpRoute, Ingress, IngressSettings, Issued,
+};
 use shoal_state::store::State;
 
 use super::origins::IngressRoster;
@@ -27,6 +29,18 @@ pub struct Listeners {
     pub accepts_proxy_protocol: bool,
     pub has_access_log: bool,
     pub dashboard: Option<Dashboard>,
+    #[serde(with = "InfoSince::<5>")]
+    pub entry: Option<EntryZone>,
+    /// The nodes that are [withdrawn](ingress::withdrawn_since).
+    #[serde(with = "InfoSince::<5>")]
+    pub withdrawn: BTreeSet<NodeId>,
+}
+
+/// The content of the entry name's DNS zone. Each node answers only with its own addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryZone {
+    pub entry: EntryName,
+    pub addresses: BTreeMap<NodeId, Vec<IpAddr>>,
 }
 
 /// How to reach the dashboard on the managers.
@@ -123,6 +137,12 @@ impl Listeners {
     #[must_use]
     pub fn of(state: &State) -> Option<Self> {
         let settings = state.ingress().enabled()?;
+        let withdrawn = ingress::nodes(state).filter(|node| ingress::withdrawn_since(state, node).is_some());
+        let zone = |entry| EntryZone {
+            entry,
+            addresses: ingress::nodes(state).map(|node| (node.id, ingress::public_addresses(node))).collect(),
+        };
+
         Some(Self {
             http_port: settings.http_port,
             https_port: settings.https_port,
@@ -130,6 +150,8 @@ impl Listeners {
             accepts_proxy_protocol: settings.accepts_proxy_protocol,
             has_access_log: settings.has_access_log,
             dashboard: Dashboard::of(state, settings),
+            entry: settings.entry.clone().map(zone),
+            withdrawn: withdrawn.map(|node| node.id).collect(),
         })
     }
 }

@@ -22,7 +22,9 @@ pub use backends::{Backend, BackendChange, Backends, Reach};
 pub use choose::{Load, SelectionCause, choose, should_move_to};
 pub(crate) use container_routes::publishes_domains;
 pub use drain::OpenConnections;
-pub use ingress::{Dashboard, IngressChange, IngressConfig, IngressUpdate, Listeners, PROBE_TOKEN};
+pub use ingress::{
+    Dashboard, EntryZone, IngressChange, IngressConfig, IngressUpdate, Listeners, PROBE_TOKEN,
+};
 pub use local_routes::{Exclusions, LocalRoutes};
 pub use origins::{IngressRoster, Origins};
 pub use peer_monitor::{PROBE_ROUND, PeerMonitor};

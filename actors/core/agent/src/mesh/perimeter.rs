@@ -46,8 +46,7 @@ impl Perimeter {
         perimeter.open_api_for_sources(state);
         if let Some(settings) = state.ingress().enabled() {
             for node in state.nodes().filter(|node| settings.runs_on(node)) {
-                let ports = settings.ports().map(|port| (Protocol::Tcp, port));
-                perimeter.hosts.entry(node.id).and_modify(|host| host.ports.extend(ports));
+                perimeter.hosts.entry(node.id).and_modify(|host| host.ports.extend(settings.ports()));
             }
         }
         for service in state.services() {

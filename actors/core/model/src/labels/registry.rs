@@ -289,6 +289,10 @@ registry! {
         /// --nodes`.
         INGRESS: bool = "shoal.ingress",
             Node, values::BOOLEAN;
+        /// The addresses at which visitors reach an ingress node, if they differ from its advertised
+        /// one.
+        PUBLIC_ADDRESS: Vec<IpAddr> = "shoal.public-address",
+            Node, values::PUBLIC_ADDRESSES;
     }
     "Scheduling, images and volumes" => {
         /// Tasks with a higher priority are placed first, and may preempt tasks with a lower one.

@@ -13,6 +13,7 @@ use super::retention::Retention;
 use super::rollout::{self, StepSize, StrategyKind};
 use super::{FailureDelay, ImageUpdateMode};
 use crate::grants::Grants;
+use crate::is_local;
 use crate::labels::{Device, Gpus, PERMISSIONS, bind_address};
 use crate::objects::limits::{
     DURATION_MAX, EXPRESSIONS_MAX, MEMORY_BYTES_MAX, PLACEMENTS_MAX, PUBLISHED_HOSTS_MAX, REPLICAS_MAX,
@@ -228,6 +229,13 @@ pub(super) const STATIC_ADDRESSES: ValueType<Vec<IpAddr>> =
             let invalid =
                 |_| format!("invalid address {item:?}: expected an IPv4 address such as 172.20.0.5");
             item.parse().map(IpAddr::V4).map_err(invalid)
+        })
+    });
+pub(super) const PUBLIC_ADDRESSES: ValueType<Vec<IpAddr>> =
+    detailed("up to 4 addresses, such as 203.0.113.1,2001:db8::1", |text| {
+        list(text, "addresses", 4, |item| {
+            let address = item.parse::<IpAddr>().ok().filter(|it| !is_local(*it) && !it.is_multicast());
+            address.ok_or_else(|| format!("invalid address {item:?}: expected one such as 203.0.113.1"))
         })
     });
 pub(super) const SUBNETS: ValueType<Vec<IpNet>> =

@@ -3,7 +3,7 @@
 use shoal_model::ingress::{Declaration, Router, RouterIndex, traefik_hosts};
 use shoal_model::labels::{LabelError, Labels, ROUTE, has_routes};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{PortConfig, Protocol, Service, ServiceId, ServiceSpec};
+use shoal_model::{PortConfig, Service, ServiceId, ServiceSpec};
 
 use super::routes::routes_of;
 use super::scope::siblings;
@@ -39,12 +39,16 @@ fn check_ports(
     name: &str,
     ports: &[PortConfig],
 ) -> Result<(), ApplyError> {
-    for port in ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+    for port in ports {
         let number = port.published_port;
-        if settings.ports().any(|own| own == number) {
+        if settings.ports().any(|own| own == (port.protocol, number)) {
+            let alternative = if [settings.http_port, settings.https_port].contains(&number) {
+                "choose other ports with --http-port and --https-port"
+            } else {
+                "do without an entry name"
+            };
             return Err(ApplyError::InvalidRoute(format!(
-                "port {number} is already published by {kind} {name}: remove it there, or choose other \
-                 ports with --http-port and --https-port"
+                "port {number} is already published by {kind} {name}: remove it there, or {alternative}"
             )));
         }
     }

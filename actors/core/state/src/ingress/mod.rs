@@ -6,6 +6,7 @@
 mod certificates;
 mod checks;
 mod error;
+mod nodes;
 mod passthrough;
 mod routes;
 mod scope;
@@ -19,6 +20,7 @@ pub use certificates::{
 pub(crate) use checks::declare_checked;
 pub use checks::{check_service, check_settings, warnings};
 pub use error::SecretError;
+pub use nodes::{ENTRY_CACHE_TIME, ENTRY_TTL, nodes, public_addresses, withdrawn_since};
 pub use routes::{Action, DASHBOARD_ROUTE, HttpRoute, Upstream, routes, routes_of, routes_of_owner};
 use shoal_model::labels::{ROUTE, has_routes};
 use shoal_model::{PortMode, ServiceSpec};

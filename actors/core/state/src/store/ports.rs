@@ -72,8 +72,13 @@ impl State {
             return Ok(());
         }
         let of_ingress = self.ingress.settings.iter().flat_map(|settings| settings.ports());
-        let of_ingress: Vec<_> =
-            of_ingress.map(|number| PortConfig { published_port: number, ..PortConfig::default() }).collect();
+        let of_ingress: Vec<_> = of_ingress
+            .map(|(protocol, published_port)| PortConfig {
+                protocol,
+                published_port,
+                ..PortConfig::default()
+            })
+            .collect();
         if let Some(port) = ports.iter().find(|port| of_ingress.iter().any(|other| clash(port, other))) {
             return Err(ApplyError::InvalidRoute(format!(
                 "port {} is used by the ingress: publish a host name, as in app.example.com:{}/https, or \

@@ -6,15 +6,17 @@ use std::time::Duration;
 use imbl::OrdMap;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use shoal_model::fields::{ManagersSince, VariantSince};
+use shoal_model::fields::{ManagersSince, Since, VariantSince};
 use shoal_model::ingress::TraefikSettings;
 use shoal_model::labels::{INGRESS, Labels};
-use shoal_model::{ContentId, Node, Role, RootCa, Secret, Timestamp};
+use shoal_model::{ContentId, Node, Protocol, Role, RootCa, Secret, Timestamp};
 
 use crate::difference::Difference;
 
 /// The directory of Let's Encrypt, which is the default CA.
 pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// The port on which ingress nodes answer for the entry name.
+pub const DNS_PORT: u16 = 53;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressSettings {
@@ -47,6 +49,16 @@ pub struct IngressSettings {
     pub acme: AcmeSettings,
     /// Signs the certificates of development names. It is unrelated to the nodes' CA.
     pub local_ca: RootCa,
+    #[serde(default, with = "Since::<5>")]
+    pub entry: Option<EntryName>,
+}
+
+/// A name for which each ingress node answers DNS queries with its own address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryName {
+    pub name: String,
+    /// The names in the parent zone's NS records that lead to ingress nodes. The leader sets them.
+    pub name_servers: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,8 +119,17 @@ impl Default for IngressSettings {
                 dns: None,
             },
             local_ca: RootCa::default(),
+            entry: None,
         }
     }
+}
+
+/// Returns the ports of an ingress node.
+pub fn ports(http: u16, https: u16, has_entry_name: bool) -> impl Iterator<Item = (Protocol, u16)> {
+    let dns = [(Protocol::Tcp, DNS_PORT), (Protocol::Udp, DNS_PORT)];
+    [(Protocol::Tcp, http), (Protocol::Tcp, https)]
+        .into_iter()
+        .chain(dns.into_iter().filter(move |_| has_entry_name))
 }
 
 impl IngressSettings {
@@ -119,9 +140,9 @@ impl IngressSettings {
         self.is_enabled && INGRESS.stored(&node.spec.labels).unwrap_or(by_role)
     }
 
-    /// Returns the TCP ports that the ingress uses, which are none while it is off.
-    pub fn ports(&self) -> impl Iterator<Item = u16> {
-        [self.http_port, self.https_port].into_iter().filter(|_| self.is_enabled)
+    /// Returns the ports that the ingress uses, which are none while it is off.
+    pub fn ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        ports(self.http_port, self.https_port, self.entry.is_some()).filter(|_| self.is_enabled)
     }
 
     /// Returns the settings for Traefik's labels, if the ingress reads them.
@@ -240,6 +261,7 @@ pub struct Certificate {
 
 /// A change to the ingress. New variants must be appended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a command stores the whole value in a box")]
 pub enum IngressWrite {
     Settings(IngressSettings),
     Account(Option<AcmeAccount>),
