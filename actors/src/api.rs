@@ -448,7 +448,7 @@ pub trait BackupApi: Send + Sync {
 /// Diagnostics, statistics and metrics.
 pub trait MonitoringApi: Send + Sync {
     /// Runs the checks of `shoal doctor` on this node. Unless `is_local` is set, a manager also
-    /// runs them on all other nodes. Needs no leader.
+    /// runs them on all other nodes, and checks the public names again. Needs no leader.
     fn diagnose(&self, _is_local: bool) -> BoxFuture<'_, Vec<NodeReport>> {
         Box::pin(async move { Vec::new() })
     }

@@ -70,6 +70,7 @@ pub mod logs;
 mod manager_client;
 pub mod mesh;
 pub mod metrics;
+pub mod name_watch;
 pub mod node;
 pub mod peer_addresses;
 pub mod peering;

@@ -16,6 +16,7 @@ pub mod priority;
 mod probes;
 mod process_logs;
 pub mod proxy;
+mod public_names;
 mod reserve;
 mod restic;
 pub mod task_cache;

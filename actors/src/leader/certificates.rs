@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::term::while_leading;
 use crate::clock::Clock;
+use crate::name_watch::NameProber;
 
 /// The delay that batches changes into one plan, which looks at all routes.
 const PLAN_DELAY: Duration = Duration::from_millis(50);
@@ -59,9 +60,7 @@ pub struct ChallengeRecord<'a> {
 
 /// An ACME client. Each operation can be cancelled, and repeated by another leader.
 #[async_trait]
-pub trait Acme: Send + Sync + 'static {
-    /// Tests where a name leads, within a few seconds and without the CA.
-    async fn probe(&self, target: &ProbeTarget) -> Reach;
+pub trait Acme: NameProber {
     /// Creates an account, and returns its credentials.
     async fn register(&self, directory: &str, settings: &AcmeSettings) -> Result<Secret, StepError>;
     /// Creates an order and a key for one name. It does not request the validation.

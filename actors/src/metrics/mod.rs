@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::{MetricsCache, NodeMetrics};
 use shoal_agent::problems::ProblemReport;
+use shoal_agent::public_names::PublicNames;
 use shoal_model::{NodeId, Timestamp};
 
 use crate::metrics::history::History;
@@ -103,6 +104,10 @@ impl Metrics {
     /// Caches the problems that a node has found in itself.
     pub(crate) fn take_problems(&self, node: NodeId, report: ProblemReport, now: Timestamp) {
         self.cache.lock().take_problems(node, report, now);
+    }
+
+    pub(crate) fn change_public_names(&self, change: impl FnOnce(&mut PublicNames)) {
+        change(self.cache.lock().public_names_mut());
     }
 
     /// Reads a metric's history from this node's disk.

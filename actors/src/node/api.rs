@@ -453,7 +453,17 @@ impl BackupApi for Node {
 
 impl MonitoringApi for Node {
     fn diagnose(&self, is_local: bool) -> BoxFuture<'_, Vec<NodeReport>> {
-        Box::pin(async move { self.doctor().reports(is_local).await })
+        let manager = self.member().and_then(|member| member.manager()).filter(|_| !is_local);
+        let names = async move {
+            if let Some(watch) = manager.and_then(|manager| manager.name_watch.clone()) {
+                watch.check(usize::MAX).await;
+            }
+        };
+
+        Box::pin(async move {
+            let doctor = self.doctor();
+            tokio::join!(biased; doctor.reports(is_local), names).0
+        })
     }
 
     fn mesh(&self) -> MeshStats {

@@ -24,6 +24,7 @@ use crate::leader::StopActor;
 use crate::leader::autoscaler::Waker;
 use crate::leader::notifier::Notifications;
 use crate::leader::recovery::ReportCollector;
+use crate::name_watch::NameWatch;
 use crate::peering::Peering;
 use crate::state_check::StateCheck;
 use crate::uploads::UploadKeeper;
@@ -46,6 +47,8 @@ pub(super) struct Manager {
     pub(super) feed: Feed,
     /// Wakes services that are scaled to zero.
     pub(super) waker: Waker,
+    /// `None` if the node contacts no public names, as in most simulations.
+    pub(super) name_watch: Option<Arc<NameWatch>>,
     /// `None` if metrics are disabled.
     pub(super) notifications: Option<Arc<Notifications>>,
     pub(super) attachments: AttachmentServer,

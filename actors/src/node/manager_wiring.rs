@@ -49,6 +49,7 @@ use crate::leader::{
     LeaderActor, Reconciler, StopActor, container_jobs, feed, session_timers, sources, uploads, voters,
 };
 use crate::metrics::definitions::LeaderMetrics;
+use crate::name_watch::NameWatch;
 use crate::peering::Peering;
 use crate::state_check::StateCheck;
 use crate::uploads::UploadKeeper;
@@ -132,6 +133,7 @@ impl Wiring<'_> {
             state_check: self.start_state_check(),
             containers: self.start_containers(),
             waker: self.start_metrics_loops(),
+            name_watch: self.start_name_watch(),
             notifications: self.start_notifications(),
             offsite: self.start_volumes(Arc::clone(&volumes), &backups),
             volumes,
@@ -376,6 +378,17 @@ impl Wiring<'_> {
             .run(),
         );
         offsite
+    }
+
+    fn start_name_watch(&self) -> Option<Arc<NameWatch>> {
+        let watch = Arc::new(NameWatch {
+            raft: self.raft.clone(),
+            clock: self.parts.clock.clone(),
+            prober: self.parts.acme.clone()?,
+            node_metrics: self.member.components.metrics.node_metrics.clone()?,
+        });
+        self.scope.spawn(Arc::clone(&watch).run());
+        Some(watch)
     }
 
     fn start_notifications(&self) -> Option<Arc<Notifications>> {

@@ -2,7 +2,6 @@
 
 mod cloudflare;
 mod dns;
-mod probe;
 mod rfc2136;
 
 use std::sync::Arc;
@@ -25,7 +24,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 use shoal_actors::leader::autoscaler::Destinations;
 use shoal_actors::leader::certificates::{Access, Acme, ChallengeRecord};
-use shoal_control::certificates::{ChallengeKind, ProbeTarget, Reach, RenewalWindow, StepError};
+use shoal_control::certificates::{ChallengeKind, RenewalWindow, StepError};
 use shoal_model::{Backoff, BoxFuture, Secret, Timestamp, is_in_zone};
 use shoal_net::pki::web;
 use shoal_state::ingress::{AcmeAccount, AcmeSettings, Challenge, DnsProvider, Issued, Order, Source};
@@ -294,10 +293,6 @@ fn accept(pem: &str, name: &str, order: &Order) -> Result<Issued, StepError> {
 
 #[async_trait]
 impl Acme for Client {
-    async fn probe(&self, target: &ProbeTarget) -> Reach {
-        probe::probe(target).await
-    }
-
     async fn register(&self, directory: &str, settings: &AcmeSettings) -> Result<Secret, StepError> {
         let transport = Transport::new(settings)?;
         let address = format!("mailto:{}", settings.email);

@@ -28,5 +28,6 @@ pub mod node_lifecycle;
 pub mod overlay;
 pub mod port_errors;
 pub mod problems;
+pub mod public_names;
 pub mod task;
 pub mod traffic;

@@ -19,6 +19,7 @@ use crate::alerts::{Alert, AlertId};
 use crate::metrics::{SAMPLE_INTERVAL, Sample, Subject};
 use crate::port_errors::{INGRESS_NAME, PortError, PortProblem};
 use crate::problems::ProblemReport;
+use crate::public_names::PublicNames;
 use crate::traffic::RouteReport;
 
 /// Maximum number of entries in each list of a report: tasks, service traffic and alerts.
@@ -85,6 +86,7 @@ pub struct MetricsCache {
     /// Each node's last report that was replaced while it was unrecorded.
     replaced: BTreeMap<NodeId, (Timestamp, Arc<NodeMetrics>)>,
     problems: BTreeMap<NodeId, NodeProblems>,
+    public_names: Arc<PublicNames>,
 }
 
 /// The problems in a node's latest report.
@@ -207,6 +209,16 @@ impl MetricsCache {
     #[must_use]
     pub fn problems(&self, node: NodeId) -> Option<&[Problem]> {
         self.problems.get(&node).map(|report| &*report.problems)
+    }
+
+    /// Returns the results of this manager's own checks.
+    #[must_use]
+    pub fn public_names(&self) -> &PublicNames {
+        &self.public_names
+    }
+
+    pub fn public_names_mut(&mut self) -> &mut PublicNames {
+        Arc::make_mut(&mut self.public_names)
     }
 
     /// Removes expired reports.

@@ -32,16 +32,17 @@ pub mod dispatcher;
 pub mod dry_run;
 pub mod heal;
 pub mod image_updates;
+mod lists;
 pub mod liveness;
 pub mod node_data;
 pub mod notify;
 pub mod orchestrator;
 pub mod previews;
 pub mod problems;
+pub mod public_names;
 pub mod readiness;
 #[cfg(test)]
 mod recovery_tests;
-pub mod redundancy;
 pub mod release_admission;
 pub mod releases;
 pub mod scheduler;

@@ -10,6 +10,7 @@ use shoal_state::protection::Group;
 use shoal_state::storage::storage_of;
 use shoal_state::store::{Expect, State};
 
+use crate::public_names::remaining_cache_time;
 use crate::volume_protection::{Circumstances, Job, backup_standbys, plan};
 
 /// The maintenance window of another node.
@@ -64,6 +65,9 @@ pub fn unfinished_work(state: &State, node: NodeId, now: Timestamp) -> Vec<Strin
     }
 
     work.extend(backups(state, node, now));
+    if state.node(node).is_some_and(|node| !remaining_cache_time(state, node, now).is_zero()) {
+        work.push("the expiry of cached addresses of the entry name".to_owned());
+    }
     work
 }
 

@@ -49,6 +49,12 @@ responses! {
         pub dashboard_host: String,
         /// The shared middlewares on the dashboard's route.
         pub dashboard_middlewares: Vec<String>,
+        /// The name for which the ingress nodes answer DNS queries, or empty.
+        #[serde(default)]
+        pub entry_name: String,
+        /// The records that delegate the entry name, as lines of a zone file.
+        #[serde(default)]
+        pub entry_records: Vec<String>,
         /// The directory URL of the ACME CA. Empty if the local CA issues all certificates.
         #[serde(rename = "ACMEDirectory")]
         pub acme_directory: String,
@@ -109,7 +115,7 @@ responses! {
     pub struct IngressNode {
         /// The node's name.
         pub name: String,
-        /// Its advertised IP address.
+        /// Its public IP addresses, separated by commas.
         pub address: String,
         /// `ready`, `failed`, `down`, or `starting` until it reports after a change of the
         /// settings.
@@ -223,6 +229,8 @@ object! {
         dashboard_host: String,
         /// The shared middlewares on the dashboard's route.
         dashboard_middlewares: Vec<String>,
+        /// The name for which the ingress nodes answer DNS queries, or empty for none.
+        entry_name: String,
         /// The directory URL of the ACME CA, or empty to use only the local CA.
         #[serde(rename = "ACMEDirectory")]
         acme_directory: String,

@@ -23,6 +23,9 @@ responses! {
         pub unfinished: Vec<String>,
         /// The cluster's services that have members missing from the catalog.
         pub unready: Vec<UnreadyService>,
+        /// What the node's absence means for the visitors of the ingress.
+        #[serde(default)]
+        pub visitors: Vec<String>,
     }
 
     /// A service whose tasks register themselves in the catalog, but are not all healthy there.

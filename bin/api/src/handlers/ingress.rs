@@ -6,11 +6,12 @@ use shoal_actors::api::ApiError;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::{InspectIngress, ListRoutes, UpdateIngress};
 use shoal_control::admission::{Admitted, Facts, ImageFact, ServiceRequest, Target, admit};
+use shoal_control::public_names::{delegation_records, users_of_entry_name};
 use shoal_model::ingress::Imported;
 use shoal_model::units::format_duration;
 use shoal_model::{ObjectId, Secret};
 use shoal_net::pki::web::{self, pem};
-use shoal_state::ingress::{self, DnsProvider, DnsSettings, IngressSettings, IngressWrite};
+use shoal_state::ingress::{self, DnsProvider, DnsSettings, EntryName, IngressSettings, IngressWrite};
 use shoal_state::store::State;
 
 use super::ingress_settings::{edit, middleware_name};
@@ -58,6 +59,7 @@ pub(crate) async fn update(
     let mut after = state.with_ingress(IngressSettings { changed_at: clock::now(), ..settings.clone() });
     require_unused(&state, &settings, &removed)?;
     let mut warnings = dropped_defaults(&state, &settings);
+    warnings.extend(check_dropped_entry(context, &state, &settings)?);
     match ingress::check_settings(&state, &settings) {
         Err(error) if is_dry_run => warnings.push(error.to_string()),
         checked => checked?,
@@ -100,6 +102,27 @@ fn dropped_defaults(state: &State, settings: &IngressSettings) -> Vec<String> {
         )
     };
     old.filter(|name| !settings.default_middlewares.contains(name)).map(warning).collect()
+}
+
+/// Requires that no site depends on an entry name that `settings` lack, and returns a warning about its
+/// records.
+fn check_dropped_entry(
+    context: &Context,
+    state: &State,
+    settings: &IngressSettings,
+) -> Result<Option<String>, HttpError> {
+    let old = state.ingress().settings.as_ref().and_then(|old| old.entry.as_ref());
+    let is_dropped = |old: &&EntryName| settings.entry.as_ref().is_none_or(|new| new.name != old.name);
+    let Some(EntryName { name, .. }) = old.filter(is_dropped) else { return Ok(None) };
+
+    let users = users_of_entry_name(state, context.api.node_metrics().public_names());
+    if !users.is_empty() {
+        return Err(HttpError::conflict(format!(
+            "failed to remove the entry name {name}: it is in use by {users}; give those names A records \
+             first, and wait for the TTL of their old ones"
+        )));
+    }
+    Ok(Some(format!("the nodes no longer answer for {name}: delete its NS records")))
 }
 
 /// Requires that no route needs the middlewares that were removed from `settings`.
@@ -184,6 +207,7 @@ fn ingress_json(context: &Context, state: &State) -> v1::Ingress {
         DnsProvider::Cloudflare(_) => "cloudflare".to_owned(),
     };
 
+    let cache = context.api.node_metrics();
     v1::Ingress {
         enabled: settings.is_enabled,
         placement: if settings.includes_workers { "all" } else { "managers" }.into(),
@@ -207,6 +231,8 @@ fn ingress_json(context: &Context, state: &State) -> v1::Ingress {
         middlewares: names.into_iter().collect(),
         dashboard_middlewares: settings.dashboard_middlewares.clone(),
         dashboard_host: settings.dashboard_host.clone().unwrap_or_default(),
+        entry_name: settings.entry.as_ref().map(|entry| entry.name.clone()).unwrap_or_default(),
+        entry_records: delegation_records(state, cache.public_names()),
         acme_directory: acme.directory.clone().unwrap_or_default(),
         acme_email: acme.email.clone(),
         dns_provider: acme.dns.as_ref().map(provider).unwrap_or_default(),
@@ -214,6 +240,6 @@ fn ingress_json(context: &Context, state: &State) -> v1::Ingress {
         dns_secret: acme.dns.as_ref().map(|dns| dns.secret.clone()).unwrap_or_default(),
         dns_delay: acme.dns.as_ref().map(|dns| format_duration(dns.delay)).unwrap_or_default(),
         root_certificate: if local_ca.cert_der.is_empty() { String::new() } else { pem(&local_ca.cert_der) },
-        nodes: status::ingress::nodes(state, &context.api.node_metrics()),
+        nodes: status::ingress::nodes(state, &cache),
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use hyper::Uri;
@@ -14,7 +15,9 @@ use shoal_model::labels::Labels;
 use shoal_model::units::parse_duration;
 use shoal_model::{InvalidHost, Quoted, parse_host};
 use shoal_net::pki::web::{self, pem};
-use shoal_state::ingress::{AcmeSettings, DnsProvider, DnsSettings, IngressSettings, admin_secret};
+use shoal_state::ingress::{
+    AcmeSettings, DNS_PORT, DnsProvider, DnsSettings, EntryName, IngressSettings, admin_secret,
+};
 use shoal_state::store::State;
 
 use crate::http::error::HttpError;
@@ -24,6 +27,8 @@ const DEFAULT_DNS_DELAY: Duration = Duration::from_secs(10);
 const DNS_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum number of items in a list.
 const ITEMS_MAX: usize = 256;
+/// A DNS response repeats the entry name, and must fit in 512 bytes.
+const ENTRY_NAME_BYTES_MAX: usize = 58;
 const TEXT_BYTES_MAX: usize = 2_048;
 /// Maximum total size of the shared middlewares.
 const MIDDLEWARE_BYTES_MAX: usize = 128 << 10;
@@ -36,6 +41,10 @@ enum InvalidSetting {
     Host(#[from] InvalidHost),
     #[error("invalid name {0:?}: expected no wildcard")]
     Wildcard(String),
+    #[error(
+        "invalid name {0:?}: expected a subdomain of at most {ENTRY_NAME_BYTES_MAX} characters, such as entry.example.com"
+    )]
+    EntryName(String),
     /// Omits the text, which can contain a password.
     #[error("invalid URL: expected https://HOST/PATH, without a password")]
     Url,
@@ -64,6 +73,7 @@ pub(super) fn edit(
     edit_dns(state, &mut settings.acme, &request)?;
     edit_traefik(&mut settings.traefik, &request)?;
     edit_general(settings, &request)?;
+    edit_entry(settings, &request)?;
 
     let added = request.middlewares_add.unwrap_or_default();
     let removed = request.middlewares_remove.unwrap_or_default();
@@ -122,6 +132,29 @@ fn edit_general(settings: &mut IngressSettings, request: &IngressRequest) -> Res
         return Err(HttpError::field("TrustedProxies", problem));
     }
     Ok(())
+}
+
+fn edit_entry(settings: &mut IngressSettings, request: &IngressRequest) -> Result<(), HttpError> {
+    let name = parsed_or_empty("EntryName", request.entry_name.as_ref(), parse_entry_name)?;
+    let changed = name.filter(|name| name.as_ref() != settings.entry.as_ref().map(|entry| &entry.name));
+    set(
+        &mut settings.entry,
+        changed.map(|name| name.map(|name| EntryName { name, name_servers: Vec::new() })),
+    );
+
+    if settings.entry.is_some() && [settings.http_port, settings.https_port].contains(&DNS_PORT) {
+        let problem = format!("port {DNS_PORT} is needed for DNS: choose other HTTP and HTTPS ports");
+        return Err(HttpError::field("EntryName", problem));
+    }
+    Ok(())
+}
+
+fn parse_entry_name(text: &str) -> Result<String, InvalidSetting> {
+    let name = exact_host(text).map_err(|_| InvalidSetting::EntryName(format!("{text:.100}")))?;
+    let is_valid =
+        name.split('.').count() > 2 && name.len() <= ENTRY_NAME_BYTES_MAX && name.parse::<IpAddr>().is_err();
+
+    if is_valid { Ok(name) } else { Err(InvalidSetting::EntryName(name)) }
 }
 
 fn edit_middlewares(

@@ -11,6 +11,7 @@ use shoal_api_types::v1::operations::{
 };
 use shoal_api_types::v1::{EvacuatedTask, Evacuation, SpreadStatus, UnreadyService};
 use shoal_control::orchestrator::{Evacuee, Obstacle, evacuation, has_failed_move, is_uneven};
+use shoal_control::public_names::effects_of_absence;
 use shoal_control::readiness::{exclusive_window, unfinished_work, unready_services};
 use shoal_model::{ContainerState, Maintenance, ObjectId, Service};
 use shoal_state::store::{State, Write};
@@ -54,6 +55,7 @@ pub(crate) async fn inspect(context: &Context, GetEvacuation { name }: GetEvacua
     }));
 
     response.unfinished = unfinished_work(&state, node.id, clock::now());
+    response.visitors = effects_of_absence(&state, context.api.node_metrics().public_names(), &node);
     for (service, ready) in unready_services(&state) {
         response.unready.push(UnreadyService { name: service.spec.name.clone(), ready_tasks: ready as u64 });
     }

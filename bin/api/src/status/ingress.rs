@@ -1,13 +1,14 @@
 //! Describes the routes, certificates and nodes of the HTTP ingress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_api_types::v1;
 use shoal_control::autoscale::is_asleep;
 use shoal_control::orchestrator::task_counts;
+use shoal_control::public_names::NameJudge;
 use shoal_control::traffic::{RouteHealth, page_fault, route_health};
 use shoal_model::ingress::{Middleware, PageServer};
 use shoal_model::problems::Subject;
@@ -33,8 +34,7 @@ pub fn nodes(state: &State, cache: &MetricsCache) -> Vec<v1::IngressNode> {
             None => ("starting", String::new()),
         };
 
-        let addr = node.description.as_ref().and_then(|it| it.addr.parse::<SocketAddr>().ok());
-        let address = addr.map(|addr| addr.ip().to_string()).unwrap_or_default();
+        let address = Vec::from_iter(ingress::public_addresses(node).iter().map(IpAddr::to_string)).join(",");
         v1::IngressNode { name: node.name().to_owned(), address, status: status.into(), error }
     };
 
@@ -123,6 +123,12 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
         _ => None,
     }));
 
+    let judge = NameJudge::new(state);
+    let name_fault = |host: &str| {
+        let faults = judge.faults(cache.public_names().names.get(host)?);
+        faults.first().map(|fault| fault.describe(host))
+    };
+
     let name = |id| state.service(id).map(|service| service.spec.name.clone()).unwrap_or_default();
     let describe = |route: &HttpRoute| {
         let (target, tasks) = match route.action.as_ref().map(|action| &action.upstream) {
@@ -152,7 +158,7 @@ pub fn routes(state: &State, cache: &MetricsCache) -> Vec<v1::HttpRoute> {
             _ if !settings.is_enabled => ("off", String::new()),
             (_, Some(host)) => ("no certificate", alerts.get(host).cloned().unwrap_or_default()),
             _ if tasks == Some(0) && !starts_on_request => ("no tasks", page_error.unwrap_or_default()),
-            _ => match (fault, page_error, doubt) {
+            _ => match (fault, route.rule.hosts().into_iter().find_map(name_fault).or(page_error), doubt) {
                 (Some(fault), ..) => ("failing", fault.to_string()),
                 (None, Some(error), _) => ("degraded", error),
                 (None, None, Some(doubt)) => ("unknown", doubt.to_owned()),

@@ -54,6 +54,10 @@ pub struct IngressSettings {
     /// Write a line for each request to the log of the node that receives it.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub access_log: Option<bool>,
+    /// Answer DNS queries for this name on port 53, each node with its own address, so that visitors
+    /// avoid dead hosts. An empty value turns that off.
+    #[arg(long, value_name = "NAME")]
+    pub entry_name: Option<String>,
     /// Serve the dashboard on this host name. An empty value turns that off.
     #[arg(long, value_name = "HOST")]
     pub dashboard_host: Option<String>,

@@ -25,6 +25,7 @@ const FLAGS: &[(&str, &str)] = &[
     ("DefaultMiddlewares", "--default-middleware"),
     ("DashboardMiddlewares", "--dashboard-middleware"),
     ("DashboardHost", "--dashboard-host"),
+    ("EntryName", "--entry-name"),
     ("TrustedProxies", "--trusted-proxy"),
     ("HTTPPort", "--http-port"),
     ("HTTPSPort", "--https-port"),
@@ -87,6 +88,7 @@ fn request(enabled: Option<bool>, flags: IngressSettings) -> Outcome<IngressRequ
         middlewares_remove: list(flags.middleware_rm),
         dashboard_host: flags.dashboard_host,
         dashboard_middlewares: list(flags.dashboard_middleware),
+        entry_name: flags.entry_name,
         acme_directory: flags.acme_directory,
         acme_email: flags.acme_email,
         acme_roots: flags
@@ -176,6 +178,7 @@ fn describe_settings(ingress: &Ingress) -> String {
         ("Ingress", on(ingress.enabled)),
         ("Nodes", ingress.placement.clone()),
         ("Ports", format!("{} (HTTP), {} (HTTPS)", ingress.http_port, ingress.https_port)),
+        ("Entry name", ingress.entry_name.clone()),
         ("ACME directory", directory.unwrap_or("none: the local CA issues all certificates").to_owned()),
         ("ACME email", ingress.acme_email.clone()),
         ("DNS provider", ingress.dns_provider.clone()),
@@ -223,7 +226,30 @@ fn describe(ingress: &Ingress) -> String {
     );
 
     let fields = describe_settings(ingress);
-    if ingress.enabled { format!("{}\n\n{nodes}", fields.trim_end()) } else { fields }
+    if !ingress.enabled {
+        return fields;
+    }
+
+    let records = describe_delegation(ingress).map(|text| format!("\n\n{text}")).unwrap_or_default();
+    format!("{}\n\n{}{records}", fields.trim_end(), nodes.trim_end())
+}
+
+fn describe_delegation(ingress: &Ingress) -> Option<String> {
+    let name = output::sanitize(&ingress.entry_name);
+    let records =
+        String::from_iter(ingress.entry_records.iter().map(|it| format!("\n  {}", output::sanitize(it))));
+
+    (!records.is_empty()).then(|| {
+        format!("{name} needs these DNS records, and no other NS records. Point sites to it with CNAME records.{records}")
+    })
+}
+
+/// Prints the records of the entry name after the nodes have changed. A failure is ignored, because that
+/// change is complete.
+pub(super) async fn print_delegation(client: &Client) {
+    if let Some(text) = client.call(InspectIngress {}).await.ok().as_ref().and_then(describe_delegation) {
+        output::print(&text);
+    }
 }
 
 /// Returns a route's URLs, or its rule if it names no host.

@@ -7,6 +7,8 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use shoal_actors::api::NodeApi as _;
 use shoal_actors::leader::certificates::{Access, Acme, ChallengeRecord};
+use shoal_actors::name_watch::NameProber;
+use shoal_agent::public_names::{Delegation, NameCheck};
 use shoal_control::certificates::{ChallengeKind, ProbeTarget, Reach, RenewalWindow, StepError};
 use shoal_model::problems::Severity;
 use shoal_model::{Secret, ServiceMode};
@@ -62,11 +64,22 @@ impl Ca {
 }
 
 #[async_trait]
-impl Acme for Ca {
+impl NameProber for Ca {
     async fn probe(&self, _: &ProbeTarget) -> Reach {
-        Reach::Cluster { is_http_open: true }
+        Reach::Cluster { is_http_open: true, unchecked: Vec::new() }
     }
 
+    async fn check(&self, _: &ProbeTarget, _: bool, _: Option<&str>) -> NameCheck {
+        NameCheck::default()
+    }
+
+    async fn delegation(&self, _: &str) -> Option<Delegation> {
+        None
+    }
+}
+
+#[async_trait]
+impl Acme for Ca {
     async fn register(&self, _: &str, _: &AcmeSettings) -> Result<Secret, StepError> {
         Ok(Secret::default())
     }

@@ -64,7 +64,7 @@ fn limit(problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
         let instance = match problem.kind.declaration().source {
             Source::Node => String::new(),
             Source::AllManagers => limit_text(&problem.instance),
-            Source::State | Source::Metrics => continue,
+            Source::State | Source::Metrics | Source::Doctor => continue,
         };
         if !kept.iter().any(|other| other.kind == problem.kind && other.instance == instance) {
             kept.push(Problem { instance, cause: limit_text(&problem.cause), ..problem });

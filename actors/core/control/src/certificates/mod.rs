@@ -361,7 +361,11 @@ mod tests {
         service.spec.labels.insert("shoal.route".into(), "good.example.com:80,bad.example.com:80".into());
         let routes = ingress::routes_of(&cluster.state, None, &service);
         let mut probes = Probes::default();
-        probes.insert("good.example.com".into(), Reach::Cluster { is_http_open: true }, START);
+        probes.insert(
+            "good.example.com".into(),
+            Reach::Cluster { is_http_open: true, unchecked: Vec::new() },
+            START,
+        );
         probes.insert("bad.example.com".into(), Reach::Unknown, START);
 
         let mut due = |now| {

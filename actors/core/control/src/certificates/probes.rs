@@ -4,12 +4,12 @@
 //! delays an order. That delay is committed, and the results of probes stay in the leader's memory.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use shoal_model::version::ShoalVersion;
 use shoal_model::{Backoff, Timestamp, is_local, sanitize_text};
-use shoal_state::ingress::{Certificate, Challenge, Failure, IngressSettings, Source};
+use shoal_state::ingress::{self, Certificate, Challenge, Failure, IngressSettings, Source};
 use shoal_state::store::State;
 
 use super::{ChallengeKind, Next, Step};
@@ -22,7 +22,11 @@ const PROBE_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reach {
     /// To this cluster, on port 80 or at least on port 443.
-    Cluster { is_http_open: bool },
+    Cluster {
+        is_http_open: bool,
+        /// The IPv6 addresses to which the leader has no route. A CA prefers them.
+        unchecked: Vec<IpAddr>,
+    },
     /// Holds the cause.
     Elsewhere(String),
     /// No name server responds.
@@ -32,6 +36,18 @@ pub enum Reach {
 impl Reach {
     const fn has_passed(&self) -> bool {
         matches!(self, Self::Cluster { .. })
+    }
+
+    fn unchecked(&self) -> &[IpAddr] {
+        match self {
+            Self::Cluster { unchecked, .. } => unchecked,
+            Self::Elsewhere(_) | Self::Unknown => &[],
+        }
+    }
+
+    /// Returns whether no correction of the name's records is to be expected.
+    fn is_flawless(&self) -> bool {
+        self.has_passed() && self.unchecked().is_empty()
     }
 }
 
@@ -44,19 +60,19 @@ pub struct ProbeTarget {
     /// A tenant controls the name's addresses and reads the result, which must reveal no details.
     pub is_tenants: bool,
     pub ingress_nodes: Vec<IpAddr>,
+    /// The HTTP and HTTPS ports of the ingress.
+    pub ports: (u16, u16),
 }
 
 impl ProbeTarget {
     #[must_use]
     pub fn of(state: &State, settings: &IngressSettings, name: &str) -> Self {
-        let nodes = state.nodes().filter(|node| settings.runs_on(node));
-        let addrs = nodes.filter_map(|node| node.description.as_ref()?.addr.parse::<SocketAddr>().ok());
-
         Self {
             name: name.to_owned(),
             cluster: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
             is_tenants: state.tenants().iter().any(|tenant| tenant.has_host(name)),
-            ingress_nodes: addrs.map(|addr| addr.ip()).collect(),
+            ingress_nodes: ingress::nodes(state).flat_map(ingress::public_addresses).collect(),
+            ports: (settings.http_port, settings.https_port),
         }
     }
 
@@ -116,7 +132,7 @@ impl Probes {
 
     /// Makes the next order wait for another probe. A failure is kept, to notice its correction.
     pub fn expire(&mut self, name: &str) {
-        if self.last(name).is_some_and(Reach::has_passed) {
+        if self.last(name).is_some_and(Reach::is_flawless) {
             self.0.remove(name);
         }
     }
@@ -150,7 +166,8 @@ impl Probes {
         let probe = |due_at| Next { step: Step::Probe, due_at };
         let failure = certificate.current_failure(settings).filter(|failure| failure.settings.is_some());
         match (self.0.get(name), failure) {
-            (Some(probed), _) if probed.reach.has_passed() => next,
+            (Some(probed), _) if probed.reach.is_flawless() => next,
+            (Some(probed), None) if probed.reach.has_passed() => next,
             (Some(Probed { reach: Reach::Unknown, .. }), None) => next,
             (_, None) => probe(next.due_at),
             (None, Some(_)) => probe(now),
@@ -195,9 +212,10 @@ pub fn record_probe(
     let failure = failure.filter(|failure| failure.settings.is_some());
 
     match reach {
-        Reach::Cluster { is_http_open } => {
-            let is_corrected =
-                previous.is_some_and(|it| !it.has_passed()) || failure.is_some_and(|it| it.count == 0);
+        Reach::Cluster { is_http_open, unchecked } => {
+            let has_changed =
+                |it: &Reach| !it.has_passed() || it.unchecked().iter().any(|it| !unchecked.contains(it));
+            let is_corrected = previous.is_some_and(has_changed) || failure.is_some_and(|it| it.count == 0);
             if is_corrected {
                 certificate.failure = None;
             }
@@ -251,7 +269,7 @@ mod tests {
 
     const START: Timestamp = Timestamp(1_000_000_000_000);
     const NEW: ShoalVersion = ShoalVersion::new(0, 4);
-    const OPEN: Reach = Reach::Cluster { is_http_open: true };
+    const OPEN: Reach = Reach::Cluster { is_http_open: true, unchecked: Vec::new() };
 
     /// Returns the second and the challenge of each order in the first hour. All of them fail.
     fn orders(cluster: ShoalVersion, reach_at: impl Fn(u64) -> Reach) -> Vec<(u64, ChallengeKind)> {
@@ -304,13 +322,23 @@ mod tests {
     }
 
     #[test]
+    fn order_follows_the_removal_of_an_unchecked_address() {
+        let stale = || Reach::Cluster { is_http_open: true, unchecked: vec!["2001:db8::1".parse().unwrap()] };
+
+        for at in (1..3_500).step_by(37) {
+            let orders = orders(NEW, |second| if second < at { stale() } else { OPEN });
+            assert!(orders.iter().any(|(second, _)| (at..=at + 20).contains(second)), "{at}: {orders:?}");
+        }
+    }
+
+    #[test]
     fn name_that_keeps_changing_stays_within_the_rate_limit() {
         assert_eq!(orders(NEW, |second| if second % 4 == 0 { wrong() } else { OPEN }).len(), 4);
     }
 
     #[test]
     fn closed_http_port_selects_tls_once_the_upgrade_is_final() {
-        let closed = |_| Reach::Cluster { is_http_open: false };
+        let closed = |_| Reach::Cluster { is_http_open: false, unchecked: Vec::new() };
         assert_eq!(orders(NEW, |_| OPEN)[..2], [(0, Http), (0, TlsAlpn)]);
         assert_eq!(orders(NEW, closed)[..2], [(0, TlsAlpn), (0, Http)]);
         assert_eq!(orders(ShoalVersion::new(0, 3), closed)[..2], [(0, Http), (120, Http)]);

@@ -122,6 +122,7 @@ pub fn decide(
         .or_else(|| planner.save_data(rng))
         .or_else(|| planner.move_tasks())
         .or_else(|| planner.await_replicas())
+        .or_else(|| planner.await_visitors())
         .or_else(|| planner.demote())
         .unwrap_or_else(|| planner.remove())
 }

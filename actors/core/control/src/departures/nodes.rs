@@ -13,6 +13,7 @@ use shoal_state::voters::{demotion_preconditions, keeps_quorum, other_managers};
 
 use super::{Decision, Planner};
 use crate::orchestrator::{evacuation, hold_reason};
+use crate::public_names::remaining_cache_time;
 use crate::readiness::exclusive_window;
 use crate::scheduler::Scheduler;
 use crate::volume_moves::name_of;
@@ -112,6 +113,15 @@ impl Planner<'_> {
 
         let task = state.tasks_of_node(node.id).find(|task| task.occupies_node() && !stays(task))?;
         Some(Decision::progress(format!("task {} has yet to stop on {}", task.slot_name(), node.name())))
+    }
+
+    /// A node's ingress closes with its demotion or its removal.
+    pub(super) fn await_visitors(&self) -> Option<Decision> {
+        let is_cached =
+            |node: &Node| !remaining_cache_time(self.state, node, self.circumstances.now).is_zero();
+        let node = self.nodes.iter().find(|node| !self.is_forced() && is_ready(node) && is_cached(node))?;
+
+        Some(Decision::progress(format!("the address of {} has yet to expire from DNS caches", node.name())))
     }
 
     /// The replicas on a drained node protect their volumes until the new ones are complete.

@@ -2,7 +2,8 @@
 
 use shoal_agent::metrics_cache::MetricsCache;
 use shoal_model::Timestamp;
-use shoal_model::problems::{Problem, ProblemKind, Subject};
+use shoal_model::ingress::PART_OF_TRAEFIK;
+use shoal_model::problems::{Problem, ProblemKind, Severity, Subject};
 use shoal_state::ingress::{self, HttpRoute};
 use shoal_state::store::State;
 
@@ -29,7 +30,14 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
         let Err(error) = &route.action else { continue };
         let subject = subject(state, route);
         let cause = format!("rejects the requests of route {}: {error}", route.name);
-        found.push(Problem::new(ProblemKind::RouteInvalid, subject, cause).with_instance(&route.name));
+        let mut problem = Problem::new(ProblemKind::RouteInvalid, subject, cause).with_instance(&route.name);
+
+        // These labels stay for the way back to Traefik, and serve no application.
+        if error.ends_with(PART_OF_TRAEFIK) {
+            let remedy = "Remove the router's labels once you no longer need Traefik";
+            problem = problem.with_severity(Severity::Notice).with_remedy(remedy);
+        }
+        found.push(problem);
     }
 
     found.extend(routes.iter().filter_map(|route| failing_route(state, cache, route, now)));

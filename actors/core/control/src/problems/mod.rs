@@ -15,7 +15,10 @@ mod maintenance;
 mod memory;
 mod nodes;
 mod outliers;
+mod paths;
 mod previews;
+mod public_names;
+mod redundancy;
 mod releases;
 mod services;
 mod sources;
@@ -55,6 +58,7 @@ pub fn problems(
     let mut found = cluster::problems(state, leader, now);
     found.extend(cluster::reported_by_all_managers(state, cache));
     found.extend(nodes::problems(state, cache, now));
+    found.extend(paths::problems(state, cache, now));
     found.extend(departures::problems(state, now));
     found.extend(copies::problems(state));
     found.extend(previews::problems(state));
@@ -67,11 +71,21 @@ pub fn problems(
     found.extend(uploads::problems(state));
     found.extend(trends::problems(state, cache, own));
     found.extend(ingress::problems(state, cache, now));
+    found.extend(public_names::problems(state, cache.public_names()));
     found.extend(protection::problems(state, now));
 
     maintenance::mark_planned(state, &mut found, now);
     drop_symptoms(&mut found);
     found.sort();
+    found
+}
+
+/// Returns the problems that [only `shoal doctor`](Source::Doctor) shows.
+#[must_use]
+pub fn advice(state: &State, cache: &MetricsCache) -> Vec<Problem> {
+    let mut found = public_names::advice(state, cache.public_names());
+    found.extend(redundancy::problems(state, cache.public_names()));
+    found.extend(services::ambiguous_names(state));
     found
 }
 
@@ -125,7 +139,7 @@ pub fn undecided_keys(state: &State, cache: &MetricsCache) -> BTreeSet<String> {
         let is_undecided = |kind: &&ProblemKind| match kind.declaration().source {
             Source::Metrics => cache.node(node.id).is_none(),
             Source::Node => !has_complete_report,
-            Source::State | Source::AllManagers => false,
+            Source::State | Source::AllManagers | Source::Doctor => false,
         };
         let kinds = ProblemKind::ALL.iter().filter(is_undecided);
         keys.extend(kinds.map(|kind| Problem::new(*kind, node_subject(node), "").key()));

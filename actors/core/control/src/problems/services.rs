@@ -12,6 +12,7 @@ use shoal_state::storage::{DataFault, data_fault, is_pinned_by};
 use shoal_state::store::State;
 
 use super::jobs::failed_job;
+use crate::admission::all_ambiguous_names;
 use crate::orchestrator::{TaskCounts, task_counts};
 use crate::task_text::{has_failed, task_failure, task_message, update_failure};
 
@@ -19,6 +20,16 @@ use crate::task_text::{has_failed, task_failure, task_message, update_failure};
 const FAILURE_RELEVANCE: Duration = Duration::from_secs(300);
 /// Time for which a task may wait for a node.
 const PENDING_TIME_MAX: Duration = Duration::from_secs(900);
+
+/// Returns a notice for each such name, because `docker stack deploy` discards the warnings of the services
+/// that it creates.
+pub(super) fn ambiguous_names(state: &State) -> impl Iterator<Item = Problem> {
+    all_ambiguous_names(state).into_iter().map(|(name, [one, other])| {
+        let cause =
+            format!("the name {name:?} is ambiguous, because services {one} and {other} both have it");
+        Problem::new(ProblemKind::ServiceNameAmbiguous, Subject::Cluster, cause)
+    })
+}
 
 pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> Vec<Problem> {
     let mut found = Vec::new();

@@ -43,4 +43,5 @@ pub use router::{Backend, BackendRef, External, Plain, Router, RouterIndex, Sche
 pub use rule::{HostClaim, RequestView, Rule};
 pub use rule_parser::parse_range;
 pub use traefik::{TraefikSettings, traefik_hosts};
+pub use traefik_router::PART_OF_TRAEFIK;
 pub use work::Work;

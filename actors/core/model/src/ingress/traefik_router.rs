@@ -9,6 +9,9 @@ use super::{Backend, BackendRef, External, Plain, Router, Rule, RuleError, Schem
 use crate::labels::{LabelError, Labels, ROUTE_VERIFY};
 use crate::objects::{HttpServer, Quoted, parse_host};
 
+/// The end of the error of a route to Traefik's own dashboard, API or metrics.
+pub const PART_OF_TRAEFIK: &str = "it is a part of Traefik itself";
+
 pub(super) type Backends = BTreeMap<String, Result<BackendRef, LabelError>>;
 
 pub(super) fn backends(labels: &Labels) -> Backends {
@@ -286,6 +289,9 @@ fn backend_of(fields: &mut Fields<'_>, backends: &Backends) -> Result<BackendRef
         },
         (_, "file") => Ok(BackendRef::Named(service.clone())),
         ("noop", "internal") => Ok(BackendRef::None),
+        (_, "internal") => {
+            Err(LabelError::new(&key, format!("unsupported service {}: {PART_OF_TRAEFIK}", Quoted(&service))))
+        }
         _ => {
             let problem =
                 format!("unsupported service {}: expected one from labels or files", Quoted(&service));

@@ -30,12 +30,15 @@ impl Severity {
 pub enum Source {
     /// They find it in the cluster state.
     State,
-    /// They find it in the metrics that the nodes send.
+    /// They find it in the metrics that the nodes send, or with their own probes.
     Metrics,
     /// A node reports it about itself.
     Node,
     /// Each manager reports it. It is a problem of the cluster if all of them do.
     AllManagers,
+    /// Only `shoal doctor` looks for it, because it can be a deliberate choice that must not fill the
+    /// overview forever.
+    Doctor,
 }
 
 /// The grammatical form of a problem's cause.

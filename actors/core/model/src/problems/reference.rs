@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::declaration::{Declaration, Severity};
+use super::declaration::{Declaration, Severity, Source};
 use super::registry::ProblemKind;
 use crate::units::format_duration;
 
@@ -51,6 +51,7 @@ pub fn reference_page() -> String {
 fn sent(declaration: &Declaration) -> String {
     match declaration.severity {
         _ if declaration.is_event => "At once, as critical".to_owned(),
+        _ if declaration.source == Source::Doctor => "No. Only `shoal doctor` shows it".to_owned(),
         Severity::Notice => "No".to_owned(),
         Severity::Critical | Severity::Warning => format!("After {}", format_duration(declaration.delay)),
     }

@@ -165,6 +165,15 @@ kinds! {
         form: Form::Predicate,
         released_key: Some("{subject}"),
     }
+    PathBlocked = "path-blocked" {
+        check: "connectivity",
+        severity: Warning,
+        condition: "A node cannot reach another one that is ready. Critical if it has traffic for that node",
+        remedy: "Run `shoal doctor`. Check the firewalls, the MTU and the packet loss between the nodes",
+        source: Source::Metrics,
+        form: Form::Predicate,
+        delay: Duration::from_secs(20),
+    }
     NodeStale = "node-stale" {
         check: "nodes",
         severity: Warning,
@@ -562,8 +571,8 @@ kinds! {
     TaskNotServing = "task-not-serving" {
         check: "services",
         severity: Warning,
-        condition: "A task fails or does not respond on a published or routed port. Critical if it keeps \
-                    its traffic, because no other task works",
+        condition: "A task fails or does not respond on a published or routed port. Critical if it hangs, \
+                    returns server errors, or no other task works",
         remedy: "Read `shoal logs SERVICE`, and replace the tasks with `shoal service update --force \
                  SERVICE`. With a health check, that happens automatically",
         delay: Duration::from_secs(20),
@@ -596,7 +605,7 @@ kinds! {
     RouteInvalid = "route-invalid" {
         check: "routes",
         severity: Critical,
-        condition: "A route rejects its requests",
+        condition: "A route rejects its requests. A notice for Traefik's own dashboard",
         remedy: "Run `shoal route ls`, and correct the route",
         form: Form::Predicate,
         released_key: Some("{subject}-route-{instance}"),
@@ -607,6 +616,56 @@ kinds! {
         condition: "Most requests of a route fail, or no task listens on its port",
         remedy: "Check the route's port, and read `shoal logs SERVICE`. If a change caused it, roll \
                  that back",
+    }
+    RecordToDownNode = "record-to-down-node" {
+        check: "host-names",
+        severity: Critical,
+        condition: "A DNS record of a route leads to a node that is down",
+        remedy: "Remove the record. With `shoal ingress update --entry-name NAME`, visitors avoid such \
+                 a node by themselves",
+        source: Source::Metrics,
+    }
+    NameUnreachable = "name-unreachable" {
+        check: "host-names",
+        severity: Critical,
+        condition: "A route's name or one of its addresses has stopped working, or an address fails while \
+                    another one works",
+        remedy: "Correct the DNS records, or open the ports of the ingress on that address",
+        source: Source::Metrics,
+        delay: Duration::from_secs(30),
+    }
+    NameUnverified = "name-unverified" {
+        check: "host-names",
+        severity: Warning,
+        condition: "A route's name does not lead to this cluster, and the manager has never seen it work",
+        remedy: "Point the name to the public addresses of the ingress nodes, and open their ports. \
+                 Ignore this if only the nodes themselves cannot reach those addresses",
+        source: Source::Doctor,
+    }
+    EntryNameDown = "entry-name-down" {
+        check: "host-names",
+        severity: Critical,
+        condition: "The entry name is delegated, but the manager's resolver gets no answer for it",
+        remedy: "Open UDP and TCP port 53 to the ingress nodes, and see `shoal ingress status`",
+        source: Source::Metrics,
+        delay: Duration::from_secs(30),
+    }
+    DelegationStale = "delegation-stale" {
+        check: "host-names",
+        severity: Critical,
+        condition: "A name server of the entry name is no ingress node. Its owner can redirect visitors",
+        remedy: "Make the DNS records match `shoal ingress status`. If that shows a wrong address, set \
+                 the node's label shoal.public-address",
+        source: Source::Metrics,
+        delay: Duration::from_secs(30),
+    }
+    DelegationIncomplete = "delegation-incomplete" {
+        check: "host-names",
+        severity: Warning,
+        condition: "An ingress node is no name server of the entry name",
+        remedy: "Create the records that `shoal ingress status` shows",
+        source: Source::Metrics,
+        delay: Duration::from_secs(300),
     }
     CertificateFailing = "certificate-failing" {
         check: "https",
@@ -737,5 +796,147 @@ kinds! {
         condition: "The verification of the backup destination has failed or is overdue",
         remedy: "Run `shoal cluster backup destination inspect`, and fix the cause",
         released_key: Some("volume--verification"),
+    }
+
+    // Advice.
+    KeyRotationPending = "key-rotation-pending" {
+        check: "keys",
+        severity: Notice,
+        condition: "A former manager knows a key, or the rotation of the CA waits for a node",
+        remedy: "Follow the advice in the message",
+        source: Source::Doctor,
+    }
+    ServiceNameAmbiguous = "service-name-ambiguous" {
+        check: "service-names",
+        severity: Notice,
+        condition: "Two services have the same name in a network",
+        remedy: "Use a service's full name outside its own stack",
+        source: Source::Doctor,
+    }
+
+    // Single points of failure. The condition is also the start of the message.
+    OneNode = "one-node" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Everything stops if the only node fails",
+        remedy: "Add two hosts with `shoal node add HOST HOST`",
+        source: Source::Doctor,
+    }
+    OneManager = "one-manager" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Nothing is deployed or replaced if the only manager fails",
+        remedy: "Run three managers: `shoal node add HOST`, or `shoal node promote NODE` for a worker",
+        source: Source::Doctor,
+    }
+    OneIngressNode = "one-ingress-node" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "All routes stop if the only ingress node fails",
+        remedy: "Add managers, or run `shoal node update --label-add shoal.ingress=true NODE`",
+        source: Source::Doctor,
+    }
+    DirectRecords = "direct-records" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Names whose visitors fail if a node in their DNS records does",
+        remedy: "Replace their records with a CNAME to an entry name (`shoal ingress update --entry-name \
+                 NAME`), or use a load balancer or a floating address",
+        source: Source::Doctor,
+    }
+    ReplicasOnOneNode = "replicas-on-one-node" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Services with all replicas on one node",
+        remedy: "Run `shoal service update --label-add shoal.rebalance=on SERVICE`",
+        source: Source::Doctor,
+    }
+    OneReplica = "one-replica" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Services with only one replica",
+        remedy: "If two may run at once, set `deploy.replicas: 2`, or run `shoal service scale SERVICE=2`",
+        source: Source::Doctor,
+    }
+    OneEligibleNode = "one-eligible-node" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Services that no other node may run",
+        remedy: "Activate or label another node, or relax the service's constraints",
+        source: Source::Doctor,
+    }
+    PinnedService = "pinned-service" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Services that stay down if the node with their data fails",
+        remedy: "Add the service label shoal.volume.replicas=1, and run `shoal volume failover VOLUME` \
+                 after a failure. shoal.volume.replicas.promote-max-age automates that, but loses the \
+                 last writes",
+        source: Source::Doctor,
+    }
+    ManualFailover = "manual-failover" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Services whose volume replica takes over only on request",
+        remedy: "Run `shoal volume failover VOLUME` after a failure. The service label \
+                 shoal.volume.replicas.promote-max-age automates that, but loses the last writes",
+        source: Source::Doctor,
+    }
+    NoVolumeReplica = "no-volume-replica" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Volumes with backups but no replica",
+        remedy: "Add the label shoal.volume.replicas=1 to their services",
+        source: Source::Doctor,
+    }
+    NoVolumeBackup = "no-volume-backup" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Volumes with a replica but no backups",
+        remedy: "Run `shoal deploy --backup hourly`, or add the service label shoal.volume.backup=hourly",
+        source: Source::Doctor,
+    }
+    UploadOnOneNode = "upload-on-one-node" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Services whose uploaded image or files only one manager keeps",
+        remedy: "Run three managers: `shoal node add HOST`, or `shoal node promote NODE` for a worker",
+        source: Source::Doctor,
+    }
+    ImageOnOneNode = "image-on-one-node" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Services whose image is on one node and in no known registry",
+        remedy: "Push the image to a registry, or build it with `shoal deploy`",
+        source: Source::Doctor,
+    }
+    NoBackupDestination = "no-backup-destination" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "The cluster state has no backup outside the managers",
+        remedy: "Run `shoal cluster backup destination set URL`",
+        source: Source::Doctor,
+    }
+    BackupDirectory = "backup-directory" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Backups go to a directory that may be lost with a manager",
+        remedy: "Unless it is a network file system, run `shoal cluster backup destination set URL` with \
+                 S3 or SFTP",
+        source: Source::Doctor,
+    }
+    NoNotifications = "no-notifications" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "Failures are not reported, because there is no notification target",
+        remedy: "Add a target with `shoal notify add`, and another with --heartbeat",
+        source: Source::Doctor,
+    }
+    NoHeartbeat = "no-heartbeat" {
+        check: "redundancy",
+        severity: Notice,
+        condition: "The loss of the whole cluster is not reported",
+        remedy: "Run `shoal notify add NAME --heartbeat URL`",
+        source: Source::Doctor,
     }
 }

@@ -106,7 +106,8 @@ fn key_names_a_reporter_only_for_the_kinds_that_nodes_report() {
 #[test]
 fn every_kind_has_a_detector() {
     const DIRECTORIES: [&str; 3] = ["agent/src/problems", "control/src/problems", "state/src/protection"];
-    const FILES: [&str; 2] = ["model/src/host.rs", "state/src/ingress/certificates.rs"];
+    const FILES: [&str; 3] =
+        ["model/src/host.rs", "state/src/ingress/certificates.rs", "../../bin/api/src/handlers/doctor.rs"];
 
     let core = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut detectors = Vec::from(FILES.map(|file| core.join(file)));

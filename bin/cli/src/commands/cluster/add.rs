@@ -9,6 +9,7 @@ use super::versions::Versions;
 use super::{join, plan};
 use crate::args::{Role, SetupArgs};
 use crate::client::Client;
+use crate::commands::ingress;
 use crate::error::Outcome;
 use crate::objects::get_list;
 use crate::output;
@@ -51,5 +52,6 @@ pub(crate) async fn run(client: &Client, setup: &SetupArgs, role: Option<Role>) 
     for node in changed {
         output::print(&output::sanitize(&format!("Node {} is a {}.", node.hostname(), node.role())));
     }
+    ingress::print_delegation(client).await;
     diagnosis.and(spread)
 }

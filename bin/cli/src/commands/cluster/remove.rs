@@ -18,6 +18,7 @@ use super::volumes::{self, RemovalPlan};
 use super::{departure, maintenance};
 use crate::args::{BackupCommand, CaArgs, NodeRemove, RemovalArgs};
 use crate::client::{Client, encode};
+use crate::commands::ingress;
 use crate::commands::{backup, ca, container};
 use crate::error::{CliError, Outcome};
 use crate::host::SshHost;
@@ -93,6 +94,7 @@ pub(crate) async fn run(client: &Client, args: &NodeRemove) -> Outcome {
         advise_on_dns(&node.hostname, &node.addr);
     }
 
+    ingress::print_delegation(client).await;
     settle_keys(client, &args.removal).await?;
     for departure in &finished {
         departure::forget(client, departure).await?;

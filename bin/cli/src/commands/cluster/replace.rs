@@ -14,6 +14,7 @@ use super::versions::Versions;
 use super::{departure, join, plan};
 use crate::args::{NodeReplace, Role};
 use crate::client::Client;
+use crate::commands::ingress;
 use crate::error::Outcome;
 use crate::objects::{change_node, get_list};
 use crate::output::{self, sanitize};
@@ -129,6 +130,7 @@ async fn lasting_client(client: &Client, old: &Node, new: &Session) -> Outcome<C
 /// Takes the steps that follow the removal.
 async fn finish(client: &Client, completed: &Departure, new: &Node, args: &NodeReplace) -> Outcome {
     completed.nodes.iter().for_each(|old| report_addresses(&old.addr, new));
+    ingress::print_delegation(client).await;
     remove::settle_keys(client, &args.removal).await?;
     join::spread(client).await?;
 

@@ -26,7 +26,7 @@ const WARNING: &str = "warning";
 const WITHOUT_HOSTS: &str = "your stacks";
 
 /// The checks whose errors do not concern the hosts.
-const UNRELATED_TO_HOSTS: [&str; 3] = ["notifications", "peers", "services"];
+const UNRELATED_TO_HOSTS: [&str; 4] = ["host-names", "notifications", "peers", "services"];
 
 pub(crate) async fn run(client: &Client, args: &DoctorArgs) -> Outcome {
     let diagnosis = show(client, args).await?;

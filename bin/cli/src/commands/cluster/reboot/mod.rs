@@ -155,7 +155,8 @@ impl Run<'_> {
             for work in &evacuation.unfinished {
                 print_status!("    wait for {}", sanitize(work));
             }
-            for line in switch.lines.iter().chain(&plan::interruptions(&evacuation, &switch.services)) {
+            let interruptions = plan::interruptions(&evacuation, &switch.services);
+            for line in switch.lines.iter().chain(&interruptions).chain(&evacuation.visitors) {
                 print_status!("    {}", sanitize(line));
             }
             has_switchovers |= !switch.services.is_empty();

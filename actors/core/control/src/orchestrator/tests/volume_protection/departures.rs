@@ -2,6 +2,7 @@
 
 use shoal_model::{DepartureId, MoveId, PinCause, PinChange, Role, VolumeMove};
 use shoal_state::departures::{ConfirmedLoss, DeparturePhase, DeparturePurpose, DepartureWrite};
+use shoal_state::ingress::{ENTRY_CACHE_TIME, EntryName, IngressSettings, IngressWrite};
 use shoal_state::storage::is_queued;
 
 use super::*;
@@ -75,6 +76,20 @@ fn removal_frees_a_service_whose_volume_was_never_created() {
     world.depart(1, None);
     assert_eq!(world.run_departure(), None);
     assert_eq!(world.state.volume_pin("data", "app"), None);
+}
+
+#[test]
+fn removal_waits_for_the_visitors_of_the_entry_name() {
+    let mut world = World::scheduled(3);
+    let entry = Some(EntryName { name: "entry.a.test".into(), name_servers: Vec::new() });
+    let settings = IngressSettings { is_enabled: true, includes_workers: true, entry, ..Default::default() };
+    world.write(IngressWrite::Settings(settings).into());
+
+    world.depart(1, None);
+    assert!(world.run_departure().unwrap().contains("DNS caches"));
+
+    world.wait(ENTRY_CACHE_TIME);
+    assert_eq!(world.run_departure(), None);
 }
 
 #[test]

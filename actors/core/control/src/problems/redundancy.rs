@@ -1,34 +1,53 @@
-//! Finds the cluster's single points of failure, for `shoal doctor`.
-//!
-//! They are not [problems](crate::problems), because each can be a deliberate choice, which must
-//! not fill the overview forever. Those that are problems, such as two managers or a volume without
-//! any copy, are not repeated here.
-
-mod risk;
-#[cfg(test)]
-mod tests;
+//! Finds the cluster's single points of failure. Those that need attention in any case, such as two
+//! managers or a volume without any copy, are not repeated here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_agent::public_names::PublicNames;
 use shoal_model::labels::stack_of;
+use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::{Availability, NodeId, ResolvedImage, Service, ServiceMode};
 use shoal_state::notifications::Channel;
 use shoal_state::protection::{self, Group};
 use shoal_state::storage::{node_names, pinned_volumes};
 use shoal_state::store::State;
-use shoal_state::uploads;
+use shoal_state::{ingress, uploads};
 
-pub use self::risk::Risk;
+use crate::lists::listed;
+
+/// The risks that remain for a cluster of one node. Its other risks follow from having only one.
+const OF_ONE_NODE: [ProblemKind; 6] = [
+    ProblemKind::OneNode,
+    ProblemKind::NoVolumeBackup,
+    ProblemKind::NoBackupDestination,
+    ProblemKind::BackupDirectory,
+    ProblemKind::NoNotifications,
+    ProblemKind::NoHeartbeat,
+];
+/// Maximum number of objects that a message names.
+const NAMES_MAX: usize = 100;
 
 /// The names of the objects that have each risk. A risk of the whole cluster has none.
-pub type Risks = BTreeMap<Risk, BTreeSet<String>>;
+type Risks = BTreeMap<ProblemKind, BTreeSet<String>>;
 
-/// Returns the single points of failure. `single_address_names` are the host names of routes that
-/// resolve to one address.
-#[must_use]
-pub fn risks(state: &State, single_address_names: &[String]) -> Risks {
+/// Returns one notice for each kind of risk.
+pub(super) fn problems(state: &State, names: &PublicNames) -> Vec<Problem> {
+    let problem = |(kind, names): (ProblemKind, BTreeSet<String>)| {
+        let (first, rest) = kind.declaration().condition.split_at(1);
+        let separator = if names.is_empty() { "" } else { ": " };
+
+        let cause = format!("{}{rest}{separator}{}", first.to_lowercase(), listed(&names, NAMES_MAX));
+        Problem::new(kind, Subject::Cluster, cause)
+    };
+    risks(state, names).into_iter().map(problem).collect()
+}
+
+fn risks(state: &State, names: &PublicNames) -> Risks {
     let mut found = of_nodes(state);
-    found.extend(single_address_names.iter().map(|name| (Risk::OneAddress, name.clone())));
+
+    let addresses = Vec::from_iter(ingress::nodes(state).flat_map(ingress::public_addresses));
+    found.extend(names.leading_to(&addresses).map(|name| (ProblemKind::DirectRecords, name.to_owned())));
+
     for service in state.regular_services() {
         found.extend(of_placement(state, service));
         found.extend(of_image(state, service));
@@ -42,8 +61,8 @@ pub fn risks(state: &State, single_address_names: &[String]) -> Risks {
         risks.entry(risk).or_default().insert(name);
     }
 
-    if risks.contains_key(&Risk::OneNode) {
-        risks.retain(|risk, _| !risk.follows_from_one_node());
+    if risks.contains_key(&ProblemKind::OneNode) {
+        risks.retain(|risk, _| OF_ONE_NODE.contains(risk));
     }
     risks
 }
@@ -53,39 +72,38 @@ fn of_cluster(state: &State) -> Risks {
 
     match state.protection().offsite.as_ref().map(|offsite| &offsite.destination.url) {
         None => {
-            risks.insert(Risk::NoBackupDestination, BTreeSet::new());
+            risks.insert(ProblemKind::NoBackupDestination, BTreeSet::new());
         }
         Some(path) if path.starts_with('/') => {
-            risks.insert(Risk::BackupDirectory, BTreeSet::from([path.clone()]));
+            risks.insert(ProblemKind::BackupDirectory, BTreeSet::from([path.clone()]));
         }
         Some(_) => {}
     }
 
     let targets = &state.notifications().targets;
     if targets.is_empty() {
-        risks.insert(Risk::NoNotifications, BTreeSet::new());
+        risks.insert(ProblemKind::NoNotifications, BTreeSet::new());
     } else if targets.values().all(|target| target.channel != Channel::Heartbeat) {
-        risks.insert(Risk::NoHeartbeat, BTreeSet::new());
+        risks.insert(ProblemKind::NoHeartbeat, BTreeSet::new());
     }
 
     risks
 }
 
-fn of_nodes(state: &State) -> Vec<(Risk, String)> {
-    let ingress = state.ingress().enabled();
+fn of_nodes(state: &State) -> Vec<(ProblemKind, String)> {
     let managers = state.nodes().filter(|node| node.manager.is_some());
-    let serving = state.nodes().filter(|node| !node.is_down() && ingress.is_some_and(|it| it.runs_on(node)));
+    let serving = ingress::nodes(state).filter(|node| !node.is_down());
 
     let candidates = [
-        (Risk::OneNode, only_node(state, state.nodes().map(|node| node.id))),
-        (Risk::OneManager, only_node(state, managers.map(|node| node.id))),
-        (Risk::OneIngressNode, only_node(state, serving.map(|node| node.id))),
+        (ProblemKind::OneNode, only_node(state, state.nodes().map(|node| node.id))),
+        (ProblemKind::OneManager, only_node(state, managers.map(|node| node.id))),
+        (ProblemKind::OneIngressNode, only_node(state, serving.map(|node| node.id))),
     ];
     candidates.into_iter().filter_map(|(risk, node)| Some((risk, node?))).collect()
 }
 
 /// Returns why all tasks of a service run on one node, if they do.
-fn of_placement(state: &State, service: &Service) -> Option<(Risk, String)> {
+fn of_placement(state: &State, service: &Service) -> Option<(ProblemKind, String)> {
     if service.spec.mode.is_job() {
         return None;
     }
@@ -102,25 +120,25 @@ fn of_placement(state: &State, service: &Service) -> Option<(Risk, String)> {
         |volume: &String| Group::of(state, volume).is_some_and(|it| it.policy.promote_max_age.is_some());
 
     let risk = match service.spec.mode {
-        _ if eligible <= 1 => Risk::OneEligibleNode,
-        _ if !volumes.iter().all(has_replica) => Risk::PinnedService,
-        _ if !volumes.iter().all(is_promoted) => Risk::ManualFailover,
+        _ if eligible <= 1 => ProblemKind::OneEligibleNode,
+        _ if !volumes.iter().all(has_replica) => ProblemKind::PinnedService,
+        _ if !volumes.iter().all(is_promoted) => ProblemKind::ManualFailover,
         // More replicas would not help a service with data, and could corrupt it.
         _ if !volumes.is_empty() => return None,
-        ServiceMode::Replicated { replicas: 1 } => Risk::OneReplica,
-        ServiceMode::Replicated { .. } => Risk::ReplicasOnOneNode,
-        _ => Risk::OneEligibleNode,
+        ServiceMode::Replicated { replicas: 1 } => ProblemKind::OneReplica,
+        ServiceMode::Replicated { .. } => ProblemKind::ReplicasOnOneNode,
+        _ => ProblemKind::OneEligibleNode,
     };
     Some((risk, format!("{} on {node}", service.spec.name)))
 }
 
-fn of_image(state: &State, service: &Service) -> Option<(Risk, String)> {
+fn of_image(state: &State, service: &Service) -> Option<(ProblemKind, String)> {
     let container = &service.spec.task.container;
     let stack = stack_of(&service.spec.labels).unwrap_or_default();
 
     let mut uploaded = container.uploads().filter_map(|image| state.uploads().get(stack, image.id));
     if let Some(node) = uploaded.find_map(|upload| only_node(state, uploads::holders(state, upload))) {
-        return Some((Risk::UploadOnOneNode, format!("{} on {node}", service.spec.name)));
+        return Some((ProblemKind::UploadOnOneNode, format!("{} on {node}", service.spec.name)));
     }
 
     let source = match container.resolved_image? {
@@ -132,14 +150,14 @@ fn of_image(state: &State, service: &Service) -> Option<(Risk, String)> {
     let holders = running.filter_map(|task| task.node_id).chain(source);
 
     let node = only_node(state, holders.filter(|id| state.node(*id).is_some()))?;
-    Some((Risk::ImageOnOneNode, format!("{} on {node}", service.spec.name)))
+    Some((ProblemKind::ImageOnOneNode, format!("{} on {node}", service.spec.name)))
 }
 
 /// Returns the kind of copy that volumes lack, if they have only one of the two.
-fn of_volumes(state: &State, group: &Group<'_>) -> Option<(Risk, String)> {
+fn of_volumes(state: &State, group: &Group<'_>) -> Option<(ProblemKind, String)> {
     let risk = match (group.policy.replicas, &group.policy.backup) {
-        (0, Some(_)) => Risk::NoVolumeReplica,
-        (1.., None) => Risk::NoVolumeBackup,
+        (0, Some(_)) => ProblemKind::NoVolumeReplica,
+        (1.., None) => ProblemKind::NoVolumeBackup,
         _ => return None,
     };
 
@@ -152,3 +170,7 @@ fn only_node(state: &State, nodes: impl Iterator<Item = NodeId>) -> Option<Strin
     let nodes: BTreeSet<NodeId> = nodes.collect();
     (nodes.len() == 1).then(|| node_names(state, &nodes))
 }
+
+#[cfg(test)]
+#[path = "redundancy_tests.rs"]
+mod tests;

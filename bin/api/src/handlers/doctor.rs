@@ -1,14 +1,13 @@
 //! `/shoal/v1/doctor`: the cluster's problems, and probes of the hosts and their connections.
 
-mod host_names;
-
 use std::collections::BTreeMap;
 
 use shoal_agent::doctor::{Finding, NodeReport, Status};
+use shoal_agent::public_names::PublicNames;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::Diagnose;
-use shoal_control::admission::all_ambiguous_names;
-use shoal_control::redundancy;
+use shoal_control::problems::advice;
+use shoal_control::public_names::names_of_routes;
 use shoal_model::Timestamp;
 use shoal_model::problems::{Form, Problem, ProblemKind, Severity, Source, Subject};
 use shoal_model::units::format_duration;
@@ -28,9 +27,8 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
     let state = context.api.state().ok();
     let whole_cluster = state.as_ref().filter(|_| !is_local);
 
-    let names = async { Some(host_names::check(context, whole_cluster?).await) };
-    let (mut reports, names) = tokio::join!(context.api.diagnose(is_local), names);
-    let names = names.unwrap_or_default();
+    let mut reports = context.api.diagnose(is_local).await;
+    let cache = context.api.node_metrics();
 
     let mut problems =
         state.as_ref().map(|state| context.api.problems(state, clock::now())).unwrap_or_default();
@@ -43,72 +41,25 @@ pub(crate) async fn run(context: &Context, Diagnose { local: is_local }: Diagnos
         problems
             .retain(|problem| problem.subject == Subject::Cluster || report_of(&reports, problem).is_some());
     }
-    let problems = limit_each_kind(problems);
-
-    if let Some(own) = reports.first_mut() {
-        own.findings.extend(whole_cluster.into_iter().flat_map(summaries));
-        own.findings.extend(names.findings);
+    if let Some(state) = whole_cluster {
+        problems.extend(advice(state, &cache));
+        problems.extend(pending_key_rotations(state));
     }
 
-    let mut diagnosis = diagnosis(&reports, &problems);
-    if let Some(own) = diagnosis.nodes.first_mut()
-        && let Some(state) = whole_cluster
-    {
-        own.findings.extend(ambiguous_names(state));
-        own.findings.extend(pending_key_rotations(state));
-        own.findings.extend(single_points_of_failure(state, &names.with_one_address));
+    if let Some((own, state)) = reports.first_mut().zip(whole_cluster) {
+        own.findings.extend(summaries(state, cache.public_names()));
     }
-
-    Ok(Reply::json(&diagnosis))
-}
-
-/// Returns a notice for each kind of single point of failure.
-fn single_points_of_failure(state: &State, single_address_names: &[String]) -> Vec<v1::Finding> {
-    let finding = |status: &str, message: String, remedy: &str| v1::Finding {
-        check: "redundancy".to_owned(),
-        status: status.to_owned(),
-        message,
-        remedy: remedy.to_owned(),
-    };
-
-    let risks = redundancy::risks(state, single_address_names);
-    if risks.is_empty() {
-        return vec![finding(Status::Ok.name(), "no further single point of failure".to_owned(), "")];
-    }
-
-    let notice = Severity::Notice.as_str();
-    risks.iter().map(|(risk, names)| finding(notice, risk.message(names), risk.remedy())).collect()
+    Ok(Reply::json(&diagnosis(&reports, &limit_each_kind(problems))))
 }
 
 /// Returns a notice for each key that a former manager knows, and for a rotation that is stalled.
-fn pending_key_rotations(state: &State) -> Vec<v1::Finding> {
-    let finding = |warning: String| {
-        let (message, remedy) = warning.split_once(": ").unwrap_or((warning.as_str(), ""));
-        v1::Finding {
-            check: "keys".to_owned(),
-            status: Severity::Notice.as_str().to_owned(),
-            message: message.to_owned(),
-            remedy: remedy.to_owned(),
-        }
+fn pending_key_rotations(state: &State) -> Vec<Problem> {
+    let problem = |warning: String| {
+        let (cause, remedy) = warning.split_once(": ").unwrap_or((warning.as_str(), ""));
+        Problem::new(ProblemKind::KeyRotationPending, Subject::Cluster, cause).with_remedy(remedy)
     };
 
-    root_warnings(state).into_iter().map(finding).collect()
-}
-
-/// Returns a notice for each ambiguous name, because `docker stack deploy` discards the warnings of
-/// the services that it creates.
-fn ambiguous_names(state: &State) -> Vec<v1::Finding> {
-    let names = all_ambiguous_names(state).into_iter().take(PROBLEMS_PER_KIND_MAX);
-    names
-        .map(|(name, [one, other])| v1::Finding {
-            check: "service-names".to_owned(),
-            status: Severity::Notice.as_str().to_owned(),
-            message: format!(
-                "the name {name:?} is ambiguous, because services {one} and {other} both have it"
-            ),
-            remedy: "Use a service's full name outside its own stack".to_owned(),
-        })
-        .collect()
+    root_warnings(state).into_iter().map(problem).collect()
 }
 
 /// Returns whether `problem` comes from a check that a node has just repeated, with a newer result.
@@ -170,7 +121,7 @@ fn limit_each_kind(problems: Vec<Problem>) -> Vec<Problem> {
 }
 
 /// Returns the results of the checks that consist only of problems, for the case that they have none.
-fn summaries(state: &State) -> Vec<Finding> {
+fn summaries(state: &State, names: &PublicNames) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut add = |check: &str, message| {
         findings.push(Finding {
@@ -185,10 +136,17 @@ fn summaries(state: &State) -> Vec<Finding> {
         add("ingress", format!("ingress nodes: {}", state.nodes().filter(|it| settings.runs_on(it)).count()));
         add("routes", format!("valid routes: {}", ingress::routes(state).len()));
         add("https", "no failed order or approaching expiry".to_owned());
+
+        let summary = match names_of_routes(state).len() {
+            0 => "no public name to check".to_owned(),
+            all => format!("names that reach this cluster: {} of {all}", names.names.len()),
+        };
+        add("host-names", summary);
     }
     if !protection::groups(state).is_empty() {
         add("volumes", "all pinned volumes are protected".to_owned());
     }
+    add("redundancy", "no further single point of failure".to_owned());
 
     findings
 }

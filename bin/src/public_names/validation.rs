@@ -2,10 +2,9 @@
 //!
 //! The request is fixed, no redirect is followed, and no part of a response is reported.
 
-use std::io::{self, ErrorKind};
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -19,29 +18,19 @@ use shoal_agent::mesh::PROBE_TOKEN;
 use shoal_control::certificates::{ProbeTarget, Reach};
 use shoal_net::pki::unverified;
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
+use super::lookup::resolve;
+use super::{HTTP_PORT, HTTPS_PORT, has_no_route, in_time};
 use crate::http_client;
 
-const HTTP_PORT: u16 = 80;
-const HTTPS_PORT: u16 = 443;
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-const ADDRESSES_MAX: usize = 4;
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// The texts of `EAI_AGAIN` in glibc and musl. The standard library does not keep the code.
-const NO_NAME_SERVER: [&str; 2] = ["Temporary failure in name resolution", "Try again"];
-
-/// A lookup cannot be cancelled, and must not take the threads that write to the disk.
-static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
 pub(super) async fn probe(target: &ProbeTarget) -> Reach {
     let name = &target.name;
-    let reach = match within(LOOKUP_TIMEOUT, resolve(name.clone())).await {
+    let reach = match resolve(name).await {
         Ok(addresses) => probe_addresses(target, addresses).await,
-        Err(error) if NO_NAME_SERVER.iter().any(|text| error.to_string().ends_with(text)) => Reach::Unknown,
-        Err(error) => Reach::Elsewhere(format!("failed to resolve {name}: {error}")),
+        Err(failure) if failure.is_temporary => Reach::Unknown,
+        Err(failure) => Reach::Elsewhere(format!("failed to resolve {name}: {}", failure.cause)),
     };
 
     match reach {
@@ -52,41 +41,26 @@ pub(super) async fn probe(target: &ProbeTarget) -> Reach {
     }
 }
 
-async fn within<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, operation).await?
-}
-
-async fn resolve(name: String) -> io::Result<Vec<IpAddr>> {
-    let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
-    let lookup = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        (name.as_str(), 0).to_socket_addrs()
-    });
-    Ok(lookup.await??.take(ADDRESSES_MAX).map(|addr| addr.ip()).collect())
-}
-
 /// Requires that all addresses lead to the cluster, because the CA may choose any.
 async fn probe_addresses(target: &ProbeTarget, addresses: Vec<IpAddr>) -> Reach {
     let probes = Vec::from_iter(addresses.iter().map(|address| probe_address(target, *address)));
     let results = join_all(probes).await;
 
-    let mut is_http_open = true;
+    let (mut is_http_open, mut unchecked) = (true, Vec::new());
     for (address, result) in addresses.iter().zip(&results) {
         match result {
             Ok(port) => is_http_open &= *port == HTTP_PORT,
             // This node may lack IPv6.
-            Err(error) if address.is_ipv6() && has_no_route(error) && results.iter().any(Result::is_ok) => {}
+            Err(error) if address.is_ipv6() && has_no_route(error) && results.iter().any(Result::is_ok) => {
+                unchecked.push(*address);
+            }
             Err(error) => {
                 let cause = error.to_string().to_lowercase();
                 return Reach::Elsewhere(format!("{} resolves to {address}: {cause}", target.name));
             }
         }
     }
-    Reach::Cluster { is_http_open }
-}
-
-fn has_no_route(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NetworkUnreachable | ErrorKind::AddrNotAvailable)
+    Reach::Cluster { is_http_open, unchecked }
 }
 
 /// Returns the port on which a validation should start.
@@ -95,7 +69,7 @@ async fn probe_address(target: &ProbeTarget, address: IpAddr) -> io::Result<u16>
         return Err(io::Error::other("the address is not public"));
     }
 
-    let ask = |port| within(REQUEST_TIMEOUT, is_cluster(target, address, port));
+    let ask = |port| in_time(is_cluster(target, address, port));
     match tokio::join!(ask(HTTP_PORT), ask(HTTPS_PORT)) {
         // A CDN may redirect to HTTPS, which the CA follows.
         (Ok(true), _) | (Ok(false), Ok(true)) => Ok(HTTP_PORT),
@@ -105,7 +79,8 @@ async fn probe_address(target: &ProbeTarget, address: IpAddr) -> io::Result<u16>
     }
 }
 
-async fn is_cluster(target: &ProbeTarget, address: IpAddr, port: u16) -> io::Result<bool> {
+/// Returns whether the server has the token of this cluster. Only port 443 gets TLS.
+pub(super) async fn is_cluster(target: &ProbeTarget, address: IpAddr, port: u16) -> io::Result<bool> {
     let stream = TokioIo::new(TcpStream::connect((address, port)).await?);
     let stream = if port == HTTPS_PORT {
         let config = Arc::new(unverified::client_config().map_err(io::Error::other)?);

@@ -44,25 +44,32 @@ fn deploy(cluster: &mut Cluster, number: u128, spec: TaskSpec, nodes: &[u128]) -
     service
 }
 
-fn kinds(cluster: &Cluster) -> Vec<Risk> {
-    risks(&cluster.state, &[]).into_keys().collect()
+fn kinds(cluster: &Cluster) -> Vec<ProblemKind> {
+    risks(&cluster.state, &PublicNames::default()).into_keys().collect()
 }
 
-fn names(cluster: &Cluster, risk: Risk) -> String {
-    Vec::from_iter(risks(&cluster.state, &[]).remove(&risk).unwrap_or_default()).join(", ")
+fn names(cluster: &Cluster, risk: ProblemKind) -> String {
+    Vec::from_iter(risks(&cluster.state, &PublicNames::default()).remove(&risk).unwrap_or_default())
+        .join(", ")
 }
 
 #[test]
 fn one_node_stands_for_the_risks_that_need_more_hosts() {
     let mut cluster = cluster(1, 1);
     deploy(&mut cluster, 1, TaskSpec::default(), &[1, 1]);
-    assert_eq!(kinds(&cluster), [Risk::OneNode, Risk::NoBackupDestination, Risk::NoNotifications]);
+    assert_eq!(
+        kinds(&cluster),
+        [ProblemKind::OneNode, ProblemKind::NoBackupDestination, ProblemKind::NoNotifications]
+    );
 
     cluster.add_node(2);
-    assert_eq!(kinds(&cluster)[..3], [Risk::OneManager, Risk::OneIngressNode, Risk::ReplicasOnOneNode]);
+    assert_eq!(
+        kinds(&cluster)[..3],
+        [ProblemKind::OneManager, ProblemKind::OneIngressNode, ProblemKind::ReplicasOnOneNode]
+    );
 
     cluster.label(node_id(2), INGRESS.key, "true");
-    assert_eq!(names(&cluster, Risk::OneIngressNode), "");
+    assert_eq!(names(&cluster, ProblemKind::OneIngressNode), "");
 }
 
 #[test]
@@ -70,11 +77,11 @@ fn only_a_heartbeat_reports_the_loss_of_the_cluster() {
     let mut cluster = cluster(3, 3);
     let chat = Target { name: "chat".into(), ..Target::default() };
     cluster.write(NotificationWrite::AddTarget(chat).into());
-    assert_eq!(kinds(&cluster), [Risk::NoBackupDestination, Risk::NoHeartbeat]);
+    assert_eq!(kinds(&cluster), [ProblemKind::NoBackupDestination, ProblemKind::NoHeartbeat]);
 
     let heartbeat = Target { name: "alive".into(), channel: Channel::Heartbeat, ..Target::default() };
     cluster.write(NotificationWrite::AddTarget(heartbeat).into());
-    assert_eq!(kinds(&cluster), [Risk::NoBackupDestination]);
+    assert_eq!(kinds(&cluster), [ProblemKind::NoBackupDestination]);
 }
 
 #[test]
@@ -89,16 +96,16 @@ fn service_on_one_node_is_listed_under_its_cause() {
     deploy(&mut cluster, 4, constrained, &[3, 3]);
     deploy(&mut cluster, 5, TaskSpec::default(), &[]);
 
-    assert_eq!(names(&cluster, Risk::ReplicasOnOneNode), "s2 on h2");
-    assert_eq!(names(&cluster, Risk::OneReplica), "s3 on h1");
-    assert_eq!(names(&cluster, Risk::OneEligibleNode), "s4 on h3");
+    assert_eq!(names(&cluster, ProblemKind::ReplicasOnOneNode), "s2 on h2");
+    assert_eq!(names(&cluster, ProblemKind::OneReplica), "s3 on h1");
+    assert_eq!(names(&cluster, ProblemKind::OneEligibleNode), "s4 on h3");
 }
 
 #[test]
 fn database_needs_both_copies_of_its_volume_instead_of_more_tasks() {
     let cases = [
-        (VOLUME_BACKUP.key, "1h", Risk::PinnedService, Risk::NoVolumeReplica),
-        (VOLUME_REPLICAS.key, "1", Risk::ManualFailover, Risk::NoVolumeBackup),
+        (VOLUME_BACKUP.key, "1h", ProblemKind::PinnedService, ProblemKind::NoVolumeReplica),
+        (VOLUME_REPLICAS.key, "1", ProblemKind::ManualFailover, ProblemKind::NoVolumeBackup),
     ];
 
     for (key, value, of_service, risk) in cases {
@@ -124,7 +131,7 @@ fn image_is_safe_in_a_registry_or_on_a_second_node() {
         deploy(&mut cluster, number, spec, &[node]);
     }
 
-    assert_eq!(names(&cluster, Risk::ImageOnOneNode), "s1 on h1");
+    assert_eq!(names(&cluster, ProblemKind::ImageOnOneNode), "s1 on h1");
 }
 
 #[test]
@@ -144,8 +151,8 @@ fn upload_is_safe_on_a_second_manager() {
     let web = deploy(&mut cluster, 1, TaskSpec::default(), &[]);
     cluster.change(web, |spec| spec.labels.extend([(STACK_LABEL.to_owned(), "shop".to_owned())]));
     cluster.change_task(web, |task| task.container.uploaded_image.extend([("amd64".to_owned(), image)]));
-    assert_eq!(names(&cluster, Risk::UploadOnOneNode), "s1 on h1");
+    assert_eq!(names(&cluster, ProblemKind::UploadOnOneNode), "s1 on h1");
 
     cluster.write(UploadWrite::Holder { id: image.id, node: node_id(2), has_copy: true }.into());
-    assert_eq!(names(&cluster, Risk::UploadOnOneNode), "");
+    assert_eq!(names(&cluster, ProblemKind::UploadOnOneNode), "");
 }
