@@ -37,6 +37,7 @@ pub mod engine;
 pub mod http;
 pub mod ingress;
 pub mod instances;
+pub mod internet;
 pub mod lab;
 pub mod laptop;
 pub mod life;

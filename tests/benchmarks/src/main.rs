@@ -10,6 +10,7 @@ mod consul;
 mod containers;
 mod dashboard;
 mod deploy;
+mod entry;
 mod hosts;
 mod ingress;
 mod jobs;
@@ -72,6 +73,8 @@ enum Benchmark {
     Deploy(deploy::Options),
     /// A reboot of all hosts, compared with Docker Swarm, and the replacement of a dead host
     Hosts,
+    /// What real clients get after an ingress node has died
+    Entry(entry::Options),
     /// The HTTP ingress, compared with Traefik, Caddy and HAProxy
     Ingress,
     /// Job throughput and the start delay of cron jobs
@@ -128,6 +131,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::Dashboard(options) => dashboard::run(&options),
         Benchmark::Deploy(options) => deploy::run(&options),
         Benchmark::Hosts => hosts::run(),
+        Benchmark::Entry(options) => entry::run(&options),
         Benchmark::Ingress => ingress::run(),
         Benchmark::Jobs(options) => jobs::run(&options),
         Benchmark::Logs => logs::run(),

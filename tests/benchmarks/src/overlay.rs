@@ -1,7 +1,7 @@
 //! Benchmarks traffic between containers on two hosts over an overlay network, by task address and
-//! by virtual IP, compared with the direct link between the hosts.
+//! by virtual IP, compared with wireguard-go and with the direct link between the hosts.
 //!
-//! Run `bench overlay` as root, with iperf3, wrk and busybox installed.
+//! Run `bench overlay` as root, with iperf3, wrk, busybox, wireguard-go and wireguard-tools installed.
 //!
 //! Both hosts and the measuring tools share this machine's CPUs, so compare results only within one
 //! run. CPU time is measured for the whole machine.
@@ -12,12 +12,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer, bare};
-use shoal_tests::lab::{Host, Lab, address, docker};
+use shoal_tests::lab::{Host, Lab, Process, address, docker};
 use shoal_tests::{requirements, sh, traffic, wait};
 
 use crate::options::within;
 use crate::results::{Better, Results};
 
+const WIREGUARD_NETWORK: &str = "10.78.0";
 const START_MAX: Duration = Duration::from_secs(30);
 /// Clock ticks per second in `/proc/stat`.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -34,7 +35,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let Options { rounds, seconds } = *options;
-    for program in ["iperf3", "wrk", "busybox", "nsenter"] {
+    for program in ["iperf3", "wrk", "busybox", "nsenter", "wireguard-go", "wg"] {
         ensure!(requirements::find(program).is_some(), "this benchmark needs {program}");
     }
     let mut lab = Lab::up(2)?;
@@ -52,8 +53,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let service = cluster.virtual_address("answer")?;
     let hosts = [1, 2].map(|number| ExecTarget { host: cluster.lab.host(number), process: None });
     let _servers = [hosts[1].serve()?, server.serve()?];
+    let _wireguard = start_wireguard(cluster.lab)?;
     let ways = [
         ("Host to host", &hosts[0], address(2)),
+        ("wireguard-go", &hosts[0], format!("{WIREGUARD_NETWORK}.2")),
         ("Task IP", &client, task),
         ("Virtual IP", &client, service),
     ];
@@ -70,6 +73,33 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         }
     }
     results.print()
+}
+
+/// Connects both hosts with a tunnel that, like Shoal's, encrypts in user space.
+fn start_wireguard(lab: &Lab) -> Result<Vec<Process<'_>>> {
+    let key = |number: usize| lab.host(number).dir().join("wireguard.key").display().to_string();
+    let mut processes = Vec::new();
+
+    for number in [1, 2] {
+        let (host, device) = (lab.host(number), format!("wg{number}"));
+        host.inside().script(&format!("umask 077; wg genkey >{}", key(number)))?;
+        processes.push(Process::start(host, "wireguard", &["wireguard-go", "--foreground", &device])?);
+    }
+
+    for (own, other) in [(1, 2), (2, 1)] {
+        let script = format!(
+            "wg set wg{own} listen-port 51820 private-key {} peer $(wg pubkey <{}) endpoint {}:51820 \
+             allowed-ips {WIREGUARD_NETWORK}.{other}/32
+             ip addr replace {WIREGUARD_NETWORK}.{own}/24 dev wg{own}; ip link set wg{own} up",
+            key(own),
+            key(other),
+            address(other)
+        );
+        wait::until("wireguard-go", START_MAX, Duration::from_millis(200), || {
+            lab.host(own).inside().script(&script)
+        })?;
+    }
+    Ok(processes)
 }
 
 /// Where a command runs: on a host, or in the network namespace of one of its processes.
@@ -140,7 +170,7 @@ fn measure(
     let least = output.split("= ").nth(1).and_then(|times| times.split('/').next());
     let least = least.with_context(|| format!("no round-trip time in the ping output: {output}"))?;
     record("Minimum RTT (ms)", Better::Lower, least.parse()?);
-    // Ignore a wrk failure, because the direct host-to-host path has no HTTP server.
+    // Ignore a wrk failure, because the hosts themselves have no HTTP server.
     let url = format!("http://{to}:80/");
     let output = from.run(&["wrk", "-t", "1", "-c", "32", "-d", &format!("{seconds}s"), &url], seconds);
     if let Some(rate) = output.unwrap_or_default().lines().find_map(|line| line.strip_prefix("Requests/sec:"))

@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 
 use super::plan::{Fault, FaultKind};
 use super::stage::Stage;
@@ -81,6 +81,11 @@ impl Aimed {
                 let others: Vec<_> = SERVERS.into_iter().filter(|&other| other != host).collect();
                 site.lab.split(&[&[host], &others])
             }
+            FaultKind::PartialPartition => {
+                let other = self.present.iter().find(|&&other| other != host);
+                site.lab.block(host, *other.context("there is no other node")?)
+            }
+            FaultKind::HungTasks => site.on(host, &(signal_tasks("STOP") + "; [ $process ]")).map(drop),
             FaultKind::PowerLoss => stage.cut_power(host),
             FaultKind::Blackout => {
                 let results: Vec<_> = self.present.iter().map(|&host| stage.cut_power(host)).collect();
@@ -103,7 +108,8 @@ impl Aimed {
             FaultKind::EngineCrash => site.on(host, START_ENGINE).map(drop),
             FaultKind::Pause => site.server(host)?.freeze(false),
             FaultKind::Disconnection => site.lab.heal(host),
-            FaultKind::Partition => site.lab.heal_all(),
+            FaultKind::Partition | FaultKind::PartialPartition => site.lab.heal_all(),
+            FaultKind::HungTasks => site.on(host, &signal_tasks("CONT")).map(drop),
             FaultKind::PowerLoss | FaultKind::Blackout => {
                 // The other hosts get a chance to start the target's tasks.
                 for &host in self.present.iter().filter(|&&other| other != host).chain([&host]) {
@@ -121,6 +127,17 @@ impl Aimed {
             FaultKind::Interruption | FaultKind::SshRefusal(_) | FaultKind::SshCut(_) => Ok(()),
         }
     }
+}
+
+/// Returns a script that signals all processes of a host's tasks. Any of them may exit meanwhile.
+fn signal_tasks(signal: &str) -> String {
+    format!(
+        "for id in $(docker ps --quiet --no-trunc --filter label=com.docker.swarm.task.id); do
+             for process in $(grep -ls $id /proc/[0-9]*/cgroup | cut -d / -f 3); do
+               kill -{signal} $process || true
+             done
+           done"
+    )
 }
 
 /// Tells the laptop's `ssh` to fail a session. See `app/ssh`.

@@ -145,6 +145,8 @@ impl Dice {
             FaultKind::Pause,
             FaultKind::Disconnection,
             FaultKind::Partition,
+            FaultKind::PartialPartition,
+            FaultKind::HungTasks,
             FaultKind::PowerLoss,
             FaultKind::Blackout,
             FaultKind::FullDisk,
@@ -162,6 +164,7 @@ impl Dice {
         let lasts_ms = self.0.random_range(match kind {
             // The longer ones outlast the default delay after which tasks are replaced.
             FaultKind::Partition | FaultKind::BucketOutage | FaultKind::FullDisk => 3_000..25_000,
+            FaultKind::PartialPartition | FaultKind::HungTasks => 3_000..25_000,
             FaultKind::Pause | FaultKind::Disconnection => 300..12_000,
             _ => 0..3_000,
         });
@@ -206,7 +209,7 @@ mod tests {
     #[test]
     fn every_pair_of_operations_follows_each_other_in_some_plan() {
         let mut pairs = BTreeSet::new();
-        for plan in (0..5_000).map(generate) {
+        for plan in (0..10_000).map(generate) {
             pairs.extend(plan.steps.windows(2).map(|pair| [0, 1].map(|at| pair[at].operation.kind())));
         }
         pairs.retain(|[first, _]| *first != Operation::Upgrade.kind());

@@ -212,8 +212,8 @@ impl Operator<'_> {
         let has_one_process = project.store == Store::Postgres || project.replicas == 1;
 
         let is_harmless = |kind| {
-            use FaultKind::{DaemonCrash, Disconnection, Partition};
-            matches!(kind, DaemonCrash | Disconnection | Partition)
+            use FaultKind::{DaemonCrash, Disconnection, PartialPartition, Partition};
+            matches!(kind, DaemonCrash | Disconnection | Partition | PartialPartition)
         };
         let keeps_running = has_one_process
             && matches!(step.operation, Operation::Idle | Operation::Backup | Operation::Upgrade)

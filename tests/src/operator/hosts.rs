@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result};
 
 use super::cluster::Api;
+use super::remedies;
 use super::run::Operator;
 use super::violation::Rule;
 use crate::life::{INSTALL, SERVERS, logins, until};
@@ -80,7 +81,13 @@ impl Operator<'_> {
             copies.push((volume.replicated_at(host).max(backed_up_at), volume.name));
         }
 
-        let printed = self.retire(host, self.spare_hosts().first().copied())?;
+        // A removal refuses to restore a backup that is older than the copy which a move has left.
+        let mut printed = String::new();
+        for command in remedies::restores_of_moved_copies(&self.execute("shoal volume ls")?.text()) {
+            printed += &self.insist_undisturbed(&format!("{command} --yes"))?;
+        }
+
+        printed += &self.retire(host, self.spare_hosts().first().copied())?;
         for (copied_at, name) in copies {
             if printed.contains(&name) {
                 self.ledger.announce_loss(copied_at.unwrap_or(self.backups_since), SystemTime::now());

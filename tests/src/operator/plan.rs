@@ -222,6 +222,10 @@ pub enum FaultKind {
     Disconnection,
     /// Separates the host from the other nodes. Visitors still reach both sides.
     Partition,
+    /// Separates the host from only one other node.
+    PartialPartition,
+    /// Suspends the processes of the host's tasks. Their ports still accept connections.
+    HungTasks,
     /// Ends the host, and discards the writes that it has not synced.
     PowerLoss,
     /// A power loss of all hosts. The target returns last.

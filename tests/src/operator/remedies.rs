@@ -34,6 +34,12 @@ pub(super) fn pasteable(message: &str) -> Vec<String> {
     commands
 }
 
+/// Returns the commands that recover the volumes of a lost node from the copies that their moves have left.
+pub(super) fn restores_of_moved_copies(message: &str) -> Vec<&str> {
+    let quoted = message.split('`').skip(1).step_by(2);
+    quoted.filter(|it| it.starts_with("shoal volume restore ") && it.contains(".moved-")).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,7 +17,8 @@ use crate::life::SERVERS;
 
 /// The ports of the ingress and of the routing mesh.
 pub(super) const PORTS: [u16; 2] = [80, PUBLISHED_PORT];
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const HEALTH_PATH: &str = "/.well-known/shoal/health";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than the pause for a copy of a volume may be.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(250);
@@ -40,7 +41,7 @@ pub(super) enum Response {
         version: String,
         secret: String,
     },
-    /// The host accepted no connection. A browser would try the next address.
+    /// The host accepted no connection, and had not passed its health check.
     Unreachable,
     Failed(String),
 }
@@ -103,7 +104,11 @@ impl Shared {
         let began = SystemTime::now();
         let path = row.map_or_else(|| "/version".to_owned(), |row| format!("/add/{row}"));
 
+        // A load balancer or the entry name sends visitors to such a host, and they try no other one.
+        let is_offered = connect(host, PORTS[0]).and_then(|stream| request(stream, HEALTH_PATH)).is_ok();
+
         let response = match connect(host, port).map(|stream| request(stream, &path)) {
+            Err(error) if is_offered => Response::Failed(format!("{error:#}")),
             Err(_) => Response::Unreachable,
             Ok(Err(error)) => Response::Failed(format!("{error:#}")),
             Ok(Ok(body)) => {

@@ -3,6 +3,7 @@
 //! The tests in `net/src/mesh/ingress/tests` cover the request path itself, without a cluster.
 
 mod certificates;
+mod failover;
 mod traefik;
 mod traffic;
 
@@ -21,6 +22,9 @@ use super::{ensure_contains, eventually, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("ingress_serves_a_host_name_over_https_with_one_line", one_line).core(),
+    ours("entry_name_leads_visitors_to_live_hosts", failover::entry_name).long(),
+    ours("load_balancer_and_keepalived_follow_the_health_path", failover::load_balancer_and_floating_address)
+        .long(),
     ours("ingress_serves_a_grpc_client", grpc).long(),
     ours("ingress_obtains_wildcards_and_reports_failed_orders", certificates::dns_and_failures).long(),
     ours("ingress_serves_applications_and_the_dashboard_to_a_browser", certificates::browser).long(),
