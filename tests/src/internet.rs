@@ -169,3 +169,9 @@ pub fn start_name_server<'lab>(lab: &'lab Lab, records: &str) -> Result<Process<
         &[&program, "-g", "-c", &file(lab, "named.conf", &settings)?],
     )
 }
+
+/// Drops all packets between the visitor and a node, which stays in the cluster.
+pub fn cut_public_link(lab: &Lab, node: usize) -> Result<()> {
+    let route = format!("ip route replace blackhole {}/32", address(VISITOR));
+    lab.host(node).inside().script(&route).map(drop)
+}

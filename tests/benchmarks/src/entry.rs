@@ -28,6 +28,9 @@ pub(crate) struct Options {
     /// Number of the three nodes that die.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     deaths: u8,
+    /// The nodes lose only their link to the visitors, and stay in the cluster.
+    #[arg(long)]
+    public_link: bool,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -49,7 +52,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         sh::run_checked(&mut Resolver::Bind.command(lab, &["getent", "ahostsv4", DELEGATED])?, PATIENCE)?;
     let mut victims = NODES;
     victims.sort_by_key(|node| !cached.starts_with(lab.host(*node).address()));
-    victims.iter().take(options.deaths.into()).try_for_each(|node| lab.cut(*node))?;
+    for &node in victims.iter().take(options.deaths.into()) {
+        if options.public_link { internet::cut_public_link(lab, node) } else { lab.cut(node) }?;
+    }
 
     println!("| Resolver | Start of the last failed visit with curl (s) |\n|---|---|");
     let watchers = thread::scope(|scope| {
@@ -71,8 +76,17 @@ pub(crate) fn run(options: &Options) -> Result<()> {
             let program =
                 ["timeout", &patience.as_secs().to_string(), "sh", "-c", &script, &format!("http://{name}/")];
             let visit =
-                |resolver: &Resolver| sh::run_checked(&mut resolver.command(lab, &program)?, wait::START_MAX);
-            Resolver::ALL.iter().filter(|resolver| visit(resolver).is_ok()).count()
+                |resolver: Resolver| sh::run_checked(&mut resolver.command(lab, &program)?, wait::START_MAX);
+
+            let mut pages = 0;
+            for resolver in Resolver::ALL {
+                match visit(resolver) {
+                    Ok(_) => pages += 1,
+                    Err(error) if name == DELEGATED => eprintln!("{client} with {resolver:?}: {error:#}"),
+                    Err(_) => {}
+                }
+            }
+            pages
         };
         println!("| {client} | {} of 4 | {} of 4 |", pages(DELEGATED), pages(DIRECT));
     }

@@ -9,7 +9,8 @@ use std::time::Instant;
 use anyhow::Result;
 use shoal_tests::lab::{Lab, address};
 use shoal_tests::life::{
-    Attempt, Client, INSTALL, LAPTOP, Request, Shop, Site, WEB_PORT, errors, interruptions, until,
+    Attempt, Client, HealthCheck, INSTALL, LAPTOP, Request, Shop, Site, WEB_PORT, errors, interruptions,
+    until,
 };
 use shoal_tests::stats::seconds;
 
@@ -64,7 +65,8 @@ fn reboot_swarm() -> Result<Vec<Attempt>> {
     let site = Site::boot(&mut lab)?;
     form_swarm(&site)?;
 
-    let client = Client::start(site.lab.host(LAPTOP), &HOSTS, WEB_PORT, Request::Get)?;
+    let client =
+        Client::start(site.lab.host(LAPTOP), &HOSTS, WEB_PORT, Request::Get, HealthCheck::Connection)?;
     let first = client.next_id();
     for host in HOSTS {
         let set_availability =

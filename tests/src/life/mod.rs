@@ -5,6 +5,6 @@ mod client;
 mod shop;
 mod site;
 
-pub use self::client::{Attempt, Client, Request, errors, interruptions};
+pub use self::client::{Attempt, Client, HealthCheck, Request, errors, interruptions};
 pub use self::shop::{Impact, Shop, WEB_PORT};
 pub use self::site::{INSTALL, LAPTOP, SERVERS, Site, logins, until};

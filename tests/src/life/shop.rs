@@ -6,7 +6,7 @@ use std::ops::Range;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::client::{Attempt, Client, Request};
+use super::client::{Attempt, Client, HealthCheck, Request};
 use super::site::{INSTALL, LAPTOP, Site, logins, until};
 use crate::markdown::repository;
 use crate::postgres;
@@ -32,7 +32,7 @@ pub struct Shop<'lab> {
     pub ledger: Client,
     ingress: Client,
     web: Client,
-    /// The hosts in the shop's DNS records.
+    /// The hosts in the load balancer's configuration.
     hosts: Vec<usize>,
     /// The rows that a destroyed host may not have replicated.
     unreplicated: Range<usize>,
@@ -48,9 +48,9 @@ impl<'lab> Shop<'lab> {
         let laptop = site.lab.host(LAPTOP);
         Ok(Self {
             site,
-            ledger: Client::start(laptop, hosts, DATABASE_PORT, Request::Insert)?,
-            ingress: Client::start(laptop, hosts, INGRESS_PORT, Request::Get)?,
-            web: Client::start(laptop, hosts, WEB_PORT, Request::Get)?,
+            ledger: Client::start(laptop, hosts, DATABASE_PORT, Request::Insert, HealthCheck::Ingress)?,
+            ingress: Client::start(laptop, hosts, INGRESS_PORT, Request::Get, HealthCheck::Ingress)?,
+            web: Client::start(laptop, hosts, WEB_PORT, Request::Get, HealthCheck::Ingress)?,
             hosts: hosts.to_vec(),
             unreplicated: 0..0,
         })
