@@ -1,9 +1,11 @@
 //! Finds the obstacles to a takeover while its tasks still run.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use bollard::models::ContainerSummary;
 use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 use shoal_state::storage::{TargetDirectory, VolumeError};
 
@@ -13,6 +15,7 @@ use super::index::summarize;
 use super::reflink;
 use super::reserve::Reserve;
 use super::root::Root;
+use super::writers::is_running;
 use super::{VolumeData, blocking, in_use};
 use crate::id_map::IdMap;
 
@@ -87,6 +90,34 @@ impl VolumeData {
         writers.iter().find(|it| !self.is_task(it)).map_or(Ok(()), |other| Err(in_use(volume, other)))
     }
 
+    /// Requires that no container keeps writing to the live data of a host directory, through a mount of a
+    /// parent, while `replaced` get other data. Only the tasks that mount one of those are stopped.
+    pub(super) async fn require_no_outer_writer(
+        &self,
+        volume: &str,
+        replaced: &BTreeMap<String, TargetDirectory>,
+    ) -> Result<(), VolumeError> {
+        // A node that does not have the volume now has nothing to lose, and a failover must not wait.
+        if self.link_of(volume).await?.and_then(|link| link.directory()).is_none() {
+            return Ok(());
+        }
+
+        let mut writers = self.writers(volume).await?;
+        writers.retain(is_running);
+
+        for (name, target) in replaced {
+            let inner = self.directory_writers(name, Path::new(&target.path), false).await?;
+            let is_stopped =
+                |it: &ContainerSummary| self.is_task(it) && inner.iter().any(|own| own.id == it.id);
+            writers.retain(|it| !is_stopped(it));
+        }
+
+        writers.first().map_or(Ok(()), |other| {
+            let cause = in_use(volume, other);
+            Err(VolumeError::Conflict(format!("{cause}, which mounts a parent directory: stop it first")))
+        })
+    }
+
     /// Requires that a volume, if it exists, can give up its name once its tasks have stopped.
     pub(super) async fn require_replaceable(&self, volume: &str) -> Result<(), VolumeError> {
         let Some(found) = self.find(volume).await? else { return Ok(()) };
@@ -108,7 +139,46 @@ impl VolumeData {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use shoal_model::NodeId;
+
+    use super::super::fake_engine;
     use super::*;
+    use crate::labels;
+
+    #[tokio::test]
+    async fn live_directory_is_not_replaced_under_a_container_that_mounts_its_parent() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = fake_engine::start(dir.path());
+        let (parent, path) = (dir.path().join("srv"), dir.path().join("srv/db"));
+        std::fs::create_dir_all(&path).unwrap();
+
+        let task = |name: &str, state: &str, source: &Path| {
+            json!({
+                "Id": name, "Names": [format!("/{name}")], "State": state, "Mounts": [{"Source": source, "RW": true}],
+                "Labels": {labels::TASK_ID: name, labels::NODE_ID: NodeId::default().to_string()},
+            })
+        };
+        let list = |state: &str| {
+            let listed = json!([task("db", "running", &path), task("files", state, &parent)]);
+            std::fs::write(dir.path().join("engine").join(fake_engine::LISTED_FILE), listed.to_string())
+                .unwrap();
+        };
+        let replaced =
+            [("data".to_owned(), TargetDirectory { path: path.display().to_string(), bytes: 0 })].into();
+
+        list("running");
+        data.require_no_outer_writer("data", &replaced).await.unwrap();
+
+        let link = data.require_link("data").await.unwrap();
+        link.set_retired(&path, &path).unwrap();
+        link.activate().unwrap();
+        let error = data.require_no_outer_writer("data", &replaced).await.unwrap_err();
+        assert!(error.to_string().contains("container files, which mounts a parent"), "{error}");
+
+        list("exited");
+        data.require_no_outer_writer("data", &replaced).await.unwrap();
+    }
 
     #[test]
     fn present_files_need_room_on_another_file_system() {

@@ -534,6 +534,7 @@ impl ReplicaStore for Replicas {
             }
             for (volume, target) in &preflight.directories {
                 self.data.require_refillable(volume, target).await?;
+                self.data.require_no_outer_writer(volume, &preflight.directories).await?;
             }
             for Replacement { volume, .. } in &preflight.replacements {
                 if !preflight.directories.contains_key(volume) {
