@@ -66,10 +66,21 @@ fn is_safe_bind(source: &Path, engine: Option<&Path>) -> std::io::Result<bool> {
     Ok(!engine.is_some_and(|engine| mounts::overlaps(&source, engine)) && has_only_files(&source)?)
 }
 
-fn without_unsafe_binds(mut task: Task, engine: Option<&Path>) -> Task {
+/// Returns whether a symbolic link hides that `source` overlaps a path to which containers write. The
+/// managers have only compared the texts.
+fn is_linked_to(source: &Path, written: &Path) -> bool {
+    let resolved = source.canonicalize().ok().zip(written.canonicalize().ok());
+    !mounts::overlaps(source, written)
+        && resolved.is_some_and(|(source, written)| mounts::overlaps(&source, &written))
+}
+
+fn without_unsafe_binds(mut task: Task, engine: Option<&Path>, written: &[PathBuf]) -> Task {
     let mounts = &mut Arc::make_mut(&mut task.spec).container.mounts;
     mounts.retain(|it| {
-        it.kind != MountKind::Bind || is_safe_bind(Path::new(&it.source), engine).unwrap_or(false)
+        let source = Path::new(&it.source);
+        it.kind != MountKind::Bind
+            || is_safe_bind(source, engine).unwrap_or(false)
+                && !written.iter().any(|path| is_linked_to(source, path))
     });
     task
 }
@@ -134,7 +145,10 @@ impl<'a> DrillContainer<'a> {
         Box::pin(data.check_mounts(&task.spec.container.mounts)).await?;
 
         let engine = data.engine_directory().await?.map(Path::to_owned);
-        let isolating = move || without_unsafe_binds(task, engine.as_deref());
+        let mut written = data.mounted_paths(true).await?;
+        written.retain(|path| engine.as_ref().is_none_or(|engine| !mounts::is_system(path, engine)));
+
+        let isolating = move || without_unsafe_binds(task, engine.as_deref(), &written);
         let task = tokio::task::spawn_blocking(isolating).await.map_err(unavailable)?;
         let request = Box::pin(self.prepare(&task, check)).await.map_err(unavailable)?;
 
@@ -314,6 +328,17 @@ mod tests {
         for path in [dir.path(), &dir.path().join("link"), Path::new("/dev/null")] {
             assert!(!has_only_files(path).unwrap(), "{}", path.display());
         }
+    }
+
+    #[test]
+    fn bind_mount_that_reaches_written_data_through_a_link_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let [data, link, config] = ["data", "link", "config"].map(|name| dir.path().join(name));
+        [&data, &config].iter().for_each(|path| std::fs::create_dir(path).unwrap());
+        std::os::unix::fs::symlink(&data, &link).unwrap();
+
+        assert!(is_linked_to(&link, &data) && is_linked_to(&data, &link));
+        assert!(!is_linked_to(&config, &data) && !is_linked_to(&config, dir.path()));
     }
 
     #[test]

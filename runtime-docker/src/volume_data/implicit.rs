@@ -177,7 +177,7 @@ impl VolumeData {
     }
 
     /// Returns the host paths that any volume or container mounts, running or not.
-    pub(super) async fn mounted_paths(&self, writable_only: bool) -> Result<Vec<PathBuf>, VolumeError> {
+    pub(crate) async fn mounted_paths(&self, writable_only: bool) -> Result<Vec<PathBuf>, VolumeError> {
         let mounts =
             self.all_containers(true).await?.into_iter().flat_map(|it| it.mounts.unwrap_or_default());
         let sources =
