@@ -70,6 +70,7 @@ pub fn node_data(state: &State, nodes: &[NodeId], now: Timestamp) -> Vec<NodeDat
         found.extend(leaving.unpinned_volumes(node));
         found.extend(leaving.last_replicas(node));
         found.extend(leaving.mounts(node));
+        found.extend(leaving.containers(node));
         found.extend(leaving.built_images(node));
         found.extend(leaving.repository(node));
     }
@@ -91,6 +92,16 @@ impl Leaving<'_> {
 
     fn remaining(&self) -> impl Iterator<Item = &Node> {
         self.state.nodes().map(|node| &**node).filter(move |node| self.stays(node.id))
+    }
+
+    /// Nodes do not report the anonymous volumes of cluster containers, nor the files in them.
+    fn containers(&self, node: &Node) -> Option<NodeData> {
+        let names = BTreeSet::from_iter(self.state.containers_of_node(node.id).map(|it| it.name.as_str()));
+        let cause =
+            "their own files and anonymous volumes are not moved: copy what you need with `docker cp`";
+
+        let what = format!("data of the containers {}", crate::lists::listed(&names, 10));
+        (!names.is_empty()).then(|| self.data(node.id, &what, Rescue::Optional(cause.to_owned())))
     }
 
     fn data(&self, node: NodeId, what: &str, rescue: Rescue) -> NodeData {

@@ -74,6 +74,18 @@ fn volume_goes_to_its_replica_unless_that_node_leaves_too() {
 }
 
 #[test]
+fn data_of_a_cluster_container_is_named_when_its_node_leaves() {
+    let mut world = protected(&REPLICATED);
+    for write in shoal_state::testkit::catalog::new_container(7, 3, "db", Vec::new(), &[]).into_iter().take(2)
+    {
+        world.write(write);
+    }
+
+    let found = node_data(&world.state, &[n(3)], world.now);
+    assert!(matches!(&found[..], [data] if data.name.contains("containers c7")), "{found:?}");
+}
+
+#[test]
 fn retired_copy_is_deleted_only_once_a_good_replica_supersedes_it() {
     let mut world = protected(&REPLICATED);
     world.availability(n(3), Availability::Drain);
