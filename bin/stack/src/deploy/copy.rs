@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_api_types::{Mount, ServiceSpec};
 use shoal_model::labels::{
-    CopyRule, ROUTE, Rules, STACK_LABEL, STATIC_ADDRESSES, VOLUME_BACKUP, VOLUME_DISPOSABLE, VOLUME_REPLICAS,
-    stack_of,
+    CopyRule, ROUTE, ROUTE_MIDDLEWARES, Rules, STACK_LABEL, STATIC_ADDRESSES, VOLUME_BACKUP,
+    VOLUME_DISPOSABLE, VOLUME_REPLICAS, stack_of,
 };
 
 use super::spec::{below, host_data, is_data_volume};
@@ -34,6 +34,35 @@ pub(super) fn scope_contents(contents: &mut [Content], stack: &str) -> BTreeSet<
     let mut isolation = Isolation { stack, notes: BTreeSet::new() };
     isolation.contents(contents);
     isolation.notes
+}
+
+/// Rejects a host name for a service whose access only Traefik's labels restrict, because a copy omits those.
+/// `routes` has the copy's own, by service key.
+pub(super) fn check_restrictions(
+    project: &Project,
+    routes: &BTreeMap<String, String>,
+) -> Result<(), ComposeErrors> {
+    let exposed = |service: &Service| {
+        let label =
+            router_restriction(&service.spec).filter(|_| !ROUTE_MIDDLEWARES.is_set(service.spec.labels()))?;
+        Some(service.location("deploy").error(format!(
+            "the copy would be public, because it omits {label}: name its middlewares in the label {ROUTE_MIDDLEWARES}"
+        )))
+    };
+
+    let errors =
+        Vec::from_iter(project.services.iter().filter(|it| routes.contains_key(&it.key)).filter_map(exposed));
+    if errors.is_empty() { Ok(()) } else { Err(ComposeErrors(errors)) }
+}
+
+/// Returns a label of a Traefik router that may restrict access.
+pub(super) fn router_restriction(spec: &ServiceSpec) -> Option<&str> {
+    spec.labels().iter().chain(spec.container_labels()).find_map(|(label, value)| {
+        let lowercase = label.to_ascii_lowercase();
+        let (_, option) = lowercase.strip_prefix("traefik.http.routers.")?.split_once('.')?;
+        let restricts = matches!(option, "middlewares" | "tls.options") || value.contains("ClientIP");
+        restricts.then_some(label.as_str())
+    })
 }
 
 fn check_host_network(project: &Project) -> Result<(), ComposeErrors> {
@@ -313,6 +342,23 @@ networks: {back: {name: back}, proxy: {external: true}}
 volumes: {data: {name: pgdata}, old: {external: true}, nfs: {driver_opts: {device: ':/export'}}}
 configs: {conf: {name: conf, content: x}}
 ";
+
+    #[test]
+    fn routed_copy_is_rejected_if_it_would_lose_a_restriction() {
+        let isolate = |labels: &str, route: Option<&str>| {
+            let file = format!("services: {{web: {{image: a, deploy: {{labels: {{{labels}}}}}}}}}");
+            let routes = route.map(|it| ("web".to_owned(), it.to_owned())).into_iter().collect();
+            let settings = shoal_api_types::v1::ProjectSettings { routes, ..Default::default() };
+
+            let mut project = compose_project("staging", &[("compose.yaml", &file)]).0;
+            crate::deploy::Kind::Copy.isolate(&mut project, "staging", &settings).is_ok()
+        };
+        let (restricted, route) = ("traefik.http.routers.a.middlewares: auth", Some("b.test:80/https"));
+
+        assert!(!isolate(restricted, route));
+        assert!(isolate(restricted, None));
+        assert!(isolate(&format!("{restricted}, shoal.route.middlewares: auth"), route));
+    }
 
     fn project(stack: &str) -> Project {
         compose_project(stack, &[("compose.yaml", FILE)]).0

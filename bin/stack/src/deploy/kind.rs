@@ -54,7 +54,10 @@ impl Kind {
     ) -> Result<Isolated, ComposeErrors> {
         let (notes, settings) = match self {
             Self::Original => (BTreeSet::new(), Some(settings::declared(project)?)),
-            Self::Copy => (copy::isolate(project, stack)?, Some(ProjectSettings::default())),
+            Self::Copy => {
+                copy::check_restrictions(project, &stored.routes)?;
+                (copy::isolate(project, stack)?, Some(ProjectSettings::default()))
+            }
             Self::Preview(preview) => (preview.convert(project, &stored.routes)?, None),
         };
 

@@ -130,7 +130,7 @@ impl Preview {
                 .or_insert_with(|| names.clone());
         }
 
-        let Some(label) = router_restriction(&service.spec) else { return Ok(None) };
+        let Some(label) = copy::router_restriction(&service.spec) else { return Ok(None) };
         let Some(names) = service.spec.label(ROUTE_MIDDLEWARES.key) else {
             let problem = format!(
                 "the preview would be public, because it omits {label}: name its middlewares in the label \
@@ -184,16 +184,6 @@ impl Preview {
         }
         routes.into_values().collect()
     }
-}
-
-/// Returns a label of a Traefik router that may restrict access.
-fn router_restriction(spec: &ServiceSpec) -> Option<&str> {
-    spec.labels().iter().chain(spec.container_labels()).find_map(|(label, value)| {
-        let lowercase = label.to_ascii_lowercase();
-        let (_, option) = lowercase.strip_prefix("traefik.http.routers.")?.split_once('.')?;
-        let restricts = matches!(option, "middlewares" | "tls.options") || value.contains("ClientIP");
-        restricts.then_some(label.as_str())
-    })
 }
 
 /// Without its schedule, such a job would run with every release.
