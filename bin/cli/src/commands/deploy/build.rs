@@ -198,11 +198,30 @@ impl<'a> Builds<'a> {
         // As in Compose, contexts and secrets may be outside the current directory.
         command.env("BUILDX_BAKE_ENTITLEMENTS_FS", "0").env("BUILDX_METADATA_PROVENANCE", "disabled");
 
-        let status = command.envs(&self.bake.environment).stdout(io::stderr()).status().await?;
+        let mut docker = command.envs(&self.bake.environment).stdout(io::stderr()).spawn()?;
+        let mut plugin = RunningPlugin { parent: docker.id() };
+        let status = docker.wait().await?;
+        plugin.parent = None;
+
         if !status.success() {
             return Err(io::Error::other(format!("Buildx ended with {status}")));
         }
         Ok(serde_json::from_slice(&std::fs::read(results)?)?)
+    }
+}
+
+/// Stops Buildx if a build is abandoned. Before version 25, it outlives a `docker` process that is killed.
+struct RunningPlugin {
+    /// The ID of that process, until it has exited.
+    parent: Option<u32>,
+}
+
+impl Drop for RunningPlugin {
+    fn drop(&mut self) {
+        if let Some(parent) = self.parent {
+            // Systems without this program have a newer Docker CLI.
+            let _ = std::process::Command::new("pkill").args(["-P", &parent.to_string()]).output();
+        }
     }
 }
 
