@@ -87,6 +87,6 @@ async fn every_kind_reaches_every_output_of_the_daemon() {
         assert!(metrics(&problem).contains(&series), "the metrics lack {series}");
 
         let row = reference.lines().find(|line| line.starts_with(&format!("| `{name}` | {severity} |")));
-        assert!(row.is_some_and(|row| row.contains(problem.remedy())), "the reference lacks {name}");
+        assert!(row.is_some_and(|row| row.contains(kind.declaration().remedy)), "the reference lacks {name}");
     }
 }

@@ -47,7 +47,7 @@ impl ReceivedBytes {
             let bytes = self.0.load(Ordering::Relaxed) - initial;
             if bytes > reported {
                 reported = bytes;
-                progress(format!("receiving images from other nodes: {}", amount(bytes, started.elapsed())));
+                progress(format!("receiving the image: {}", amount(bytes, started.elapsed())));
             }
         }
     }

@@ -178,7 +178,7 @@ fn pinned_task(lab: &mut Lab, peer: Peer) -> Result<()> {
     cluster.place_on(2, &["db"], || cluster.create(1, "db", 1, &[&delay[..], &DATA].concat()))?;
     let db = containers(&cluster)?[&2].clone();
     let ensure_held = |reason: &str| {
-        let remedy = if reason == "drain" { "shoal volume move data" } else { "shoal volume pin data" };
+        let remedy = if reason == "drain" { "shoal volume move data" } else { "shoal volume inspect data" };
         let expected = ["volume data", "h2", reason, remedy];
         await_output(&cluster, &["service", "ps", "--no-trunc", "db"], &expected)?;
         let tasks = cluster.tasks(1, "db")?;

@@ -40,7 +40,7 @@ impl From<Problem> for Fault {
     fn from(problem: Problem) -> Self {
         Self {
             is_error: problem.severity == Severity::Critical,
-            remedy: problem.remedy().to_owned(),
+            remedy: problem.remedy(),
             message: problem.cause,
         }
     }

@@ -198,6 +198,6 @@ fn problem_json(problem: &Problem, is_under_subject: bool) -> v1::Finding {
         check: declaration.check.to_owned(),
         status: status.to_owned(),
         message: if needs_no_subject { problem.cause.clone() } else { problem.sentence() },
-        remedy: problem.remedy().to_owned(),
+        remedy: problem.remedy(),
     }
 }

@@ -73,7 +73,7 @@ fn problem_json(problem: &Problem) -> v1::Problem {
         name: object.name().to_owned(),
         message: problem.message(),
         problem_kind: problem.kind.name().to_owned(),
-        remedy: problem.remedy().to_owned(),
+        remedy: problem.remedy(),
     }
 }
 

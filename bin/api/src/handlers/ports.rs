@@ -5,7 +5,6 @@ use shoal_actors::metrics::port_errors;
 use shoal_agent::metrics_cache::NodeMetrics;
 use shoal_api_types::v1;
 use shoal_api_types::v1::operations::ListPorts;
-use shoal_model::Protocol;
 use shoal_model::labels::format_bind_address;
 use shoal_net::mesh::PortStats;
 
@@ -54,14 +53,9 @@ fn problems(context: &Context, own_ports: &[PortStats], wanted: Option<&str>) ->
 }
 
 fn port(port: &PortStats) -> v1::PublishedPort {
-    let protocol = match port.protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-    };
     v1::PublishedPort {
         service: port.service.clone(),
-        protocol: protocol.to_owned(),
+        protocol: port.protocol.as_str().to_owned(),
         published_port: port.published,
         target_port: port.target,
         host_addresses: port.at.iter().map(format_bind_address).collect(),

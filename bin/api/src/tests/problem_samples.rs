@@ -38,7 +38,7 @@ pub(super) fn sample(state: &State, kind: ProblemKind) -> Problem {
 #[track_caller]
 pub(super) fn assert_shown(problem: &Problem, output: &str, text: &str, further: &[&str]) {
     // The dashboard capitalizes the first letter.
-    for part in [&problem.cause[1..], problem.remedy()].iter().chain(further) {
+    for part in [&problem.cause[1..], &problem.remedy()].iter().chain(further) {
         assert!(text.contains(part), "{output} lacks {part:?} of {:?}:\n{text}", problem.kind);
     }
 }

@@ -316,7 +316,8 @@ fn status_text(status: &RestoreStatus) -> String {
         let row = |it: &Unrecovered| vec![it.id.clone(), it.name.clone(), it.reason.clone()];
         let rows: Vec<_> = objects.iter().map(row).collect();
         let table = output::untruncated_table(&["ID", kind, "REASON"], &rows);
-        (!rows.is_empty()).then(|| format!("{}\n{advice}", table.trim_end()))
+        let advice = advice.replace("SERVICE", &objects.first()?.name);
+        Some(format!("{}\n{advice}", table.trim_end()))
     };
     let nodes = section(
         "AWAITED NODE",
@@ -387,7 +388,7 @@ mod tests {
         });
         let text = status_text(&status);
         assert!(
-            text.contains("not found") && text.contains("resume SERVICE") && !text.contains("NODE"),
+            text.contains("not found") && text.contains("resume db`") && !text.contains("NODE"),
             "{text}"
         );
     }

@@ -131,9 +131,8 @@ impl Progress {
         };
         let waits = match &away[..] {
             [] => String::new(),
-            names => format!(
-                "; waiting for {}: start nodes that are down, or remove them with `shoal node rm \
-                 NAME` (for a manager, run `shoal node demote NAME` first)",
+            names @ [first, ..] => format!(
+                "; waiting for {}: start nodes that are down, or remove them, as with `shoal node rm {first}`",
                 names.join(", ")
             ),
         };

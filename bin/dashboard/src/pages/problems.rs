@@ -44,6 +44,6 @@ fn problem_row(problem: &Problem) -> Html {
         status(problem.severity.as_str()),
         subject,
         with_code(without_cli_advice(&problem.message())),
-        muted(markup!("Remedy: {}", with_code(problem.remedy())))
+        muted(markup!("Remedy: {}", with_code(&problem.remedy())))
     )
 }

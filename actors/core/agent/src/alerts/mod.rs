@@ -49,6 +49,11 @@ pub struct Alert {
     pub per_second: f64,
 }
 
+/// The number of its usual intervals without a restart after which a restart loop has ended.
+const MISSED_RESTARTS_MAX: f64 = 4.0;
+/// Replicas that crash together have longer pauses than their rate suggests.
+const CALM_MIN: Duration = Duration::from_mins(10);
+
 impl fmt::Display for Alert {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, per_second, .. } = self;
@@ -132,7 +137,14 @@ impl Series<'_> {
             }
             AlertKind::Restarts => {
                 let streak = streak(&points, &RESTARTS, previous.is_some(), now)?;
-                (streak.since, streak.mean / SAMPLE_INTERVAL.as_secs_f64(), None)
+                let per_second = streak.mean / SAMPLE_INTERVAL.as_secs_f64();
+
+                // The message would be untrue of a service that has since been running normally.
+                let calm = now.since(streak.last);
+                if calm >= CALM_MIN && calm.as_secs_f64() * per_second > MISSED_RESTARTS_MAX {
+                    return None;
+                }
+                (streak.since, per_second, None)
             }
             AlertKind::Refused => {
                 let streak = streak(&points, &REFUSED, previous.is_some(), now)?;

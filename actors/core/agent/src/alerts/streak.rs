@@ -31,6 +31,8 @@ pub(super) const REFUSED: StreakLimits =
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Streak {
     pub(super) since: Timestamp,
+    /// The time of its latest event.
+    pub(super) last: Timestamp,
     /// Mean over the end of the streak (at most twice `pause_max`), which reflects the current
     /// rate.
     pub(super) mean: f64,
@@ -60,5 +62,5 @@ pub(super) fn streak(
         newest.fold((0.0, 0.0), |(sum, count), point| (sum + f64::from(point.mean), count + 1.0));
     let mean = sum / count;
     let mean_min = if is_reported { limits.mean_min / 2.0 } else { limits.mean_min };
-    (mean > mean_min).then_some(Streak { since, mean })
+    (mean > mean_min).then_some(Streak { since, last, mean })
 }

@@ -216,6 +216,10 @@ fn sustained_restarts_are_reported() {
     assert_eq!(evaluate(&every_ten, 75.0), "", "expected no alert after only two restarts");
     assert_eq!(evaluate(&every_ten, 185.0), "web has been restarting every 10 min for 2 h");
     assert_eq!(evaluate(&every_ten, 215.0), "", "expected the alert to clear once the restarts have stopped");
+
+    let every_three = restarts((60..=120).step_by(3));
+    assert_ne!(evaluate(&every_three, 129.0), "");
+    assert_eq!(evaluate(&every_three, 135.0), "", "expected no alert after five intervals without a restart");
     assert_eq!(
         evaluate(&restarts((0..=300).step_by(25)), 300.0),
         "",

@@ -224,8 +224,8 @@ pub fn record_probe(
             }
         }
         Reach::Elsewhere(cause) if failure.is_none() => {
-            let remedy =
-                "point the name to the ingress nodes; if only they cannot reach it, wait for the next order";
+            let remedy = "point the name to the ingress nodes. If it already leads to them from the internet, do \
+                          nothing: Shoal will request the certificate in spite of this check";
             certificate.failure = Some(Failure {
                 cause: sanitize_text(&format!("{cause}: {remedy}")),
                 count: 0,

@@ -77,8 +77,11 @@ impl Batch {
 
         let mut events = Vec::new();
         for (number, notice) in &outbox.queue {
-            let item =
-                Item { kind: notifier.kind_of(notice), ..links.item(id_of(*number), Arc::clone(notice)) };
+            let item = Item {
+                kind: notifier.kind_of(notice),
+                known_remedy: notifier.remedy_of(notice),
+                ..links.item(id_of(*number), Arc::clone(notice))
+            };
             events.push(Queued { number: *number, item });
         }
 

@@ -30,6 +30,8 @@ pub struct Item {
     /// The kind of the event's problem. Outboxes do not store it, so it is unknown if the problem
     /// has ended long ago, or under another leader.
     pub kind: Option<ProblemKind>,
+    /// The remedy of that problem, with the names of its objects.
+    pub known_remedy: Option<String>,
     /// The page of the subject in the dashboard. Empty if the dashboard has no known address.
     pub link: String,
     /// The last output of the event's task.
@@ -41,8 +43,9 @@ pub struct Item {
 impl Item {
     /// Returns the remedy for an unresolved problem.
     #[must_use]
-    pub fn remedy(&self) -> Option<&'static str> {
-        self.kind.filter(|_| self.notice.level != Level::Resolved).map(|kind| kind.declaration().remedy)
+    pub fn remedy(&self) -> Option<&str> {
+        let remedy = self.known_remedy.as_deref().or_else(|| Some(self.kind?.declaration().remedy));
+        remedy.filter(|_| self.notice.level != Level::Resolved)
     }
 
     /// Returns the name of the subject, which is empty for the cluster.
@@ -190,6 +193,7 @@ impl Links {
             id,
             notice,
             kind: None,
+            known_remedy: None,
             link: link.unwrap_or_default(),
             log: Vec::new(),
             summarized: Vec::new(),

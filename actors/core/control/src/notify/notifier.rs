@@ -45,6 +45,7 @@ fn notice_key(problem_key: &str, level: Level) -> String {
 /// A current problem, as a notice.
 struct Condition {
     kind: ProblemKind,
+    remedy: String,
     notice: Notice,
     /// When an event was over. It is not sent to targets that were added later.
     ended_at: Option<Timestamp>,
@@ -84,7 +85,12 @@ impl Condition {
             task: problem.task,
             ..notice(key, level, subject, &problem.sentence(), now)
         };
-        Some(Self { kind: problem.kind, notice, ended_at: occurrence.and_then(|it| it.ended_at) })
+        Some(Self {
+            kind: problem.kind,
+            remedy: problem.remedy(),
+            notice,
+            ended_at: occurrence.and_then(|it| it.ended_at),
+        })
     }
 
     fn delay(&self) -> Duration {
@@ -146,6 +152,8 @@ impl Sighting {
 #[derive(Debug, Default)]
 pub struct Notifier {
     sightings: BTreeMap<String, Sighting>,
+    /// The latest remedy of each sighting.
+    remedies: BTreeMap<String, String>,
     /// When each subject last had a planned problem.
     planned_at: BTreeMap<problems::Subject, Timestamp>,
 }
@@ -200,6 +208,11 @@ impl Notifier {
         self.sightings.get(&notice.key)?.kind
     }
 
+    /// Returns the remedy of that problem, under the same condition.
+    pub(super) fn remedy_of(&self, notice: &Notice) -> Option<String> {
+        self.remedies.get(&notice.key).cloned()
+    }
+
     fn allow_recovery(&mut self, found: &mut [Problem], now: Timestamp) {
         self.planned_at.retain(|_, at| *at <= now && now.since(*at) < RECOVERY_TIME);
 
@@ -215,6 +228,7 @@ impl Notifier {
     fn record(&mut self, state: &State, conditions: &Conditions, now: Timestamp) {
         let new = Sighting { kind: None, first: now, last: now, is_flapping: false };
         self.sightings.retain(|_, it| it.last <= now && now.since(it.last) < RESOLVE_AFTER + FLAPPING_TIME);
+        self.remedies.retain(|key, _| self.sightings.contains_key(key));
 
         for (key, notice) in state.notifications().outboxes.values().flat_map(|outbox| &outbox.open) {
             // The previous leader may have seen it a moment ago.
@@ -233,6 +247,7 @@ impl Notifier {
                 *sighting = Sighting { is_flapping: was_announced && !delay.is_zero(), ..new };
             }
 
+            self.remedies.insert(key.clone(), condition.remedy.clone());
             sighting.kind = Some(condition.kind);
             sighting.last = now;
         }

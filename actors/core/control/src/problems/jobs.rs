@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_model::labels::stack_of;
 use shoal_model::problems::{Problem, ProblemKind, Subject};
 use shoal_model::{Service, Task, TaskState, has_latest_spec};
 use shoal_state::store::State;
@@ -40,10 +41,19 @@ pub(super) fn failed_job(state: &State, job: &Service) -> Option<Problem> {
         format!("failed: task {} was abandoned: {}", task.slot_name(), task_message(state, task))
     };
 
-    Some(Problem {
-        task: Some(task.id),
-        ..Problem::new(ProblemKind::JobFailed, Subject::service(job), cause)
-            .critical_if(!is_interrupted_schedule(state, job))
+    let problem =
+        Problem { task: Some(task.id), ..Problem::new(ProblemKind::JobFailed, Subject::service(job), cause) }
+            .critical_if(!is_interrupted_schedule(state, job));
+
+    let read = "Read its output with `shoal logs SERVICE`";
+    Some(match stack_of(&job.spec.labels) {
+        _ if job.spec.is_scheduled() => {
+            problem.with_remedy(format!("{read}. The next run that succeeds clears this"))
+        }
+        Some(stack) => {
+            problem.with_remedy(format!("{read}, correct the cause, and deploy the stack {stack} again"))
+        }
+        None => problem,
     })
 }
 

@@ -77,6 +77,9 @@ pub fn problems(
     maintenance::mark_planned(state, &mut found, now);
     drop_symptoms(&mut found);
     found.sort();
+
+    #[cfg(test)]
+    tests::assert_objects_are_named(&found);
     found
 }
 
@@ -86,6 +89,9 @@ pub fn advice(state: &State, cache: &MetricsCache) -> Vec<Problem> {
     let mut found = public_names::advice(state, cache.public_names());
     found.extend(redundancy::problems(state, cache.public_names()));
     found.extend(services::ambiguous_names(state));
+
+    #[cfg(test)]
+    tests::assert_objects_are_named(&found);
     found
 }
 

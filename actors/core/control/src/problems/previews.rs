@@ -66,10 +66,14 @@ fn of_manager(state: &State, node: &Node) -> Option<Problem> {
             state.tenants().owner(ObjectId::Service(task.service_id))?.preview_of(&task.service_name)
         })
         .collect();
-    if stacks.is_empty() {
-        return None;
-    }
+    let first = *stacks.first()?;
+    let tenant = state.tenants().of_stack(first)?;
 
     let cause = format!("is a manager, and runs the code of these previews: {}", list(&stacks));
-    Some(Problem::new(ProblemKind::PreviewsOnManager, node_subject(node), cause))
+    let problem = Problem::new(ProblemKind::PreviewsOnManager, node_subject(node), cause);
+    Some(
+        problem
+            .naming("STACK", &tenant.previews.as_ref()?.parent)
+            .naming("PREVIEW", tenant.preview_name(first)?),
+    )
 }

@@ -13,6 +13,7 @@ use shoal_state::storage::{node_names, pinned_volumes};
 use shoal_state::store::State;
 use shoal_state::{ingress, uploads};
 
+use super::cluster::{is_disposable, naming_protection, naming_worker, users_of};
 use crate::lists::listed;
 
 /// The risks that remain for a cluster of one node. Its other risks follow from having only one.
@@ -37,9 +38,35 @@ pub(super) fn problems(state: &State, names: &PublicNames) -> Vec<Problem> {
         let separator = if names.is_empty() { "" } else { ": " };
 
         let cause = format!("{}{rest}{separator}{}", first.to_lowercase(), listed(&names, NAMES_MAX));
-        Problem::new(kind, Subject::Cluster, cause)
+        with_names(state, Problem::new(kind, Subject::Cluster, cause), &names)
     };
     risks(state, names).into_iter().map(problem).collect()
+}
+
+/// Gives the commands of the remedy the first of the objects, each of which is `NAME on NODE`.
+fn with_names(state: &State, problem: Problem, objects: &BTreeSet<String>) -> Problem {
+    let first = objects.first().and_then(|it| it.split(' ').next()).unwrap_or_default();
+
+    match problem.kind {
+        ProblemKind::OneManager | ProblemKind::OneIngressNode => naming_worker(state, problem),
+        ProblemKind::NoVolumeBackup => {
+            naming_protection(state, problem, users_of(state, first.trim_end_matches(',')))
+        }
+        ProblemKind::UploadOnOneNode if state.nodes().filter(|node| node.manager.is_some()).count() > 1 => {
+            problem.with_remedy("Wait until the other managers have their copies, which takes a few minutes")
+        }
+        _ => {
+            let pinned = state.volumes().find(|(_, volume)| volume.pins.contains_key(first));
+            let problem = problem.naming("VOLUME", pinned.map_or(first, |(name, _)| name));
+
+            let named = problem.clone().naming("SERVICE", first);
+            if objects.len() > 1 && named != problem {
+                let remedy = format!("{}. Do the same for the others", named.remedy());
+                return named.with_remedy(remedy);
+            }
+            named
+        }
+    }
 }
 
 fn risks(state: &State, names: &PublicNames) -> Risks {
@@ -48,7 +75,7 @@ fn risks(state: &State, names: &PublicNames) -> Risks {
     let addresses = Vec::from_iter(ingress::nodes(state).flat_map(ingress::public_addresses));
     found.extend(names.leading_to(&addresses).map(|name| (ProblemKind::DirectRecords, name.to_owned())));
 
-    for service in state.regular_services() {
+    for service in state.regular_services().filter(|service| !is_disposable(state, service)) {
         found.extend(of_placement(state, service));
         found.extend(of_image(state, service));
     }

@@ -156,3 +156,13 @@ fn upload_is_safe_on_a_second_manager() {
     cluster.write(UploadWrite::Holder { id: image.id, node: node_id(2), has_copy: true }.into());
     assert_eq!(names(&cluster, ProblemKind::UploadOnOneNode), "");
 }
+
+#[test]
+fn remedy_for_a_service_without_a_project_deploys_nothing() {
+    let mut cluster = cluster(1, 1);
+    let service = deploy(&mut cluster, 1, TaskSpec::default(), &[1]);
+
+    let problem = Problem::new(ProblemKind::NoVolumeBackup, Subject::Cluster, String::new());
+    let problem = naming_protection(&cluster.state, problem, cluster.state.service(service).map(|it| &**it));
+    assert!(problem.remedy().contains("`shoal service update --label-add shoal.volume.backup=daily s1`"));
+}

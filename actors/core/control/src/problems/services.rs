@@ -36,9 +36,12 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
 
     let faults = volume_faults(state);
     for service in state.regular_services() {
-        let shortage = if let Some(fault) = faults.get(service.spec.name.as_str()) {
+        let shortage = if let Some((volume, fault)) = faults.get(service.spec.name.as_str()) {
             let cause = format!("cannot start tasks: {fault}");
-            Some(Problem::new(ProblemKind::VolumeUnavailable, Subject::service(service), cause))
+            Some(
+                Problem::new(ProblemKind::VolumeUnavailable, Subject::service(service), cause)
+                    .naming("VOLUME", volume),
+            )
         } else if service.spec.mode.is_job() {
             failed_job(state, service)
         } else {
@@ -71,7 +74,7 @@ pub(super) fn problems(state: &State, cache: &MetricsCache, now: Timestamp) -> V
 }
 
 /// Returns the faults of pinned volumes, by the name of a service that mounts them.
-fn volume_faults(state: &State) -> BTreeMap<&str, DataFault> {
+fn volume_faults(state: &State) -> BTreeMap<&str, (&str, DataFault)> {
     let mut faults = BTreeMap::new();
     for (name, volume) in state.volumes() {
         for (service, pin) in &volume.pins {
@@ -80,7 +83,7 @@ fn volume_faults(state: &State) -> BTreeMap<&str, DataFault> {
             };
             let fault = data_fault(state, name, pin.node)
                 .filter(|_| state.service_named(service).is_some_and(is_mounted));
-            faults.extend(fault.map(|fault| (service.as_str(), fault)));
+            faults.extend(fault.map(|fault| (service.as_str(), (name, fault))));
         }
     }
     faults
@@ -213,11 +216,19 @@ fn failed_update(state: &State, service: &Service) -> Option<Problem> {
 
     let kind = if is_over { ProblemKind::UpdateRolledBack } else { ProblemKind::UpdateFailed };
     let cause = format!("the deployment failed: {}", update_failure(state, service)?);
-    Some(Problem {
+    let problem = Problem {
         occurrence: Some(occurrence),
         task: update.state.failed_task(),
         ..Problem::new(kind, Subject::service(service), cause)
-    })
+    };
+
+    // A second rollback would return to the revision that has failed.
+    if update.state.is_rollback() && !is_over {
+        return Some(problem.with_remedy(
+            "Follow the rollback with `shoal service ps SERVICE`, then deploy a working revision",
+        ));
+    }
+    Some(problem)
 }
 
 fn waiting_update(service: &Service) -> Option<Problem> {

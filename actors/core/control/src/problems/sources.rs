@@ -31,7 +31,7 @@ fn failure(source: &Source, branch: &str, CommitResult { commit, error }: &Commi
     Some(Problem {
         instance: format!("{}-{branch}", source.name()),
         occurrence: Some(Occurrence { id: commit.clone(), ended_at: None }),
-        ..Problem::new(ProblemKind::SourceFailed, subject(source), cause)
+        ..Problem::new(ProblemKind::SourceFailed, subject(source), cause).naming("SOURCE", &source.name())
     })
 }
 

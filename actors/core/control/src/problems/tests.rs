@@ -119,9 +119,31 @@ fn two_managers_and_a_missing_backup_key_are_warnings_with_a_remedy() {
     let found = find(&cluster, &MetricsCache::default());
     assert!(found.iter().all(|problem| problem.severity == Severity::Warning), "{found:?}");
     assert!(
-        matches!(&found[..], [two, key] if two.remedy().contains("shoal node promote") && key.remedy().contains("shoal cluster backup key")),
+        matches!(&found[..], [two, key] if two.remedy().contains("shoal node ") && key.remedy().contains("shoal cluster backup key")),
         "{found:?}"
     );
+}
+
+#[test]
+fn remedy_names_a_worker_for_promotion_only_if_there_is_no_choice() {
+    let mut cluster = cluster(2);
+    let remedy = |cluster: &Cluster| {
+        let found = find(cluster, &MetricsCache::default());
+        found.iter().find(|it| it.kind == ProblemKind::TwoManagers).unwrap().remedy()
+    };
+
+    let workers = |cluster: &Cluster| {
+        Vec::from_iter(cluster.state.nodes().filter(|it| it.manager.is_none()).map(|it| it.id))
+    };
+    (101..=102).for_each(|number| cluster.add_node(number));
+    assert!(remedy(&cluster).contains("promote WORKER`. WORKER is one of"), "{}", remedy(&cluster));
+
+    let all = workers(&cluster);
+    all[1..].iter().for_each(|id| cluster.availability(*id, shoal_model::Availability::Drain));
+    assert!(remedy(&cluster).ends_with(&format!("promote {}`", cluster.state.node(all[0]).unwrap().name())));
+
+    cluster.availability(all[0], shoal_model::Availability::Drain);
+    assert!(remedy(&cluster).contains("shoal node add HOST"));
 }
 
 #[test]
@@ -284,5 +306,12 @@ fn scheduled_run_that_ends_with_its_host_is_only_a_warning() {
 
         let found = find(&cluster, &MetricsCache::default());
         assert_eq!((found[0].kind, found[0].severity), (ProblemKind::JobFailed, severity));
+    }
+}
+
+/// Runs for the problems of every test in this package.
+pub(super) fn assert_objects_are_named(problems: &[Problem]) {
+    for problem in problems {
+        assert_eq!(problem.unfilled_placeholder(), None, "{:?}: {}", problem.kind, problem.remedy());
     }
 }

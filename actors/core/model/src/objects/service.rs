@@ -458,6 +458,18 @@ pub enum Protocol {
     Sctp,
 }
 
+impl Protocol {
+    /// Returns the name in lowercase, such as `tcp`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Sctp => "sctp",
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PortMode {
     /// Published on every node through the routing mesh.

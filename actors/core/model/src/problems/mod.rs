@@ -47,6 +47,20 @@ pub struct Problem {
     pub is_planned: bool,
 }
 
+/// The words in remedies that stand for an existing object. Others, such as `SIZE`, are the user's choice.
+const PLACEHOLDERS: [&str; 7] = ["SERVICE", "NODE", "VOLUME", "STACK", "SOURCE", "CERTIFICATE", "PREVIEW"];
+
+/// Replaces each word of `text` that equals `placeholder`.
+fn fill(text: &str, placeholder: &str, name: &str) -> String {
+    let is_separator = |it: char| matches!(it, ' ' | '`' | '=');
+
+    let words = text.split_inclusive(is_separator).map(|word| match word.strip_prefix(placeholder) {
+        Some(rest) if rest.chars().all(is_separator) => format!("{name}{rest}"),
+        _ => word.to_owned(),
+    });
+    words.collect()
+}
+
 /// One occurrence of an event, such as a failed update.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Occurrence {
@@ -107,10 +121,31 @@ impl Problem {
         Self { specific_remedy: Some(remedy.into()), ..self }
     }
 
-    /// Returns the recommended action for the operator.
+    /// Replaces a word of the remedy, such as `VOLUME`, with the name of an object that is not the subject.
     #[must_use]
-    pub fn remedy(&self) -> &str {
+    pub fn naming(self, placeholder: &str, name: &str) -> Self {
+        let remedy = fill(self.remedy_template(), placeholder, name);
+        self.with_remedy(remedy)
+    }
+
+    fn remedy_template(&self) -> &str {
         self.specific_remedy.as_deref().unwrap_or_else(|| self.kind.declaration().remedy)
+    }
+
+    /// Returns the recommended action for the operator. Its commands name the subject.
+    #[must_use]
+    pub fn remedy(&self) -> String {
+        let names = self.subject.placeholders().into_iter().filter(|(_, name)| !name.is_empty());
+        names.fold(self.remedy_template().to_owned(), |text, (placeholder, name)| {
+            fill(&text, placeholder, name)
+        })
+    }
+
+    /// Returns a word of the remedy that stands for an existing object, which should have been named.
+    #[must_use]
+    pub fn unfilled_placeholder(&self) -> Option<&'static str> {
+        let remedy = self.remedy();
+        PLACEHOLDERS.into_iter().find(|placeholder| fill(&remedy, placeholder, "") != remedy)
     }
 
     /// Returns the text that identifies the problem for as long as it lasts.

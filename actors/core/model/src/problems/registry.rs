@@ -87,7 +87,7 @@ kinds! {
         check: "cluster",
         severity: Warning,
         condition: "The cluster has exactly two managers",
-        remedy: "Promote a third node (shoal node promote NODE)",
+        remedy: "Promote a third node with `shoal node promote NODE`",
         form: Form::Predicate,
         delay: Duration::from_secs(300),
     }
@@ -102,7 +102,7 @@ kinds! {
         check: "certificates",
         severity: Warning,
         condition: "The credentials of a user expire within 14 days",
-        remedy: "Find the user with `shoal user ls`, then run `shoal user renew USER`",
+        remedy: "Run `shoal doctor`, which names the users and the commands that renew them",
         form: Form::Predicate,
         concerns_tenants: true,
         released_key: Some("users"),
@@ -199,9 +199,9 @@ kinds! {
         check: "nodes",
         severity: Warning,
         condition: "A manager runs tasks of previews. A notice if the cluster has no worker",
-        remedy: "Label a worker with `shoal node update --label-add pool=previews NODE`, and dedicate it with \
+        remedy: "Label a worker with `shoal node update --label-add pool=previews WORKER`, and dedicate it with \
                  `shoal preview enable STACK --allow node:pool=previews`. Then remove these previews with \
-                 `shoal preview rm STACK NAME`, and deploy them again",
+                 `shoal preview rm STACK PREVIEW`, and deploy them again",
         form: Form::Predicate,
         delay: Duration::from_secs(300),
     }
@@ -416,7 +416,8 @@ kinds! {
         check: "services",
         severity: Critical,
         condition: "A task of a job or cron job has failed, and no retry or later run has succeeded",
-        remedy: "Read its output with `shoal logs SERVICE`, then run the job again or remove it",
+        remedy: "Read its output with `shoal logs SERVICE`, then run it again with `shoal service update \
+                 --force SERVICE`, or remove it",
         form: Form::Predicate,
         released_key: Some("{subject}"),
     }
@@ -482,7 +483,7 @@ kinds! {
         check: "services",
         severity: Warning,
         condition: "A Git source has failed to load, build or submit the newest commit of a branch",
-        remedy: "Push a fix, or run `shoal source resume NAME` to try the commit again",
+        remedy: "Push a fix, or run `shoal source resume SOURCE` to try the commit again",
         delay: Duration::ZERO,
         is_event: true,
     }
@@ -520,7 +521,7 @@ kinds! {
         check: "services",
         severity: Warning,
         condition: "No available manager has the uploaded image or project files of a service",
-        remedy: "Run `shoal deploy` in the project to upload them again",
+        remedy: "Run `shoal deploy -p STACK` in the project to upload them again",
         delay: Duration::from_secs(120),
     }
     ImageUpdateAvailable = "image-update-available" {
@@ -672,7 +673,7 @@ kinds! {
         severity: Warning,
         condition: "The renewal of a certificate has failed or needs an operator. Critical if the \
                     certificate is missing or about to expire",
-        remedy: "Remove the cause, then run `shoal certificate renew NAME`",
+        remedy: "Remove the cause, then run `shoal certificate renew CERTIFICATE`",
         released_key: Some("certificate-{subject}"),
     }
 
@@ -681,7 +682,7 @@ kinds! {
         check: "volumes",
         severity: Warning,
         condition: "A pinned volume, or another mount with data on a node, has no replica and no backup",
-        remedy: "Run `shoal deploy --backup daily`, add the label shoal.volume.backup or \
+        remedy: "Run `shoal deploy -p STACK --backup daily`, add the label shoal.volume.backup or \
                  shoal.volume.replicas to their services, or list them in shoal.volume.disposable",
         delay: Duration::from_secs(300),
     }
@@ -696,7 +697,7 @@ kinds! {
         check: "volumes",
         severity: Warning,
         condition: "A service can write to project files that version 0.4 has deployed",
-        remedy: "Finish the upgrade and run `shoal deploy`, which makes them a volume",
+        remedy: "Finish the upgrade and deploy the stack again, which makes them a volume",
     }
     VolumeUnsupported = "volume-unsupported" {
         check: "volumes",
@@ -826,7 +827,8 @@ kinds! {
         check: "redundancy",
         severity: Notice,
         condition: "Nothing is deployed or replaced if the only manager fails",
-        remedy: "Run three managers: `shoal node add HOST`, or `shoal node promote NODE` for a worker",
+        remedy: "Run three managers: promote a worker with `shoal node promote NODE`, or add hosts with \
+                 `shoal node add HOST`",
         source: Source::Doctor,
     }
     OneIngressNode = "one-ingress-node" {
@@ -893,14 +895,15 @@ kinds! {
         check: "redundancy",
         severity: Notice,
         condition: "Volumes with a replica but no backups",
-        remedy: "Run `shoal deploy --backup hourly`, or add the service label shoal.volume.backup=hourly",
+        remedy: "Run `shoal deploy -p STACK --backup hourly`, or add the service label \
+                 shoal.volume.backup=hourly",
         source: Source::Doctor,
     }
     UploadOnOneNode = "upload-on-one-node" {
         check: "redundancy",
         severity: Notice,
         condition: "Services whose uploaded image or files only one manager keeps",
-        remedy: "Run three managers: `shoal node add HOST`, or `shoal node promote NODE` for a worker",
+        remedy: "Add managers, which each keep a copy",
         source: Source::Doctor,
     }
     ImageOnOneNode = "image-on-one-node" {

@@ -69,6 +69,21 @@ impl Subject {
         }
     }
 
+    /// Returns the words of a remedy for which the subject has a name. An unknown name is empty.
+    pub(super) fn placeholders(&self) -> Vec<(&'static str, &str)> {
+        match self {
+            Self::Cluster | Self::Container { .. } => Vec::new(),
+            Self::Node { name, .. } => vec![("NODE", name)],
+            Self::Service { name, .. } => vec![("SERVICE", name)],
+            Self::Volumes { names, service } => vec![
+                ("VOLUME", names.first().map_or("", String::as_str)),
+                ("SERVICE", service.as_deref().unwrap_or_default()),
+            ],
+            Self::Certificate { name, .. } => vec![("CERTIFICATE", name)],
+            Self::Stack { name, service } => vec![("STACK", name), ("SERVICE", service)],
+        }
+    }
+
     /// Returns the subject's part of a problem's key, or `None` for the cluster.
     pub(super) fn id(&self) -> Option<String> {
         match self {

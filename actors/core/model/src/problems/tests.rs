@@ -130,3 +130,15 @@ fn every_kind_has_a_detector() {
         Vec::from_iter(ProblemKind::ALL.iter().filter(|kind| !raised.contains(&format!("{kind:?}"))));
     assert!(missing.is_empty(), "no detector raises {missing:?}");
 }
+
+#[test]
+fn remedy_names_the_subject_and_further_objects() {
+    let subject = Subject::Service { name: "SERVICE_db".into(), id: ServiceId::default() };
+    let problem = Problem::new(ProblemKind::OutOfMemory, subject, "")
+        .with_remedy("Run `scale SERVICE=2` and `inspect VOLUME`, with SIZE");
+    assert_eq!(problem.unfilled_placeholder(), Some("VOLUME"));
+
+    let problem = problem.naming("VOLUME", "data");
+    assert_eq!(problem.remedy(), "Run `scale SERVICE_db=2` and `inspect data`, with SIZE");
+    assert_eq!(problem.unfilled_placeholder(), None);
+}

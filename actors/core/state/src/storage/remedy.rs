@@ -1,8 +1,11 @@
 //! Finds the best remaining data of a volume, so that messages name it before any remedy that loses
 //! more.
 
+use std::collections::BTreeSet;
+
 use shoal_model::{Availability, MovePhase, NodeId, NodeState};
 
+use super::location::node_names;
 use super::set_aside::SetAside;
 use crate::store::State;
 use crate::tables::protection::Consistency;
@@ -11,7 +14,9 @@ use crate::tables::protection::Consistency;
 pub(super) fn unavailable_remedy(state: &State, volume: &str, id: NodeId) -> String {
     let recovery = || {
         recovery_remedy(state, volume, id).unwrap_or_else(|| {
-            format!("Bring the node back. If another node has the data, run `shoal volume pin {volume} NODE`")
+            format!(
+                "Bring the node back. `shoal volume inspect {volume}` lists the other nodes with this volume"
+            )
         })
     };
     let Some(node) = state.node(id) else {
@@ -32,7 +37,19 @@ pub(super) fn unavailable_remedy(state: &State, volume: &str, id: NodeId) -> Str
     }
 
     sentences.push(if node.status.state == NodeState::Ready {
-        format!("To take its data to another node, run `shoal volume move {volume} NODE`")
+        let others = state.nodes().filter(|it| it.id != id && it.status.state == NodeState::Ready);
+        let others = BTreeSet::from_iter(
+            others.filter(|it| it.spec.availability == Availability::Active).map(|it| it.id),
+        );
+
+        // Workers choose their own names, so none of several is suggested.
+        let (names, advice) =
+            (node_names(state, &others), "To take its data to another node, run `shoal volume move");
+        match others.len() {
+            0 => "No other node can take its data".to_owned(),
+            1 => format!("{advice} {volume} {names}`"),
+            _ => format!("{advice} {volume} NODE` with one of {names}"),
+        }
     } else if node.in_maintenance() {
         "The node is in maintenance: wait for it to return".to_owned()
     } else {

@@ -226,7 +226,14 @@ impl Check<'_> {
                 self.require(TenantGrant::Host(host.into()), field, &format!("the name {host}"));
             }
         } else if let Some(holder) = self.state.tenants.iter().find(|tenant| tenant.has_host(host)) {
-            self.deny(field, &format!("host {host} belongs to tenant {}", holder.name), undo);
+            let (name, grant) = (&holder.name, TenantGrant::Host(host.into()));
+            let mut problem = format!("host {host} belongs to tenant {name}");
+
+            // Revoking a wildcard would affect other names.
+            if holder.grants.contains(&grant) {
+                problem += &format!(" (`shoal tenant update {name} --revoke {grant}` frees it)");
+            }
+            self.deny(field, &problem, undo);
         }
     }
 

@@ -19,7 +19,7 @@ use crate::output;
 use crate::spec::json::{edit_map, put};
 
 /// The line of a plan that announces [`spread`].
-pub(super) const SPREAD: &str = "spread the stateless replicas";
+pub(super) const SPREAD: &str = "move some replicas of services without volumes to the new hosts";
 
 pub(super) fn interface(options: &HostOptions) -> &str {
     options.advertise_interface.as_deref().unwrap_or_default()

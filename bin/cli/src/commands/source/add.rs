@@ -17,12 +17,13 @@ use crate::args::{ConvergeArgs, SourceAdd};
 use crate::client::Client;
 use crate::commands::cluster::image;
 use crate::commands::deploy::build_node::pruning_notice;
-use crate::commands::env::Change;
+use crate::commands::env;
 use crate::commands::{remote, tenant};
 use crate::error::{CliError, Outcome};
 use crate::objects::get_tasks;
 use crate::output;
 use crate::progress::{POLL_MAX, ProgressDisplay, ReleaseWatch, call_with_retries, time_limit};
+use shoal_stack::deploy::change::Change;
 
 /// Timeout for the first poll, including the transfer of the image to a node.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(240);
@@ -58,8 +59,8 @@ pub(super) async fn run(client: &Client, flags: &SourceAdd) -> Outcome {
     try_repository(client, requests.trial(&image)).await?;
 
     for (stack, values) in variables.into_iter().filter(|(_, values)| !values.is_empty()) {
-        Box::pin(Change { stack, values, path: None, omits_unused: false, release: None }.run(client))
-            .await?;
+        let change = Change { stack, values, is_deferred: true, ..Change::default() };
+        Box::pin(env::apply(client, &change, &ConvergeArgs::default())).await?;
     }
 
     let source = put(client, requests.production(&image)).await?;

@@ -9,10 +9,10 @@ use shoal_model::preview;
 
 use super::config::Config;
 use crate::args::SourceAdd;
-use crate::commands::env::Values;
 use crate::commands::notify::read_secret;
 use crate::error::{CliError, Outcome};
 use crate::registry::add_login;
+use shoal_stack::deploy::change::Values;
 
 /// The sources that one command creates.
 pub(super) struct Requests<'a> {
