@@ -10,6 +10,7 @@ use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_agent::traffic::TrafficQuery;
 use shoal_control::problems::problems;
 use shoal_control::volume_protection::{BackupRun, PreflightPlan, Swap};
 use shoal_model::grants::Grants;
@@ -38,6 +39,7 @@ use crate::logs::LogResults;
 use crate::peering::PeerStatus;
 use crate::repository::{PathRestore, Repository};
 pub use crate::socket_mounts::ApiSockets;
+use crate::traffic::NodeTraffic;
 pub use crate::uploads::{CopyError, UploadStore};
 
 /// This node's cluster membership state, using Docker's terms.
@@ -466,6 +468,11 @@ pub trait MonitoringApi: Send + Sync {
     /// delivery is [`ApiError::Invalid`], with its cause.
     fn test_target(&self, _target: Arc<Target>) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move { Err(ApiError::NotManager) })
+    }
+    /// Asks `nodes` for the connections of their tasks, or for the paths of their requests. The reports are
+    /// untrusted.
+    fn traffic(&self, _nodes: Vec<NodeId>, _query: TrafficQuery) -> BoxFuture<'_, Vec<NodeTraffic>> {
+        Box::pin(async move { Vec::new() })
     }
     /// Searches the logs that the nodes have retained. A node that is not a manager has no results.
     fn search_logs(&self, _query: LogQuery) -> LogResults {

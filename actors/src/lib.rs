@@ -23,6 +23,7 @@
 //! - [`repository`] defines the interface to the destination of backups.
 //! - [`metrics`] collects resource metrics and stores their history.
 //! - [`logs`] stores the output of tasks, and searches it on all nodes.
+//! - [`traffic`] asks the nodes for the connections of their tasks and the paths of their requests.
 //!
 //! # Example
 //!
@@ -84,6 +85,7 @@ pub mod routing;
 mod socket_mounts;
 mod state_check;
 pub mod task_runner;
+pub mod traffic;
 mod uploads;
 mod volumes;
 pub mod weak_map;

@@ -17,7 +17,7 @@ use shoal_agent::task::{
     Controller, ControllerError, EngineProbe, ExitStatus, LocalContainer, Progress, RunState,
     StandaloneContainers, startup,
 };
-use shoal_agent::traffic::PUBLISHED_CHECKS_MAX;
+use shoal_agent::traffic::{PUBLISHED_CHECKS_MAX, PathCounts, PathLabel, TaskFlows};
 use shoal_model::template::TaskFile;
 use shoal_model::{
     AttachmentId, BoxFuture, ContainerStatus, GATEWAY_BRIDGE, ListedVolume, NetworkId, NodeDescription,
@@ -30,7 +30,7 @@ use shoal_net::overlay::{self, Overlay, OverlayStats};
 use shoal_net::proxy::{self, Daemon, Launcher, ProxyClient};
 use shoal_net::runtime::task_scope::Scope;
 use shoal_net::runtime::timer_slots;
-use shoal_net::{Endpoint, FrameReceiver, FrameSender, Kind, Namespace, Peer, handover};
+use shoal_net::{Endpoint, FlowWatch, FrameReceiver, FrameSender, Kind, Namespace, Peer, handover};
 use shoal_state::storage::TaskImage;
 use shoal_wire::v1::{WakeRequest, WakeResponse};
 use tokio::sync::watch;
@@ -120,6 +120,18 @@ pub trait Mesh: Send + Sync + 'static {
     fn peer_restarting(&self, _node: NodeId) {}
     /// Returns statistics for published ports.
     fn stats(&self) -> MeshStats;
+    /// Returns the recent paths in the HTTP routes of a service, or `None` if the proxy does not respond.
+    fn paths(&self, _service: ServiceId) -> BoxFuture<'_, Option<Vec<(PathLabel, PathCounts)>>> {
+        Box::pin(std::future::ready(Some(Vec::new())))
+    }
+    /// Returns the connections that these tasks have opened. Each has the ID of its process.
+    fn flows(&self, _tasks: BTreeMap<TaskId, u32>) -> BoxFuture<'_, std::io::Result<Vec<TaskFlows>>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+    /// Returns whether the node is watching connections, because someone has just asked for them.
+    fn is_watching_flows(&self) -> bool {
+        false
+    }
     /// Returns the ports of this node's tasks to which HTTP routes send requests.
     fn served_ports(&self) -> Vec<(TaskId, u16)> {
         Vec::new()
@@ -189,7 +201,8 @@ pub fn real(settings: proxy::Settings, launcher: Launcher) -> MeshFactory {
         };
         let proxy = ProxyClient::start(proxy::Config { node, addr, settings: settings.clone() }, daemon);
         let (proxy, known) = (proxy.map_err(failed)?, Mutex::default());
-        Ok(Arc::new(RealMesh { node, known, proxy, overlay, controller, endpoint }) as Arc<dyn Mesh>)
+        Ok(Arc::new(RealMesh { node, known, proxy, overlay, controller, endpoint, flows: Arc::default() })
+            as Arc<dyn Mesh>)
     })
 }
 
@@ -275,6 +288,7 @@ struct RealMesh {
     known: Mutex<Known>,
     proxy: ProxyClient,
     overlay: Arc<Overlay>,
+    flows: Arc<FlowWatch>,
     controller: Arc<dyn Controller>,
     endpoint: Endpoint,
 }
@@ -378,8 +392,17 @@ impl Mesh for RealMesh {
         self.overlay.bridges_changed();
     }
 
-    fn started(&self, _task: &Task) {
+    fn started(&self, task: &Task) {
         self.overlay.bridges_changed();
+
+        // A task that is refused while it starts can exit before the next request for connections.
+        if self.flows.is_active() {
+            let (controller, watch, task) = (Arc::clone(&self.controller), Arc::clone(&self.flows), task.id);
+            tokio::spawn(async move {
+                let pid = timeout(INSPECT_TIMEOUT, controller.inspect(task)).await.ok()?.ok()?.status.pid?;
+                tokio::task::spawn_blocking(move || watch.add(task, pid)).await.ok()
+            });
+        }
     }
 
     fn await_port<'a>(&'a self, task: &'a Task) -> BoxFuture<'a, ()> {
@@ -445,6 +468,19 @@ impl Mesh for RealMesh {
 
     fn stats(&self) -> MeshStats {
         self.proxy.stats()
+    }
+
+    fn paths(&self, service: ServiceId) -> BoxFuture<'_, Option<Vec<(PathLabel, PathCounts)>>> {
+        Box::pin(self.proxy.paths(service))
+    }
+
+    fn flows(&self, tasks: BTreeMap<TaskId, u32>) -> BoxFuture<'_, std::io::Result<Vec<TaskFlows>>> {
+        let watch = Arc::clone(&self.flows);
+        Box::pin(async move { tokio::task::spawn_blocking(move || watch.read(&tasks)).await? })
+    }
+
+    fn is_watching_flows(&self) -> bool {
+        self.flows.is_active()
     }
 
     fn served_ports(&self) -> Vec<(TaskId, u16)> {

@@ -66,6 +66,7 @@ pub mod transport;
 pub use host::addresses::{address_of_interface, own_addresses};
 pub use host::bind::{bind_tcp, bind_with_retry};
 pub use host::changes::InterfaceChanges;
+pub use host::flows::FlowWatch;
 pub use host::inspect;
 pub use host::links::{add_alternative_name, index as interface_index};
 pub use host::namespace::{Namespace, inside};

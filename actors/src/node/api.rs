@@ -11,6 +11,7 @@ use shoal_agent::doctor::NodeReport;
 use shoal_agent::logs::LogQuery;
 use shoal_agent::metrics::{Plot, Point};
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_agent::traffic::TrafficQuery;
 use shoal_control::volume_protection::{BackupRun, PreflightPlan, Swap};
 use shoal_model::grants::Grants;
 use shoal_model::labels::Labels;
@@ -41,6 +42,7 @@ use crate::leader::autoscaler::{self, Destinations};
 use crate::logs::LogResults;
 use crate::peering::PeerStatus;
 use crate::repository::{PathRestore, Repository};
+use crate::traffic::NodeTraffic;
 
 const READ_FRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -501,6 +503,14 @@ impl MonitoringApi for Node {
             sent.map_err(|error| {
                 ApiError::Invalid(format!("failed to send the test message: {}", error.summary()))
             })
+        })
+    }
+
+    fn traffic(&self, nodes: Vec<NodeId>, query: TrafficQuery) -> BoxFuture<'_, Vec<NodeTraffic>> {
+        Box::pin(async move {
+            let Some((member, state)) = self.member().zip(self.state().ok()) else { return Vec::new() };
+            let nodes = nodes.into_iter().filter_map(|id| state.node(id).cloned()).collect();
+            member.components.traffic.collect(nodes, &query).await
         })
     }
 

@@ -41,6 +41,7 @@ use crate::problem_reporter::ProblemReporter;
 use crate::role::{RoleSlot, WhileManager};
 use crate::routing::{Prober, Routing};
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
+use crate::traffic::{TrafficReader, Turns};
 use crate::volumes::{NodeDrills, VolumeTransfers, watch_volumes};
 
 const FIRST_DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -322,6 +323,7 @@ impl<'a> Wiring<'a> {
                 Arc::clone(&runtime.image_transfers),
                 parts.open_repository.clone(),
             )),
+            traffic: self.traffic_reader(data_plane, runtime),
             logs: Arc::new(ClusterLogs::new(
                 *node,
                 parts.logs.clone(),
@@ -405,6 +407,17 @@ impl<'a> Wiring<'a> {
             copies: Copies::default(),
             scope: self.scope.clone(),
         })
+    }
+
+    fn traffic_reader(&self, data_plane: &DataPlane, runtime: &Runtime) -> TrafficReader {
+        TrafficReader {
+            node: self.node,
+            mesh: data_plane.mesh.clone(),
+            runner: runtime.runner.clone(),
+            endpoint: self.parts.endpoint.clone(),
+            addresses: self.addresses.clone(),
+            turns: Turns::default(),
+        }
     }
 
     fn start_metrics(&self, data_plane: &DataPlane, runtime: &Runtime) -> HistoryReader {

@@ -178,6 +178,12 @@ impl Node {
         self.member()?.data_plane.mesh.as_ref().map(|mesh| mesh.overlay())
     }
 
+    /// Returns whether this node is watching the connections of its tasks.
+    pub(super) fn is_watching_connections(&self) -> bool {
+        self.member()
+            .is_some_and(|member| member.data_plane.mesh.as_ref().is_some_and(|it| it.is_watching_flows()))
+    }
+
     /// Returns DNS server statistics if this node is in a cluster and has a mesh.
     #[must_use]
     pub fn dns_stats(&self) -> Option<DnsStats> {

@@ -89,7 +89,7 @@ async fn authorize(member: &Member, from: &Caller, kind: Kind, body: &[u8]) -> R
         (Kind::Restore, _) => return Ok(()),
         // A demoted manager may still remove itself from the voters.
         (Kind::RemoveVoter, _) if from.identity.is_some_and(|caller| leaves(caller.node_id)) => Role::Worker,
-        (Kind::Engine | Kind::History | Kind::Diagnose | Kind::ContainerCall, _)
+        (Kind::Engine | Kind::History | Kind::Traffic | Kind::Diagnose | Kind::ContainerCall, _)
         | (_, Protocol::Raft | Protocol::Control) => Role::Manager,
         (Kind::VolumeCall | Kind::Elected | Kind::Logs | Kind::Forward | Kind::ImageCall, _) => Role::Manager,
         (_, Protocol::Dispatch) => Role::Worker,
@@ -318,6 +318,11 @@ impl Handler for Router {
                         .await
                         .map_err(|error| reject(error.to_string()))?;
                     from.encode(&points)
+                }
+                (Kind::Traffic, _) => {
+                    let member = member.ok_or_else(|| reject("this node is not part of a cluster"))?;
+                    let query = from.decode(&body)?;
+                    from.encode(&member.components.traffic.local(&query).await.ok())
                 }
                 (Kind::Attach, _) => {
                     let (manager, identity) = require_manager_caller(manager, &from)?;

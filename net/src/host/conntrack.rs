@@ -9,8 +9,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, NetlinkAddr, bind, recv};
+use shoal_model::Protocol;
 use socket2::Socket;
 
 use crate::host::netlink::{
@@ -24,6 +28,8 @@ use crate::host::owned_table::nested;
 const PASS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of conntrack entries examined per pass.
 const FLOWS_MAX: usize = 1 << 20;
+/// Maximum number of events that are read at once.
+const EVENTS_MAX: usize = 256;
 const DELETIONS_MAX: usize = 16_384;
 /// Maximum size of the attributes that identify a flow in a delete request.
 const NAME_BYTES_MAX: usize = 512;
@@ -40,6 +46,8 @@ const ANY_FAMILY: u8 = 0;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
+const PROTOCOL_INFO: u16 = 4;
+const TIMEOUT: u16 = 7;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
 const TUPLE_ADDRESSES: u16 = 1;
@@ -49,6 +57,15 @@ const DESTINATION: [u16; 2] = [2, 4];
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
+const INFO_TCP: u16 = 1;
+const TCP_STATE: u16 = 1;
+/// The states in `linux/netfilter/nf_conntrack_tcp.h`.
+const SYN_SENT: u8 = 1;
+const ESTABLISHED: u8 = 3;
+/// The default of `nf_conntrack_tcp_timeout_syn_sent`, in seconds.
+const SYN_SENT_TIMEOUT: u32 = 120;
+/// The mask of `NFNLGRP_CONNTRACK_DESTROY`.
+const DESTROY_GROUP: u32 = 1 << 2;
 /// `IPS_SEEN_REPLY` in `linux/netfilter/nf_conntrack_common.h`.
 const SEEN_REPLY: u32 = 1 << 1;
 
@@ -136,6 +153,100 @@ pub(crate) fn connections_from(is_wanted: impl Fn(IpAddr) -> bool) -> io::Result
         }
     })?;
     Ok(found)
+}
+
+/// The progress of a tracked connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// A TCP handshake that began within about a second.
+    Starting,
+    Unanswered,
+    Refused,
+    Open,
+    Closed,
+}
+
+/// A TCP connection or a UDP flow, with the addresses that its client has used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Tracked {
+    pub(crate) from: SocketAddr,
+    pub(crate) to: SocketAddr,
+    pub(crate) protocol: Protocol,
+    pub(crate) progress: Progress,
+}
+
+/// Visits the connections of the calling thread's network namespace.
+///
+/// # Errors
+/// Returns an error if listing the connections fails, or lasts beyond `until`.
+pub(crate) fn visit_tracked(until: Instant, mut visit: impl FnMut(Tracked)) -> io::Result<()> {
+    all(&open()?, until, |entry| read_tracked(entry, false).into_iter().for_each(&mut visit))
+}
+
+/// Receives the entries that the kernel deletes. A refused connection is only visible in this way, because
+/// the reset deletes its entry.
+pub(crate) struct Deletions(OwnedFd);
+
+impl Deletions {
+    /// Subscribes in the calling thread's network namespace.
+    pub(crate) fn subscribe() -> io::Result<Self> {
+        let socket = open()?;
+        socket.set_nonblocking(true)?;
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, DESTROY_GROUP))?;
+        Ok(Self(socket.into()))
+    }
+
+    /// Returns the events that are waiting. The kernel drops events while the socket's buffer is full.
+    pub(crate) fn take(&self) -> Vec<Tracked> {
+        let (mut buffer, mut events) = ([0; 2048], Vec::new());
+
+        for _ in 0..EVENTS_MAX {
+            match recv(self.0.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+                Ok(count) => {
+                    events.extend(next_message(&mut &buffer[..count]).and_then(|it| read_tracked(it.1, true)))
+                }
+                Err(Errno::ENOBUFS) => {}
+                Err(_) => break,
+            }
+        }
+        events
+    }
+}
+
+fn read_tracked(body: &[u8], is_deleted: bool) -> Option<Tracked> {
+    let attributes = body.get(ATTRIBUTES_OFFSET..)?;
+    let number = |name| Some(u32::from_be_bytes(attribute(attributes, name)?.try_into().ok()?));
+    let original = attribute(attributes, TUPLE_ORIGINAL)?;
+
+    let protocol =
+        match i32::from(*attribute(attribute(original, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?) {
+            libc::IPPROTO_TCP => Protocol::Tcp,
+            libc::IPPROTO_UDP => Protocol::Udp,
+            _ => return None,
+        };
+    let info = attribute(attributes, PROTOCOL_INFO).and_then(|info| attribute(info, INFO_TCP));
+    let state = info.and_then(|tcp| attribute(tcp, TCP_STATE)?.first().copied());
+    let has_reply = number(STATUS)? & SEEN_REPLY != 0;
+
+    let progress = match (protocol, has_reply, state) {
+        (Protocol::Udp, ..) | (_, true, Some(ESTABLISHED)) if !is_deleted => Progress::Open,
+        (_, false, Some(SYN_SENT)) if number(TIMEOUT) >= Some(SYN_SENT_TIMEOUT - 1) => Progress::Starting,
+        (_, false, Some(SYN_SENT)) => Progress::Unanswered,
+        // An entry that has expired has no time left. Linux before 5.11 does not tell.
+        (Protocol::Tcp, false, _) if is_deleted && (state.is_none() || number(TIMEOUT) > Some(0)) => {
+            Progress::Refused
+        }
+        _ => Progress::Closed,
+    };
+
+    let port =
+        u16::from_be_bytes(attribute(attribute(original, TUPLE_PROTOCOL)?, SOURCE_PORT)?.try_into().ok()?);
+    Some(Tracked {
+        from: SocketAddr::new(address(original, SOURCE)?, port),
+        to: destination(original)?,
+        protocol,
+        progress,
+    })
 }
 
 /// Returns `None` unless the entry is a TCP connection that has had a reply.

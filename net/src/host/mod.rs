@@ -6,6 +6,7 @@ pub(crate) mod changes;
 pub(crate) mod checksum;
 pub(crate) mod conntrack;
 pub(crate) mod descriptors;
+pub(crate) mod flows;
 pub(crate) mod generation;
 pub mod inspect;
 pub(crate) mod links;

@@ -6,10 +6,14 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use shoal_agent::task::startup::Listeners;
+use shoal_model::Protocol;
+
+use super::conntrack::{Progress, Tracked};
 
 /// The flags of a Unix socket that listens.
 const ACCEPTS_CONNECTIONS: &str = "00010000";
 const ESTABLISHED: u8 = 0x01;
+const SYN_SENT: u8 = 0x02;
 pub(crate) const UNCONNECTED: u8 = 0x07;
 /// The client has closed its sending side, and may still wait for a response.
 const CLOSE_WAIT: u8 = 0x08;
@@ -23,6 +27,7 @@ pub(crate) struct SocketEntry {
     pub(crate) local: SocketAddr,
     remote: SocketAddr,
     pub(crate) state: u8,
+    has_retransmitted: bool,
 }
 
 /// Returns the number of connections that other containers have opened to the container of process
@@ -65,6 +70,33 @@ pub fn all_listeners(pid: u32) -> Option<Listeners> {
     Some(Listeners { tcp, has_unix_socket })
 }
 
+/// Returns the TCP connections that the container of process `pid` has opened, from the table `name`.
+pub(crate) fn outbound_connections(pid: u32, name: &str) -> impl Iterator<Item = Tracked> {
+    outbound(File::open(format!("/proc/{pid}/net/{name}")).into_iter().flat_map(read_table))
+}
+
+fn outbound(sockets: impl Iterator<Item = SocketEntry>) -> impl Iterator<Item = Tracked> {
+    let mut listening = BTreeSet::new();
+
+    // The kernel lists the listening sockets first.
+    sockets.filter_map(move |SocketEntry { local, remote, state, has_retransmitted }| {
+        let progress = match state {
+            LISTEN => {
+                listening.insert(local.port());
+                return None;
+            }
+            _ if listening.contains(&local.port()) => return None,
+            ESTABLISHED => Progress::Open,
+            SYN_SENT if has_retransmitted => Progress::Unanswered,
+            SYN_SENT => Progress::Starting,
+            _ => Progress::Closed,
+        };
+
+        let [from, to] = [local, remote].map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+        Some(Tracked { from, to, protocol: Protocol::Tcp, progress })
+    })
+}
+
 fn is_unix_listener(line: &str) -> bool {
     line.split_whitespace().nth(3) == Some(ACCEPTS_CONNECTIONS)
 }
@@ -90,7 +122,11 @@ fn count_inbound(sockets: &[SocketEntry], addresses: &[IpAddr]) -> usize {
 pub(crate) fn parse_socket(line: &str) -> Option<SocketEntry> {
     let mut fields = line.split_whitespace().skip(1);
     let (local, remote) = (socket_address(fields.next()?)?, socket_address(fields.next()?)?);
-    Some(SocketEntry { local, remote, state: u8::from_str_radix(fields.next()?, 16).ok()? })
+    let state = u8::from_str_radix(fields.next()?, 16).ok()?;
+
+    // The sizes of the queues and the timer come first.
+    let has_retransmitted = fields.nth(2).is_some_and(|count| count.bytes().any(|digit| digit != b'0'));
+    Some(SocketEntry { local, remote, state, has_retransmitted })
 }
 
 /// Parses an address written as 32-bit hex words in host byte order, and a hex port.
@@ -115,6 +151,7 @@ mod tests {
             local: local.parse().unwrap(),
             remote: remote.parse().unwrap(),
             state,
+            has_retransmitted: false,
         };
         let sockets = [
             entry("[::]:80", "[::]:0", LISTEN),
@@ -126,6 +163,20 @@ mod tests {
             entry("172.18.0.3:80", "192.0.2.1:4000", ESTABLISHED),
         ];
         assert_eq!(count_inbound(&sockets, &[[10, 0, 0, 5].into()]), 2);
+    }
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn only_sockets_that_the_container_has_connected_are_outbound() {
+        let table = [
+            "0: 00000000:0050 00000000:0000 0A 0:0 0:0 00000000",
+            "1: 0500000A:0050 0600000A:A000 01 0:0 0:0 00000000",
+            "2: 0500000A:A001 0200000A:1538 01 0:0 0:0 00000000",
+            "3: 0500000A:A002 0200000A:0019 02 0:0 1:0 00000002",
+        ];
+        let found =
+            outbound(table.into_iter().filter_map(parse_socket)).map(|it| (it.to.port(), it.progress));
+        assert_eq!(Vec::from_iter(found), [(5432, Progress::Open), (25, Progress::Unanswered)]);
     }
 
     #[test]

@@ -53,7 +53,8 @@ use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::{
     Backend, IngressChange, IngressConfig, OpenConnections, Origins, Route, RouteOwner, Routes,
 };
-use shoal_model::{BoxFuture, NodeId, Protocol, TaskId};
+use shoal_agent::traffic::{PathCounts, PathLabel};
+use shoal_model::{BoxFuture, NodeId, Protocol, ServiceId, TaskId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -272,6 +273,11 @@ impl Traffic {
         let rejected = self.shared.ingress.rejections.read();
         let outliers = self.shared.outliers.report();
         Report { ports, stats: MeshStats { rejected, kept, evicted, routes, responses, outliers, ..stats } }
+    }
+
+    /// Returns the recent paths in the HTTP routes of a service.
+    pub(crate) fn paths(&self, service: ServiceId) -> Vec<(PathLabel, PathCounts)> {
+        self.shared.ingress.paths(service)
     }
 
     /// Prefers other tasks to those of a node whose daemon is about to stop or restart.

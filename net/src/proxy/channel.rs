@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_agent::mesh::OpenConnections;
-use shoal_model::TaskId;
+use shoal_agent::traffic::{PathCounts, PathLabel};
 use shoal_model::version::ShoalVersion;
+use shoal_model::{ServiceId, TaskId};
 use shoal_wire::codec::{self, CodecError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::UnixStream;
@@ -55,6 +56,7 @@ pub(super) enum Question {
     IsIdle,
     /// Resets all connections.
     Reset,
+    Paths(ServiceId),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -62,6 +64,7 @@ pub(super) enum Status {
     Report(Box<Report>),
     Open(OpenConnections),
     IsIdle(bool),
+    Paths(Vec<(PathLabel, PathCounts)>),
 }
 
 /// A message with its descriptor.

@@ -9,8 +9,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use shoal_agent::mesh::OpenConnections;
+use shoal_agent::traffic::{PathCounts, PathLabel};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{Backoff, BoxFuture};
+use shoal_model::{Backoff, BoxFuture, ServiceId};
 use tokio::net::UnixStream;
 use tokio::net::unix::ReadHalf;
 use tokio::task::{JoinHandle, JoinSet};
@@ -103,6 +104,14 @@ impl Child {
             port.error.clone_from(&warning);
         }
         MeshStats { warning, restarts, ..stats }
+    }
+
+    /// Returns the paths as the proxy has sent them, or `None` if it does not respond.
+    pub(super) async fn paths(&self, service: ServiceId) -> Option<Vec<(PathLabel, PathCounts)>> {
+        match self.ask(Question::Paths(service)).await? {
+            Status::Paths(paths) => Some(paths),
+            _ => None,
+        }
     }
 
     pub(super) async fn count(&self, question: Question) -> OpenConnections {

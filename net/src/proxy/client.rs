@@ -21,8 +21,9 @@ use shoal_agent::feed::{Subscriber, View};
 use shoal_agent::mesh::{
     Exclusions, IngressConfig, OpenConnections, Origins, Perimeter, Route, RouteChange, RouteOwner, Routes,
 };
+use shoal_agent::traffic::{PathCounts, PathLabel};
 use shoal_model::version::ShoalVersion;
-use shoal_model::{AttachmentId, Backoff, GATEWAY_BRIDGE, NodeId, TaskId};
+use shoal_model::{AttachmentId, Backoff, GATEWAY_BRIDGE, NodeId, ServiceId, TaskId};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
@@ -268,6 +269,17 @@ impl ProxyClient {
             total.warning = error;
         }
         total
+    }
+
+    /// Returns the recent paths in the HTTP routes of a service, which are untrusted. Returns `None` if
+    /// the proxy does not respond.
+    pub async fn paths(&self, service: ServiceId) -> Option<Vec<(PathLabel, PathCounts)>> {
+        let (shared, active) = (Arc::clone(&self.shared), self.shared.proxies().1?);
+
+        match tokio::task::spawn_blocking(move || shared.query(active, Query::Paths(service))).await {
+            Ok(Ok(Answer::Paths(paths))) => paths,
+            _ => None,
+        }
     }
 
     /// Returns the statistics of the DNS server. Blocks briefly.

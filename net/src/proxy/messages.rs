@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use shoal_agent::dns::ContainerResolver;
 use shoal_agent::feed::Update;
 use shoal_agent::mesh::{Exclusions, IngressChange, OpenConnections, Origins, Perimeter, Routes};
+use shoal_agent::traffic::{PathCounts, PathLabel};
 use shoal_model::version::ShoalVersion;
 use shoal_model::{AttachmentId, NodeId, ServiceId, TaskId};
 use shoal_state::store::is_readable;
@@ -114,6 +115,8 @@ pub(super) enum Query {
     /// Starts or continues draining a task.
     Drain(TaskId),
     TunneledRequests,
+    /// Since version 0.5.
+    Paths(ServiceId),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -121,6 +124,8 @@ pub(super) enum Answer {
     Mesh(MeshStats),
     Names(DnsStats),
     Open(OpenConnections),
+    /// `None` if the proxy does not respond.
+    Paths(Option<Vec<(PathLabel, PathCounts)>>),
 }
 
 fn with_length(body: &[u8]) -> io::Result<Vec<u8>> {

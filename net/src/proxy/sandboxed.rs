@@ -82,6 +82,7 @@ async fn follow(
 async fn status(traffic: &Traffic, question: Question) -> Status {
     match question {
         Question::Report => Status::Report(Box::new(traffic.report())),
+        Question::Paths(service) => Status::Paths(traffic.paths(service)),
         Question::Drain(task) => Status::Open(traffic.drain(task)),
         Question::TunneledRequests => {
             let requests = traffic.tunneled_requests().try_into().unwrap_or(u32::MAX);

@@ -315,6 +315,8 @@ impl Server {
             (Query::Names, _) => Answer::Names(self.names.stats()),
             (Query::Mesh, Some(child)) => Answer::Mesh(child.stats().await),
             (Query::Mesh, None) => Answer::Mesh(MeshStats::default()),
+            (Query::Paths(service), Some(child)) => Answer::Paths(child.paths(service).await),
+            (Query::Paths(_), None) => Answer::Paths(Some(Vec::new())),
             (Query::Drain(task), Some(child)) => Answer::Open(child.count(Question::Drain(task)).await),
             (Query::TunneledRequests, Some(child)) => {
                 Answer::Open(child.count(Question::TunneledRequests).await)

@@ -71,6 +71,7 @@ pub const fn allowed(role: Option<Role>, protocol: Protocol, kind: Kind) -> bool
         | Kind::Restore
         | Kind::VolumeCall
         | Kind::Logs
+        | Kind::Traffic
         | Kind::History => matches!(role, Some(Role::Manager)),
         Kind::PeerRedeem
         | Kind::PeerAuthenticate

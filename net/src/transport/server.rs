@@ -199,6 +199,7 @@ pub(crate) const fn is_stream(kind: Kind) -> bool {
         | Kind::Diagnose
         | Kind::ImagesInUse
         | Kind::DialBack
+        | Kind::Traffic
         | Kind::History => false,
         // The `peer` module serves these.
         Kind::PeerRedeem

@@ -104,7 +104,7 @@ pub async fn each_role_can_send_only_allowed_kinds(test_net: Arc<dyn TestNetwork
             if result.is_ok() { allowed += 1 } else { denied += 1 }
         }
     }
-    assert_eq!((allowed, denied), (24 + 43, 2 * Kind::ALL.len() - 67));
+    assert_eq!((allowed, denied), (24 + 44, 2 * Kind::ALL.len() - 68));
 }
 
 pub async fn call_rate_limit_is_per_node_and_kind(test_net: Arc<dyn TestNetwork>) {
@@ -202,6 +202,7 @@ pub async fn worker_cannot_serve_requests_meant_for_managers(test_net: Arc<dyn T
                         | Kind::Forward
                         | Kind::ImageCall
                         | Kind::History
+                        | Kind::Traffic
                         | Kind::Logs
                         | Kind::ContainerCall
                         | Kind::Restore

@@ -192,6 +192,9 @@ kinds! {
     ImageCall = 126 in Mesh,
     /// `v1::Plot` → `Vec<Point>`. Queries a node's metrics history. Only managers may send it.
     History = 82 in Mesh,
+    /// `v1::TrafficQuery` → `Option<v1::TrafficReport>`. Fetches the connections of a node's tasks, or the paths of
+    /// its requests. Only managers may send it. Since version 0.5.
+    Traffic = 128 in Mesh,
     /// A stream on which the caller sends one `LogQuery` after the empty first frame, and receives
     /// `Result<LogBatch, String>` frames. Only managers may open it.
     Logs = 97 in Mesh,

@@ -113,6 +113,9 @@ pub(super) fn mesh(out: &mut MetricsWriter<'_>, node: &Node) -> fmt::Result {
         })?;
     }
     out.counter("shoal_mesh_proxy_restarts", "Number of restarts of the sandboxed proxy", stats.restarts)?;
+
+    let help = "Whether the node watches the connections of its tasks, because someone looks at them";
+    out.gauge("shoal_mesh_connections_watched", help, node.is_watching_connections().into())?;
     rejections(out, &stats.rejected)?;
     routes(out, &stats.routes)
 }

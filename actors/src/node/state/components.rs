@@ -21,6 +21,7 @@ use crate::mesh::Mesh;
 use crate::metrics::HistoryReader;
 use crate::routing::Routing;
 use crate::task_runner::{TaskRunnerHandle, TaskStore};
+use crate::traffic::TrafficReader;
 use crate::volumes::VolumeTransfers;
 
 /// The routing mesh and its source of routes. Both are `None` if the node carries no traffic.
@@ -54,6 +55,7 @@ pub(crate) struct Components {
     pub(crate) recovery: LocalRecovery,
     pub(crate) discovery: Arc<DiscoveryClient>,
     pub(crate) metrics: HistoryReader,
+    pub(crate) traffic: TrafficReader,
     pub(crate) logs: Arc<ClusterLogs>,
     pub(crate) doctor: Arc<MemberDoctor>,
 }

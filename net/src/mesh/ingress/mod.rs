@@ -69,7 +69,7 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use shoal_agent::mesh::{Backends, HttpTargets, IngressConfig, Options, Origins, Route, RouteOwner};
 use shoal_agent::port_errors::INGRESS_NAME;
-use shoal_agent::traffic::RouteResponses;
+use shoal_agent::traffic::{PathCounts, PathLabel, RouteResponses};
 use shoal_model::{PortConfig, TaskId};
 use shoal_state::ingress::DNS_PORT;
 
@@ -162,6 +162,10 @@ impl Ingress {
 
     pub(super) fn responses(&self) -> Vec<RouteResponses> {
         self.site().responses()
+    }
+
+    pub(super) fn paths(&self, service: shoal_model::ServiceId) -> Vec<(PathLabel, PathCounts)> {
+        self.site().paths(service)
     }
 
     pub(super) fn stats(&self, table: &Table) -> Vec<PortStats> {

@@ -1,4 +1,4 @@
-//! Records how requests end, for the health of their routes.
+//! Records how requests end, for the health of their routes and the statistics of their paths.
 
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _, RandomState};
 use std::net::IpAddr;
@@ -10,7 +10,9 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
-use shoal_agent::traffic::{ClientGroup, Outcome, RepeatableRequest, RouteLog, RouteResponses};
+use shoal_agent::traffic::{
+    ClientGroup, Outcome, PathCounts, PathLabel, PathLog, RepeatableRequest, RouteLog, RouteResponses,
+};
 use shoal_model::{ServiceId, TaskId, Timestamp};
 use tokio::time::Instant;
 
@@ -27,11 +29,17 @@ pub(super) struct Outcomes {
     /// Keeps clients from choosing requests with the same fingerprint.
     key: RandomState,
     log: Mutex<RouteLog>,
+    paths: Mutex<PathLog>,
 }
 
 impl Default for Outcomes {
     fn default() -> Self {
-        Self { origin: Instant::now(), key: RandomState::new(), log: Mutex::default() }
+        Self {
+            origin: Instant::now(),
+            key: RandomState::new(),
+            log: Mutex::default(),
+            paths: Mutex::default(),
+        }
     }
 }
 
@@ -61,6 +69,10 @@ impl Outcomes {
     pub(super) fn report(&self, service: ServiceId, name: &str) -> Option<RouteResponses> {
         self.log.lock().report(service, name, self.time(Instant::now()))
     }
+
+    pub(super) fn paths(&self) -> Vec<(PathLabel, PathCounts)> {
+        self.paths.lock().report(self.time(Instant::now()))
+    }
 }
 
 /// A request in progress. If it is dropped before it has finished, its client has given up.
@@ -69,6 +81,7 @@ pub(super) struct Visit<'a> {
     outcomes: Option<&'a Outcomes>,
     client: ClientGroup,
     request: Option<RepeatableRequest>,
+    path: Option<PathLabel>,
     started: Instant,
     /// The task that has the request.
     task: Option<TaskId>,
@@ -90,6 +103,7 @@ impl<'a> Visit<'a> {
             outcomes,
             client,
             request: fingerprint.map(|fingerprint| RepeatableRequest { fingerprint, client, is_for_root }),
+            path: outcomes.map(|_| PathLabel::new(head.method.as_str(), head.uri.path())),
             started,
             task: None,
             is_outside: false,
@@ -129,9 +143,14 @@ impl<'a> Visit<'a> {
         self.outcomes = None;
     }
 
-    fn record(&self, outcome: Outcome, status: Option<StatusCode>) {
+    fn record(&mut self, outcome: Outcome, status: Option<StatusCode>) {
         let Some(outcomes) = self.outcomes else { return };
-        let now = outcomes.time(Instant::now());
+        let ended = Instant::now();
+        let now = outcomes.time(ended);
+
+        if let Some(path) = self.path.take() {
+            outcomes.paths.lock().record(path, ended - self.started, outcome == Outcome::Error, now);
+        }
 
         let mut log = outcomes.log.lock();
         log.record(self.client, outcome, now);

@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use rustls::sign::CertifiedKey;
 use shoal_agent::mesh::{IngressConfig, Origins};
-use shoal_agent::traffic::RouteResponses;
+use shoal_agent::traffic::{PathCounts, PathLabel, RouteResponses, SERVICE_PATHS_MAX, top_paths};
 use shoal_model::limits::HOST_NAME_BYTES_MAX;
 use shoal_model::{ServiceId, Timestamp};
 use shoal_state::ingress::{HttpRoute, Issued, Source, Upstream};
@@ -173,6 +173,12 @@ impl Site {
             responses.extend(routes.iter().filter_map(|(name, outcomes)| outcomes.report(*service, name)));
         }
         responses
+    }
+
+    /// Returns the recent paths in the routes that a service declares.
+    pub(super) fn paths(&self, service: ServiceId) -> Vec<(PathLabel, PathCounts)> {
+        let routes = self.outcomes.get(&service).into_iter().flat_map(BTreeMap::values);
+        top_paths(routes.flat_map(|outcomes| outcomes.paths()), SERVICE_PATHS_MAX)
     }
 
     /// Returns whether the path of a request for `host` can affect its route.

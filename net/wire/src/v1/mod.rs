@@ -34,7 +34,7 @@ pub use forward::{ForwardRequest, ForwardResponse};
 pub use input::{InputRequest, InputResponse};
 pub use join::{Hello, JoinRejection, JoinRequest, JoinResponse, Joined, ReissueRequest, RenewRequest};
 pub use mesh::{ConnectRequest, PeerStatus, WakeRequest, WakeResponse, connect_status};
-pub use metrics::{NodeMetrics, Plot};
+pub use metrics::{NodeMetrics, Plot, TrafficQuery, TrafficReport};
 pub use peer::{
     AuthenticateResponse, ExportUpdate, PeerHeartbeat, PeerRequest, PeerResponse, RedeemRequest,
     RedeemResponse,

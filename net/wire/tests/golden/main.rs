@@ -28,6 +28,7 @@ mod sources;
 mod stack_releases;
 mod stacks;
 mod takeovers;
+mod traffic;
 mod uploads;
 
 use std::collections::BTreeMap;

@@ -246,6 +246,7 @@ pub(crate) fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("volume drills", drills::drills()),
         ("volume restores", restores::restores()),
         ("node departures", departures::departures()),
+        ("traffic on request", traffic::exchange()),
         ("volume removal", bytes(&VolumeCall::Delete { volume: "data".into(), stamp: None })),
         ("volume owner call", bytes(&VolumeCall::Owner { volume: "data".into(), stack: "shop".into() })),
         ("volume owner", bytes(&VolumeOutcome::Owner(shoal_state::storage::CopyOwner::Other))),

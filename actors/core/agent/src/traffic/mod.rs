@@ -2,9 +2,12 @@
 //!
 //! An ingress node keeps a [`RouteLog`] for each route, and every node checks that its tasks listen
 //! on their published ports and those of their routes. Each report covers the recent past, so a manager needs no history.
+//! The paths of requests and the connections of tasks are only sent in response to a [`TrafficQuery`].
 
+mod flows;
 mod log;
 mod outliers;
+mod paths;
 mod ports;
 mod responses;
 
@@ -12,8 +15,12 @@ use serde::{Deserialize, Serialize};
 use shoal_model::fields::InfoSince;
 use shoal_model::{ServiceId, TaskId};
 
+pub use self::flows::{
+    Destination, FlowCounts, PATH_SERVICES_MAX, SERVICE_PATHS_MAX, TaskFlows, TrafficQuery, TrafficReport,
+};
 pub use self::log::{Outcome, RepeatableRequest, RouteLog};
 pub use self::outliers::{Consequences, Examination, Outlier, OutlierDetector, ProbeFailure};
+pub use self::paths::{PATH_PERIOD, PathCounts, PathLabel, PathLog, top_paths};
 pub use self::ports::{ClosedPort, PortCheck, PortWatch};
 pub(crate) use self::ports::{is_loopback, is_resolver};
 pub use self::responses::{ClientGroup, Counts, Repeats, Responses};
