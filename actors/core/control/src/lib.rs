@@ -11,6 +11,7 @@
 //! - [`autoscale`] and [`heal`]: autoscaling and self-healing.
 //! - [`image_updates`]: reports or deploys the new digests of tags.
 //! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
+//! - [`connections`]: which services talk to which.
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
 //! - [`redundancy`]: the single points of failure.
 //! - [`readiness`]: the reasons to wait before a node goes down.
@@ -26,6 +27,7 @@ pub mod admission;
 pub mod autoscale;
 mod batch;
 pub mod certificates;
+pub mod connections;
 pub mod containers;
 pub mod departures;
 pub mod dispatcher;

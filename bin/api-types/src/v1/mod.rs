@@ -55,6 +55,7 @@ mod schemas;
 mod sources;
 mod stack;
 mod tokens;
+mod traffic;
 mod uploads;
 mod volume;
 mod volume_removal;
@@ -120,6 +121,7 @@ pub use stack::{
     VariableName,
 };
 pub use tokens::{ApiToken, CreateTokenRequest, CreateTokenResponse};
+pub use traffic::{Connection, ConnectionEnd, Connections, RequestPath, RequestPaths};
 pub use uploads::{BuildQuery, Upload, UploadQuery, UploadStatus};
 pub use volume::{
     CancelMovesResponse, MoveRequest, MoveResponse, PinRequest, PinResponse, SetAsideCopy, UnpinResponse,

@@ -10,10 +10,12 @@ use shoal_actors::api::{
 };
 use shoal_actors::engine::{EngineConnection, ForwardRequest};
 use shoal_actors::logs::LogResults;
+use shoal_actors::traffic::NodeTraffic;
 use shoal_agent::attach::AttachRequest;
 use shoal_agent::logs::{LogQuery, TenantLogs};
 use shoal_agent::metrics::{Plot, Point, Subject};
 use shoal_agent::metrics_cache::MetricsCache;
+use shoal_agent::traffic::TrafficQuery;
 use shoal_model::problems::Problem;
 use shoal_model::{Attachment, BoxFuture, EngineImage, ImageUser, NodeId, ServiceId, Timestamp, UnlockKey};
 use shoal_net::mesh::MeshStats;
@@ -146,6 +148,19 @@ impl MonitoringApi for TenantApi {
 
     fn external_metrics(&self, urls: Vec<(ServiceId, String)>) -> BoxFuture<'_, BTreeMap<ServiceId, f64>> {
         Box::pin(self.node.external_metrics(urls))
+    }
+
+    fn traffic(&self, nodes: Vec<NodeId>, query: TrafficQuery) -> BoxFuture<'_, Vec<NodeTraffic>> {
+        Box::pin(async move {
+            let view = self.state().unwrap_or_default();
+            let mut reports = self.node.traffic(nodes, query).await;
+
+            for report in reports.iter_mut().filter_map(|(_, report)| report.as_mut().ok()) {
+                report.tasks.retain(|flows| view.task(flows.task).is_some());
+                report.paths.retain(|(service, _)| view.service(*service).is_some());
+            }
+            reports
+        })
     }
 
     fn search_logs(&self, query: LogQuery) -> LogResults {

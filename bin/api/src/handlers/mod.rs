@@ -54,6 +54,7 @@ pub(super) mod tasks;
 mod tenant_change;
 pub(super) mod tenants;
 pub(super) mod tokens;
+pub(super) mod traffic;
 pub(super) mod uploads;
 mod user_tenants;
 pub(super) mod users;

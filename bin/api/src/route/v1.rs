@@ -6,8 +6,8 @@ use crate::handlers::{
     backup_destination, backup_files, backup_runs, backups, builds, certificates, container_list, departures,
     doctor, engines, history, ingress, log_search, maintenance, names, node_data, notifications, overview,
     peers, plans, port_forward, ports, preview_removal, previews, releases, remote, runs, schedules, sources,
-    swarm, tenants, tokens, uploads, users, volume_drills, volume_import, volume_moves, volume_protection,
-    volume_removal, volume_restores, volumes,
+    swarm, tenants, tokens, traffic, uploads, users, volume_drills, volume_import, volume_moves,
+    volume_protection, volume_removal, volume_restores, volumes,
 };
 use crate::http::routes::Routes;
 
@@ -198,5 +198,7 @@ fn monitoring_routes(routes: Routes) -> Routes {
         .operation(notifications::add)
         .operation(notifications::remove)
         .operation(notifications::test)
+        .operation(traffic::connections)
+        .operation(traffic::paths)
         .operation(log_search::list)
 }

@@ -65,6 +65,12 @@ pub fn urls_of(state: &State, service: ServiceId) -> Vec<String> {
     Vec::from_iter(shown.flat_map(|route| urls(settings, route)).collect::<BTreeSet<_>>())
 }
 
+/// Returns whether a service declares a route.
+pub(crate) fn has_routes(state: &State, service: &shoal_model::Service) -> bool {
+    let owner = state.tenants().owner(shoal_model::ObjectId::Service(service.id));
+    !ingress::routes_of(state, owner, service).is_empty()
+}
+
 /// Returns why a route is served without its error pages. Tenants' routes are left out, because a
 /// tenant cannot see the service of a shared middleware.
 fn missing_pages(state: &State, cache: &MetricsCache, route: &HttpRoute, now: Timestamp) -> Option<String> {

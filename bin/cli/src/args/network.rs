@@ -45,6 +45,17 @@ pub enum NetworkCommand {
         #[command(flatten)]
         list: ListArgs,
     },
+    /// Show which services connect to which, and which connections fail.
+    ///
+    /// It lists the open connections and those of the last two minutes. It watches for 3 seconds, because
+    /// refused connections leave no trace.
+    Connections {
+        /// Only show the connections from and to this stack.
+        stack: Option<String>,
+        /// Output format.
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
     /// Remove unused overlay networks and this node's unused local networks.
     Prune {
         /// Filter networks: until=24h, label=K[=V] or label!=K[=V] (repeatable).

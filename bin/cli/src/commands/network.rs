@@ -1,8 +1,10 @@
 //! The `shoal network` commands.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
-use shoal_api_types::v1::operations::ListServiceAddresses;
-use shoal_api_types::v1::{NetworkAddresses, ServiceAddresses};
+use shoal_api_types::v1::operations::{ListConnections, ListServiceAddresses};
+use shoal_api_types::v1::{Connection, NetworkAddresses, ServiceAddresses};
 use shoal_api_types::{
     self as types, Ipam, IpamConfig, Map, Network, NetworkCreated, NetworkService, NetworksPruned, Port,
 };
@@ -13,6 +15,9 @@ use crate::error::{CliError, Outcome};
 use crate::objects::{WithJson, decode, get_list, optional_map, without_json};
 use crate::output::{self, Format};
 
+/// How long the nodes look for refused connections.
+const WATCH_TIME: Duration = Duration::from_secs(3);
+
 pub(crate) async fn run(client: &Client, subcommand: NetworkCommand) -> Outcome {
     match subcommand {
         NetworkCommand::Create(flags) => create(client, &flags).await,
@@ -21,6 +26,7 @@ pub(crate) async fn run(client: &Client, subcommand: NetworkCommand) -> Outcome 
             inspect(client, &networks, verbose, pretty).await
         }
         NetworkCommand::Names { service, list } => names(client, service.as_deref(), list).await,
+        NetworkCommand::Connections { stack, format } => connections(client, stack, format).await,
         NetworkCommand::Prune { filter } => prune(client, &filter).await,
         NetworkCommand::Rm { networks } => {
             for network in networks {
@@ -30,6 +36,37 @@ pub(crate) async fn run(client: &Client, subcommand: NetworkCommand) -> Outcome 
             Ok(())
         }
     }
+}
+
+async fn connections(client: &Client, stack: Option<String>, format: Format) -> Outcome {
+    client.call(ListConnections { stack: stack.clone() }).await?;
+    tokio::time::sleep(WATCH_TIME).await;
+    let found = client.call(ListConnections { stack }).await?;
+
+    if format == Format::Json {
+        output::print(&output::json(&found.connections));
+    } else {
+        let rows = Vec::from_iter(found.connections.iter().map(connection_row));
+        let headings = ["CLIENT", "SERVER", "PORT", "OPEN", "COMPLETED", "FAILED", "ERROR"];
+        output::print(&output::untruncated_table(&headings, &rows));
+    }
+
+    for warning in &found.warnings {
+        print_status!("warning: {warning}");
+    }
+    Ok(())
+}
+
+fn connection_row(connection: &Connection) -> Vec<String> {
+    let Connection { client, server, open, completed, failed, error, .. } = connection;
+    let counts =
+        [open, completed, failed].map(|count| if *count == 0 { "-".to_owned() } else { count.to_string() });
+
+    [client.label(), server.label(), connection.port_text()]
+        .into_iter()
+        .chain(counts)
+        .chain([error.clone()])
+        .collect()
 }
 
 async fn create(client: &Client, flags: &NetworkCreate) -> Outcome {

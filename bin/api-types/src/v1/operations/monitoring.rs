@@ -1,11 +1,14 @@
-//! Notification targets and retained logs.
+//! Notification targets, retained logs and live traffic.
 
 use super::{Failure, INVALID, NOT_A_MANAGER, failure};
 use crate::v1::operation::operations;
-use crate::v1::{Integer, Lines, LogRecord, NotificationTarget, NotificationTargetRequest};
+use crate::v1::{
+    Connections, Integer, Lines, LogRecord, NotificationTarget, NotificationTargetRequest, RequestPaths,
+};
 
 const UNDELIVERED: Failure = failure(400, "The request is invalid, or the test message was not delivered.");
 const NO_TARGET: Failure = failure(404, "The target does not exist.");
+const NO_STACK: Failure = failure(404, "The stack has no services.");
 const TARGET_EXISTS: Failure = failure(409, "The target already exists.");
 
 operations! {
@@ -46,6 +49,28 @@ operations! {
         },
         response: NotificationTarget,
         errors: [UNDELIVERED, NO_TARGET, TARGET_EXISTS, NOT_A_MANAGER],
+    }
+
+    /// List the connections of services. Refused ones are only seen while this is called every 10 seconds.
+    ListConnections: Get "/connections" {
+        access: View,
+        query: {
+            /// Lists only the connections from and to the services of this stack.
+            stack: Option<String>,
+        },
+        response: Connections,
+        errors: [NO_STACK, NOT_A_MANAGER],
+    }
+
+    /// List the slowest and most failing paths of a stack's routes.
+    ListRequestPaths: Get "/stacks/{name}/paths" {
+        access: View,
+        path: {
+            /// The stack's name.
+            name,
+        },
+        response: RequestPaths,
+        errors: [NO_STACK, NOT_A_MANAGER],
     }
 
     /// Search the retained logs, as JSON Lines.

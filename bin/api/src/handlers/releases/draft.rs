@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::json;
 use shoal_api_types::{self as types, Map, v1};
 use shoal_control::release_admission::choose_version;
-use shoal_model::labels::{STACK_LABEL, stack_of};
+use shoal_model::labels::{ROUTE, STACK_LABEL, stack_of};
 use shoal_model::release::{Release, ReleaseService};
 use shoal_model::{ContentId, ContentKind, ReleaseId, ServiceId};
 use shoal_state::store::{State, Write};
@@ -90,6 +90,20 @@ impl<'a> Draft<'a> {
             Vec::from_iter(hosts.iter().filter(|it| !tenant.has_host(it)).map(|it| format!("host:{it}")));
         if grants.is_empty() {
             return Ok(());
+        }
+
+        for service in state.services() {
+            let holder = stack_of(&service.spec.labels).and_then(|stack| state.tenants().of_stack(stack));
+            let mut routes = ROUTE.stored(&service.spec.labels).unwrap_or_default().into_iter();
+
+            if holder.is_none_or(|it| it.name != tenant.name)
+                && let Some(route) = routes.find(|it| hosts.contains(&it.host) && !tenant.has_host(&it.host))
+            {
+                return Err(HttpError::conflict(format!(
+                    "host {} is served by {}, which is not in tenant {}: choose another name, or remove it there",
+                    route.host, service.spec.name, tenant.name
+                )));
+            }
         }
 
         self.warnings.push(format!("tenant {} gets the grant {}", tenant.name, grants.join(", ")));

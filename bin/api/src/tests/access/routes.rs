@@ -24,6 +24,7 @@ const VIEWER: &str = "HEAD /_ping, GET /_ping, GET /version, GET /info, GET /eve
     GET /shoal/v1/volumes/{name}, GET /shoal/v1/whoami, GET /shoal/v1/previews, GET /shoal/v1/tenants, \
     GET /shoal/v1/tenants/{name}, GET /shoal/v1/ingress, GET /shoal/v1/routes, GET /shoal/v1/certificates, \
     GET /shoal/v1/sources, GET /shoal/v1/sources/{name}, \
+    GET /shoal/v1/connections, GET /shoal/v1/stacks/{name}/paths, \
     GET /shoal/v1/logs, GET /shoal/v1/stacks, GET /shoal/v1/stacks/{name}/releases, \
     GET /shoal/v1/removed-stacks, GET /shoal/v1/stacks/{name}, GET /shoal/v1/stacks/{name}/rollback, \
     GET /shoal/v1/stacks/{name}/releases/{number}";
