@@ -22,6 +22,22 @@ pub trait Transport: Sync {
 
     /// Reports a problem that does not stop the operation.
     fn warn(&self, warning: String);
+
+    /// Runs work that can take seconds. A server moves it off its event threads.
+    async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+}
+
+/// Returns the result of [`Transport::run_blocking`].
+pub(crate) async fn compute<T: Send + 'static>(
+    api: &dyn Transport,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
+    let (sender, result) = std::sync::mpsc::sync_channel(1);
+    api.run_blocking(Box::new(move || drop(sender.send(work())))).await;
+
+    result.try_recv().map_err(|_| Error::Failed("failed to process the stack's files".to_owned()))
 }
 
 /// An API request. A write request can be checked with [`dry_run`] before it is sent.

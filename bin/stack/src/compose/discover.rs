@@ -21,7 +21,8 @@ const OVERRIDE_FILES: [&str; 4] = [
 ];
 
 pub(super) fn stack_files(here: &Path) -> Result<Vec<PathBuf>, String> {
-    let file = first_existing(here, &STACK_FILES).ok_or_else(|| not_found(&STACK_FILES, "-c"))?;
+    let file =
+        first_existing(here, &Host::Local, &STACK_FILES).ok_or_else(|| not_found(&STACK_FILES, "-c"))?;
     Ok(vec![file])
 }
 
@@ -34,8 +35,8 @@ pub(super) fn compose_files(here: &Path, host: &Host, variables: &Variables) -> 
     }
 
     let files_in = |dir: &Path| {
-        let mut files = vec![first_existing(dir, &COMPOSE_FILES)?];
-        files.extend(first_existing(dir, &OVERRIDE_FILES));
+        let mut files = vec![first_existing(dir, host, &COMPOSE_FILES)?];
+        files.extend(first_existing(dir, host, &OVERRIDE_FILES));
         Some(files)
     };
 
@@ -94,8 +95,8 @@ pub(super) fn normalize_name(name: &str) -> Option<String> {
     Some(name.trim_start_matches(['_', '-']).to_owned()).filter(|name| !name.is_empty())
 }
 
-fn first_existing(dir: &Path, names: &[&str]) -> Option<PathBuf> {
-    names.iter().map(|name| dir.join(name)).find(|path| path.exists())
+fn first_existing(dir: &Path, host: &Host, names: &[&str]) -> Option<PathBuf> {
+    names.iter().map(|name| dir.join(name)).find(|path| host.has_file(path))
 }
 
 fn not_found(names: &[&str], flag: &str) -> String {

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf, is_separator};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use shoal_api_types::v1::InputFiles;
 
@@ -19,6 +20,9 @@ const TEXT_BYTES_MAX: u64 = 4 << 20;
 const DATA_BYTES_MAX: u64 = 1 << 20;
 /// Minimum number of bytes charged to the memory budget per file, which limits the number of reads.
 const FILE_BYTES_MIN: usize = 4 << 10;
+/// The variable in which a release records what `~` has stood for.
+pub(super) const HOME: &str = "HOME";
+const HOME_BYTES_MAX: usize = 512;
 const LFS_POINTER: &[u8] = b"version https://git-lfs.github.com/spec/";
 
 /// A stack file's access to the machine that loads it.
@@ -44,20 +48,29 @@ pub struct Recording {
     pub(super) directory: PathBuf,
     texts: Arc<BTreeMap<PathBuf, String>>,
     has_missed: Arc<AtomicBool>,
+    /// The home directory of the user who has deployed the files.
+    home: Option<PathBuf>,
+    deadline: Option<Instant>,
 }
 
 impl Recording {
-    pub fn of(files: &InputFiles) -> Self {
+    /// With a `deadline`, the files are untrusted, and get the limits of those from the dashboard.
+    pub fn of(files: &InputFiles, deadline: Option<Instant>) -> Self {
         // The directory of another operating system is not absolute here.
         let directory = clean(&Path::new("/").join(&files.directory));
         let texts = files.texts.iter().map(|(name, text)| (clean(&directory.join(name)), text.clone()));
 
-        Self { texts: Arc::new(texts.collect()), has_missed: Arc::default(), directory }
+        let home = files.environment.get(HOME).filter(|it| it.len() <= HOME_BYTES_MAX).map(PathBuf::from);
+        Self { texts: Arc::new(texts.collect()), has_missed: Arc::default(), directory, home, deadline }
     }
 
     /// Returns whether the loader has needed a file that the release does not have.
     pub fn has_missed(&self) -> bool {
         self.has_missed.load(Ordering::Relaxed)
+    }
+
+    pub(super) const fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
     fn text(&self, path: &Path) -> io::Result<&str> {
@@ -234,6 +247,15 @@ impl Host {
         io::read_to_string(&bytes[..])
     }
 
+    /// Returns the directory that `~` stands for.
+    pub(super) fn home(&self) -> Option<PathBuf> {
+        match self {
+            Self::Recorded(recording) => recording.home.clone(),
+            Self::Denied => None,
+            Self::Local | Self::Decrypting(_) | Self::Confined(_) => std::env::home_dir(),
+        }
+    }
+
     /// Resolves a relative path against `dir`, and `~` against the home directory. As in the Docker
     /// CLI, only relative paths are cleaned of `.`, `..` and trailing slashes.
     pub(super) fn absolute(&self, path: &str, dir: &Path) -> String {
@@ -241,7 +263,7 @@ impl Host {
             return path.to_owned();
         }
         let home = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with(is_separator));
-        match home.zip(std::env::home_dir()) {
+        match home.zip(self.home()) {
             Some((rest, home)) => format!("{}{rest}", home.display()),
             None if path.starts_with('/') => path.to_owned(),
             None => clean(&dir.join(path)).to_string_lossy().into_owned(),

@@ -118,7 +118,12 @@ impl LoadedProject {
 
     /// Returns everything that loads the project again, apart from the stack's variables.
     pub fn input_files(&self, profiles: &BTreeSet<String>) -> InputFiles {
-        let Findings { variable_files, texts, shell, .. } = self.findings();
+        let Findings { variable_files, texts, mut shell, .. } = self.findings();
+
+        // Another user or a manager may render the files again, and must get the same paths.
+        if let Some(home) = self.host.home().filter(|_| texts.values().any(|text| text.contains('~'))) {
+            shell.entry(super::host::HOME.to_owned()).or_insert_with(|| home.to_string_lossy().into_owned());
+        }
 
         InputFiles {
             directory: self.directory.to_string_lossy().into_owned(),
@@ -320,7 +325,10 @@ impl Loader {
         variables.is_lenient = sources.stored.is_some();
         variables.ledger.stored.clone_from(&sources.stored);
 
-        Self { dialect: sources.dialect, ..Self::new(variables, Budget::default(), sources.host.clone()) }
+        let deadline =
+            if let Host::Recorded(recording) = &sources.host { recording.deadline() } else { None };
+        let budget = deadline.map(untrusted::budget_until).unwrap_or_default();
+        Self { dialect: sources.dialect, ..Self::new(variables, budget, sources.host.clone()) }
     }
 
     /// Finds the project, and returns its Compose files.

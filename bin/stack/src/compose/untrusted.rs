@@ -3,7 +3,7 @@
 //! [`Host::Denied`](super::Host) keeps such a file from reading anything. The checks here find
 //! the keys that would try to, in order to report them at their line and with a remedy.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::budget::Budget;
 use super::error::Result;
@@ -37,6 +37,10 @@ const FORBIDDEN: [(&str, &str, &str); 9] = [
 
 pub(super) fn budget() -> Budget {
     Budget::new(EXPANDED_BYTES_MAX, TIMEOUT)
+}
+
+pub(super) fn budget_until(deadline: Instant) -> Budget {
+    Budget::new(EXPANDED_BYTES_MAX, deadline.saturating_duration_since(Instant::now()))
 }
 
 pub(super) fn check_size(text: &str) -> Result<(), String> {
@@ -162,7 +166,7 @@ mod tests {
             }
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("#[cfg(test)]").next().unwrap();
-            for access in ["fs::", "env::", "stdin()", "process::"] {
+            for access in ["fs::", "env::", "stdin()", "process::", ".exists()"] {
                 assert!(!code.contains(access), "{} uses {access}", path.display());
             }
         }

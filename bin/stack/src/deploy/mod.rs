@@ -3,6 +3,7 @@
 pub mod addresses;
 pub mod bake;
 pub mod bases;
+pub mod change;
 pub mod confined;
 pub mod copy;
 pub mod edit;

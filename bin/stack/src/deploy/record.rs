@@ -11,6 +11,8 @@ use crate::{Error, Result};
 
 /// Leaves room for the specs and variables in the Raft command of a release.
 const INPUT_BYTES_MAX: usize = 192 << 10;
+const NAMES_MAX: usize = 512;
+const NAME_BYTES_MAX: usize = 512;
 
 /// What the cluster stores for a stack, which need not exist.
 #[derive(Debug, Clone, Default)]
@@ -99,12 +101,21 @@ fn variables_json(variables: &Variables) -> StackVariables {
     }
 }
 
+/// Returns whether files may be stored and loaded. Any client can have stored them, and the loader repeats
+/// the directory in every path.
+pub(super) fn is_within_limits(files: &InputFiles) -> bool {
+    let names =
+        files.texts.keys().chain(&files.compose_files).chain(&files.variable_files).chain([&files.directory]);
+    let bytes: usize = files.texts.values().chain(files.environment.values()).map(String::len).sum();
+
+    bytes <= INPUT_BYTES_MAX
+        && names.enumerate().all(|(index, name)| index < NAMES_MAX && name.len() <= NAME_BYTES_MAX)
+}
+
 /// Returns the input of a release that was rendered from `files` and `variables`.
 pub fn input(files: Option<InputFiles>, usage: &Usage, variables: &Variables) -> ReleaseInput {
-    let bytes =
-        |files: &InputFiles| files.texts.values().chain(files.environment.values()).map(String::len).sum();
     let mut input = ReleaseInput {
-        files: files.filter(|files| INPUT_BYTES_MAX >= bytes(files)),
+        files: files.filter(is_within_limits),
         variables: variables_json(&usage.of(variables)),
         used_names: BTreeMap::new(),
         used_sets: usage.sets.clone(),

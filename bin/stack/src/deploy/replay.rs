@@ -1,6 +1,7 @@
 //! Renders a release again with other variables. It needs no checkout, and builds nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use shoal_api_types::ServiceSpec;
 use shoal_api_types::v1::operations::GetReleaseInput;
@@ -8,7 +9,7 @@ use shoal_api_types::v1::{InputFiles, ProjectSettings, ReleaseInput, RenderedRel
 use shoal_model::labels::JOB_RERUN;
 use shoal_model::variables::{Key, Usage, Variables};
 
-use super::{Kind, record};
+use super::{Kind, record, settings};
 use crate::api::{Transport, call};
 use crate::compose::{self, Content, ContentSource, Grant, Project, Recording, Service};
 use crate::{Error, Result};
@@ -19,8 +20,12 @@ pub struct Replay {
     settings: ProjectSettings,
     files: InputFiles,
     specs: BTreeMap<String, ServiceSpec>,
+    /// The warnings about changes of the settings.
+    warnings: Vec<String>,
     /// Whether a variable applies even if the images were built with another value.
     pub ignores_builds: bool,
+    /// The time by which all loading must have ended, if the files are untrusted.
+    pub deadline: Option<Instant>,
     /// The variables that the release has used.
     pub variables: Variables,
     pub usage: Usage,
@@ -75,10 +80,36 @@ impl Replay {
             settings,
             variables: record::variables(&release.input.variables),
             usage: record::usage(&release.input),
-            files: release.input.files?,
+            files: release.input.files.filter(record::is_within_limits)?,
             specs: release.specs,
+            warnings: Vec::new(),
             ignores_builds: false,
+            deadline: None,
         })
+    }
+
+    /// Returns the stack's settings, with which the release is rendered.
+    pub(super) const fn settings(&self) -> &ProjectSettings {
+        &self.settings
+    }
+
+    /// Applies values of `--route` to the settings. Returns the hosts that they add, or why one is invalid.
+    pub(super) fn change_routes(
+        &mut self,
+        deployed: &[ServiceSpec],
+        flags: &[String],
+    ) -> Result<Result<Vec<String>, String>> {
+        if flags.is_empty() {
+            return Ok(Ok(Vec::new()));
+        }
+
+        let (project, earlier) = (self.load(&self.variables)?.project, self.settings.clone());
+        let hosts = settings::remember_routes(&mut self.settings, &project, deployed, flags);
+
+        if !self.settings.is_copy {
+            self.warnings = settings::overridden_routes(&project, &earlier, &self.settings);
+        }
+        Ok(hosts)
     }
 
     /// Renders the release with as many of `variables` as need neither a build nor other files.
@@ -93,6 +124,12 @@ impl Replay {
         if !self.has_same_artifacts(&before, &applied) {
             // Each variable is tried alone.
             for key in self.variables.difference(variables).into_iter().filter(|key| self.usage.has(key)) {
+                if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                    return Err(Error::Failed(
+                        "the change takes too long to check: make it with `shoal env`".into(),
+                    ));
+                }
+
                 let mut one = self.variables.clone();
                 one.take(variables, [&key]);
                 held.extend((!self.has_same_artifacts(&before, &one)).then_some(key));
@@ -108,7 +145,7 @@ impl Replay {
         let kind = Kind::stored(&self.settings);
 
         // Only the warnings about the stack's settings can be new.
-        project.warnings.clear();
+        project.warnings.clone_from(&self.warnings);
         let isolated = kind.isolate(&mut project, &self.stack, &self.settings)?;
         let warnings = std::mem::take(&mut project.warnings);
 
@@ -139,7 +176,7 @@ impl Replay {
     }
 
     fn load(&self, variables: &Variables) -> Result<Loaded, Failure> {
-        let recording = Recording::of(&self.files);
+        let recording = Recording::of(&self.files, self.deadline);
         let failure = |error: Error| Failure { error, lacks_file: recording.has_missed() };
 
         let loaded = compose::load_recorded(&self.files, &recording, &self.stack, variables.clone());

@@ -126,6 +126,26 @@ pub fn check_removed_routes(project: &Project, flags: &[String]) -> Result<(), S
     }
 }
 
+/// Returns a warning for each service whose host names have come from the files, and are stored from now on.
+pub fn overridden_routes(
+    project: &Project,
+    before: &ProjectSettings,
+    after: &ProjectSettings,
+) -> Vec<String> {
+    let declared = declared(project).unwrap_or_default().routes;
+    let is_in_files = |it: &&Service| declared.contains_key(&it.key) || ROUTE.is_set(it.spec.labels());
+
+    let keys = project.services.iter().filter(is_in_files).map(|it| &it.key);
+    keys.filter(|key| after.routes.contains_key(*key) && !before.routes.contains_key(*key))
+        .map(|key| {
+            format!(
+                "the stack stores the host names of {key} from now on, and ignores changes of them in the \
+                 Compose file: `shoal deploy --route {key}={OFF}` ends that"
+            )
+        })
+        .collect()
+}
+
 /// Returns a warning for each host name in the files that the stored ones replace.
 pub(super) fn hidden_routes(declared: &ProjectSettings, stored: &ProjectSettings) -> Vec<String> {
     let served =
@@ -405,6 +425,19 @@ x-shoal: {backup: daily}
 
         assert_eq!(settings.routes["web"], "a.test:8000/https,b.test:8000/http,typo.test:8000/https");
         assert_eq!(hosts, ["typo.test"]);
+    }
+
+    #[test]
+    fn first_flag_that_overrides_the_files_causes_a_warning() {
+        let project = project(FILE);
+        let mut settings = ProjectSettings::default();
+        let mut warnings = |flag: &str| {
+            let before = settings.clone();
+            remember_routes(&mut settings, &project, &[], &[flag.into()]).unwrap();
+            overridden_routes(&project, &before, &settings).len()
+        };
+
+        assert_eq!(["db=c.test:80", "web=d.test", "web=e.test"].map(&mut warnings), [0, 1, 0]);
     }
 
     #[test]

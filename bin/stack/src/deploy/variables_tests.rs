@@ -320,6 +320,40 @@ fn change_that_needs_an_unread_entry_is_held_back() {
 }
 
 #[test]
+fn stored_files_are_loaded_within_limits_and_without_this_machine() {
+    let live = Checkout::new(&[("compose.yaml", "services: {web: {image: web, volumes: ['~/data:/data']}}")])
+        .deploy_first();
+    let replay = |change: fn(&mut shoal_api_types::v1::InputFiles)| {
+        let mut input = record::input(
+            Some(live.loaded.input_files(&BTreeSet::new())),
+            &Default::default(),
+            &live.variables,
+        );
+        change(input.files.as_mut().unwrap());
+        Replay::of("shop", RenderedRelease { input, ..Default::default() }, ProjectSettings::default())
+    };
+
+    assert!(replay(|files| files.directory = "/d".repeat(1_000)).is_none());
+    assert!(
+        replay(|files| files.texts.extend((0..1_000).map(|it| (it.to_string(), String::new())))).is_none()
+    );
+
+    let mut moved = replay(|files| *files.environment.get_mut("HOME").unwrap() = "/home/ann".into()).unwrap();
+    let project = moved.render(&live.variables).unwrap().project;
+    assert_eq!(project.services[0].project_mounts[0].local, std::path::Path::new("/home/ann/data"));
+
+    moved.deadline = Some(std::time::Instant::now());
+    assert!(moved.render(&live.variables).is_err_and(|error| error.to_string().contains("too long")));
+
+    let emptied = replay(|files| (files.compose_files, files.texts) = Default::default()).unwrap();
+    assert!(
+        emptied
+            .render(&live.variables)
+            .is_err_and(|error| error.to_string().contains("no Compose file found"))
+    );
+}
+
+#[test]
 fn removal_and_rotation_name_what_they_leave_behind() {
     let live = checkout("PASSWORD=hunter2\n", "KEY=a:${PASSWORD}\n").deploy_first();
     assert_eq!(

@@ -219,7 +219,12 @@ async fn convert(
     let routed = if kind.preview().is_some() { &[] } else { deployed };
     settings.is_copy = !matches!(kind, Kind::Original);
     project.warnings.extend(settings::unknown_routes(settings, project, routed, route));
+
+    let earlier = settings.clone();
     let hosts = settings::remember_routes(settings, project, routed, route).map_err(usage("--route"))?;
+    if matches!(kind, Kind::Original) && !deployed.is_empty() {
+        project.warnings.extend(settings::overridden_routes(project, &earlier, settings));
+    }
     settings::remember_backups(settings, project, backup).map_err(usage("--backup"))?;
 
     let isolated = kind.isolate(project, &inputs.stack, settings).map_err(invalid)?;

@@ -9,14 +9,16 @@ use std::path::Path;
 use shoal_api_types::v1::operations::{InspectStack, ListPreviews};
 use shoal_model::preview::tenant_name;
 use shoal_model::variables::PROJECT;
+use shoal_stack::deploy::change::{Change, Values, values_of_file};
 use shoal_stack::deploy::edit::Editor;
 use shoal_stack::deploy::record::Record;
 use shoal_stack::objects::check_name;
 
-pub(crate) use self::change::{Change, Values};
+pub(crate) use self::change::apply;
 use crate::args::{EnvCommand, EnvEdit, EnvScope, ListArgs};
 use crate::client::Client;
-use crate::compose::{Host, VariableFile, parse_variables};
+use crate::commands::stack::code::current_person;
+use crate::compose::Host;
 use crate::error::{CliError, Outcome};
 use crate::output::{self, Format};
 use crate::project;
@@ -116,11 +118,13 @@ async fn change(client: &Client, edit: &EnvEdit, values: Values, is_import: bool
     let change = Change {
         stack: owner(client, &edit.scope).await?,
         values,
-        path: path(&edit.scope),
+        path: path(&edit.scope).map(str::to_owned),
         omits_unused: is_import,
-        release: (!edit.no_deploy).then_some(&edit.converge),
+        is_deferred: edit.no_deploy,
+        person: current_person(),
+        ..Change::default()
     };
-    Box::pin(change.run(client)).await
+    Box::pin(apply(client, &change, &edit.converge)).await
 }
 
 fn assignments(arguments: &[String]) -> Outcome<Values> {
@@ -153,21 +157,8 @@ fn read_text(path: &Path) -> Outcome<String> {
 }
 
 fn read_file(path: &Path) -> Outcome<Values> {
-    let VariableFile { values, is_incomplete } = parse_variables(&read_text(path)?)
-        .map_err(|(line, problem)| CliError::Usage(format!("{}:{line}: {problem}", path.display())))?;
-
-    // The name of such a variable can be the end of a password.
-    if is_incomplete {
-        return Err(CliError::Usage(format!(
-            "{}: a value has a $ before a variable that the file does not set: put that value in single quotes",
-            path.display()
-        )));
-    }
-    if values.is_empty() {
-        return Err(CliError::Usage(format!(
-            "{} has no variables: expected lines of NAME=VALUE",
-            path.display()
-        )));
-    }
-    Ok(values.into_iter().map(|(name, value)| (name, Some(value))).collect())
+    values_of_file(&read_text(path)?).map_err(|(line, problem)| {
+        let line = line.map(|number| format!(":{number}")).unwrap_or_default();
+        CliError::Usage(format!("{}{line}: {problem}", path.display()))
+    })
 }
