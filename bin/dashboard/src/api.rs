@@ -1,20 +1,27 @@
 //! Requests to this node's API on behalf of the user, who is authorized for each one.
 
+use std::marker::PhantomData;
+
 use async_trait::async_trait;
 use axum::body::Body;
+use http_body_util::BodyExt as _;
 use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_api::extension::{Context, HttpError, read_body};
-use shoal_api_types::v1::{Binary, Operation};
+use shoal_api_types::v1::{Binary, Lines, Operation};
 use shoal_stack::api::{Request, Transport, plain};
 use shoal_stack::{Cause, Error};
+use tokio::sync::Semaphore;
 
 use crate::visit::Visit;
 
 const ERROR_BYTES_MAX: usize = 64 << 10;
+
+/// Limits the number of stack files that administrators process at once, each of which can take seconds.
+pub(crate) static STACK_PERMITS: Semaphore = Semaphore::const_new(2);
 
 impl Visit {
     /// Calls one of Shoal's operations.
@@ -82,6 +89,11 @@ impl Transport for Client<'_> {
     fn warn(&self, warning: String) {
         self.warnings.lock().push(warning);
     }
+
+    async fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        // The caller notices that it has no result.
+        let _ = self.context.run_blocking(&STACK_PERMITS, work).await;
+    }
 }
 
 pub(crate) fn http_error(error: impl Into<Error>) -> HttpError {
@@ -102,6 +114,39 @@ pub(crate) async fn fetch_file(
 ) -> Result<Body, HttpError> {
     let Request { method, path, .. } = Request::of(&operation);
     send(context, method, &path, Body::empty()).await
+}
+
+/// A response with one JSON value on each line.
+pub(crate) struct LineReader<T> {
+    body: Body,
+    buffer: Vec<u8>,
+    line: PhantomData<fn() -> T>,
+}
+
+impl<T: DeserializeOwned> LineReader<T> {
+    pub(crate) async fn next(&mut self) -> Result<T, HttpError> {
+        let interrupted =
+            || HttpError::internal("failed to read the operation's progress: its result is unknown");
+        loop {
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                return serde_json::from_slice(self.buffer.drain(..=end).as_slice())
+                    .map_err(|_| interrupted());
+            }
+
+            let frame = self.body.frame().await.and_then(Result::ok).ok_or_else(interrupted)?;
+            self.buffer.extend(frame.into_data().unwrap_or_default());
+        }
+    }
+}
+
+/// Calls one of Shoal's operations that responds with JSON Lines.
+pub(crate) async fn call_for_lines<T>(
+    context: &Context,
+    operation: impl Operation<Upload = (), Response = Lines<T>>,
+) -> Result<LineReader<T>, HttpError> {
+    let Request { method, path, body } = Request::of(&operation);
+    let body = send(context, method, &path, body.to_string().into()).await?;
+    Ok(LineReader { body, buffer: Vec::new(), line: PhantomData })
 }
 
 /// Like `Context::call`, for a request or a response that is not JSON. Returns the response's body.

@@ -8,8 +8,10 @@ use shoal_agent::metrics::{Plot, Point, step};
 use shoal_api::extension::{self, Context, HttpError, Query, history_object, history_subject};
 use shoal_api::time_text;
 use shoal_api_types::v1::operations::GetHistory;
+use shoal_model::labels::stack_of;
 use shoal_model::units::format_metric;
-use shoal_model::{AuditRecord, Metric, Timestamp, units};
+use shoal_model::{AuditRecord, Metric, ObjectId, Service, Timestamp, units};
+use shoal_state::store::State;
 
 use crate::revisions;
 use crate::ui::{Html, Tone, alert, empty_state, markup};
@@ -40,7 +42,7 @@ const CHARTS: [(Metric, &str, &str); 12] = [
 /// Number of intervals on each axis.
 const INTERVALS: u32 = 4;
 /// Minimum distance between the labels of two markers, in percent of the width.
-const LABEL_DISTANCE_MIN: f64 = 9.0;
+const LABEL_DISTANCE_MIN: f64 = 20.0;
 
 #[derive(Template)]
 #[template(path = "charts.html")]
@@ -73,13 +75,48 @@ struct Chart {
 }
 
 /// A change of the charted service or node.
+struct Change {
+    at: Timestamp,
+    /// What it has deployed, such as `release 23`, or `r3` for a revision outside of a release.
+    name: Option<String>,
+    description: String,
+}
+
+/// The line for a [`Change`].
 struct Marker {
     x: String,
     is_revision: bool,
-    /// The revision that the change deployed, such as `r3`. Empty for other changes, and if there is
-    /// no room.
+    /// The name of the change. Empty if there is no room.
     label: String,
     description: String,
+}
+
+/// Returns the changes of an object, oldest first.
+fn changes(state: &State, object: ObjectId) -> Vec<Change> {
+    let service = if let ObjectId::Service(id) = object { state.service(id) } else { None };
+
+    let change = |record: &AuditRecord| {
+        let release = service.and_then(|service| release_of(state, service, record.version));
+        let description = format!("{} ({})", revisions::description(record), record.by);
+        Change {
+            at: record.at,
+            name: release
+                .map(|number| format!("release {number}"))
+                .or_else(|| Some(format!("r{}", record.revision?))),
+            description: release
+                .map_or_else(|| description.clone(), |number| format!("release {number}, {description}")),
+        }
+    };
+    state.changes(object).iter().map(change).collect()
+}
+
+/// Returns the release whose step has changed a service with the command at `index`.
+fn release_of(state: &State, service: &Service, index: u64) -> Option<u32> {
+    let mut releases = state.releases().of_stack(stack_of(&service.spec.labels)?);
+    let release = releases.find(|it| {
+        it.status.steps.iter().any(|step| step.index == index && step.service == service.spec.name)
+    });
+    release.map(|release| release.number)
 }
 
 /// Returns the element into which the browser loads the charts of a `service`, `node` or `task`.
@@ -136,21 +173,22 @@ fn paths(points: &[Point], x: impl Fn(Timestamp) -> f64, y: impl Fn(f32) -> f64)
 /// Returns the markers, newest first. Of revisions that are close together, only the newest has a
 /// label.
 fn markers<'a>(
-    changes: impl DoubleEndedIterator<Item = &'a AuditRecord>,
+    changes: impl DoubleEndedIterator<Item = &'a Change>,
     x: impl Fn(Timestamp) -> f64,
 ) -> Vec<Marker> {
     let mut labeled_at = f64::INFINITY;
-    let marker = |change: &AuditRecord| {
+    let marker = |change: &Change| {
         let at = x(change.at);
-        let labeled = change.revision.filter(|_| labeled_at - at >= LABEL_DISTANCE_MIN);
-        if labeled.is_some() {
+        let label = change.name.clone().filter(|_| labeled_at - at >= LABEL_DISTANCE_MIN);
+        if label.is_some() {
             labeled_at = at;
         }
+
         Marker {
             x: format!("{at:.1}"),
-            is_revision: change.revision.is_some(),
-            label: labeled.map(|revision| format!("r{revision}")).unwrap_or_default(),
-            description: format!("{} ({})", revisions::description(change), change.by),
+            is_revision: change.name.is_some(),
+            label: label.unwrap_or_default(),
+            description: change.description.clone(),
         }
     };
     changes.rev().map(marker).collect()
@@ -159,7 +197,7 @@ fn markers<'a>(
 fn chart(
     (metric, name, unit): (Metric, &'static str, &'static str),
     points: &[Point],
-    changes: &[AuditRecord],
+    changes: &[Change],
     (from, now): (Timestamp, Timestamp),
 ) -> Option<Chart> {
     let last = points.last()?;
@@ -229,7 +267,7 @@ pub(crate) async fn show(context: &Context, query: &Query) -> Result<Html, HttpE
         }
     };
     let from = memory_points.first().map_or(from, |first| from.max(first.at));
-    let changes = history_object(&state, subject).map(|object| state.changes(object)).unwrap_or_default();
+    let changes = history_object(&state, subject).map(|object| changes(&state, object)).unwrap_or_default();
     let mut shown = Vec::new();
     for kind @ (metric, ..) in CHARTS {
         let points = context.api.history(request(metric, from)).await?;
@@ -241,7 +279,7 @@ pub(crate) async fn show(context: &Context, query: &Query) -> Result<Html, HttpE
     // Use a common start time so that the charts line up vertically.
     let from = shown.iter().filter_map(|(_, points)| Some(points.first()?.at)).min().unwrap_or(from);
     let charts =
-        shown.iter().filter_map(|(kind, points)| chart(*kind, points, changes, (from, to))).collect();
+        shown.iter().filter_map(|(kind, points)| chart(*kind, points, &changes, (from, to))).collect();
     let notice = empty_state("No metrics yet", "Metrics are collected every 15 seconds.");
     Ok(Html::of(&Charts { hours, notice, charts }))
 }
@@ -250,6 +288,10 @@ pub(crate) async fn show(context: &Context, query: &Query) -> Result<Html, HttpE
 mod tests {
     use super::*;
 
+    fn change(at: u64, revision: u32) -> Change {
+        Change { at: Timestamp(at), name: Some(format!("r{revision}")), description: String::new() }
+    }
+
     fn point(at: u64, mean: f32) -> Point {
         Point { at: Timestamp(at * 1000), low: mean / 2.0, mean, high: mean * 2.0 }
     }
@@ -257,12 +299,7 @@ mod tests {
     #[test]
     fn chart_shows_gaps_markers_and_summary() {
         let points = [point(0, 1.0), point(15, 2.0), point(30, 1.0), point(300, 0.5), point(315, 0.25)];
-        let change = AuditRecord {
-            at: Timestamp(165_000),
-            version: 1,
-            revision: Some(2),
-            ..AuditRecord::by_cluster("Image a -> b")
-        };
+        let change = change(165_000, 2);
         let chart = chart(CHARTS[0], &points, &[change], (Timestamp(0), Timestamp(330_000))).unwrap();
         assert_eq!([&chart.markers[0].x, &chart.markers[0].label], ["50.0", "r2"]);
         assert_eq!(chart.line.matches('M').count(), 2, "{}", chart.line);
@@ -273,12 +310,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_of_close_revisions_is_labeled() {
-        let changes = [(10, 3), (50, 4), (53, 5)].map(|(at, revision)| AuditRecord {
-            at: Timestamp(at),
-            version: at,
-            revision: Some(revision),
-            ..AuditRecord::by_cluster("")
-        });
+        let changes = [change(10, 3), change(50, 4), change(53, 5)];
         let markers = markers(changes.iter(), |at| at.0 as f64);
         assert_eq!(markers.iter().map(|it| it.label.as_str()).collect::<Vec<_>>(), ["r5", "", "r3"]);
     }

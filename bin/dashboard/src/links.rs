@@ -15,6 +15,10 @@ pub(crate) fn stack(name: &str) -> String {
     format!("/ui/stacks/{}", escape(name))
 }
 
+pub(crate) fn stack_tab(name: &str, tab: &str) -> String {
+    format!("{}?tab={tab}", stack(name))
+}
+
 pub(crate) fn volume(name: &str) -> String {
     format!("/ui/volumes/{}", escape(name))
 }

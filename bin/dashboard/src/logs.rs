@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::sse::{event, produce};
-use crate::ui::{Html, markup};
+use crate::ui::{Html, link_button, markup};
 use crate::visit::Visit;
 use crate::{revisions, secure_response};
 
@@ -54,14 +54,21 @@ pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str) -> Html {
         "" => format!("{kind}={id}"),
         task => format!("task={}", escape(task)),
     };
+
+    // The search covers only the services that the user can see.
+    let older = if kind == "service" && resolve_service(&visit.state, id).is_err() {
+        Html::default()
+    } else {
+        link_button("Older logs", &format!("/ui/log-search?{selected}"), false)
+    };
     markup!(
         r#"<section class="panel" aria-label="Logs">
           <header>
             <form role="search" class="actions">
-              <input type="hidden" name="tab" value="logs">
+              <input type="hidden" name="tab" value="{6}">
               <input type="search" name="q" value="{0}" placeholder="Search" aria-label="Search">{5}
             </form>
-            <a class="button" href="/ui/log-search?{4}">Older logs</a>
+            {7}
             <a class="button" href="/ui/logs/download?{4}&amp;q={3}" download>Download</a>
           </header>
           <pre id="log" role="log" tabindex="0" aria-label="Log lines" data-log="/ui/logs?{1}={2}" data-static></pre>
@@ -72,6 +79,8 @@ pub(crate) fn viewer(visit: &Visit, kind: &str, id: &str) -> Html {
         escape(visit.parameter("q")),
         selected,
         id.parse().ok().filter(|_| kind == "service").map(|id| task_selector(visit, id)).unwrap_or_default(),
+        visit.parameter("tab"),
+        older,
     )
 }
 
@@ -220,14 +229,18 @@ struct LogReader {
 
 impl LogReader {
     async fn open(context: &Arc<Context>, query: &Query, is_following: bool) -> Result<Self, HttpError> {
-        let state = context.api.state()?;
+        let (state, service) = (context.api.state()?, query.get("service").unwrap_or_default());
         let (path, name, is_raw, task_count) = match query.get("task") {
             Some(id) => {
                 let task = resolve_task(&state, id)?;
                 (format!("/tasks/{}", task.id), task.slot_name(), task.spec.container.tty, 1)
             }
+            // The deployers of a stack may read its build logs, although they cannot see that service.
+            None if state.sources().iter().any(|it| it.service_name() == service) => {
+                (format!("/services/{service}"), service.to_owned(), false, 1)
+            }
             None => {
-                let service = resolve_service(&state, query.get("service").unwrap_or_default())?;
+                let service = resolve_service(&state, service)?;
                 let (spec, count) = (&service.spec, state.count_tasks_of_service(service.id));
                 (format!("/services/{}", service.id), spec.name.clone(), spec.task.container.tty, count)
             }

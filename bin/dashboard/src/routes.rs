@@ -8,9 +8,9 @@ use shoal_api::extension::HttpError;
 use shoal_model::ContentKind::{Config, Secret};
 
 use crate::pages::{
-    Outcome, audit, backups, catalog, containers, contents, doctor, events, ingress, jobs, keys, log_search,
-    map, networks, node, nodes, overview, peers, search, service, services, stacks, task, tenants, users,
-    volumes,
+    Outcome, audit, backups, catalog, connections, containers, contents, doctor, events, ingress, jobs, keys,
+    log_search, map, networks, node, nodes, overview, peers, search, service, services, stacks, task,
+    tenants, users, volumes,
 };
 use crate::ui::Page;
 use crate::visit::Visit;
@@ -33,6 +33,7 @@ pub(crate) async fn show(visit: &Visit) -> Result<Page, HttpError> {
         ["nodes"] => Ok(nodes::show(visit)),
         ["nodes", name] => node::show(visit, name),
         ["map"] => Ok(map::show(visit)),
+        ["connections"] => connections::show(visit).await,
         ["networks"] => Ok(networks::show(visit)),
         ["routes"] => Ok(ingress::show(visit)),
         ["events"] => Ok(events::show(visit)),

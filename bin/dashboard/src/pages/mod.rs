@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod backups;
 pub(crate) mod catalog;
 mod cells;
+pub(crate) mod connections;
 pub(crate) mod containers;
 pub(crate) mod contents;
 pub(crate) mod doctor;
@@ -34,7 +35,7 @@ use shoal_model::{NodeId, PortConfig, PortMode, Protocol, units};
 use shoal_state::store::State;
 
 use crate::links;
-use crate::ui::{Cell, Page};
+use crate::ui::{Cell, Html, Page, Tone, alert, capitalized, markup, with_code};
 
 /// Maximum displayed length of an image name.
 const IMAGE_CHARS_MAX: usize = 40;
@@ -48,6 +49,14 @@ pub(crate) enum Outcome {
     Warnings(Vec<String>),
     /// Shows a page that only exists as this response, such as a preview. It gets no live updates.
     Show(Box<Page>),
+}
+
+/// Adds one alert with all warnings, if there are any.
+fn add_warnings(page: &mut Page, id: &str, warnings: &[String]) {
+    if !warnings.is_empty() {
+        let items = warnings.iter().map(|warning| markup!("<li>{}</li>", with_code(&capitalized(warning))));
+        page.block(id, alert(Tone::Warning, markup!("<ul>{}</ul>", items.collect::<Html>())));
+    }
 }
 
 /// Returns the image name without its digest. Long names are truncated from the left.

@@ -64,7 +64,7 @@ fn newest_replica(volume: &Volume) -> Option<&WorkStatus> {
     statuses.max_by_key(|status| &status.succeeded_at)
 }
 
-fn backup_cell(volume: &Volume) -> Cell {
+pub(super) fn backup_cell(volume: &Volume) -> Cell {
     let status = volume.backups.as_ref();
     if volume.is_backup_empty && status.is_some_and(|it| it.error.is_empty()) {
         return Cell::html(badge(Tone::Warning, "empty")).matching("empty");

@@ -60,10 +60,14 @@ impl Browser {
 
     /// Creates a user on the Users page, and makes all later page requests as that user.
     pub(super) async fn become_user(&mut self, role: &str, stacks: &str) {
+        self.become_named(role, role, stacks).await;
+    }
+
+    pub(super) async fn become_named(&mut self, name: &str, role: &str, stacks: &str) {
         self.authorization.clear();
         assert_eq!(self.server.call("POST", "/shoal/v1/remote", "{}").await.status, 200);
         let fields =
-            [("do", "create"), ("name", role), ("role", role), ("stacks", stacks), ("ExpiresIn", "30d")];
+            [("do", "create"), ("name", name), ("role", role), ("stacks", stacks), ("ExpiresIn", "30d")];
         let created = self.post("/ui/users", &fields).await.expect(200, &["cannot be shown again"]);
         let token = created.between(r#"<pre class="code">"#, "<");
         assert!(!self.get("/ui/users").await.expect(200, &[role]).text.contains(token));

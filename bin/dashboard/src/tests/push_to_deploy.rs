@@ -7,6 +7,7 @@ use shoal_model::labels::STACK_LABEL;
 use super::browser::Browser;
 
 const PAGE: &str = "/ui/stacks/shop";
+const DOWNLOAD: &str = "/ui/logs/download?service=source-shop_runner";
 const SOURCE: &str = "/shoal/v1/sources/shop";
 
 async fn call(browser: &Browser, method: &str, path: &str, body: Value) {
@@ -41,11 +42,20 @@ async fn failed_first_commit_is_shown_and_can_be_retried() {
     browser.get("/ui/stacks").await.expect(200, &[PAGE, ">failed<"]);
     browser.get(PAGE).await.expect(200, &["Failed commit", "no Dockerfile", "Retry"]);
 
+    let builds = format!("{PAGE}?tab=builds");
     let retry = [("do", "resume-source"), ("name", "shop")];
     browser.become_user("viewer", "").await;
     assert!(!browser.post(PAGE, &retry).await.expect(403, &[]).text.contains("Retry the"));
+    browser.get(&builds).await.expect(200, &["no Dockerfile", "data-log="]);
+    browser.become_named("dana", "deployer", "shop").await;
+    let page = browser.get(&builds).await.expect(200, &["/ui/logs?service=source-shop_runner"]);
+    assert!(!page.text.contains("Older logs"));
+    browser.get(DOWNLOAD).await.expect(200, &[]);
+
     browser.become_user("deployer", "blog").await;
     browser.get(PAGE).await.expect(404, &[]);
+    browser.get(DOWNLOAD).await.expect(404, &[]);
+    browser.post(PAGE, &[("do", "remove")]).await.expect(404, &[]);
 
     browser.authorization.clear();
     browser.post(PAGE, &retry).await;

@@ -11,6 +11,7 @@ use super::browser::Browser;
 use super::stacks::{EDIT, FILE, NEW};
 
 const PAGE: &str = "/ui/stacks/shop";
+const HISTORY: &str = "/ui/stacks/shop?tab=history";
 
 #[tokio::test]
 async fn page_shows_the_author_changes_and_drift_of_a_release() {
@@ -19,8 +20,10 @@ async fn page_shows_the_author_changes_and_drift_of_a_release() {
     browser.deploy(NEW, FILE).await;
     browser.deploy(EDIT, &FILE.replace("image: web:1", "image: web:2\n    deploy: {replicas: 2}")).await;
 
-    let page =
-        browser.get(PAGE).await.expect(200, &["Release 2", "<b>deployer", "+ image: web:2", ">unchanged<"]);
+    let page = browser
+        .get(HISTORY)
+        .await
+        .expect(200, &["Release 2", "<b>deployer", "+ image: web:2", ">unchanged<"]);
     assert!(!page.text.contains("Drift"));
 
     browser.scale("shop_web", 3).await;
@@ -43,7 +46,7 @@ async fn rollback_needs_the_permission_and_a_current_page() {
     browser.authorization.clear();
     browser.post(PAGE, &rollback).await;
     browser.fake.run_releases();
-    let page = browser.get(PAGE).await.expect(200, &["Release 3", "Rollback to release 1"]);
+    let page = browser.get(HISTORY).await.expect(200, &["Release 3", "Rollback to release 1"]);
     assert!(!page.text.contains("Roll back to"));
     assert_eq!(browser.fake.now().service_named("shop_web").unwrap().spec.task.container.image, "web:1");
 
@@ -101,4 +104,27 @@ async fn editor_opens_the_file_of_version_0_3_until_a_release_has_one() {
 
     browser.deploy(EDIT, FILE).await;
     assert_eq!(browser.get(EDIT).await.text_area(), FILE);
+}
+
+#[tokio::test]
+async fn values_of_variables_are_masked_until_a_deployer_requests_them() {
+    let mut browser = Browser::start().await;
+    browser.deploy(NEW, "services: {web: {image: web, environment: [KEY=hunter2]}}").await;
+    let page = "/ui/services/shop_web?tab=configuration";
+
+    assert!(!browser.get(page).await.expect(200, &["KEY", "Show values"]).text.contains("hunter2"));
+    browser.get(&format!("{page}&values=show")).await.expect(200, &["hunter2"]);
+
+    browser.become_user("viewer", "").await;
+    let text = browser.get(&format!("{page}&values=show")).await.expect(200, &["KEY"]).text;
+    assert!(!text.contains("hunter2") && !text.contains("Show values"));
+}
+
+#[tokio::test]
+async fn stack_file_has_an_editor_but_no_forms_for_projects() {
+    let browser = Browser::with_stack().await;
+    assert!(!browser.get(PAGE).await.expect(200, &[EDIT]).text.contains("tab=variables"));
+
+    let page = browser.get(&format!("{PAGE}?tab=host-names")).await.expect(200, &["No host names"]);
+    assert!(!page.text.contains("Add a host name"));
 }

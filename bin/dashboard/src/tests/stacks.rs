@@ -97,9 +97,12 @@ async fn preview_changes_nothing_and_apply_saves_the_file() {
     assert_eq!(editor.text_area(), FILE);
     assert!(!editor.text.contains("out of date"));
     browser.get("/ui/stacks").await.expect(200, &["/ui/stacks/shop"]);
-    for (tab, text) in
-        [("", "shop_db"), ("networks", "shop_default"), ("configs", "shop_site"), ("volumes", "No volumes")]
-    {
+    for (tab, text) in [
+        ("", "shop_db"),
+        ("resources", "shop_default"),
+        ("resources", "shop_site"),
+        ("resources", "No volumes"),
+    ] {
         browser.get(&format!("/ui/stacks/shop?tab={tab}")).await.expect(200, &[text]);
     }
     browser.preview(EDIT, FILE).await.expect(200, &["Nothing would change"]);
@@ -221,7 +224,7 @@ async fn secret_is_created_and_rotated_but_never_shown() {
     let service = browser.object("/services/shop_web").await;
     let granted = &service["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"][0]["SecretID"];
     assert_eq!(*granted, browser.object("/secrets/shop_key.2").await["ID"]);
-    for path in ["/ui/secrets", path, "/ui/stacks/shop?tab=secrets"] {
+    for path in ["/ui/secrets", path, "/ui/stacks/shop?tab=resources"] {
         assert!(!browser.get(path).await.expect(200, &["shop_key"]).text.contains("hunter"));
     }
     assert_ne!(browser.post(path, &[("do", "remove")]).await.status, 303, "the secret is in use");

@@ -9,6 +9,7 @@ pub(crate) struct Card {
     value: Html,
     note: Html,
     tone: Tone,
+    is_text: bool,
 }
 
 impl Card {
@@ -25,6 +26,11 @@ impl Card {
         Self { tone, ..self }
     }
 
+    /// Uses a smaller font for a value that is not a number.
+    pub(crate) fn text(self) -> Self {
+        Self { is_text: true, ..self }
+    }
+
     /// Makes the whole card a link.
     pub(crate) fn link(self, url: &str) -> Self {
         Self { label: link(self.label, url), ..self }
@@ -32,8 +38,9 @@ impl Card {
 
     pub(super) fn html(self) -> Html {
         markup!(
-            r#"<li class="card {}"><span class="label">{}</span> <b>{}</b> <span class="note">{}</span></li>"#,
+            r#"<li class="card {}{}"><span class="label">{}</span> <b>{}</b> <span class="note">{}</span></li>"#,
             self.tone.class(),
+            if self.is_text { " text" } else { "" },
             self.label,
             self.value,
             self.note,

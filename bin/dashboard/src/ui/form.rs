@@ -7,6 +7,7 @@ use shoal_api_types::terms::reword_error;
 use super::blocks::alert;
 use super::html::{Html, Tone};
 use super::parts::hash;
+use crate::input::BASE;
 use crate::visit::Visit;
 
 /// A button that performs an action, optionally after a confirmation.
@@ -134,18 +135,24 @@ pub(crate) struct Form {
     fields: Vec<Field>,
     /// An error that belongs to no single field.
     error: Html,
-    is_submitted: bool,
+    /// Whether live updates leave the form as it is.
+    is_static: bool,
 }
 
 impl Form {
     /// Creates a form for an action that is unique on its page. `submit` labels the button.
     pub(crate) fn new(action: &'static str, submit: &'static str) -> Self {
-        Self { action, submit, fields: Vec::new(), error: Html::default(), is_submitted: false }
+        Self { action, submit, fields: Vec::new(), error: Html::default(), is_static: false }
     }
 
     pub(crate) fn field(mut self, field: Field) -> Self {
         self.fields.push(field);
         self
+    }
+
+    /// Sends the version of the object that the user has seen. Live updates do not replace it.
+    pub(crate) fn based_on(self, visit: &Visit, current: String) -> Self {
+        Self { is_static: true, ..self.field(Field::hidden(BASE, visit.next_base(current))) }
     }
 
     pub(super) fn action(&self) -> &'static str {
@@ -154,7 +161,7 @@ impl Form {
 
     /// Restores the submitted values and attaches the error.
     pub(super) fn restore(&mut self, visit: &Visit) {
-        self.is_submitted = true;
+        self.is_static = true;
         for field in self
             .fields
             .iter_mut()

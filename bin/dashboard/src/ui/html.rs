@@ -136,8 +136,13 @@ pub(crate) fn link_button(text: &str, url: &str, is_primary: bool) -> Html {
     markup!(r#"<a class="button{}" href="{}">{}</a>"#, if is_primary { " primary" } else { "" }, url, text)
 }
 
-/// Converts the first letter to uppercase, to show a message as a sentence.
+/// Converts the first letter to uppercase, to show a message as a sentence. A name such as `shop_web` or
+/// `web:` stays as it is.
 pub(crate) fn capitalized(text: &str) -> String {
+    if text.split(' ').next().is_some_and(|word| word.ends_with(':') || word.contains('_')) {
+        return text.to_owned();
+    }
+
     let mut chars = text.chars();
     chars.next().into_iter().flat_map(char::to_uppercase).chain(chars).collect()
 }
@@ -154,6 +159,11 @@ pub(crate) fn with_code(text: &str) -> Html {
 /// Returns a block of preformatted text.
 pub(crate) fn pre(text: &str) -> Html {
     markup!(r#"<pre class="code">{}</pre>"#, text)
+}
+
+/// Returns the stand-in for a confidential value. It does not reveal the length.
+pub(crate) fn masked() -> Html {
+    markup!(r#"<span class="muted" role="img" aria-label="Hidden">••••••••</span>"#)
 }
 
 pub(crate) fn muted(text: impl Into<Html>) -> Html {

@@ -39,6 +39,7 @@ const NAVIGATION: [(&str, &[Entry]); 5] = [
         entry("Stacks", "stacks", "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5"),
         entry("Services", "services", "M12 3l8 4.5v9L12 21l-8-4.5v-9zM4 7.5l8 4.5 8-4.5M12 12v9"),
         entry("Routes", "routes", "M3 12h6M9 12l5-6h7M9 12l5 6h7M18 3l3 3-3 3M18 15l3 3-3 3"),
+        entry("Connections", "connections", "M3 9h5v6H3zM16 3h5v6h-5zM16 15h5v6h-5zM8 12h4M16 6h-4v12h4"),
         entry("Jobs", "jobs", "M3 12a9 9 0 1 0 18 0 9 9 0 1 0-18 0M12 7v5l3 2"),
         entry("Log search", "log-search", "M4 5h16M4 10h10M4 15h6M4 20h6M14 17a3 3 0 1 0 6 0 3 3 0 1 0-6 0M19 19l2 2"),
     ]),

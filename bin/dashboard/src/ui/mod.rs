@@ -35,6 +35,7 @@ mod assets;
 mod blocks;
 mod diff;
 mod form;
+mod graph;
 mod html;
 mod layout;
 mod page;
@@ -45,9 +46,10 @@ pub(crate) use self::assets::{ASSETS, assets_version};
 pub(crate) use self::blocks::{Card, Details, alert, empty_state, meter};
 pub(crate) use self::diff::{diff, flatten};
 pub(crate) use self::form::{Button, Field, Form};
+pub(crate) use self::graph::{Edge, Graph, Vertex};
 pub(crate) use self::html::{
-    Html, Tone, badge, capitalized, code, link, link_button, markup, muted, pre, status, time, time_of_text,
-    with_code,
+    Html, Tone, badge, capitalized, code, link, link_button, markup, masked, muted, pre, status, time,
+    time_of_text, with_code,
 };
 pub(crate) use self::layout::{document, plain_document};
 pub(crate) use self::page::Page;

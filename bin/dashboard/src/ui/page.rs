@@ -37,6 +37,10 @@ pub(crate) struct Page {
     pub(crate) refresh_interval: Option<Duration>,
 }
 
+fn slug(name: &str) -> String {
+    name.to_lowercase().replace(' ', "-")
+}
+
 impl Page {
     pub(crate) fn new(title: impl Into<String>) -> Self {
         Self {
@@ -122,14 +126,13 @@ impl Page {
     }
 
     /// Adds tabs and returns the name of the selected one. The first tab is at the path `base`, and
-    /// the others at `base?tab=NAME`, with the name in lowercase.
+    /// the others at `base?tab=NAME`, with the name in lowercase and a hyphen for each space.
     pub(crate) fn tabs(&mut self, visit: &Visit, base: &str, names: &[&'static str]) -> &'static str {
         let first = names.first().copied().unwrap_or_default();
-        let is_selected = |name: &&str| name.eq_ignore_ascii_case(visit.parameter("tab"));
+        let is_selected = |name: &&str| slug(name).eq_ignore_ascii_case(visit.parameter("tab"));
         let selected = names.iter().copied().find(is_selected).unwrap_or(first);
         let tab = |&name: &&str| {
-            let url =
-                if name == first { base.to_owned() } else { format!("{base}?tab={}", name.to_lowercase()) };
+            let url = if name == first { base.to_owned() } else { format!("{base}?tab={}", slug(name)) };
             let current = if name == selected { "page" } else { "false" };
             markup!(r#"<a href="{}" aria-current="{}">{}</a>"#, url, current, name)
         };

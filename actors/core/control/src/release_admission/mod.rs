@@ -31,7 +31,7 @@ pub use self::contents::{VersionChoice, choose_version};
 pub use self::definition::check_dialect;
 pub use self::error::{DialectError, Reason, Rejection, ReleaseError, RollbackError};
 pub use self::images::ReleaseImage;
-pub use self::rollback::{Rollback, rollback, rollback_target, rollback_to};
+pub use self::rollback::{Rollback, rollback, rollback_changes_services, rollback_target, rollback_to};
 pub use self::uploads::{mark_pending_uploads, share_uploads};
 pub use self::variables::{VariableChoice, differing_variables, keep_secrets};
 use crate::admission::ServiceRequest;

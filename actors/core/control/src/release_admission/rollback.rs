@@ -79,9 +79,15 @@ pub fn rollback_target<'a>(
         .filter(|earlier| has_succeeded(earlier))
         .find(|it| {
             let may_stay = !is_settled && it.status.crashing_services.is_empty();
-            may_stay || changes_services(state, &rollback_to(state, it, Author::Cluster, rng).release)
+            may_stay || rollback_changes_services(state, it, rng)
         })
         .ok_or_else(|| RollbackError::NoEarlierRelease(stack.to_owned()))
+}
+
+/// Returns whether a rollback to `target` would change a service. It would not if only host names or backups
+/// have changed since.
+pub fn rollback_changes_services(state: &State, target: &Release, rng: &mut dyn Rng) -> bool {
+    changes_services(state, &rollback_to(state, target, Author::Cluster, rng).release)
 }
 
 /// Like [`rollback`], for a release whose specs already have the intended variables.

@@ -4,11 +4,13 @@
 use std::path::Path;
 
 use serde_json::Value;
+use shoal_api::extension::Permission;
 use shoal_model::ContentKind;
 use shoal_state::store::State;
 
 use crate::pages::{bytes_text, contents};
-use crate::ui::{Details, Html, Page, code, link, markup, muted, pre};
+use crate::ui::{Details, Html, Page, code, link, link_button, markup, muted, pre};
+use crate::visit::Visit;
 
 /// Panels as (title, JSON pointers). Fields that no panel lists are shown under "Container" or
 /// "Other settings".
@@ -50,7 +52,10 @@ const NAMES: [(&str, &str); 22] = [
 const DURATIONS: [&str; 8] =
     ["Delay", "Interval", "Monitor", "StartInterval", "StartPeriod", "StopGracePeriod", "Timeout", "Window"];
 
-pub(super) fn add(page: &mut Page, state: &State, mut spec: Value) {
+pub(super) fn add(page: &mut Page, visit: &Visit, mut spec: Value) {
+    let state = &visit.state;
+    let reveal = mask_environment(visit, &mut spec);
+
     let json = serde_json::to_string_pretty(&spec).unwrap_or_default();
     name_networks(state, &mut spec);
     let environment = take(&mut spec, "/TaskTemplate/ContainerSpec/Env");
@@ -71,9 +76,33 @@ pub(super) fn add(page: &mut Page, state: &State, mut spec: Value) {
     ];
     for (title, details) in panels.into_iter().chain(groups).chain(other).filter(|(_, rows)| !rows.is_empty())
     {
-        page.half_panel(&format!("spec-{}", title.to_lowercase().replace(' ', "-")), title, details.html());
+        let button = if title == "Environment" { reveal.clone() } else { Html::default() };
+        let content = markup!("{}{}", details.html(), button);
+        page.half_panel(&format!("spec-{}", title.to_lowercase().replace(' ', "-")), title, content);
     }
     page.block("json", markup!(r#"<details class="panel"><summary>JSON</summary>{}</details>"#, pre(&json)));
+}
+
+/// Replaces the values of the variables, unless the user has asked for them. Returns the button for that.
+fn mask_environment(visit: &Visit, spec: &mut Value) -> Html {
+    // The API has already hidden them from other users.
+    if !visit.context.allows(Permission::Deploy) {
+        return Html::default();
+    }
+
+    let button =
+        |label, value| markup!("<p>{}</p>", link_button(label, &visit.url_with(&[("values", value)]), false));
+    if visit.parameter("values") == "show" {
+        return button("Hide values", "");
+    }
+
+    let variables = spec.pointer_mut("/TaskTemplate/ContainerSpec/Env").and_then(Value::as_array_mut);
+    for variable in variables.into_iter().flatten() {
+        if let Some((name, _)) = variable.as_str().and_then(|text| text.split_once('=')) {
+            *variable = format!("{name}=••••••••").into();
+        }
+    }
+    button("Show values", "show")
 }
 
 fn take(spec: &mut Value, pointer: &str) -> Value {

@@ -52,7 +52,7 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
             page.block("logs", logs::viewer(visit, "service", &service.id.to_string()));
         }
         "Metrics" => add_metrics(&mut page, visit, &service),
-        "Configuration" => configuration::add(&mut page, state, visit.context.visible_spec(&service.spec)),
+        "Configuration" => configuration::add(&mut page, visit, visit.context.visible_spec(&service.spec)),
         "Revisions" => add_revisions(&mut page, visit, &service),
         "Settings" => actions::add_settings(&mut page, visit, &service),
         _ => {

@@ -77,10 +77,7 @@ async fn preview(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     let plan = response.plan.ok_or_else(|| HttpError::invalid(response.plan_error.unwrap_or_default()))?;
     let saved = source::saved(visit, stack).await?.map(|file| file.text);
 
-    // The preview lists the effects of the release, and not the release itself.
-    let mut forecast = response.forecast.unwrap_or_default();
-    forecast.objects.retain(|object| object.kind != "release");
-
+    let forecast = response.forecast.unwrap_or_default();
     let preview = Preview { stack, text, saved, plan, forecast, warnings: client.into_warnings() };
     Ok(Outcome::Show(Box::new(preview.page(visit))))
 }

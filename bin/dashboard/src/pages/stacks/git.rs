@@ -4,9 +4,12 @@ use shoal_api::extension::{HttpError, Permission};
 use shoal_api_types::v1::operations::{InspectSource, ResumeSource};
 use shoal_api_types::v1::{GitSource, StackSummary};
 
-use crate::links;
+use crate::logs;
 use crate::pages::{Outcome, cells};
-use crate::ui::{Button, Cell, Details, Html, Page, code, link, markup, muted, pre, status, time_of_text};
+use crate::ui::{
+    Button, Cell, Details, Html, Page, Tone, alert, code, link_button, markup, muted, pre, status,
+    time_of_text,
+};
 use crate::visit::Visit;
 
 pub(super) const RESUME: &str = "resume-source";
@@ -53,18 +56,43 @@ pub(super) fn add_panel(page: &mut Page, visit: &Visit, source: &GitSource) {
         }
     }
 
-    // The service belongs to another tenant than the stack, so deployers cannot see it.
-    if visit.state.service_named(&source.service).is_some() {
-        let logs = format!("{}?tab=logs", links::service(&source.service));
-        details = details.row("Logs", link(&source.service, &logs));
-    }
-
     let title = if source.is_previews { "Git source of previews" } else { "Git source" };
     page.panel(
         &format!("git-{}", source.name),
         title,
         details.row("Action", resume_button(visit, source)).html(),
     );
+}
+
+/// Returns whether a source needs someone's attention.
+pub(super) fn is_troubled(source: &GitSource) -> bool {
+    source.is_suspended || source.error.is_some() || source.branches.iter().any(|it| it.error.is_some())
+}
+
+/// Adds the output of the builds.
+pub(super) fn add_logs(page: &mut Page, visit: &Visit, sources: &[GitSource]) {
+    let selected = sources.iter().find(|it| it.name == visit.parameter("source")).or_else(|| sources.first());
+    let Some(source) = selected else { return };
+
+    let visible = visit.state.service_named(&source.service).map(|service| service.id.to_string());
+    let is_shared = visit.state.sources().iter().any(|it| it.name() == source.name && !it.is_administrator);
+    let Some(service) = visible.or_else(|| is_shared.then(|| source.service.clone())) else {
+        let notice = "This source deploys as an administrator, so deployers cannot read its build logs. The error \
+                      of a failed commit is shown above.";
+        page.block("logs", alert(Tone::Info, notice));
+        return;
+    };
+
+    if sources.len() > 1 {
+        let choice = |it: &GitSource| {
+            link_button(&format!("Builds of {}", it.name), &visit.url_with(&[("source", &it.name)]), false)
+        };
+        page.block(
+            "sources",
+            markup!(r#"<p class="actions">{}</p>"#, sources.iter().map(choice).collect::<Html>()),
+        );
+    }
+    page.block("logs", logs::viewer(visit, "service", &service));
 }
 
 pub(super) async fn resume(visit: &Visit) -> Result<Outcome, HttpError> {

@@ -1,15 +1,21 @@
 //! Stacks: the list, a stack's page, and the editor with its plan.
 
+mod backups;
 mod changes;
 pub(crate) mod deploy;
+mod edit;
 pub(crate) mod editor;
 mod git;
+mod host_names;
+mod paths;
 mod plan;
 mod previews;
 mod release;
 mod release_actions;
 mod source;
 pub(crate) mod stack;
+mod summary;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

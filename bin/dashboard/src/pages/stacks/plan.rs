@@ -25,31 +25,18 @@ pub(super) struct Preview<'a> {
 impl Preview<'_> {
     pub(super) fn page(&self, visit: &Visit) -> Page {
         let objects = &self.forecast.objects;
-        let with = |action: &'static str| objects.iter().filter(move |it| it.action == action);
-        let removed: Vec<&str> = with("remove").map(|it| it.name.as_str()).collect();
+        let removed =
+            Vec::from_iter(objects.iter().filter(|it| it.action == "remove").map(|it| it.name.as_str()));
         let mut page = Page::new(format!("Plan for {}", self.stack));
         page.crumb("Stacks", "/ui/stacks")
             .subtitle("Nothing has changed yet. Deploy submits this plan as one release.");
         page.action(self.buttons(visit, !removed.is_empty()));
         self.add_alerts(&mut page, &removed);
-        let tasks = &self.forecast.tasks;
-        page.cards([
-            Card::new("To create", with("create").count().to_string()),
-            Card::new("To change", with("change").count().to_string()),
-            Card::new("To remove", removed.len().to_string()),
-            Card::new(
-                "Tasks affected",
-                (tasks.started + tasks.stopped + tasks.replaced + tasks.moved + tasks.waiting).to_string(),
-            ),
-        ]);
-        let changes = match &objects[..] {
-            [] => empty_state(
-                "Nothing would change",
-                "The stack already matches this file. Deploying only saves the file.",
-            ),
-            all => changes::list(all, |object| self.note(object)),
-        };
-        page.panel("changes", "Changes to the cluster", changes);
+        add_forecast(
+            &mut page,
+            self.forecast.clone(),
+            "The stack already matches this file. Deploying only saves the file.",
+        );
         if let Some(saved) = &self.saved {
             page.panel("file", "Changes to the file", diff(saved, &self.text));
         }
@@ -86,14 +73,33 @@ impl Preview<'_> {
             page.block("warnings", alert(Tone::Warning, list(self.warnings.iter().map(warning))));
         }
     }
+}
 
-    fn note(&self, object: &ObjectChange) -> String {
-        let service =
-            self.forecast.services.iter().find(|it| object.kind == "service" && it.name == object.name);
-        let notes: Vec<String> =
-            object.allocations.iter().cloned().chain(service.into_iter().flat_map(notes)).collect();
-        notes.join(" · ")
-    }
+/// Adds the effects of a release. `unchanged` is shown if it has none.
+pub(super) fn add_forecast(page: &mut Page, mut forecast: Forecast, unchanged: &str) {
+    // The preview lists the effects of the release, and not the release itself.
+    forecast.objects.retain(|object| object.kind != "release");
+    let Forecast { objects, tasks, .. } = &forecast;
+
+    let count = |action: &str| objects.iter().filter(|it| it.action == action).count().to_string();
+    let affected = tasks.started + tasks.stopped + tasks.replaced + tasks.moved + tasks.waiting;
+    page.cards([
+        Card::new("To create", count("create")),
+        Card::new("To change", count("change")),
+        Card::new("To remove", count("remove")),
+        Card::new("Tasks affected", affected.to_string()),
+    ]);
+
+    let changes = match &objects[..] {
+        [] => empty_state("Nothing would change", unchanged),
+        all => changes::list(all, |object| note(&forecast, object)),
+    };
+    page.panel("changes", "Changes to the cluster", changes);
+}
+
+fn note(forecast: &Forecast, object: &ObjectChange) -> String {
+    let service = forecast.services.iter().find(|it| object.kind == "service" && it.name == object.name);
+    Vec::from_iter(object.allocations.iter().cloned().chain(service.into_iter().flat_map(notes))).join(" · ")
 }
 
 /// Describes the effect on a service's tasks.

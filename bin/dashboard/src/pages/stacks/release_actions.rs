@@ -3,7 +3,7 @@
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api_types::v1::operations::{CancelRelease, RollBackStack};
 use shoal_api_types::v1::{Release, RollbackRequest};
-use shoal_control::release_admission::differing_variables;
+use shoal_control::release_admission::{differing_variables, rollback_changes_services};
 
 use crate::input::BASE;
 use crate::links;
@@ -27,14 +27,29 @@ pub(super) fn main_button(visit: &Visit, releases: &[Release]) -> Option<Html> {
     let (latest, earlier) = releases.split_first()?;
     // After a rollback, the next one goes further back.
     let deployed = latest.rollback_to.filter(|_| latest.is_current).unwrap_or(latest.number);
-    let target = earlier.iter().find(|it| it.phase == "succeeded" && it.number < deployed)?;
-    let is_undone = latest.phase == "rolled_back" || is_deployed(target);
-    (!is_undone).then(|| rollback_button(visit, &format!("Roll back to {}", target.number), target))
+    let mut candidates =
+        earlier.iter().filter(|it| it.phase == "succeeded" && it.number < deployed).peekable();
+    if latest.phase == "rolled_back" || is_deployed(candidates.peek()?) {
+        return None;
+    }
+
+    // After a failure, going further back would undo the release that still works.
+    let target = if latest.phase == "succeeded" {
+        candidates.find(|it| has_effect(visit, &it.stack, it.number))?
+    } else {
+        candidates.next().filter(|it| has_effect(visit, &it.stack, it.number))?
+    };
+    Some(rollback_button(visit, &format!("Roll back to {}", target.number), target))
 }
 
 /// Returns the button for a release in the history. It is empty if there is nothing to restore.
 pub(super) fn restore_button(visit: &Visit, release: &Release) -> Html {
-    if visit.context.allows(Permission::Deploy) && release.phase == "succeeded" && !is_deployed(release) {
+    let is_earlier = release.phase == "succeeded" && !is_deployed(release);
+
+    if visit.context.allows(Permission::Deploy)
+        && is_earlier
+        && has_effect(visit, &release.stack, release.number)
+    {
         rollback_button(visit, "Restore", release)
     } else {
         Html::default()
@@ -44,6 +59,12 @@ pub(super) fn restore_button(visit: &Visit, release: &Release) -> Html {
 pub(super) async fn roll_back(visit: &Visit, stack: &str) -> Result<Outcome, HttpError> {
     check_base(visit, stack)?;
     let to = visit.field("to")?.parse().map_err(|_| HttpError::field("to", "expected a release number"))?;
+
+    if !has_effect(visit, stack, to) {
+        return Err(HttpError::conflict(format!(
+            "a rollback to release {to} would change no service: host names and backups stay as they are"
+        )));
+    }
 
     // The user has agreed to the variables that the question named, and to no others.
     let differing = differing_names(visit, stack, to);
@@ -69,6 +90,12 @@ pub(super) async fn cancel(visit: &Visit, stack: &str) -> Result<Outcome, HttpEr
     Ok(Outcome::Redirect(links::stack(stack)))
 }
 
+/// An unknown release counts as effective, so that the API reports it.
+fn has_effect(visit: &Visit, stack: &str, number: u32) -> bool {
+    let target = visit.state.releases().numbered(stack, number);
+    target.is_none_or(|it| visit.context.with_rng(|rng| rollback_changes_services(&visit.state, it, rng)))
+}
+
 fn is_deployed(release: &Release) -> bool {
     release.is_current && release.drift.is_empty()
 }
@@ -78,13 +105,13 @@ fn rollback_button(visit: &Visit, label: &str, target: &Release) -> Html {
     let differing = differing_names(visit, stack, *number);
 
     let mut consequence = String::from(
-        "Its services are deployed again as a new release. Migrations and data are not undone, and secrets \
-         that were rotated since are kept.",
+        "Its services are deployed again as a new release. Migrations and data are not undone, and host \
+         names, backups and secrets that were rotated since are kept.",
     );
     if !differing.is_empty() {
         consequence += &format!(
-            " These variables return to their earlier values, which may be retired passwords: {differing}. To \
-             keep the current values, run: shoal stack rollback {stack} --to {number} --variables keep"
+            " These variables return to their earlier values, which may be retired passwords: {differing}. A \
+             pending value is lost. To keep the current values, run: shoal stack rollback {stack} --to {number} --variables keep"
         );
     }
 

@@ -13,16 +13,12 @@ use shoal_stack::compose::{self, Export, Project};
 use shoal_stack::objects::list_in_stack;
 use shoal_state::store::State;
 use shoal_state::tenancy::STACK_FILE_SUFFIX;
-use tokio::sync::Semaphore;
 
 use super::Stack;
-use crate::api::{Client, http_error};
+use crate::api::{Client, STACK_PERMITS, http_error};
 use crate::pages::contents::config_data;
 use crate::ui::hash;
 use crate::visit::Visit;
-
-/// Limits the number of files that administrators process at once, each of which can take seconds.
-static PERMITS: Semaphore = Semaphore::const_new(2);
 
 pub(super) struct SavedFile {
     pub(super) text: String,
@@ -128,7 +124,7 @@ async fn in_background<T: Send + 'static>(
     visit: &Visit,
     work: impl FnOnce() -> Result<T, compose::ComposeErrors> + Send + 'static,
 ) -> Result<T, HttpError> {
-    let done = visit.context.run_blocking(&PERMITS, work).await;
+    let done = visit.context.run_blocking(&STACK_PERMITS, work).await;
     done.map_err(|error| HttpError::internal(format!("failed to process the stack file: {error}")))?
         .map_err(http_error)
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use shoal_api::extension::{HttpError, Permission};
 use shoal_api::status::{count, task_message};
 use shoal_api_types::v1::Release;
-use shoal_api_types::v1::operations::{ListReleases, ListVolumes};
+use shoal_api_types::v1::operations::ListReleases;
 use shoal_control::orchestrator::has_outdated_spec;
+use shoal_control::release_admission::check_dialect;
 use shoal_model::labels::stack_of;
 use shoal_model::problems::ProblemKind;
 use shoal_model::{
@@ -16,21 +17,32 @@ use shoal_stack::deploy::secrets::kept_for_volumes;
 use shoal_stack::objects::{Object, remove_releases, shared_networks};
 use shoal_state::stacks;
 
-use super::{Stack, git, previews, release, release_actions};
+use super::{
+    Stack, backups, edit, git, host_names, paths, previews, release, release_actions, summary, variables,
+};
 use crate::api::{Client, http_error};
 use crate::links;
 use crate::pages::{
-    Outcome, cells, contents, counted, problems, service, services, tasks, volumes, without_cli_advice,
+    Outcome, cells, connections, contents, counted, problems, service, services, tasks, volumes,
+    without_cli_advice,
 };
 use crate::ui::{Button, Cell, Html, Page, Table, link, link_button, markup, muted, status, time};
 use crate::visit::Visit;
 
-const TABS: [&str; 7] = ["Services", "History", "Tasks", "Networks", "Secrets", "Configs", "Volumes"];
+const TABS: [&str; 9] = [
+    "Services",
+    "Connections",
+    "Variables",
+    "Host names",
+    "Backups",
+    "Builds",
+    "History",
+    "Tasks",
+    "Resources",
+];
 
 pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
     let (state, stack) = (&visit.state, Stack::named(&visit.state, name));
-    let items =
-        |kind| contents::items(state, kind).into_iter().filter(|it| it.belongs_to(name, &stack.services));
     let releases = match state.releases().latest(name) {
         Some(_) => visit.call(ListReleases { name: name.to_owned() }).await?,
         None => Vec::new(),
@@ -44,40 +56,71 @@ pub(crate) async fn show(visit: &Visit, name: &str) -> Result<Page, HttpError> {
         && sources.is_empty()
         && own_previews.is_none()
         && previews::find(state, name).is_none();
-    if is_empty && items(ContentKind::Secret).chain(items(ContentKind::Config)).next().is_none() {
+    if is_empty
+        && [ContentKind::Secret, ContentKind::Config]
+            .iter()
+            .all(|kind| items(visit, &stack, *kind).is_empty())
+    {
         return Err(HttpError::not_found(format!("stack {name} not found")));
     }
 
     let mut page = header(visit, &stack, &releases);
-    add_status(&mut page, visit, &stack, &releases).await?;
-    for source in &sources {
-        git::add_panel(&mut page, visit, source);
-    }
-    if let Some(all) = &own_previews {
-        page.table(visit, previews::table(visit, all));
+    summary::add(&mut page, visit, &stack, &releases);
+
+    // The other tabs start with their own content, which would otherwise be far down on a phone.
+    let is_overview = matches!(visit.parameter("tab"), "" | "history");
+    if is_overview {
+        add_status(&mut page, visit, &stack, &releases).await?;
+        for source in sources.iter().filter(|it| git::is_troubled(it) || stack.services.is_empty()) {
+            git::add_panel(&mut page, visit, source);
+        }
     }
 
-    match page.tabs(visit, &links::stack(name), &TABS) {
-        "History" => page.table(visit, release::history(visit, &releases)),
-        "Tasks" => page.table(
-            visit,
-            tasks::table(visit, stack.services.iter().flat_map(|it| state.tasks_of_service(it.id))),
-        ),
-        "Networks" => page.table(visit, networks_table(networks(visit, &stack), &stack)),
-        "Secrets" => {
-            page.table(visit, contents::table(ContentKind::Secret, items(ContentKind::Secret).collect()))
+    let tabs = TABS.into_iter().filter(|tab| match *tab {
+        "Connections" | "Host names" | "Backups" => !stack.services.is_empty(),
+        "Variables" => edit::is_project(state, name),
+        "Builds" => !sources.is_empty(),
+        _ => true,
+    });
+    match page.tabs(visit, &links::stack(name), &Vec::from_iter(tabs)) {
+        "Connections" => connections::add(&mut page, visit, Some(name)).await?,
+        "Variables" => Box::pin(variables::add(&mut page, visit, name)).await?,
+        "Host names" => host_names::add(&mut page, visit, &stack).await?,
+        "Backups" => backups::add(&mut page, visit, &stack).await?,
+        "Builds" => {
+            sources.iter().for_each(|source| git::add_panel(&mut page, visit, source));
+            git::add_logs(&mut page, visit, &sources);
         }
-        "Configs" => {
-            page.table(visit, contents::table(ContentKind::Config, items(ContentKind::Config).collect()))
+        "History" => _ = page.table(visit, release::history(visit, &releases)),
+        "Tasks" => {
+            let all = stack.services.iter().flat_map(|it| state.tasks_of_service(it.id));
+            page.table(visit, tasks::table(visit, all));
         }
-        "Volumes" => {
-            let mut all = visit.call(ListVolumes {}).await?;
-            all.retain(|volume| stack.services.iter().any(|it| volume.services.contains(&it.spec.name)));
-            page.table(visit, volumes::table(&all))
+        "Resources" => add_resources(&mut page, visit, &stack).await?,
+        _ => {
+            page.table(visit, services::table(visit, stack.services.iter().copied()));
+            paths::add(&mut page, visit, &stack).await?;
+            own_previews.inspect(|all| _ = page.table(visit, previews::table(visit, all)));
         }
-        _ => page.table(visit, services::table(visit, stack.services.iter().copied())),
-    };
+    }
     Ok(page)
+}
+
+fn items<'a>(visit: &'a Visit, stack: &Stack<'_>, kind: ContentKind) -> Vec<contents::Item<'a>> {
+    let mut all = contents::items(&visit.state, kind);
+    all.retain(|it| it.belongs_to(stack.name, &stack.services));
+    all
+}
+
+async fn add_resources(page: &mut Page, visit: &Visit, stack: &Stack<'_>) -> Result<(), HttpError> {
+    let all = backups::volumes(visit, stack).await?;
+    page.table(visit, volumes::table(&all).title("Volumes"));
+
+    for kind in [ContentKind::Secret, ContentKind::Config] {
+        page.table(visit, contents::table(kind, items(visit, stack, kind)).title(contents::title(kind)));
+    }
+    page.table(visit, networks_table(networks(visit, stack), stack).title("Networks"));
+    Ok(())
 }
 
 /// Adds everything above the tabs: the release, and what needs attention.
@@ -87,7 +130,9 @@ async fn add_status(
     stack: &Stack<'_>,
     releases: &[Release],
 ) -> Result<(), HttpError> {
-    let selected = release::selected(visit, releases)?;
+    // The summary already describes a release that has succeeded.
+    let is_notable = |release: &&Release| !release.is_current || visit.parameter("tab") == "history";
+    let selected = release::selected(visit, releases)?.filter(is_notable);
     if let Some(selected) = selected {
         release::add_result(page, visit, selected, releases).await;
     }
@@ -135,7 +180,11 @@ fn header(visit: &Visit, stack: &Stack<'_>, releases: &[Release]) -> Page {
         if let Some(button) = release_actions::main_button(visit, releases) {
             page.action(button);
         }
-        page.action(link_button("Edit", &format!("{}/edit", links::stack(name)), true));
+        if check_dialect(state, name, false).is_ok() {
+            page.action(link_button("Edit", &format!("{}/edit", links::stack(name)), true));
+        } else if edit::is_project(state, name) && visit.parameter("tab").is_empty() {
+            page.action(link_button("Edit variables", &links::stack_tab(name, "variables"), true));
+        }
     }
     if !stack.services.is_empty() {
         page.subtitle(markup!(
@@ -239,6 +288,12 @@ fn networks_table<'a>(networks: Vec<&'a Arc<Network>>, stack: &'a Stack<'a>) -> 
 
 pub(crate) async fn perform(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     match visit.action() {
+        _ if edit::is_returning(visit) => Ok(Outcome::Show(Box::new(show(visit, name).await?))),
+        variables::SET | variables::IMPORT | variables::REMOVE | variables::APPLY => {
+            Box::pin(variables::perform(visit, name)).await
+        }
+        host_names::ADD | host_names::REMOVE => Box::pin(host_names::perform(visit, name)).await,
+        backups::BACK_UP | backups::PLAN_RESTORE | backups::RESTORE => backups::perform(visit, name).await,
         "promote" | "rollback" => service::perform(visit, visit.field("name")?).await,
         release_actions::ROLL_BACK => release_actions::roll_back(visit, name).await,
         release_actions::CANCEL => release_actions::cancel(visit, name).await,
@@ -257,6 +312,10 @@ async fn remove(visit: &Visit, name: &str) -> Result<Outcome, HttpError> {
     remove_releases(&client, name).await.map_err(http_error)?;
 
     let mut objects = Object::all(&client, name).await.map_err(http_error)?;
+    if objects.is_empty() && visit.state.releases().latest(name).is_none() {
+        return Err(HttpError::not_found(format!("stack {name} has nothing to remove")));
+    }
+
     objects.retain(|object| !kept.contains(&object.id) && !shared.contains_key(&object.id));
     for (done, object) in objects.iter().enumerate() {
         object.remove(&client).await.map_err(http_error).map_err(|error| HttpError {
