@@ -86,9 +86,11 @@ impl Resolver {
 
         let program = requirements::command(program, package)?.display().to_string();
         let command = match self {
+            // The lab's root also serves `com`. Once it has denied one of a browser's own requests, PowerDNS
+            // would take that whole domain for missing.
             Self::PowerDns => format!(
                 "{program} --config-dir={directory} --socket-dir={directory} --local-address={own} \
-                 --hint-file={hints} --dnssec=off --dont-query= --security-poll-suffix="
+                 --hint-file={hints} --dnssec=off --root-nx-trust=no --dont-query= --security-poll-suffix="
             ),
             _ => format!("{program} {flags} {}", file(lab, &format!("{package}.conf"), &settings)?),
         };

@@ -6,6 +6,7 @@
 mod access;
 mod all;
 mod cluster;
+mod connections;
 mod consul;
 mod containers;
 mod dashboard;
@@ -63,6 +64,8 @@ enum Benchmark {
     Access,
     /// Control plane operations and failover, compared with Docker Swarm
     Cluster(cluster::Options),
+    /// The time until the map of 100 services with 10,000 connections appears
+    Connections,
     /// The key-value store and the catalog, compared with Consul and etcd
     Consul(consul::Options),
     /// Running and listing containers through the cluster endpoint
@@ -126,6 +129,7 @@ fn run(benchmark: Benchmark) -> Result<()> {
         Benchmark::All(options) => all::run(&options),
         Benchmark::Access => access::run(),
         Benchmark::Cluster(options) => cluster::run(&options),
+        Benchmark::Connections => connections::run(),
         Benchmark::Consul(options) => consul::run(&options),
         Benchmark::Containers(options) => containers::run(&options),
         Benchmark::Dashboard(options) => dashboard::run(&options),

@@ -1,6 +1,7 @@
 //! `shoal deploy`, run by a deployer whose laptop shares no files with the nodes.
 
 mod compose;
+mod dashboard;
 mod failing;
 mod life;
 mod previews;
@@ -25,6 +26,8 @@ use super::{eventually, ours};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("project_becomes_a_site_with_one_command", releases::voting).core(),
     ours("team_shares_the_variables_of_its_stack", team::share_variables).core(),
+    ours("project_is_run_from_the_dashboard", dashboard::run_project).long(),
+    ours("map_has_exactly_the_connections_of_the_voting_app", dashboard::map_voting_app).long(),
     ours("project_waits_for_readiness_and_prepares_before_it_stops", startup::wait_and_prepare),
     ours("project_is_unharmed_by_failed_releases", failing::harmless).core(),
     ours("project_volume_keeps_writes_through_releases", written::releases).core(),
