@@ -19,12 +19,12 @@ use crate::{requirements, sh};
 /// Tag of the PostgreSQL test image. Like the official image, it initializes
 /// `/var/lib/postgresql/data` if that is empty.
 pub const IMAGE: &str = "postgres:lab";
-/// Tag of an image with Debian's PostgreSQL, Patroni and HAProxy. Its `apt-get` does nothing, so a
-/// Dockerfile that installs these packages can be built without a network.
-pub const PATRONI_BASE_IMAGE: &str = "patroni-base:lab";
+/// Tag of an image with Debian's PostgreSQL, Patroni, pgBackRest and HAProxy. Its `apt-get` does nothing,
+/// so a Dockerfile that installs these packages can be built without a network.
+pub const DEBIAN_IMAGE: &str = "debian:lab";
 
 const BUILD_SCRIPT: &str = include_str!("postgres-image.sh");
-const PATRONI_BUILD_SCRIPT: &str = include_str!("patroni-image.sh");
+const DEBIAN_BUILD_SCRIPT: &str = include_str!("debian-image.sh");
 /// Time after which a writer reconnects.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,11 +37,12 @@ pub fn import_image(lab: &Lab, hosts: &[usize]) -> Result<()> {
     import(lab, hosts, BUILD_SCRIPT, &["--change", "USER postgres", "--change", r#"CMD ["/start"]"#], IMAGE)
 }
 
-/// Builds [`PATRONI_BASE_IMAGE`] and imports it into the engine of `host`.
-pub fn import_patroni_base_image(lab: &Lab, host: usize) -> Result<()> {
+/// Builds [`DEBIAN_IMAGE`] and imports it into the engine of `host`.
+pub fn import_debian_image(lab: &Lab, host: usize) -> Result<()> {
     requirements::command("patroni", "patroni and python3-consul")?;
+    requirements::command("pgbackrest", "pgbackrest")?;
     requirements::command("haproxy", "haproxy")?;
-    import(lab, &[host], PATRONI_BUILD_SCRIPT, &[], PATRONI_BASE_IMAGE)
+    import(lab, &[host], DEBIAN_BUILD_SCRIPT, &[], DEBIAN_IMAGE)
 }
 
 fn import(lab: &Lab, hosts: &[usize], script: &str, flags: &[&str], tag: &str) -> Result<()> {

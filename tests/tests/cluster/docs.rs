@@ -24,6 +24,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("documentation_examples_succeed", examples).alone().with_controllers(),
     ours("project_tutorial_succeeds", tutorial).long().with_controllers(),
     ours("ci_examples_deploy_production_and_previews", ci_examples).long().with_controllers(),
+    ours("pgbackrest_example_recovers_to_a_point_in_time", point_in_time).long().with_controllers(),
 ];
 
 /// Timeout for all blocks of a page.
@@ -167,6 +168,34 @@ fn ci_examples(lab: &mut Lab, _: Peer) -> Result<()> {
 
     let mut page = Page::read(repository().join("docs/guides/push-to-deploy.md"), GUIDE_SETUP)?;
     page.script.push_str(include_str!("deploy/ci-examples.sh"));
+    page.run(lab.host(1))
+}
+
+fn point_in_time(lab: &mut Lab, _: Peer) -> Result<()> {
+    lab.discard_after_use();
+    postgres::import_debian_image(lab, 1)?;
+    lab.host(1).inside().script(HIDE_DAEMON)?;
+
+    let setup = format!("{GUIDE_SETUP}\ndocker tag {} debian:bookworm-slim", postgres::DEBIAN_IMAGE);
+    let mut page = Page::read(repository().join("docs/examples/postgres-pitr/README.md"), &setup)?;
+
+    // The page also promises that a wrong time can be corrected.
+    let restore =
+        "shoal run db pgbackrest restore --delta --type time --target \"$before\" --target-action promote";
+    ensure!(page.script.contains(restore), "the example no longer contains {restore:?}");
+
+    let too_early = restore.replace("$before", "$early");
+    let twice = format!(
+        "{too_early}
+        shoal service scale pitr_db=1
+        shoal exec db psql -Atc \"SELECT to_regclass('orders') IS NULL\" | grep t
+        shoal service scale pitr_db=0
+        {restore} --target-timeline current"
+    );
+    let create = "shoal exec db psql -c \"CREATE";
+    let early = format!("sleep 2; early=$(shoal exec db psql -Atc 'SELECT now()'); {create}");
+
+    page.script = page.script.replace(restore, &twice).replace(create, &early);
     page.run(lab.host(1))
 }
 

@@ -86,6 +86,7 @@ mod user_errors;
 mod volume_moves;
 mod volume_protection;
 mod volumes;
+mod vpn;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -161,6 +162,7 @@ fn main() -> ExitCode {
         ports::SCENARIOS,
         package::SCENARIOS,
         provisioning::SCENARIOS,
+        vpn::SCENARIOS,
         returning_hosts::SCENARIOS,
         dashboard::SCENARIOS,
         dashboard_stacks::SCENARIOS,

@@ -7,7 +7,7 @@ use serde_json::Value;
 use shoal_tests::cluster::{Cluster, Peer};
 use shoal_tests::lab::{self, DOCKER_TIMEOUT, Lab};
 use shoal_tests::markdown::repository;
-use shoal_tests::postgres::{self, PATRONI_BASE_IMAGE, Writers};
+use shoal_tests::postgres::{self, DEBIAN_IMAGE, Writers};
 use shoal_tests::runner::Scenario;
 use shoal_tests::{engine, sh};
 
@@ -22,7 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] =
     &[ours("patroni_example_loses_no_row_when_primary_is_cut_off", run).long()];
 
 fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
-    postgres::import_patroni_base_image(lab, 1)?;
+    postgres::import_debian_image(lab, 1)?;
     // Discard the lab afterwards, because the images stay behind.
     lab.discard_after_use();
     let cluster = Cluster::form(lab, peer, 3, 0)?;
@@ -37,7 +37,7 @@ fn run(lab: &mut Lab, peer: Peer) -> Result<()> {
 fn deploy(cluster: &Cluster<'_>) -> Result<()> {
     let example = repository().join("docs/examples/postgres-ha");
     let mut build = lab::docker(&cluster.lab.host(1).engine_socket());
-    build.args(["build", "--build-arg", &format!("BASE={PATRONI_BASE_IMAGE}"), "--tag", "postgres-ha"]);
+    build.args(["build", "--build-arg", &format!("BASE={DEBIAN_IMAGE}"), "--tag", "postgres-ha"]);
     sh::run_checked(build.arg(&example), DOCKER_TIMEOUT)?;
     let password = cluster.lab.dir().join("password");
     std::fs::write(&password, PASSWORD)?;

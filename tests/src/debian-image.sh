@@ -1,5 +1,5 @@
-# Writes image.tar for `docker import`: a stand-in for a Debian image in which PostgreSQL, Patroni
-# and HAProxy are already installed. The argument is a directory such as /usr/lib/postgresql/15.
+# Writes image.tar for `docker import`: a stand-in for a Debian image in which PostgreSQL, Patroni,
+# pgBackRest and HAProxy are already installed. The argument is a directory such as /usr/lib/postgresql/15.
 set -euo pipefail
 home=$1
 mkdir -p root/{etc,tmp,usr/bin,usr/lib,usr/share/zoneinfo}
@@ -18,7 +18,7 @@ packages=$(apt-cache depends --recurse --installed --important patroni python3-c
   # Alternative dependencies are listed even if they are not installed.
   dpkg --listfiles $packages 2>/dev/null | grep -E '^/usr/lib/python3/dist-packages/[^/]+$' || true
   find "/usr/lib/${python##*/}" -mindepth 1 -maxdepth 1 ! -name test ! -name 'config-*'
-  printf '%s\n' /usr/bin/{python3,patroni,patronictl} /usr/sbin/haproxy "/usr/share/postgresql/${home##*/}" \
+  printf '%s\n' /usr/bin/{python3,patroni,patronictl,pgbackrest} /usr/sbin/haproxy "/usr/share/postgresql/${home##*/}" \
     "$home"/bin/{postgres,initdb,psql,pg_{basebackup,controldata,ctl,isready,rewind,waldump}} \
     "$home"/lib/{plpgsql,dict_snowball,libpqwalreceiver}.so
 } | copy
