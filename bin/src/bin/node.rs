@@ -46,15 +46,12 @@ fn main() -> ExitCode {
         let ended = emulate_terminal(&rows.to_string_lossy(), &columns.to_string_lossy());
         return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    if let [_, subcommand, engine, device, inode] = &args[..]
-        && subcommand == docker_socket::DRAIN_SOCKET
-    {
-        let ended =
-            docker_socket::drain_socket(engine.as_ref(), &device.to_string_lossy(), &inode.to_string_lossy());
-        return ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    }
-    let is_relay = args.get(1).is_some_and(|subcommand| subcommand == docker_socket::SUBCOMMAND);
-    if is_relay {
+    let relay: Option<fn(&NodeConfig) -> ExitCode> = match args.get(1).and_then(|it| it.to_str()) {
+        Some(docker_socket::SUBCOMMAND) => Some(docker_socket::run),
+        Some(docker_socket::HELPER_SUBCOMMAND) => Some(docker_socket::run_helper),
+        _ => None,
+    };
+    if relay.is_some() {
         args.remove(1);
     }
 
@@ -63,7 +60,7 @@ fn main() -> ExitCode {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     match NodeConfig::load(&args, &environment) {
-        Ok(config) if is_relay => docker_socket::run(&config),
+        Ok(config) if let Some(run) = relay => run(&config),
         Ok(config) => shoal::run(config),
         Err(error) => reject(&error),
     }

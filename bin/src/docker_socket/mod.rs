@@ -1,11 +1,18 @@
 //! The relay that serves the node's API on the engine's socket.
 //!
-//! It is a process of its own, so that Docker works while the daemon is down. It passes each
+//! It runs apart from the daemon, so that Docker works while that is down. It passes each
 //! connection to the daemon, or else forwards it to the engine. The daemon returns the connections
 //! for the engine's own streams, such as the output of `docker exec`, so that they outlive it.
+//!
+//! A client takes the end of such a stream for success, so the relay must not end with its unit
+//! either. The process that systemd starts and stops therefore only controls a helper, which does
+//! the work. When told to stop, the helper restores the engine's socket, and then stays until its
+//! last client has left.
 
-mod drain;
+mod control;
 mod engine;
+mod listener;
+mod mounts;
 mod routes;
 mod takeover;
 #[cfg(test)]
@@ -19,16 +26,18 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use shoal_config::{ApiListen, Engine, NodeConfig};
-use shoal_net::limits::LogLimit;
-use tokio::net::{UnixListener, UnixStream};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::net::UnixStream;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-pub use self::drain::{DRAIN_SOCKET, drain_socket};
+use self::control::{Controller, Helper};
+use self::listener::Listener;
 use self::routes::Routes;
 use self::takeover::Takeover;
 
 /// The subcommand that runs the relay. It takes the daemon's flags.
 pub const SUBCOMMAND: &str = "docker-socket";
+/// Internal subcommand that runs the relay's helper, with the same flags.
+pub const HELPER_SUBCOMMAND: &str = "docker-socket-helper";
 /// Added to the path of the API's socket for the one that receives connections from the relay.
 const RELAYED_EXTENSION: &str = "fd";
 /// The interval at which the relay checks whether the engine has created a new socket.
@@ -41,14 +50,24 @@ pub(crate) fn daemon_socket(config: &NodeConfig) -> Option<PathBuf> {
     (config.engine != Engine::Process).then(|| api.with_added_extension(RELAYED_EXTENSION))
 }
 
-/// Runs the relay until SIGTERM or SIGINT, and then restores the engine's socket.
+/// Runs the relay until SIGTERM or SIGINT, and returns once the engine's socket is restored.
 pub fn run(config: &NodeConfig) -> ExitCode {
-    crate::logs::init(config.log_format, config.log_level.clone());
+    run_to_end(config, control_helper())
+}
+
+/// Runs the helper of [`run`]. Its standard input must be the connection to that process.
+pub fn run_helper(config: &NodeConfig) -> ExitCode {
     shoal_net::limits::open_files::raise_limit();
     // The socket must be private until it has the permissions of the engine's.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
 
-    match actix_rt::System::new().block_on(serve(config)) {
+    run_to_end(config, serve(config))
+}
+
+fn run_to_end(config: &NodeConfig, work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
+    crate::logs::init(config.log_format, config.log_level.clone());
+
+    match actix_rt::System::new().block_on(work) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(error = crate::logs::describe(&error), "failed to serve the engine's socket");
@@ -57,38 +76,60 @@ pub fn run(config: &NodeConfig) -> ExitCode {
     }
 }
 
+async fn control_helper() -> anyhow::Result<()> {
+    let mut signals = StopSignals::listen()?;
+
+    let mut helper = Helper::start().await?;
+    notify_systemd().context("failed to notify systemd")?;
+
+    helper.stop_after(signals.next()).await
+}
+
 async fn serve(config: &NodeConfig) -> anyhow::Result<()> {
     let (Engine::Docker(path), Some(daemon)) = (&config.engine, daemon_socket(config)) else {
         anyhow::bail!("invalid configuration: expected unix:// addresses in --engine and --api");
     };
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut signals = StopSignals::listen()?;
+    let mut controller = Controller::inherit().context("failed to connect to the relay's main process")?;
 
-    let (mut takeover, listener) =
+    let (mut takeover, socket) =
         Takeover::start(path).with_context(|| format!("failed to replace {}", path.display()))?;
+    let mut listener = Listener::new(socket);
     let routes = Routes::new(daemon, takeover.engine().to_owned());
     let route = |client: UnixStream| {
         let pid = client.peer_cred().ok().and_then(|peer| peer.pid());
         routes.clone().serve(client, pid)
     };
-    notify_systemd().context("failed to notify systemd")?;
+    controller.report_step().await;
 
-    tokio::select! {
-        () = accept(&listener, route) => {}
-        error = follow_engine(&mut takeover) => {
-            return Err(error).context("failed to replace the engine's new socket");
-        }
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
+    let followed = tokio::select! {
+        biased;
+        () = controller.stop_requested() => Ok(()),
+        () = signals.next() => Ok(()),
+        error = follow_engine(&mut takeover) => Err(error),
+        never = listener.accept(route) => match never {},
+    };
 
     let file = takeover.own_file();
-    takeover.restore().with_context(|| format!("failed to restore {}", path.display()))?;
-    // Dropping it after the scan for mounts could remove the files of the next relay.
+    let restored = takeover.restore();
+    // Dropping it later could remove the files of the next relay.
     drop(takeover);
 
-    let Some(file) = file else { return Ok(()) };
-    drain::start_if_mounted(listener, file, path).context("failed to keep the socket open for containers")
+    let result = followed
+        .context("failed to replace the engine's new socket")
+        .and(restored.with_context(|| format!("failed to restore {}", path.display())));
+    if result.is_ok() {
+        controller.report_step().await;
+    }
+    controller.close().await;
+
+    // The host's shutdown sends another signal, and must not wait for the remaining clients.
+    tokio::select! {
+        biased;
+        () = signals.next() => {}
+        () = listener.drain(path, mounts::unmounted(file)) => {}
+    }
+    result
 }
 
 fn notify_systemd() -> io::Result<()> {
@@ -105,27 +146,21 @@ async fn follow_engine(takeover: &mut Takeover) -> io::Error {
     }
 }
 
-async fn accept<F>(listener: &UnixListener, serve: impl Fn(UnixStream) -> F)
-where
-    F: Future<Output = io::Result<()>> + 'static,
-{
-    let log = LogLimit::default();
-    loop {
-        match listener.accept().await {
-            Ok((client, _)) => {
-                let serving = serve(client);
-                actix_rt::spawn(async move {
-                    if let Err(error) = serving.await {
-                        tracing::debug!(%error, "failed to relay a connection");
-                    }
-                });
-            }
-            Err(error) => {
-                if let Some(times) = log.should_log() {
-                    tracing::warn!(%error, times, "failed to accept a connection");
-                }
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
+struct StopSignals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl StopSignals {
+    fn listen() -> io::Result<Self> {
+        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+    }
+
+    async fn next(&mut self) {
+        tokio::select! {
+            biased;
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
         }
     }
 }

@@ -8,7 +8,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::drain::is_mounted;
+use super::listener::Listener;
+use super::mounts::is_mounted;
 use super::routes::Routes;
 use super::takeover::Takeover;
 
@@ -189,6 +190,33 @@ async fn hung_daemon_is_skipped_until_it_responds() {
     probe.write_u8(0).await.unwrap();
     read(&mut probe).await;
     assert!(routes.connect_daemon().await.is_some());
+}
+
+#[tokio::test(flavor = "local")]
+async fn stopped_listener_waits_for_its_open_connections() {
+    let (dir, path, engine) = engine();
+    let relay = dir.path().join("relay");
+    let listener = Listener::new(UnixListener::bind(&relay).unwrap());
+    let (unmount, unmounted) = tokio::sync::oneshot::channel();
+    let draining =
+        tokio::task::spawn_local(
+            async move { listener.drain(&path, async { unmounted.await.unwrap() }).await },
+        );
+
+    let mut client = UnixStream::connect(&relay).await.unwrap();
+    let (mut served, _) = engine.accept().await.unwrap();
+    unmount.send(()).unwrap();
+    while UnixStream::connect(&relay).await.is_ok() {
+        tokio::task::yield_now().await;
+    }
+
+    served.write_all(b"last").await.unwrap();
+    drop((served, engine));
+    assert_eq!(read(&mut client).await, "last");
+    assert!(!draining.is_finished());
+
+    drop(client);
+    draining.await.unwrap();
 }
 
 #[test]

@@ -1,11 +1,13 @@
 //! Tests the effect of stopping and restarting the `node` daemon on traffic.
 
+use std::path::Path;
+use std::process::Child;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use shoal_tests::cluster::{Cluster, Peer, containers};
-use shoal_tests::lab::{Lab, binary, docker};
+use shoal_tests::lab::{Host, Lab, binary, docker};
 use shoal_tests::runner::Scenario;
 use shoal_tests::web::{self, at, lost};
 use shoal_tests::{sh, wait};
@@ -26,51 +28,80 @@ fn is_connection_refused(reason: &str) -> bool {
     reason.contains("Connection refused")
 }
 
-/// A command on Docker's default socket gets all of its output. One on the node's own socket is cut,
-/// and must not report success although the command itself succeeds.
+/// A command on Docker's default socket gets all of its output, although the daemon restarts and the
+/// relay stops. One that is cut must not report success, although the command itself succeeds.
 fn exec_during_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
     let cluster = Cluster::form(lab, peer, 1, 0)?;
     web::run(&cluster, 1, "db", &[])?;
+    cluster.lab.discard_after_use();
     let host = cluster.lab.host(1);
     let (engine, node) = (host.engine_socket(), host.node_socket());
+    let helper = format!("docker-socket-helper.*{}", host.node_data().display());
 
+    let mut relay = start_relay(host)?;
+    let kept = start_exec(&engine, "kept")?;
+    let cut = start_exec(&node, "cut")?;
+
+    cluster.lab.host_mut(1).restart_node()?;
+    let host = cluster.lab.host(1);
+    host.inside().signal("TERM", &host.dir().join("relay.pid"))?;
+    let status = sh::wait(&mut relay, START_MAX).context("the relay did not stop")?;
+    ensure!(status.success(), "the relay failed: {status}");
+    host.inside().run(&["pgrep", "--full", &helper])?;
+
+    sh::run_checked(docker(&engine).args(["exec", "db", "rm", "/kept", "/cut"]), START_MAX)?;
+    let (kept, cut) = (kept()?, cut()?);
+    ensure!(kept.ok() && kept.stdout == "first\nlast\n", "the default socket lost output: {kept:?}");
+    ensure!(!cut.ok(), "a command that was cut reported success: {cut:?}");
+
+    wait::until("the relay's helper to exit", START_MAX, POLL, || {
+        let found = host.inside().run(&["pgrep", "--full", &helper]);
+        wait::seen(found.is_err(), || format!("{found:?}"))
+    })?;
+
+    let mut relay = start_relay(host)?;
+    let killed = start_exec(&engine, "killed")?;
+    host.inside().run(&["pkill", "--signal", "KILL", "--full", &helper])?;
+
+    let killed = killed()?;
+    ensure!(!killed.ok(), "a command reported success although the relay was killed: {killed:?}");
+    let status = sh::wait(&mut relay, START_MAX).context("the relay did not notice its helper's death")?;
+    ensure!(!status.success(), "the relay reported success although its helper was killed");
+    Ok(())
+}
+
+fn start_relay(host: &Host) -> Result<Child> {
+    let (engine, node) = (host.engine_socket(), host.node_socket());
     let program = binary("node")?.display().to_string();
     let data = host.node_data().display().to_string();
     let [api, target] = [&node, &engine].map(|socket| format!("unix://{}", socket.display()));
+
     let arguments = [&program, "docker-socket", "--data-dir", &data, "--api", &api, "--engine", &target];
-    let mut relay = host.inside().spawn(
+    let relay = host.inside().spawn(
         &arguments.map(str::to_owned),
         &host.dir().join("relay.log"),
         &host.dir().join("relay.pid"),
     )?;
-    cluster.lab.discard_after_use();
 
-    let on_engine = |lab: &Lab, args: &[&str]| {
-        sh::run_checked(docker(&lab.host(1).engine_socket()).args(args), START_MAX)
-    };
     wait::until("the relay to serve the engine's socket", START_MAX, POLL, || {
-        let state = on_engine(cluster.lab, &["info", "--format", "{{.Swarm.LocalNodeState}}"]);
+        let info = ["info", "--format", "{{.Swarm.LocalNodeState}}"];
+        let state = sh::run_checked(docker(&engine).args(info), START_MAX);
         wait::seen(state.as_ref().is_ok_and(|state| state.trim() == "active"), || format!("{state:?}"))
     })?;
+    Ok(relay)
+}
 
-    let commands = [(engine, "kept"), (node, "cut")].map(|(socket, name)| {
-        let script = format!("echo first; touch /{name}; until [ -e /go ]; do sleep 0.1; done; echo last");
-        thread::spawn(move || {
-            sh::run(docker(&socket).args(["exec", "db", "sh", "-c", &script]), 3 * START_MAX)
-        })
-    });
-    on_engine(cluster.lab, &["exec", "db", "sh", "-c", "until [ -e /kept -a -e /cut ]; do sleep 0.1; done"])?;
+/// Starts a command that creates the file `/NAME` and runs until that is removed. Returns a function
+/// that waits for the client's result.
+fn start_exec(socket: &Path, name: &str) -> Result<impl FnOnce() -> Result<sh::Output> + use<>> {
+    let script = format!("echo first; touch /{name}; while [ -e /{name} ]; do sleep 0.1; done; echo last");
+    let mut client = docker(socket);
+    let running =
+        thread::spawn(move || sh::run(client.args(["exec", "db", "sh", "-c", &script]), 3 * START_MAX));
 
-    cluster.lab.host_mut(1).restart_node()?;
-    on_engine(cluster.lab, &["exec", "db", "touch", "/go"])?;
-
-    let [kept, cut] = commands.map(|command| command.join().ok().context("the command's thread panicked")?);
-    let (kept, cut) = (kept?, cut?);
-    ensure!(kept.ok() && kept.stdout == "first\nlast\n", "the default socket lost output: {kept:?}");
-    ensure!(!cut.ok(), "a command that was cut reported success: {cut:?}");
-
-    cluster.lab.host(1).inside().signal("TERM", &cluster.lab.host(1).dir().join("relay.pid"))?;
-    sh::wait(&mut relay, START_MAX).context("the relay did not stop").map(drop)
+    let started = format!("until [ -e /{name} ]; do sleep 0.1; done");
+    sh::run_checked(docker(socket).args(["exec", "db", "sh", "-c", &started]), START_MAX)?;
+    Ok(move || running.join().ok().context("the command's thread panicked")?)
 }
 
 /// Restarts the node that clients connect through. Every accepted request must get a response.
