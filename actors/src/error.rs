@@ -35,6 +35,9 @@ pub enum ApiError {
     /// There is no leader because the managers have no quorum.
     #[error("the cluster has no leader: {0}")]
     NoLeader(String),
+    /// The managers did not complete the request, for a reason that may pass.
+    #[error("{0}")]
+    Unavailable(String),
     /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] ApplyError),
@@ -52,6 +55,14 @@ pub enum ApiError {
     Internal(String),
 }
 
+impl ApiError {
+    /// Returns whether the request has failed because the managers were unavailable.
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        matches!(self, Self::NoLeader(_) | Self::Unavailable(_))
+    }
+}
+
 pub(crate) fn internal(error: impl std::fmt::Display) -> ApiError {
     ApiError::Internal(error.to_string())
 }
@@ -63,7 +74,7 @@ pub(crate) fn propose_error(error: ProposeError) -> ApiError {
         ProposeError::TooLarge { .. } => ApiError::Invalid(error.to_string()),
         ProposeError::Overloaded(_) | ProposeError::Stopped(_) => ApiError::NotReady(error.to_string()),
         // The command may still have been committed.
-        other => ApiError::NoLeader(other.to_string()),
+        other => ApiError::Unavailable(other.to_string()),
     }
 }
 
@@ -72,7 +83,7 @@ pub(crate) fn outcome_result<T>(response: Outcome<T>) -> Result<T, ApiError> {
         Outcome::Done(value) => Ok(value),
         Outcome::Rejected(rejected) => Err(ApiError::Rejected(rejected)),
         Outcome::Conflict(why) => Err(ApiError::Conflict(why)),
-        Outcome::Unavailable(why) => Err(ApiError::NoLeader(why)),
+        Outcome::Unavailable(why) => Err(ApiError::Unavailable(why)),
         Outcome::NotLeader(_) => Err(ApiError::NoLeader("no manager reported a leader".into())),
     }
 }

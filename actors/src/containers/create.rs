@@ -118,7 +118,7 @@ impl ClusterContainers {
             }
         });
         let late = |_| {
-            ApiError::NoLeader("timed out waiting for the scheduler to place the container".into()).into()
+            ApiError::Unavailable("timed out waiting for the scheduler to place the container".into()).into()
         };
         let placed = timeout(PLACEMENT_TIMEOUT, placement).await.map_err(late).flatten();
         let assigned = placed.map_err(|error| (error, ContainerChange::Remove))?;

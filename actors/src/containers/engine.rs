@@ -216,8 +216,7 @@ impl LocalContainers {
             networks,
             addresses: Vec::new(),
         };
-        let is_transient = |error: &_| matches!(error, ApiError::NoLeader(_));
-        match with_retries(|| self.attachments.attach(request.clone()), is_transient).await {
+        match with_retries(|| self.attachments.attach(request.clone()), ApiError::is_transient).await {
             Ok(mut attachments) => Ok(attachments.pop()),
             Err(error @ (ApiError::Rejected(_) | ApiError::Conflict(_))) => {
                 let is_forbidden = matches!(error, ApiError::Rejected(ApplyError::NotAttachable(_)));

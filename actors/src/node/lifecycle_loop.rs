@@ -100,7 +100,7 @@ impl Node {
             Step::Renew => member.renewal.renew().await.map_err(internal),
             Step::RequestVoterRole => {
                 let asked = member.request_voter_role(member.node_id(), &member.addr().to_string()).await;
-                asked.map_err(ApiError::NoLeader)
+                asked.map_err(ApiError::Unavailable)
             }
             Step::StartRaft | Step::StopRaft => {
                 let _guard = self.0.lifecycle.lock().await;

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Peering;
 use super::client::first_reachable;
-use crate::error::ApiError;
+use crate::error::{ApiError, propose_error};
 
 const REDEEM_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -28,7 +28,7 @@ impl Peering {
     pub(crate) async fn add(&self, token: PeerToken, exports: Option<Arc<Grants>>) -> Result<(), ApiError> {
         let name = token.datacenter.clone();
         let failed = |error: String| format!("failed to peer with {name}: {}", printable(&error));
-        let (state, own) = self.current().await.map_err(ApiError::NoLeader)?;
+        let (state, own) = self.current().await.map_err(ApiError::Unavailable)?;
         let datacenter = catalog::datacenter(&state).to_owned();
         let dial = |addr| async move {
             self.0
@@ -62,10 +62,7 @@ impl Peering {
         let profile =
             response.and_then(|profile| self.check_profile(&own, &profile, &server).map(|()| profile));
         let profile = profile.map_err(|error| ApiError::Conflict(failed(error)))?;
-        self.commit(add(profile)).await.map_err(|error| match error {
-            ProposeError::Rejected(error) => error.into(),
-            error => ApiError::NoLeader(error.to_string()),
-        })
+        self.commit(add(profile)).await.map_err(propose_error)
     }
 
     /// Handles the request of a cluster that has one of this cluster's tokens. The caller is not

@@ -136,7 +136,7 @@ async fn enter(
     };
     // Without a manager, the names cannot be resolved in the cluster. Networks local to the engine
     // must keep working regardless.
-    let unknown = matches!(error, ApiError::NoLeader(_) | ApiError::NotInCluster);
+    let unknown = error.is_transient() || matches!(error, ApiError::NotInCluster);
     if unknown && host.engine == EngineOf::ThisNode && are_engine_networks(context, &names).await {
         Ok(None)
     } else {

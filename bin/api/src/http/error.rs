@@ -209,6 +209,7 @@ impl From<ApiError> for HttpError {
             | ApiError::AlreadyMember
             | ApiError::Locked
             | ApiError::NoLeader(_)
+            | ApiError::Unavailable(_)
             | ApiError::NotReady(_) => Self::unavailable(error.to_string()),
             ApiError::NotLocked => Self::conflict(error.to_string()),
             ApiError::WrongUnlockKey => Self::unauthorized(error.to_string()),

@@ -52,7 +52,7 @@ async fn ls(client: &Client, list: ListArgs) -> Outcome {
     }
     let info: SystemInfo = client.get_as("/info").await?;
     output::print(&table(&without_json(nodes), info.node_id()));
-    info.warnings().iter().for_each(|warning| output::print(&format!("warning: {warning}")));
+    info.warnings().iter().for_each(|warning| print_status!("warning: {warning}"));
     Ok(())
 }
 
