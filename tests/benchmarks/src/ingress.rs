@@ -20,11 +20,13 @@ const HOST: &str = "app.example.com";
 const ROUNDS: usize = 3;
 const PROXIES: [(&str, u16); 4] = [("Shoal", 443), ("Traefik", 1443), ("Caddy", 2443), ("HAProxy", 3443)];
 /// Measurements, each with its flags for h2load.
-const CASES: [(&str, &str); 3] = [
+const CASES: [(&str, &str); 4] = [
     ("HTTP/1.1 requests/s, 32 connections", "--h1 -c 32 -D 3 --warm-up-time 1"),
     ("HTTP/2 requests/s, 8 × 16 streams", "-c 8 -m 16 -D 3 --warm-up-time 1"),
     // With a duration, h2load never stops reconnecting.
     ("TLS handshakes/s, 32 concurrent", "--h1 -c 32 -n 1920 -H Connection:close"),
+    // rustls prefers P-384, which costs several times as much as the curve that the peers choose.
+    ("The same with only X25519", "--h1 -c 32 -n 1920 -H Connection:close --groups X25519"),
 ];
 const HAPROXY_DEFAULTS: &str =
     "defaults\n mode http\n timeout connect 5s\n timeout client 60s\n timeout server 60s\n";
