@@ -70,10 +70,14 @@ fn run_to_end(config: &NodeConfig, work: impl Future<Output = anyhow::Result<()>
     match actix_rt::System::new().block_on(work) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(error = crate::logs::describe(&error), "failed to serve the engine's socket");
+            log_failure(&error);
             ExitCode::FAILURE
         }
     }
+}
+
+fn log_failure(error: &anyhow::Error) {
+    tracing::error!(error = crate::logs::describe(error), "failed to serve the engine's socket");
 }
 
 async fn control_helper() -> anyhow::Result<()> {
@@ -95,7 +99,7 @@ async fn serve(config: &NodeConfig) -> anyhow::Result<()> {
     let (mut takeover, socket) =
         Takeover::start(path).with_context(|| format!("failed to replace {}", path.display()))?;
     let mut listener = Listener::new(socket);
-    let routes = Routes::new(daemon, takeover.engine().to_owned());
+    let routes = Routes::new(daemon, path.clone());
     let route = |client: UnixStream| {
         let pid = client.peer_cred().ok().and_then(|peer| peer.pid());
         routes.clone().serve(client, pid)
@@ -111,25 +115,25 @@ async fn serve(config: &NodeConfig) -> anyhow::Result<()> {
     };
 
     let file = takeover.own_file();
-    let restored = takeover.restore();
-    // Dropping it later could remove the files of the next relay.
+    let restored = takeover.restore().with_context(|| format!("failed to restore {}", path.display()));
     drop(takeover);
 
-    let result = followed
-        .context("failed to replace the engine's new socket")
-        .and(restored.with_context(|| format!("failed to restore {}", path.display())));
-    if result.is_ok() {
-        controller.report_step().await;
+    match followed.context("failed to replace the engine's new socket").and(restored) {
+        Ok(()) => controller.report_step().await,
+        Err(error) => log_failure(&error),
     }
     controller.close().await;
 
-    // The host's shutdown sends another signal, and must not wait for the remaining clients.
-    tokio::select! {
-        biased;
-        () = signals.next() => {}
-        () = listener.drain(path, mounts::unmounted(file)) => {}
-    }
-    result
+    // The host's shutdown sends another signal, and must not wait for the next scan of the mounts.
+    let unreachable = async {
+        tokio::select! {
+            biased;
+            () = signals.next() => {}
+            () = mounts::unmounted(file) => {}
+        }
+    };
+    listener.drain(path, unreachable).await;
+    Ok(())
 }
 
 fn notify_systemd() -> io::Result<()> {

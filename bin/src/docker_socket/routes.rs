@@ -17,6 +17,7 @@ use super::engine::{REQUEST_TIMEOUT, fall_back, forward, forward_to};
 #[derive(Clone)]
 pub(super) struct Routes {
     daemon: PathBuf,
+    /// The configured path. The engine's current one is looked up for each connection.
     engine: PathBuf,
     /// Set from a timeout until the daemon responds or exits, so that later clients do not wait.
     is_hung: Arc<AtomicBool>,

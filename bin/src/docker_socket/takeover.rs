@@ -28,6 +28,8 @@ pub(super) struct Takeover {
     /// A second link to the relay's socket. It outlives the engine's removal of `public`, and tells
     /// the socket of a killed relay from the engine's.
     own: PathBuf,
+    /// The device and the inode of the relay's socket, once it is bound.
+    own_file: Option<(u64, u64)>,
     /// The change time of the engine's new socket at the previous check.
     changed_at: Option<(i64, i64)>,
 }
@@ -42,10 +44,12 @@ impl Takeover {
         }
 
         let engine = public.with_added_extension(MOVED_ENGINE_EXTENSION);
-        let takeover = Self { public, engine, own, changed_at: None };
+        let mut takeover = Self { public, engine, own, own_file: None, changed_at: None };
         takeover.restore()?;
 
         let listener = UnixListener::bind(&takeover.own)?;
+        takeover.own_file = file_id(&takeover.own);
+
         if takeover.new_socket().is_some() {
             takeover.exchange()?;
         } else {
@@ -54,12 +58,8 @@ impl Takeover {
         Ok((takeover, listener))
     }
 
-    pub(super) fn engine(&self) -> &Path {
-        &self.engine
-    }
-
-    pub(super) fn own_file(&self) -> Option<(u64, u64)> {
-        file_id(&self.own)
+    pub(super) const fn own_file(&self) -> Option<(u64, u64)> {
+        self.own_file
     }
 
     /// Replaces a new socket of the engine once it is unchanged since the previous call, because
@@ -73,6 +73,11 @@ impl Takeover {
 
     /// Moves the engine's socket back, unless the engine has removed or replaced the relay's.
     pub(super) fn restore(&self) -> io::Result<()> {
+        // The files may belong to the next relay by now.
+        if self.own_file.is_some() && self.own_file != file_id(&self.own) {
+            return Ok(());
+        }
+
         if self.is_in_place() {
             ignore_missing(copy_permissions(&self.own, &self.engine))?;
             ignore_missing(fs::rename(&self.engine, &self.public))?;

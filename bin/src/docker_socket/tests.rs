@@ -20,6 +20,10 @@ fn engine() -> (TempDir, PathBuf, UnixListener) {
     (dir, path, listener)
 }
 
+fn moved(path: &Path) -> PathBuf {
+    path.with_added_extension("engine")
+}
+
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
@@ -33,7 +37,7 @@ async fn socket_is_replaced_and_restored_with_its_permissions() {
     let (takeover, _listener) = Takeover::start(&path).unwrap();
     assert!(Takeover::start(&path).is_err());
     assert_ne!(file_id(&path), original);
-    assert_eq!((file_id(takeover.engine()), mode(&path)), (original, 0o660));
+    assert_eq!((file_id(&moved(&path)), mode(&path)), (original, 0o660));
 
     fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
     drop(takeover);
@@ -67,20 +71,47 @@ async fn socket_of_a_restarted_engine_is_replaced() {
     takeover.check().unwrap();
     assert_eq!(file_id(&path), new);
     takeover.check().unwrap();
-    assert_eq!((file_id(&path), file_id(takeover.engine())), (own, new));
+    assert_eq!((file_id(&path), file_id(&moved(&path))), (own, new));
 }
 
 #[tokio::test]
 async fn socket_of_a_killed_relay_is_not_taken_for_the_engines() {
     let (_dir, path, _engine) = engine();
     let original = file_id(&path);
-    fs::rename(&path, path.with_added_extension("engine")).unwrap();
+    fs::rename(&path, moved(&path)).unwrap();
     // A datagram socket rejects connections even while another test's child process has a copy.
     let _dead = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     fs::hard_link(&path, path.with_added_extension("shoal")).unwrap();
 
+    let _relay = Takeover::start(&path).unwrap();
+    assert_eq!(file_id(&moved(&path)), original);
+}
+
+#[tokio::test]
+async fn stalled_relay_leaves_the_files_of_its_successor() {
+    let (_dir, path, _engine) = engine();
+    let original = file_id(&path);
+    let (stalled, _listener) = Takeover::start(&path).unwrap();
+    stalled.restore().unwrap();
+
+    let (next, _listener) = Takeover::start(&path).unwrap();
+    drop(stalled);
+
+    assert_eq!((file_id(&path), file_id(&moved(&path))), (next.own_file(), original));
+}
+
+#[tokio::test]
+async fn accepted_connection_reaches_the_engine_before_and_after_a_stop() {
+    let (dir, path, engine) = engine();
     let (takeover, _listener) = Takeover::start(&path).unwrap();
-    assert_eq!(file_id(takeover.engine()), original);
+    let routes = Routes::new(dir.path().join("daemon"), path);
+
+    for _ in 0..2 {
+        let _client = send(&routes, None, "GET /_ping HTTP/1.1\r\n\r\n").await;
+        assert!(read(&mut engine.accept().await.unwrap().0).await.starts_with("GET /_ping"));
+
+        takeover.restore().unwrap();
+    }
 }
 
 const LIST_SERVICES: &str = "GET /v1.47/services?status=true HTTP/1.1\r\n\r\n";

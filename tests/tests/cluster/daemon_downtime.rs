@@ -47,7 +47,7 @@ fn exec_during_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
     host.inside().signal("TERM", &host.dir().join("relay.pid"))?;
     let status = sh::wait(&mut relay, START_MAX).context("the relay did not stop")?;
     ensure!(status.success(), "the relay failed: {status}");
-    host.inside().run(&["pgrep", "--full", &helper])?;
+    host.inside().run(&["pkill", "--signal", "TERM", "--full", &helper])?;
 
     sh::run_checked(docker(&engine).args(["exec", "db", "rm", "/kept", "/cut"]), START_MAX)?;
     let (kept, cut) = (kept()?, cut()?);
