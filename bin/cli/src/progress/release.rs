@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::draw::{ProgressDisplay, ProgressOutput};
 use super::failure::describe_failure;
-use super::release_text::{action, aftermath, headline, progress, step_name};
+use super::release_text::{action, aftermath, headline, progress, stall_hint, step_name};
 use super::watch::{POLL_MIN, UNAVAILABLE_TIMEOUT, is_transient, port_problems, time_limit};
 use crate::args::ConvergeArgs;
 use crate::client::Client;
@@ -26,6 +26,8 @@ use crate::objects::get_tasks;
 const POLL_MAX: Duration = Duration::from_millis(250);
 /// Time between progress lines without a terminal, where every brief task state would fill the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
+/// Time without any progress after which the user gets a hint.
+const STALL_TIME: Duration = Duration::from_secs(45);
 const RETRY_MAX: Duration = Duration::from_secs(2);
 /// Maximum time that `--detach` waits for the first steps, whose services a script may use next.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,12 +43,27 @@ pub(crate) struct ReleaseWatch<'a> {
     rows: BTreeMap<String, ProgressOutput>,
     /// The lines that were printed to stdout.
     actions: BTreeSet<String>,
+    /// The latest progress of each step.
+    progress: Vec<Option<String>>,
+    progressed_at: Instant,
+    has_shown_hint: bool,
 }
 
 impl<'a> ReleaseWatch<'a> {
     pub(crate) fn new(client: &'a Client, stack: &'a str, number: u32, flags: &'a ConvergeArgs) -> Self {
         let display = ProgressDisplay::new(flags.quiet || flags.detach);
-        Self { client, stack, number, flags, display, rows: BTreeMap::new(), actions: BTreeSet::new() }
+        Self {
+            client,
+            stack,
+            number,
+            flags,
+            display,
+            rows: BTreeMap::new(),
+            actions: BTreeSet::new(),
+            progress: Vec::new(),
+            progressed_at: Instant::now(),
+            has_shown_hint: false,
+        }
     }
 
     /// Waits until the release has succeeded or awaits promotion, unless detached.
@@ -144,6 +161,24 @@ impl<'a> ReleaseWatch<'a> {
         self.set_row(self.stack, is_waiting.then(|| "waiting for the release to start".to_owned()));
         for step in &release.steps {
             self.set_row(&step_name(step), progress(step));
+        }
+
+        self.show_hint_if_stalled(release);
+    }
+
+    fn show_hint_if_stalled(&mut self, release: &Release) {
+        let current = Vec::from_iter(release.steps.iter().map(progress));
+        if current != self.progress {
+            self.progress = current;
+            self.progressed_at = Instant::now();
+        }
+
+        if !self.has_shown_hint
+            && self.progressed_at.elapsed() >= STALL_TIME
+            && let Some(hint) = stall_hint(self.stack, release)
+        {
+            self.display.row().print_above(&hint);
+            self.has_shown_hint = true;
         }
     }
 

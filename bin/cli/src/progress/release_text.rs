@@ -29,6 +29,17 @@ pub(super) fn progress(step: &ReleaseStep) -> Option<String> {
     }
 }
 
+/// Returns what a user can do while a step waits for a long time, which can last until its deadline.
+pub(super) fn stall_hint(stack: &str, release: &Release) -> Option<String> {
+    let step = release.steps.iter().find(|step| step.kind == "service" && step.phase == "running")?;
+
+    Some(format!(
+        "still waiting for {0}. See `shoal logs {0}`, also with `--stream health`, or stop the release \
+         with `shoal stack cancel {stack}`",
+        step.service
+    ))
+}
+
 /// Returns the last thing that a step has done to the cluster.
 pub(super) fn action(release: &Release, step: &ReleaseStep) -> Option<String> {
     let is_changed = || release.changes.iter().any(|change| change.name == step.key);
@@ -146,6 +157,17 @@ mod tests {
 
             assert_eq!(progress(&running).as_deref(), Some(expected));
         }
+    }
+
+    #[test]
+    fn stall_hint_names_the_service_that_is_being_updated() {
+        let hint = |phase| {
+            let steps = vec![step("service", "db", "succeeded", None), step("service", "web", phase, None)];
+            stall_hint("shop", &failed(steps))
+        };
+
+        assert!(hint("running").unwrap().contains("`shoal logs shop_web`"));
+        assert_eq!(hint("rolling_back"), None);
     }
 
     #[test]
