@@ -68,9 +68,19 @@ impl Operator<'_> {
         let copy = crate::life::until("the set-aside copy", first_new)?;
 
         let is_undone = |operator: &Self| Ok(!copies(operator)?.contains(&copy));
-        self.insist_until(&format!("shoal volume restore --replace --yes {volume} {copy}"), is_undone)?;
+        let node = self.node_flag_for_copy(&copy)?;
+        self.insist_until(&format!("shoal volume restore --replace --yes {volume} {copy}{node}"), is_undone)?;
         self.ledger.announce_loss(began, SystemTime::now());
         Ok(())
+    }
+
+    /// A restore can move the volume away from its earlier data. The printed undo then names that node.
+    fn node_flag_for_copy(&self, copy: &str) -> Result<String> {
+        let (pins, volumes) = (self.pinned_data()?.pins, self.api().all_volumes()?);
+
+        let mut places = volumes.iter().filter(|it| it.name == copy).flat_map(|it| &it.copies);
+        let other = places.find(|place| pins.iter().all(|pin| pin.node != place.node));
+        Ok(other.map(|place| format!(" --node {}", place.node)).unwrap_or_default())
     }
 
     /// Returns the backups that are listed as consistent and are newer than the first row, newest first.

@@ -23,8 +23,9 @@ use crate::life::{INSTALL, LAPTOP, logins};
 use crate::protection::host_number;
 use crate::sh::Output;
 
-/// A command that is still running after this time hangs.
-const COMMAND_MAX: Duration = Duration::from_secs(600);
+/// A command that is still running after this time hangs. A release may wait for its default progress
+/// deadline of ten minutes, and then has to roll back.
+const COMMAND_MAX: Duration = Duration::from_mins(15);
 /// The pauses before the repetitions of a command that has failed.
 const REPEAT_AFTER_SECONDS: [u64; 5] = [0, 5, 15, 30, 60];
 
