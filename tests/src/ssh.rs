@@ -21,10 +21,12 @@ const SSH_SETUP: &str = r#"
     printf '#!/bin/sh\nexec %s -F %s "$@"\n' "$(command -v ssh)" "$HOME/ssh_config" >wrapper
     install wrapper bin/ssh"#;
 
-/// Enables sshd. The arguments are its path and the host's directory.
+/// Enables sshd. The arguments are its path and the host's directory. `SHLVL` keeps Bash from running this
+/// machine's `~/.bashrc` in each session, which can be slow, or wait for a lock that a power loss has left.
 const SSHD_SETUP: &str = r#"
     cd "$1"; ssh-keygen -q -t ed25519 -N '' -f host_key
-    printf '%s\n' "HostKey $1/host_key" "AuthorizedKeysFile $1/authorized_keys" 'StrictModes no' >sshd_config
+    printf '%s\n' "HostKey $1/host_key" "AuthorizedKeysFile $1/authorized_keys" 'StrictModes no' \
+      'SetEnv SHLVL=1' >sshd_config
     printf '%s\n' '[Service]' Type=notify RuntimeDirectory=sshd "ExecStart=$0 -D -f $1/sshd_config -E $1/sshd.log" \
       '[Install]' WantedBy=multi-user.target >/etc/systemd/system/ssh.service
     SYSTEMCTL_SKIP_SYSV=1 systemctl enable --now ssh"#;
