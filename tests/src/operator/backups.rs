@@ -70,7 +70,7 @@ impl Operator<'_> {
         let is_undone = |operator: &Self| Ok(!copies(operator)?.contains(&copy));
         let node = self.node_flag_for_copy(&copy)?;
         self.insist_until(&format!("shoal volume restore --replace --yes {volume} {copy}{node}"), is_undone)?;
-        self.ledger.announce_loss(began, SystemTime::now());
+        self.ledger.announce_undone_restore(backup.created_at.0, began..SystemTime::now());
         Ok(())
     }
 

@@ -13,6 +13,16 @@ const PRECISION: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     losses: Vec<Loss>,
+    /// The oldest first.
+    undone_restores: Vec<UndoneRestore>,
+}
+
+#[derive(Debug)]
+struct UndoneRestore {
+    /// The time of the backup that was restored.
+    copied_at: SystemTime,
+    /// From the start of the restore to the end of its undo.
+    period: Range<SystemTime>,
 }
 
 #[derive(Debug)]
@@ -33,7 +43,20 @@ impl Loss {
 impl Ledger {
     /// Records that a command which ended at `until` returned to a copy from `copied_at`.
     pub(super) fn announce_loss(&mut self, copied_at: SystemTime, until: SystemTime) {
-        self.losses.push(Loss { period: copied_at - PRECISION..until, host: None });
+        self.losses.push(Loss { period: self.origin(copied_at) - PRECISION..until, host: None });
+    }
+
+    /// Records that the data was a copy from `copied_at` during `period`, whose writes are lost.
+    pub(super) fn announce_undone_restore(&mut self, copied_at: SystemTime, period: Range<SystemTime>) {
+        self.announce_loss(period.start, period.end);
+        self.undone_restores.push(UndoneRestore { copied_at, period });
+    }
+
+    /// Returns the time up to which a copy has the present data's rows. A copy that was taken between a
+    /// restore and its undo has only those of the restored backup.
+    fn origin(&self, copied_at: SystemTime) -> SystemTime {
+        let restores = self.undone_restores.iter().rev();
+        restores.fold(copied_at, |time, it| if it.period.contains(&time) { it.copied_at } else { time })
     }
 
     /// Records that a host kept serving a copy that a command had given up.
@@ -48,7 +71,8 @@ impl Ledger {
 
     /// Returns the rows that a copy from this time must have.
     pub(super) fn required_at(&self, visits: &[Visit], copied_at: SystemTime) -> BTreeSet<u64> {
-        &self.required(visits) & &acknowledged(visits, |visit| visit.ended < copied_at - PRECISION)
+        let end = self.origin(copied_at) - PRECISION;
+        &self.required(visits) & &acknowledged(visits, |visit| visit.ended < end)
     }
 }
 
@@ -116,6 +140,19 @@ mod tests {
         visits[1].host = 2;
 
         assert_eq!(ledger.required(&visits), [25, 30].into());
+    }
+
+    #[test]
+    fn only_a_copy_from_before_an_undo_may_lack_the_rows_that_it_returns() {
+        let (mut ledger, visits) = (Ledger::default(), writes(&[1, 15, 25, 35]));
+        ledger.announce_undone_restore(at(10), at(20)..at(30));
+
+        assert_eq!(ledger.required(&visits), [1, 15, 35].into());
+        assert_eq!(ledger.required_at(&visits, at(28)), [1].into());
+        assert_eq!(ledger.required_at(&visits, at(30)), [1, 15].into());
+
+        ledger.announce_loss(at(28), at(40));
+        assert_eq!(ledger.required(&visits), [1].into());
     }
 
     #[test]
