@@ -26,7 +26,9 @@ fn dead_engine(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     cluster.lab.kill_engine(2)?;
     cluster.await_state(1, 2, "disconnected", START_MAX)?;
-    let list = cluster.try_shoal(1, &["node", "ls"])?.text();
+    let output = cluster.try_shoal(1, &["node", "ls"])?;
+    ensure!(output.ok(), "failed to list the nodes: {output:?}");
+    let list = output.text();
     ensure_contains(&list, "disconnected (EngineDown)")?;
     ensure_contains(&list, "systemctl start docker")?;
     ensure_contains(&cluster.docker(1, &["node", "inspect", "--pretty", "h2"])?, "systemctl start docker")?;
