@@ -6,8 +6,8 @@
 //!
 //! A client takes the end of such a stream for success, so the relay must not end with its unit
 //! either. The process that systemd starts and stops therefore only controls a helper, which does
-//! the work. When told to stop, the helper restores the engine's socket, and then stays until its
-//! last client has left.
+//! the work. On shutdown, the helper restores the engine's socket, and exits after its last
+//! connection closes.
 
 mod control;
 mod engine;

@@ -29,7 +29,7 @@ pub(super) fn progress(step: &ReleaseStep) -> Option<String> {
     }
 }
 
-/// Returns what a user can do while a step waits for a long time, which can last until its deadline.
+/// Returns a troubleshooting hint for a stalled service step, or `None` if no such step is running.
 pub(super) fn stall_hint(stack: &str, release: &Release) -> Option<String> {
     let step = release.steps.iter().find(|step| step.kind == "service" && step.phase == "running")?;
 
