@@ -30,12 +30,12 @@ use shoal_runtime_docker::{DockerController, Freezer};
 pub use shoal_runtime_docker::{WATCH_PAUSE, watch_pause};
 use shoal_runtime_process::ProcessController;
 pub use shoal_runtime_process::write_logs;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::engine::DockerConnector;
 use crate::process_logs::ProcessConnector;
+use crate::signals::{Signals, StopReason};
 use shoal_api::{ApiListener, EngineProxy, ListenAddr, ServeOptions, TlsFiles, serve, serve_metrics};
 use shoal_config::{ApiListen, DataDir, Engine, NodeConfig, Start};
 
@@ -534,36 +534,6 @@ async fn enter(node: Node, config: NodeConfig) {
             }
         }
         tokio::time::sleep(delay).await;
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StopReason {
-    /// SIGTERM. Supervisors also send it for a restart, so another daemon may follow.
-    Restart,
-    /// SIGINT.
-    Stop,
-    /// The node has failed. The exit code is non-zero, since a restart may help.
-    Failure,
-}
-
-/// The signals that stop the daemon.
-struct Signals {
-    term: Signal,
-    int: Signal,
-}
-
-impl Signals {
-    fn new() -> std::io::Result<Self> {
-        Ok(Self { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
-    }
-
-    async fn requested(&mut self) -> StopReason {
-        tokio::select! {
-            biased;
-            _ = self.int.recv() => StopReason::Stop,
-            _ = self.term.recv() => StopReason::Restart,
-        }
     }
 }
 

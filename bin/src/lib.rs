@@ -19,6 +19,7 @@ pub mod proxy;
 mod public_names;
 mod reserve;
 mod restic;
+mod signals;
 pub mod task_cache;
 #[cfg(test)]
 mod tests;

@@ -40,11 +40,11 @@ impl Helper {
 
     /// Waits for `signal`, and then until the helper has restored the engine's socket. Returns earlier
     /// if the helper gets a signal of its own, or fails.
-    pub(super) async fn stop_after(&mut self, signal: impl Future<Output = ()>) -> anyhow::Result<()> {
+    pub(super) async fn stop_after(&mut self, signal: impl Future) -> anyhow::Result<()> {
         tokio::select! {
             biased;
             stopped = self.await_step() => return stopped,
-            () = signal => {}
+            _ = signal => {}
         }
 
         self.0.shutdown().await?;

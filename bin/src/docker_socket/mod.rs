@@ -27,12 +27,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use shoal_config::{ApiListen, Engine, NodeConfig};
 use tokio::net::UnixStream;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::control::{Controller, Helper};
 use self::listener::Listener;
 use self::routes::Routes;
 use self::takeover::Takeover;
+use crate::signals::Signals;
 
 /// The subcommand that runs the relay. It takes the daemon's flags.
 pub const SUBCOMMAND: &str = "docker-socket";
@@ -81,19 +81,19 @@ fn log_failure(error: &anyhow::Error) {
 }
 
 async fn control_helper() -> anyhow::Result<()> {
-    let mut signals = StopSignals::listen()?;
+    let mut signals = Signals::new()?;
 
     let mut helper = Helper::start().await?;
     notify_systemd().context("failed to notify systemd")?;
 
-    helper.stop_after(signals.next()).await
+    helper.stop_after(signals.requested()).await
 }
 
 async fn serve(config: &NodeConfig) -> anyhow::Result<()> {
     let (Engine::Docker(path), Some(daemon)) = (&config.engine, daemon_socket(config)) else {
         anyhow::bail!("invalid configuration: expected unix:// addresses in --engine and --api");
     };
-    let mut signals = StopSignals::listen()?;
+    let mut signals = Signals::new()?;
     let mut controller = Controller::inherit().context("failed to connect to the relay's main process")?;
 
     let (mut takeover, socket) =
@@ -109,7 +109,7 @@ async fn serve(config: &NodeConfig) -> anyhow::Result<()> {
     let followed = tokio::select! {
         biased;
         () = controller.stop_requested() => Ok(()),
-        () = signals.next() => Ok(()),
+        _ = signals.requested() => Ok(()),
         error = follow_engine(&mut takeover) => Err(error),
         never = listener.accept(route) => match never {},
     };
@@ -128,7 +128,7 @@ async fn serve(config: &NodeConfig) -> anyhow::Result<()> {
     let unreachable = async {
         tokio::select! {
             biased;
-            () = signals.next() => {}
+            _ = signals.requested() => {}
             () = mounts::unmounted(file) => {}
         }
     };
@@ -146,25 +146,6 @@ async fn follow_engine(takeover: &mut Takeover) -> io::Error {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if let Err(error) = takeover.check() {
             return error;
-        }
-    }
-}
-
-struct StopSignals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl StopSignals {
-    fn listen() -> io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
-    }
-
-    async fn next(&mut self) {
-        tokio::select! {
-            biased;
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
         }
     }
 }
