@@ -61,6 +61,7 @@ pub mod status;
 mod tests;
 
 pub use clock::text as time_text;
+pub use context::exec_streams::{ExecStream, ExecStreams};
 pub use convert::backup_key_text;
 pub use convert::protection::SftpUrl;
 pub use engine::images::image_lookup;

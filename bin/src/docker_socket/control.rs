@@ -1,11 +1,12 @@
 //! The connection between the relay's main process and its helper.
 //!
 //! The helper sends one byte when it has taken over the engine's socket, and one when it has
-//! restored it. The main process asks it to stop by closing its half, as its death also does.
+//! restored it. The main process sends one byte to request the stop.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -13,6 +14,10 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 
 use super::HELPER_SUBCOMMAND;
+
+/// Time for which the helper keeps the socket after the main process has died. If both are being killed,
+/// the engine must not become reachable, because it would report success for the streams that are cut.
+const ORPHAN_DELAY: Duration = Duration::from_millis(500);
 
 /// The main process's end of the connection.
 pub(super) struct Helper(UnixStream);
@@ -47,7 +52,7 @@ impl Helper {
             _ = signal => {}
         }
 
-        self.0.shutdown().await?;
+        self.0.write_u8(0).await?;
         self.await_step().await
     }
 
@@ -76,7 +81,10 @@ impl Controller {
         let _ = self.0.shutdown().await;
     }
 
+    /// Waits for a stop request, or for the death of the main process.
     pub(super) async fn stop_requested(&mut self) {
-        let _ = self.0.read_u8().await;
+        if self.0.read_u8().await.is_err() {
+            tokio::time::sleep(ORPHAN_DELAY).await;
+        }
     }
 }

@@ -28,20 +28,14 @@ pub(super) async fn forward(mut client: UnixStream, socket: &Path) -> io::Result
 /// Serves one request in place of the daemon. The client must connect again for the next one, and
 /// so reaches the daemon as soon as that is back.
 pub(super) async fn fall_back(mut client: UnixStream, socket: &Path) -> io::Result<()> {
-    let (from_client, mut to_client) = client.split();
+    let (from_client, to_client) = client.split();
     let mut from_client = BufReader::new(from_client);
     let head = timeout(REQUEST_TIMEOUT, read_head(&mut from_client)).await??;
     let text = String::from_utf8_lossy(&head).into_owned();
 
     // The engine would create a Swarm, or apply the request to one that is being migrated.
     if needs_daemon(&text) {
-        to_client.write_all(daemon_down().as_bytes()).await?;
-        to_client.shutdown().await?;
-
-        // A client that is still sending would otherwise report a broken pipe.
-        let mut sink = tokio::io::sink();
-        timeout(REQUEST_TIMEOUT, tokio::io::copy(&mut from_client, &mut sink)).await??;
-        return Ok(());
+        return reject(from_client, to_client, "503 Service Unavailable", DAEMON_DOWN).await;
     }
 
     pipe(last_request(head).as_slice().chain(from_client), to_client, socket).await
@@ -85,22 +79,39 @@ async fn read_head(client: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result
     }
 }
 
+/// Returns the path in a request line.
+pub(super) fn request_path(head: &str) -> Option<RequestPath> {
+    let uri: hyper::Uri = head.split(' ').nth(1)?.parse().ok()?;
+    RequestPath::parse(uri.path()).ok()
+}
+
 fn needs_daemon(head: &str) -> bool {
-    let uri = head.split(' ').nth(1).and_then(|target| target.parse::<hyper::Uri>().ok());
-    uri.and_then(|uri| RequestPath::parse(uri.path()).ok()).is_some_and(|path| shoal_api::is_own_path(&path))
+    request_path(head).is_some_and(|path| shoal_api::is_own_path(&path))
 }
 
 fn switches_protocol(head: &str) -> bool {
     head.starts_with("PRI * HTTP/2.0") || head.to_ascii_lowercase().contains("\nupgrade:")
 }
 
-fn daemon_down() -> String {
-    let body = serde_json::json!({ "message": DAEMON_DOWN }).to_string();
-    format!(
-        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
+/// Responds with an error in the engine's format, and discards the request.
+pub(super) async fn reject(
+    mut from_client: impl AsyncRead + Unpin,
+    mut to_client: impl AsyncWrite + Unpin,
+    status: &str,
+    message: &str,
+) -> io::Result<()> {
+    let body = serde_json::json!({ "message": message }).to_string();
+    let response = format!(
+        "HTTP/1.1 {status}\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
         body.len()
-    )
+    );
+    to_client.write_all(response.as_bytes()).await?;
+    to_client.shutdown().await?;
+
+    // A client that is still sending would otherwise report a broken pipe.
+    let mut sink = tokio::io::sink();
+    timeout(REQUEST_TIMEOUT, tokio::io::copy(&mut from_client, &mut sink)).await?.map(drop)
 }
 
 pub(super) async fn pipe(

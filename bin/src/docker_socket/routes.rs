@@ -5,13 +5,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rustix::net::RecvFlags;
+use shoal_api::ExecStreams;
 use shoal_net::handover::send_connection;
 use shoal_runtime_docker::socket::file_id;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::engine::{REQUEST_TIMEOUT, fall_back, forward, forward_to};
+use super::engine::{REQUEST_TIMEOUT, fall_back, forward, forward_to, reject, request_path};
+
+/// Added to the path of the engine's socket for the directory that records the `exec` streams.
+const EXECS_EXTENSION: &str = "execs";
+/// Enough for the request line of any request about an exec instance.
+const REQUEST_LINE_BYTES: usize = 512;
 
 /// The sockets that can serve a client.
 #[derive(Clone)]
@@ -21,15 +28,17 @@ pub(super) struct Routes {
     engine: PathBuf,
     /// Set from a timeout until the daemon responds or exits, so that later clients do not wait.
     is_hung: Arc<AtomicBool>,
+    execs: Arc<ExecStreams>,
 }
 
 impl Routes {
     pub(super) fn new(daemon: PathBuf, engine: PathBuf) -> Self {
-        Self { daemon, engine, is_hung: Arc::default() }
+        let execs = Arc::new(ExecStreams::open(Some(engine.with_added_extension(EXECS_EXTENSION))));
+        Self { daemon, engine, is_hung: Arc::default(), execs }
     }
 
     /// Serves a connection from the process `pid`.
-    pub(super) async fn serve(self, client: UnixStream, pid: Option<i32>) -> io::Result<()> {
+    pub(super) async fn serve(self, mut client: UnixStream, pid: Option<i32>) -> io::Result<()> {
         // Shoal mounts its own sockets in containers. One that has this socket has asked for the
         // engine, or is not Shoal's, such as a task of a Swarm.
         if pid.is_some_and(is_in_container) {
@@ -39,6 +48,25 @@ impl Routes {
         // A pool can open a connection long before it sends a request.
         timeout(REQUEST_TIMEOUT, client.readable()).await??;
 
+        // If this process crashes, the engine reports success for the commands whose output it has cut.
+        let path = request_path(&peek_request_line(&client));
+        let stream = match path.as_ref().map(|path| path.segments()).as_deref() {
+            Some(["exec", id, "json"]) if self.execs.is_cut(id) => {
+                let (from_client, to_client) = client.split();
+                return reject(from_client, to_client, "502 Bad Gateway", ExecStreams::CUT_MESSAGE).await;
+            }
+            Some(["exec", id, "start"]) => self.execs.begin(id),
+            _ => None,
+        };
+
+        let served = self.serve_request(client, pid).await;
+        if let Some(stream) = stream {
+            stream.complete();
+        }
+        served
+    }
+
+    async fn serve_request(&self, client: UnixStream, pid: Option<i32>) -> io::Result<()> {
         if let Some(daemon) = self.connect_daemon().await {
             // The daemon bypasses the relay, except in operations that began before the takeover.
             if daemon.peer_cred()?.pid() == pid {
@@ -78,6 +106,13 @@ impl Routes {
             routes.is_hung.store(false, Ordering::Relaxed);
         });
     }
+}
+
+fn peek_request_line(client: &UnixStream) -> String {
+    let mut bytes = [0; REQUEST_LINE_BYTES];
+    let peeked = rustix::net::recv(client, &mut bytes[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+
+    String::from_utf8_lossy(&bytes[..peeked.map_or(0, |(count, _)| count)]).into_owned()
 }
 
 /// Compares root directories, because systemd units can also have namespaces of their own.

@@ -183,6 +183,28 @@ async fn returned_request_reaches_the_engine_with_the_daemons_target() {
 }
 
 #[tokio::test]
+async fn exit_code_of_an_exec_is_withheld_only_if_a_relay_has_cut_its_stream() {
+    let (dir, path, engine) = engine();
+    let routes = || Routes::new(dir.path().join("daemon"), path.clone());
+    let id = "a".repeat(64);
+    let inspect = format!("GET /v1.47/exec/{id}/json HTTP/1.1\r\n\r\n");
+
+    let (mut client, accepted) = UnixStream::pair().unwrap();
+    client.write_all(format!("POST /v1.47/exec/{id}/start HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
+    let relay = tokio::spawn(routes().serve(accepted, None));
+    let _stream = engine.accept().await.unwrap();
+
+    let _inspecting = send(&routes(), None, &inspect).await;
+    assert!(read(&mut engine.accept().await.unwrap().0).await.contains("/json"));
+
+    relay.abort();
+    assert_eq!(read(&mut client).await, "");
+
+    let response = read(&mut send(&routes(), None, &inspect).await).await;
+    assert!(response.starts_with("HTTP/1.1 502") && response.contains("interrupted"), "{response}");
+}
+
+#[tokio::test]
 async fn slow_client_gets_all_output_of_a_command_that_ignores_its_input() {
     let (_dir, path, engine) = engine();
     let (mut client, to_client) = tokio::io::duplex(16);

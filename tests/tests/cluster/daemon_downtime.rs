@@ -1,7 +1,8 @@
 //! Tests the effect of stopping and restarting the `node` daemon on traffic.
 
+use std::io::Read as _;
 use std::path::Path;
-use std::process::Child;
+use std::process::{Child, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use shoal_tests::web::{self, at, lost};
 use shoal_tests::{sh, wait};
 
 use super::networks::{container, form, load, lookup, request};
-use super::{START_MAX, ours};
+use super::{START_MAX, ensure_contains, ours};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     ours("stopping_node_completes_in_flight_requests", restart_under_load).long(),
@@ -61,13 +62,34 @@ fn exec_during_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     let mut relay = start_relay(host)?;
     let killed = start_exec(&engine, "killed")?;
+    let mut blocked = start_blocked_exec(&engine)?;
     host.inside().run(&["pkill", "--signal", "KILL", "--full", &helper])?;
 
     let killed = killed()?;
     ensure!(!killed.ok(), "a command reported success although the relay was killed: {killed:?}");
     let status = sh::wait(&mut relay, START_MAX).context("the relay did not notice its helper's death")?;
     ensure!(!status.success(), "the relay reported success although its helper was killed");
-    Ok(())
+
+    let mut relay = start_relay(host)?;
+    let stdout = blocked.stdout.as_mut().context("the client has no output")?;
+    std::io::copy(stdout, &mut std::io::sink())?;
+
+    let output = blocked.wait_with_output()?;
+    ensure!(!output.status.success(), "a client that noticed the cut late reported success");
+    ensure_contains(&String::from_utf8_lossy(&output.stderr), "was interrupted")?;
+
+    host.inside().signal("TERM", &host.dir().join("relay.pid"))?;
+    sh::wait(&mut relay, START_MAX).context("the relay did not stop").map(drop)
+}
+
+/// Starts a command with endless output. Its client blocks until the caller reads that.
+fn start_blocked_exec(socket: &Path) -> Result<Child> {
+    let mut client = docker(socket);
+    client.args(["exec", "db", "cat", "/dev/zero"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+
+    let mut client = client.spawn()?;
+    client.stdout.as_mut().context("the client has no output")?.read_exact(&mut [0])?;
+    Ok(client)
 }
 
 fn start_relay(host: &Host) -> Result<Child> {

@@ -152,7 +152,31 @@ fn check_relay_without_daemon(host: &Systemd<'_>) -> Result<()> {
           docker ps
           docker --host unix:///run/mounted.sock ps
         done";
-    host.run(&["sh", "-exc", script]).map(drop)
+    host.run(&["sh", "-exc", script])?;
+
+    check_relay_after_crash(host)
+}
+
+/// Checks that a crash exposes the engine only if no exec stream was cut, or if the relay cannot start.
+fn check_relay_after_crash(host: &Systemd<'_>) -> Result<()> {
+    let script = "unit=shoal-docker-socket; settings=/run/systemd/system/$unit.service.d
+        crash() {
+          systemctl kill --signal KILL $unit
+          until systemctl show --property SubState $unit | grep auto-restart; do sleep 0.1; done
+        }
+        configure() { printf '%s\\n' '[Service]' RestartSec=1h \"$@\" >$settings/test.conf; systemctl daemon-reload; }
+        is_relay() { test /run/docker.sock -ef /run/docker.sock.shoal; }
+        mkdir -p $settings /run/docker.sock.execs; configure
+
+        crash; docker --host unix:///run/docker.sock ps
+        systemctl restart $unit; is_relay
+
+        echo >/run/docker.sock.execs/cut; crash; is_relay
+        configure ExecStartPre=/bin/false; systemctl restart --no-block $unit
+        until docker --host unix:///run/docker.sock ps; do sleep 0.1; done
+
+        rm -r $settings /run/docker.sock.execs; systemctl daemon-reload; systemctl restart $unit; is_relay";
+    host.run(&["timeout", "120", "sh", "-exc", script]).map(drop)
 }
 
 /// Returns the commands and the stack file of the tutorial, after these replacements.

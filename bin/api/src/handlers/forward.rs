@@ -13,6 +13,7 @@ use shoal_state::store::State;
 use super::container_views;
 use super::containers::{self, Host};
 use crate::context::Context;
+use crate::context::exec_streams::ExecStreams;
 use crate::context::execs::RemoteExec;
 use crate::engine::proxy::{self, EngineOf};
 use crate::engine::remote;
@@ -252,10 +253,7 @@ pub(crate) async fn exec(
 ) -> Result<HttpResponse, HttpError> {
     let streams = &context.server.exec_streams;
     if request.method() == Method::GET && streams.is_cut(id) {
-        return Err(HttpError::bad_gateway(
-            "the connection to the command was interrupted, so its input or output may be incomplete: run \
-             it again",
-        ));
+        return Err(HttpError::bad_gateway(ExecStreams::CUT_MESSAGE));
     }
     if proxy::opens_stream(&request)
         && let Some(stream) = streams.begin(id)
