@@ -82,10 +82,13 @@ fn exec_during_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
     sh::wait(&mut relay, START_MAX).context("the relay did not stop").map(drop)
 }
 
-/// Starts a command with endless output. Its client blocks until the caller reads that.
+/// Starts a command whose output exceeds all buffers. Its client blocks until the caller reads it.
 fn start_blocked_exec(socket: &Path) -> Result<Child> {
     let mut client = docker(socket);
-    client.args(["exec", "db", "cat", "/dev/zero"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    client
+        .args(["exec", "db", "head", "-c", "20000000", "/dev/zero"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
 
     let mut client = client.spawn()?;
     client.stdout.as_mut().context("the client has no output")?.read_exact(&mut [0])?;
