@@ -39,12 +39,6 @@ impl Routes {
 
     /// Serves a connection from the process `pid`.
     pub(super) async fn serve(self, mut client: UnixStream, pid: Option<i32>) -> io::Result<()> {
-        // Shoal mounts its own sockets in containers. One that has this socket has asked for the
-        // engine, or is not Shoal's, such as a task of a Swarm.
-        if pid.is_some_and(is_in_container) {
-            return forward(client, &self.engine).await;
-        }
-
         // A pool can open a connection long before it sends a request.
         timeout(REQUEST_TIMEOUT, client.readable()).await??;
 
@@ -67,6 +61,12 @@ impl Routes {
     }
 
     async fn serve_request(&self, client: UnixStream, pid: Option<i32>) -> io::Result<()> {
+        // Shoal mounts its own sockets in containers. One that has this socket has asked for the
+        // engine, or is not Shoal's, such as a task of a Swarm.
+        if pid.is_some_and(is_in_container) {
+            return forward(client, &self.engine).await;
+        }
+
         if let Some(daemon) = self.connect_daemon().await {
             // The daemon bypasses the relay, except in operations that began before the takeover.
             if daemon.peer_cred()?.pid() == pid {

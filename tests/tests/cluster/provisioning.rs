@@ -157,25 +157,19 @@ fn check_relay_without_daemon(host: &Systemd<'_>) -> Result<()> {
     check_relay_after_crash(host)
 }
 
-/// Checks that a crash exposes the engine only if no exec stream was cut, or if the relay cannot start.
+/// Checks that the next relay keeps the socket after a crash, and that the engine gets it if none follows.
 fn check_relay_after_crash(host: &Systemd<'_>) -> Result<()> {
-    let script = "unit=shoal-docker-socket; settings=/run/systemd/system/$unit.service.d
-        crash() {
-          systemctl kill --signal KILL $unit
-          until systemctl show --property SubState $unit | grep auto-restart; do sleep 0.1; done
-        }
-        configure() { printf '%s\\n' '[Service]' RestartSec=1h \"$@\" >$settings/test.conf; systemctl daemon-reload; }
-        is_relay() { test /run/docker.sock -ef /run/docker.sock.shoal; }
-        mkdir -p $settings /run/docker.sock.execs; configure
+    let script = "export DOCKER_HOST=unix:///run/docker.sock
+        unit=shoal-docker-socket; socket=$(readlink -f /run/docker.sock)
 
-        crash; docker --host unix:///run/docker.sock ps
-        systemctl restart $unit; is_relay
+        systemctl kill --signal KILL $unit
+        while ! docker ps || pgrep --full '^sleep 5$'; do sleep 0.2; done
+        test $socket -ef $socket.shoal
 
-        echo >/run/docker.sock.execs/cut; crash; is_relay
-        configure ExecStartPre=/bin/false; systemctl restart --no-block $unit
-        until docker --host unix:///run/docker.sock ps; do sleep 0.1; done
-
-        rm -r $settings /run/docker.sock.execs; systemctl daemon-reload; systemctl restart $unit; is_relay";
+        systemctl kill --signal KILL $unit
+        systemctl stop $unit || true
+        until docker ps; do sleep 0.2; done
+        systemctl start $unit";
     host.run(&["timeout", "120", "sh", "-exc", script]).map(drop)
 }
 
