@@ -39,6 +39,10 @@ impl Routes {
 
     /// Serves a connection from the process `pid`.
     pub(super) async fn serve(self, mut client: UnixStream, pid: Option<i32>) -> io::Result<()> {
+        // Shoal mounts its own sockets in containers. One that has this socket has asked for the
+        // engine, or is not Shoal's, such as a task of a Swarm.
+        let is_for_engine = pid.is_some_and(is_in_container);
+
         // A pool can open a connection long before it sends a request.
         timeout(REQUEST_TIMEOUT, client.readable()).await??;
 
@@ -53,20 +57,18 @@ impl Routes {
             _ => None,
         };
 
-        let served = self.serve_request(client, pid).await;
+        let served = if is_for_engine {
+            forward(client, &self.engine).await
+        } else {
+            self.offer_to_daemon(client, pid).await
+        };
         if let Some(stream) = stream {
             stream.complete();
         }
         served
     }
 
-    async fn serve_request(&self, client: UnixStream, pid: Option<i32>) -> io::Result<()> {
-        // Shoal mounts its own sockets in containers. One that has this socket has asked for the
-        // engine, or is not Shoal's, such as a task of a Swarm.
-        if pid.is_some_and(is_in_container) {
-            return forward(client, &self.engine).await;
-        }
-
+    async fn offer_to_daemon(&self, client: UnixStream, pid: Option<i32>) -> io::Result<()> {
         if let Some(daemon) = self.connect_daemon().await {
             // The daemon bypasses the relay, except in operations that began before the takeover.
             if daemon.peer_cred()?.pid() == pid {
