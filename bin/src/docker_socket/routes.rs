@@ -9,7 +9,7 @@ use rustix::net::RecvFlags;
 use shoal_api::ExecStreams;
 use shoal_net::handover::send_connection;
 use shoal_runtime_docker::socket::file_id;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -44,10 +44,10 @@ impl Routes {
         let is_for_engine = pid.is_some_and(is_in_container);
 
         // A pool can open a connection long before it sends a request.
-        timeout(REQUEST_TIMEOUT, client.readable()).await??;
+        let line = timeout(REQUEST_TIMEOUT, peek_request_line(&client)).await??;
 
         // If this process crashes, the engine reports success for the commands whose output it has cut.
-        let path = request_path(&peek_request_line(&client));
+        let path = request_path(&line);
         let stream = match path.as_ref().map(|path| path.segments()).as_deref() {
             Some(["exec", id, "json"]) if self.execs.is_cut(id) => {
                 let (from_client, to_client) = client.split();
@@ -110,11 +110,13 @@ impl Routes {
     }
 }
 
-fn peek_request_line(client: &UnixStream) -> String {
+/// Waits for the client's first bytes. Readiness alone does not prove that there are any.
+async fn peek_request_line(client: &UnixStream) -> io::Result<String> {
     let mut bytes = [0; REQUEST_LINE_BYTES];
-    let peeked = rustix::net::recv(client, &mut bytes[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    let peek = || Ok(rustix::net::recv(client, &mut bytes[..], RecvFlags::PEEK)?);
+    let (count, _) = client.async_io(Interest::READABLE, peek).await?;
 
-    String::from_utf8_lossy(&bytes[..peeked.map_or(0, |(count, _)| count)]).into_owned()
+    Ok(String::from_utf8_lossy(&bytes[..count]).into_owned())
 }
 
 /// Compares root directories, because systemd units can also have namespaces of their own.

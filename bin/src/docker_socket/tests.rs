@@ -205,6 +205,22 @@ async fn exit_code_of_an_exec_is_withheld_only_if_a_relay_has_cut_its_stream() {
 }
 
 #[tokio::test]
+async fn exec_is_recorded_although_its_request_follows_the_accept() {
+    let (dir, path, engine) = engine();
+    let routes = Routes::new(dir.path().join("daemon"), path.clone());
+    let relay = UnixListener::bind(dir.path().join("relay")).unwrap();
+    let id = "a".repeat(64);
+
+    let mut client = UnixStream::connect(dir.path().join("relay")).await.unwrap();
+    tokio::spawn(routes.serve(relay.accept().await.unwrap().0, None));
+    tokio::task::yield_now().await;
+
+    client.write_all(format!("POST /exec/{id}/start HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
+    let _stream = engine.accept().await.unwrap();
+    assert!(path.with_added_extension("execs").join(id).exists());
+}
+
+#[tokio::test]
 async fn slow_client_gets_all_output_of_a_command_that_ignores_its_input() {
     let (_dir, path, engine) = engine();
     let (mut client, to_client) = tokio::io::duplex(16);

@@ -72,10 +72,10 @@ fn exec_during_restart(lab: &mut Lab, peer: Peer) -> Result<()> {
 
     let mut relay = start_relay(host)?;
     let stdout = blocked.stdout.as_mut().context("the client has no output")?;
-    std::io::copy(stdout, &mut std::io::sink())?;
+    let bytes = std::io::copy(stdout, &mut std::io::sink())?;
 
     let output = blocked.wait_with_output()?;
-    ensure!(!output.status.success(), "a client that noticed the cut late reported success");
+    ensure!(!output.status.success(), "a slow client reported success after {bytes} bytes");
     ensure_contains(&String::from_utf8_lossy(&output.stderr), "was interrupted")?;
 
     host.inside().signal("TERM", &host.dir().join("relay.pid"))?;
