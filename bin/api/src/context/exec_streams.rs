@@ -34,7 +34,7 @@ impl ExecStreams {
     /// The error for a client that asks for the exit code of a cut stream.
     pub const CUT_MESSAGE: &str = "the connection to the command was interrupted, so its input or output may be incomplete: run it again";
 
-    /// Takes the streams that a process has left in `directory` for cut.
+    /// Loads the streams that an earlier process abandoned in `directory`, and marks them as cut.
     #[must_use]
     pub fn open(directory: Option<PathBuf>) -> Self {
         let left = directory.as_deref().map(left_streams).unwrap_or_default();
@@ -97,7 +97,7 @@ fn create_locked(directory: &Path, id: &str) -> io::Result<File> {
     fs::create_dir_all(directory)?;
     let file = File::create_new(directory.join(id))?;
 
-    // The length tells a file that has lost its lock from one that is about to get it.
+    // Set the length after locking, so that readers do not treat a new file as abandoned.
     file.lock()?;
     file.set_len(1)?;
     Ok(file)
