@@ -97,6 +97,22 @@ async fn retired_volume_keeps_its_data_whichever_request_fails() {
 }
 
 #[tokio::test]
+async fn retired_volume_leaves_no_unpacked_uploads() {
+    let host = Host::new().await;
+    let [own, other] =
+        ["data", "restored"].map(|volume| format!("shoal-files-{}-1-a", host.data.series_of_sources(volume)));
+    for upload in [&own, &other] {
+        let labels = Labels::from([(labels::NODE_ID.to_owned(), NodeId::default().to_string())]);
+        host.data.create(upload, labels).await.unwrap();
+    }
+
+    host.data.retire("data", "old").await.unwrap();
+
+    assert!(!host.engine(&format!("volumes/{own}")).exists());
+    assert!(host.engine(&format!("volumes/{other}")).exists());
+}
+
+#[tokio::test]
 async fn replaced_volume_keeps_its_data_whichever_request_fails() {
     let check = |host: &Host| {
         assert_eq!(host.rows("data").as_deref(), Some("restored"));

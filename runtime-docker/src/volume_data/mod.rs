@@ -582,6 +582,12 @@ impl VolumeStore for VolumeData {
                 sending.indexes.retain(|(_, name), _| name != volume);
             }
             self.require_unused(volume, false).await?;
+
+            // After a move, the removal of the volume no longer reaches this node.
+            if let Err(error) = Box::pin(self.lock_checkout(volume).await.remove_sources()).await {
+                tracing::info!(volume, %error, "postponed the removal of unused project files");
+            }
+
             self.unlink(volume).await?;
             let Some(found) = self.find(volume).await? else { return Ok(()) };
             self.remove_exited_users(volume).await?;

@@ -571,8 +571,7 @@ impl VolumeData {
             self.remove_from_engine(&volume.name).await?;
         }
 
-        let _lock = self.lock_series(&self.series_of_sources(name)).await;
-        self.remove_sources(name).await
+        self.lock_checkout(name).await.remove_sources().await
     }
 
     /// Removes the sources of a volume's updates. The caller has locked [`Self::series_of_sources`].
