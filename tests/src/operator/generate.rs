@@ -23,6 +23,8 @@ pub fn generate(seed: u64) -> Plan {
 
     let mut project = dice.project();
     project.has_volume_replicas &= hosts > 1;
+    // Version 0.4 refuses `network_mode: service:NAME`.
+    project.has_sidecar &= !starts_from_earlier_release;
 
     let mut kinds: Vec<_> = dice.operations(&project).iter().map(|it| it.kind()).collect();
     kinds.shuffle(&mut dice.0);
