@@ -100,6 +100,7 @@ pub(crate) use self::replicas::Replicas;
 pub(crate) use self::root::Root;
 use self::send::Source;
 use crate::call::{CHANGE_TIMEOUT, Failure, within};
+use crate::durable::sync_path;
 use crate::freezer::Freezer;
 use crate::id_map::IdMap;
 use crate::labels;
@@ -335,10 +336,17 @@ impl VolumeData {
     }
 
     async fn remove_from_engine(&self, name: &str) -> Result<(), VolumeError> {
+        let has_access = self.has_access().await?;
+        let volumes = self.engine_directory().await?.filter(|_| has_access).map(|it| it.join("volumes"));
+
         match within(CHANGE_TIMEOUT, self.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await {
-            Err(failure) if failure.status() != Some(404) => Err(engine_error(&failure)),
-            _ => Ok(()),
+            Err(failure) if failure.status() != Some(404) => return Err(engine_error(&failure)),
+            _ => {}
         }
+
+        // The engine flushes the removal of the labels, but not that of the directory. After a power
+        // loss, the volume would return without them, and nothing would know whose it is.
+        blocking("remove", name, move || volumes.as_deref().map_or(Ok(()), sync_path)).await
     }
 
     async fn remove_staging(&self, name: &str) {

@@ -39,6 +39,7 @@ pub const PROCEDURES: &[Procedure] = &[
     on_one_host("cluster-restore"),
     on_two_hosts("move-source", "move", 1),
     on_two_hosts("move-target", "move", 2),
+    on_two_hosts("volume-removal", "volume-removal", 2),
     on_one_host("volume-backup"),
     on_one_host("volume-restore"),
     on_one_host("directory-restore"),

@@ -185,6 +185,17 @@ move::ready() { settled && has_data; }
 move::run() { h1 volume move data h2; }
 move::check() { db_is_on h2 && has_data; }
 
+# The volume is on the worker, because a manager's writes to its log would flush the removal too.
+volume-removal::prepare() {
+  create
+  join worker
+  create_db h2
+  h1 service rm db
+  retry on 2 '[ -z "$(ls engine/containers)" ]'
+}
+volume-removal::run() { h1 volume rm --yes data; }
+volume-removal::check() { on 2 '[ ! -e engine/volumes/data ]' && ! h1 volume ls --quiet | grep -x data; }
+
 # Prints the name under which the cluster knows the data of `db`.
 db_volume() { h1 volume ls | awk '$3 == "pinned" { print $1 }'; }
 

@@ -22,8 +22,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 /// The procedures, and the numbers of the calls at which their hosts lose power. No procedure
 /// makes a thousand, so that loss follows its end.
-const SAMPLE: [(&str, &[usize]); 3] =
-    [("init", &[17, 35]), ("manager-leave", &[2, 6]), ("move-target", &[8, 1000])];
+const SAMPLE: [(&str, &[usize]); 4] = [
+    ("init", &[17, 35]),
+    ("manager-leave", &[2, 6]),
+    ("move-target", &[8, 1000]),
+    ("volume-removal", &[1000]),
+];
 
 fn replay(lab: &mut Lab, name: &str) -> Result<()> {
     let plan = Plan::load(&repository().join(format!("tests/plans/{name}.json")))?;
