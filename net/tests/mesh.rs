@@ -3,9 +3,11 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::sync::Arc;
-use std::thread;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
+use std::{process, thread};
 
 use shoal_agent::mesh::{Backend, Backends, OpenConnections, Options, Reach, Route, RouteChange, RouteOwner};
 use shoal_model::{Balance, BoxFuture, NodeId, PortConfig, Protocol, ServiceId, Slot, TaskId};
@@ -70,9 +72,23 @@ fn respond(listener: TcpListener, after: Duration) {
     });
 }
 
-/// Returns a free port, found by binding and closing a listener.
+/// Returns a free port that no other test gets.
+///
+/// It is below Linux's ephemeral range. The kernel could give a port from that range to another
+/// test's socket before the caller has bound it.
 fn free_port() -> u16 {
-    TcpListener::bind("[::]:0").unwrap().local_addr().unwrap().port()
+    const PORTS: Range<u32> = 12_000..32_000;
+    const PORTS_PER_PROCESS: u32 = 200;
+    static TAKEN: AtomicU32 = AtomicU32::new(0);
+
+    // Concurrent runs of these tests start at different ports.
+    let first = process::id() * PORTS_PER_PROCESS;
+    let mut candidates = PORTS.map(|_| {
+        let offset = (first + TAKEN.fetch_add(1, Ordering::Relaxed)) % (PORTS.end - PORTS.start);
+        u16::try_from(PORTS.start + offset).unwrap()
+    });
+
+    candidates.find(|port| TcpListener::bind(("::", *port)).is_ok()).unwrap()
 }
 
 fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
