@@ -44,10 +44,13 @@ impl Operator<'_> {
     }
 
     /// Lists what a host has, from its disk and its kernel rather than from Shoal.
+    ///
+    /// A power loss can leave a container's directory without its configuration. That is not a
+    /// container, because the engine neither loads it nor has a request that removes it.
     fn remains(&self, host: usize) -> Result<Vec<String>> {
         let script = format!(
             "shopt -s nullglob; cd {}/engine
-            for path in containers/*; do echo container $(grep -oP '\"Name\":\"/\\K[^\"]*' $path/config.v2.json); done
+            for path in containers/*/config.v2.json; do echo container $(grep -oP '\"Name\":\"/\\K[^\"]*' $path); done
             for path in volumes/*/ shoal-replicas/*/volumes/*/; do echo volume $(basename $path); done
             nft list ruleset | grep -w {PUBLISHED_PORT} || true
             ss -Hltn sport {PUBLISHED_PORT}",
