@@ -13,7 +13,6 @@
 //! - [`traffic`]: the health of HTTP routes, and the traffic check of releases.
 //! - [`connections`]: which services talk to which.
 //! - [`problems`] and [`notify`]: problems that need an operator, and the notifications about them.
-//! - [`redundancy`]: the single points of failure.
 //! - [`readiness`]: the reasons to wait before a node goes down.
 //! - [`certificates`]: the orders and renewals of the ingress's certificates.
 //! - [`release_admission`]: admits a release of a stack as a whole.
