@@ -362,7 +362,9 @@ impl Credentials {
         self.certs.iter().chain(&self.roots).cloned().collect()
     }
 
-    pub(crate) fn roots(&self) -> &[CertificateDer<'static>] {
+    /// Returns the trusted root certificates. There are several during a CA rotation.
+    #[must_use]
+    pub fn roots(&self) -> &[CertificateDer<'static>] {
         &self.roots
     }
 

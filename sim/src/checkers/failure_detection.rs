@@ -78,6 +78,7 @@ impl FailureDetectionChecker {
                         && history.certified(*witness, reached)
                         && history.healthy_link(*witness, host, reached)
                         && history.linked(*witness, leader, reached)
+                        && can_be_asked(*witness, state, history, reached)
                 })
             {
                 let why = &node.status.message();
@@ -98,6 +99,17 @@ impl FailureDetectionChecker {
         }
         found
     }
+}
+
+/// Returns whether the leader can ask a host that it reaches to probe another.
+///
+/// A node that has missed the restart of a CA rotation refuses its managers for a minute, and an
+/// attacker with a worker's credentials takes over that worker's session.
+fn can_be_asked(host: usize, state: &State, history: &WorldHistory, time: Duration) -> bool {
+    let is_down = state.nodes().any(|node| host_number(node.hostname()) == Some(host) && node.is_down());
+    let has_missed_rotation = is_down && history.rotating(host, time);
+
+    !has_missed_rotation && !history.malicious(host, time)
 }
 
 /// Returns whether the leader has been healthy and connected to a majority of healthy hosts and
@@ -183,6 +195,36 @@ mod tests {
             found.len() == 1 && found[0].contains("h1 was marked down by h2, but h3 can reach it"),
             "{found:?}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_cannot_be_asked_only_while_it_is_down_in_a_rotation() {
+        let (mut history, mut state) = (WorldHistory::of(&[1, 2, 3], &[]), State::default());
+
+        set_state(&mut state, NodeState::Down);
+        assert!(can_be_asked(1, &state, &history, REACHED));
+
+        history.record_rotation(1);
+        assert!(!can_be_asked(1, &state, &history, REACHED));
+
+        set_state(&mut state, NodeState::Ready);
+        assert!(can_be_asked(1, &state, &history, REACHED));
+
+        set_state(&mut state, NodeState::Down);
+        tokio::time::advance(REACHED).await;
+        assert!(can_be_asked(1, &state, &history, REACHED));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attack_excuses_only_its_own_host_and_only_briefly() {
+        let (mut history, state) = (WorldHistory::of(&[1, 2, 3], &[]), State::default());
+
+        history.record_attacks(&[1]);
+        assert!(!can_be_asked(1, &state, &history, REACHED));
+        assert!(can_be_asked(2, &state, &history, REACHED));
+
+        tokio::time::advance(REACHED).await;
+        assert!(can_be_asked(1, &state, &history, REACHED));
     }
 
     #[tokio::test(start_paused = true)]

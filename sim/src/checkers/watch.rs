@@ -50,10 +50,11 @@ impl Watch {
     pub fn observe(
         &mut self,
         snapshot: &WorldSnapshot<'_>,
-        has_malicious_worker: bool,
+        malicious_hosts: &[usize],
         running: &[TaskId],
     ) -> Vec<String> {
         self.history.observe(snapshot);
+        self.history.record_attacks(malicious_hosts);
         let mut found = Vec::new();
         let mut leaders = Vec::new();
         let (mut managers, mut by_host) = (BTreeMap::new(), Vec::new());
@@ -111,7 +112,7 @@ impl Watch {
         found.extend(self.engine_outages.observe(
             snapshot,
             &self.history,
-            has_malicious_worker,
+            !malicious_hosts.is_empty(),
             state,
             running,
         ));

@@ -45,6 +45,10 @@ pub(super) struct WorldHistory {
     apart: BTreeMap<(usize, usize), Instant>,
     /// When each host last had an expired certificate.
     expired: BTreeMap<usize, Instant>,
+    /// When each host last trusted several roots, because it had not seen the end of a CA rotation.
+    rotating: BTreeMap<usize, Instant>,
+    /// When an attacker last used each host's credentials.
+    malicious: BTreeMap<usize, Instant>,
     /// Whether network faults have overlapped. Ending one fault may also have undone the effect of
     /// another fault, so the partitions are unknown until all network faults have ended.
     unsure: bool,
@@ -148,8 +152,12 @@ impl WorldHistory {
     pub(super) fn observe(&mut self, snapshot: &WorldSnapshot<'_>) {
         let now = hooks::clock()();
         for (host, node) in snapshot.nodes {
-            if node.endpoint().credentials().is_some_and(|credentials| !credentials.is_valid_at(now)) {
+            let Some(credentials) = node.endpoint().credentials() else { continue };
+            if !credentials.is_valid_at(now) {
                 self.record_expired_certificate(*host);
+            }
+            if credentials.roots().len() > 1 {
+                self.record_rotation(*host);
             }
         }
 
@@ -182,6 +190,14 @@ impl WorldHistory {
         self.expired.insert(host, Instant::now());
     }
 
+    pub(super) fn record_rotation(&mut self, host: usize) {
+        self.rotating.insert(host, Instant::now());
+    }
+
+    pub(super) fn record_attacks(&mut self, hosts: &[usize]) {
+        self.malicious.extend(hosts.iter().map(|host| (*host, Instant::now())));
+    }
+
     /// Creates a history in which the `up` hosts are healthy and connected and the `gone` hosts are
     /// down.
     #[cfg(test)]
@@ -208,6 +224,18 @@ impl WorldHistory {
     #[must_use]
     pub(super) fn certified(&self, host: usize, time: Duration) -> bool {
         !self.expired.contains_key(&host) || self.long(&self.expired, &host, time)
+    }
+
+    /// Returns whether the host has been in a CA rotation within the last `time`.
+    #[must_use]
+    pub(super) fn rotating(&self, host: usize, time: Duration) -> bool {
+        self.rotating.contains_key(&host) && !self.long(&self.rotating, &host, time)
+    }
+
+    /// Returns whether an attacker has used the host's credentials within the last `time`.
+    #[must_use]
+    pub(super) fn malicious(&self, host: usize, time: Duration) -> bool {
+        self.malicious.contains_key(&host) && !self.long(&self.malicious, &host, time)
     }
 
     /// Returns whether the host has had no node process for at least `time`.

@@ -185,8 +185,9 @@ impl Checkers {
         report("at-most-one", self.at_most_one.observe(&snapshot, &activity));
         let copies: Vec<_> = engines.iter().flat_map(Engine::copies).collect();
         report("containers", self.containers.observe(&snapshot, &copies, &workload.promises.borrow()));
-        report("delays", self.delays.observe(&snapshot, workload.has_malicious_worker(), &activity, &pins));
-        report("watch", self.watch.observe(&snapshot, workload.has_malicious_worker(), &running));
+        let malicious = workload.malicious_hosts();
+        report("delays", self.delays.observe(&snapshot, !malicious.is_empty(), &activity, &pins));
+        report("watch", self.watch.observe(&snapshot, &malicious, &running));
         self.trace_leaders(leading);
         self.report_violations(found);
     }

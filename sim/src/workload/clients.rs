@@ -92,8 +92,8 @@ pub struct Workload {
     pub(super) fabric: Fabric,
     intruder_active: Rc<Cell<bool>>,
     pub(super) imposter_active: Rc<Cell<bool>>,
-    /// Number of running [`Action::MaliciousWorker`] operations.
-    malicious_workers: Rc<Cell<usize>>,
+    /// The host of each running [`Action::MaliciousWorker`] operation.
+    pub(super) malicious_hosts: Rc<RefCell<Vec<usize>>>,
 }
 
 impl Workload {
@@ -116,7 +116,7 @@ impl Workload {
             fabric: world.fabric.clone(),
             intruder_active: Rc::default(),
             imposter_active: Rc::default(),
-            malicious_workers: Rc::default(),
+            malicious_hosts: Rc::default(),
         }
     }
 
@@ -136,20 +136,16 @@ impl Workload {
         self.fault_free_since.get().is_some_and(|since| since <= time) && self.newcomers.borrow().is_empty()
     }
 
-    /// Returns whether an `Action::MaliciousWorker` attack is running, which may interrupt the
-    /// session of the attacking worker.
+    /// Returns the hosts that run an `Action::MaliciousWorker` attack, which may interrupt their
+    /// sessions.
     #[must_use]
-    pub fn has_malicious_worker(&self) -> bool {
-        self.malicious_workers.get() > 0
+    pub fn malicious_hosts(&self) -> Vec<usize> {
+        self.malicious_hosts.borrow().clone()
     }
 
     async fn perform(&self, operation: &Operation) {
         match &operation.action {
-            Action::MaliciousWorker { pick } => {
-                self.malicious_workers.set(self.malicious_workers.get() + 1);
-                self.run_malicious_worker(*pick).await;
-                self.malicious_workers.set(self.malicious_workers.get() - 1);
-            }
+            Action::MaliciousWorker { pick } => self.run_malicious_worker(*pick).await,
             Action::OldToken => self.join_with_old_token(operation.manager_pick).await,
             Action::Intruder { seed } => self.send_intruder(*seed).await,
             Action::RunContainer { pick } => self.run_container(*pick).await,

@@ -53,6 +53,18 @@ impl Workload {
         let workers: Vec<Node> =
             self.nodes.borrow().values().filter(|node| is_worker(node)).cloned().collect();
         let Some(malicious) = pick(&workers, number) else { return };
+        let host = host_of(malicious);
+
+        self.malicious_hosts.borrow_mut().push(host);
+        self.attack_from(malicious, number).await;
+
+        let mut hosts = self.malicious_hosts.borrow_mut();
+        if let Some(position) = hosts.iter().position(|other| *other == host) {
+            hosts.swap_remove(position);
+        }
+    }
+
+    async fn attack_from(&self, malicious: &Node, number: u64) {
         let Some(manager) = any_manager(&self.nodes, number) else { return };
         let Some(peer) = peer_of(&manager) else { return };
         let only_managers = |kind: &&Kind| matches!(kind.protocol(), Protocol::Raft | Protocol::Control);
