@@ -149,6 +149,10 @@ impl WorldHistory {
         since.get(key).is_some_and(|at| at.elapsed() >= self.time_scale.of(time))
     }
 
+    fn is_recent(&self, last: &BTreeMap<usize, Instant>, host: usize, time: Duration) -> bool {
+        last.contains_key(&host) && !self.long(last, &host, time)
+    }
+
     pub(super) fn observe(&mut self, snapshot: &WorldSnapshot<'_>) {
         let now = hooks::clock()();
         for (host, node) in snapshot.nodes {
@@ -223,19 +227,19 @@ impl WorldHistory {
     /// connections with such a certificate.
     #[must_use]
     pub(super) fn certified(&self, host: usize, time: Duration) -> bool {
-        !self.expired.contains_key(&host) || self.long(&self.expired, &host, time)
+        !self.is_recent(&self.expired, host, time)
     }
 
     /// Returns whether the host has been in a CA rotation within the last `time`.
     #[must_use]
     pub(super) fn rotating(&self, host: usize, time: Duration) -> bool {
-        self.rotating.contains_key(&host) && !self.long(&self.rotating, &host, time)
+        self.is_recent(&self.rotating, host, time)
     }
 
     /// Returns whether an attacker has used the host's credentials within the last `time`.
     #[must_use]
     pub(super) fn malicious(&self, host: usize, time: Duration) -> bool {
-        self.malicious.contains_key(&host) && !self.long(&self.malicious, &host, time)
+        self.is_recent(&self.malicious, host, time)
     }
 
     /// Returns whether the host has had no node process for at least `time`.
